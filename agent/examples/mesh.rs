@@ -59,7 +59,7 @@ fn tables(reach: Reach) -> Result<Tables, Box<dyn std::error::Error>> {
     let (replica, revision, protocol) = (ReplicaId(1), Revision(1), Default::default());
     let upstream = Upstream {
         endpoint: Default::default(),
-        backends: vec![Backend { replica, revision, reach, weight: 1, protocol }],
+        backends: vec![Backend { replica, revision, reach, routed: None, weight: 1, protocol }],
         absence: Absence::Starting,
         response_timeout: Duration::from_secs(60),
         response_head_max: None,

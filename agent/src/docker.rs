@@ -5,6 +5,7 @@
 //! Orca's objects are identified by labels, not by a local list, so a restarted agent finds them all. Docker's restart
 //! policies are not used: only the reconciler decides when to restart a container.
 
+mod addresses;
 mod attach;
 mod create;
 mod error;
@@ -19,6 +20,7 @@ mod network;
 mod pause;
 mod process;
 mod pull;
+mod running;
 pub(crate) mod secrets;
 mod stats;
 pub(crate) mod storage;
@@ -31,14 +33,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary};
+use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary, EndpointSettings};
 use bollard::query_parameters::{InspectContainerOptions, ListContainersOptionsBuilder};
 use orca_cluster::reconciler::{Condition, DiscoveredReplica, Exited};
-use orca_model::desired::network_name;
-use orca_model::id::{ReplicaId, Revision, ServiceName};
+use orca_model::desired::project_of_network;
+use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Cause, Engine};
 use orca_model::time::Timestamp;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 pub use self::attach::{Attachment, RunState};
 pub use self::error::Error;
@@ -48,6 +50,7 @@ pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, Size, Sta
 pub use self::logs::{LogEntry, LogLine, LogRequest, Source};
 pub use self::network::{DnsMode, NetworkMember};
 pub use self::pause::{GUARD_ARGUMENT, Paused, ResumeGuard, guard};
+pub use self::running::{RunningContainer, StartedContainer};
 pub use self::secrets::{Open, UnsealError, arguments, concealed, resolve};
 pub use self::stats::Measurements;
 pub use self::storage::scan::AnonymousVolumes;
@@ -99,8 +102,9 @@ pub struct Docker {
 struct Inner {
     config: Config,
     /// Held while a network is created and joined, or found unused and removed, so that it is not removed between
-    /// creation and joining.
-    networks: tokio::sync::Mutex<()>,
+    /// creation and joining, and no address is assigned twice.
+    networks: tokio::sync::Mutex<network::Allocations>,
+    network_settings: watch::Sender<network::NetworkSettings>,
     /// The number of networks created or removed.
     network_changes: AtomicU64,
     naming: watch::Sender<DnsMode>,
@@ -110,15 +114,23 @@ struct Inner {
     /// The containers that have an attachment for their next start.
     attached: watch::Sender<BTreeSet<ReplicaId>>,
     processes: process::Processes,
+    started: std::sync::Mutex<Option<mpsc::Sender<StartedContainer>>>,
 }
 
 impl Docker {
     pub fn new(config: Config) -> Docker {
-        let (networks, pulls_moved) = (tokio::sync::Mutex::new(()), tokio::time::Instant::now().into());
-        let (network_changes, naming) = (AtomicU64::new(0), watch::Sender::new(DnsMode::Aliases));
-        let (standing, attached) = (watch::Sender::default(), watch::Sender::default());
-        let processes = process::Processes::default();
-        let inner = Inner { config, networks, network_changes, naming, pulls_moved, standing, attached, processes };
+        let inner = Inner {
+            config,
+            networks: tokio::sync::Mutex::default(),
+            network_settings: watch::Sender::default(),
+            network_changes: AtomicU64::new(0),
+            naming: watch::Sender::new(DnsMode::Aliases),
+            pulls_moved: tokio::time::Instant::now().into(),
+            standing: watch::Sender::default(),
+            attached: watch::Sender::default(),
+            processes: process::Processes::default(),
+            started: std::sync::Mutex::default(),
+        };
         Docker { inner: Arc::new(inner) }
     }
 
@@ -239,9 +251,14 @@ impl Identity {
     }
 }
 
-/// Where a running container can be reached on its service's port.
+/// Where a running container can be reached on its service's port, which is 0 for a service without one.
 fn address(inspected: &ContainerInspectResponse) -> Option<SocketAddr> {
-    let port: u16 = inspected.config.as_ref()?.labels.as_ref()?.get(LABEL_PORT)?.parse().ok()?;
+    let port: u16 = match inspected.config.as_ref()?.labels.as_ref()?.get(LABEL_PORT) {
+        Some(port) => port.parse().ok()?,
+        // Its name would give access to every port of the host.
+        None if is_on_host_network(inspected) => return None,
+        None => 0,
+    };
     Some((ip(inspected)?, port).into())
 }
 
@@ -253,12 +270,30 @@ fn ip(inspected: &ContainerInspectResponse) -> Option<IpAddr> {
     // peers.
     let service: ServiceName = inspected.config.as_ref()?.labels.as_ref()?.get(LABEL_SERVICE)?.parse().ok()?;
     let networks = inspected.network_settings.as_ref()?.networks.as_ref()?;
-    networks.get(&network_name(&service))?.ip_address.as_deref()?.parse().ok()
+    project_endpoint(networks, &service.project)?.1.ip_address.as_deref()?.parse().ok()
 }
 
-fn is_on(inspected: &ContainerInspectResponse, network: &str) -> bool {
+/// The name of the project's network among those of a container, and the container's endpoint on it.
+fn project_endpoint<'a>(
+    networks: &'a HashMap<String, EndpointSettings>,
+    project: &Label,
+) -> Option<(&'a String, &'a EndpointSettings)> {
+    let own = networks.iter().filter(|(name, _)| network_project(name).as_ref() == Some(project));
+    // If it was connected to a second one manually, the result must not depend on the order of the map.
+    own.min_by_key(|&(name, endpoint)| (endpoint.ipam_config.is_none(), name))
+}
+
+/// The project of a network named `orca-PROJECT` or `orca-PROJECT.NUMBER`.
+fn network_project(name: &str) -> Option<Label> {
+    match name.split_once('.') {
+        Some((first, number)) => project_of_network(first).filter(|_| number.parse::<u32>().is_ok()),
+        None => project_of_network(name),
+    }
+}
+
+fn is_on_project_network(inspected: &ContainerInspectResponse, project: &Label) -> bool {
     let networks = inspected.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
-    networks.is_some_and(|networks| networks.contains_key(network))
+    networks.is_some_and(|networks| project_endpoint(networks, project).is_some())
 }
 
 fn is_on_host_network(inspected: &ContainerInspectResponse) -> bool {
@@ -270,6 +305,11 @@ fn is_running(inspected: &ContainerInspectResponse) -> bool {
     inspected.state.as_ref().is_some_and(|state| state.running.unwrap_or_default())
 }
 
+/// The container's main process, in the engine's PID namespace.
+fn pid(inspected: &ContainerInspectResponse) -> Option<u32> {
+    u32::try_from(inspected.state.as_ref()?.pid?).ok().filter(|pid| *pid > 0)
+}
+
 /// Docker writes times as RFC 3339 with nanoseconds, and the year 1 for never.
 fn timestamp(text: &str) -> Option<Timestamp> {
     let time: jiff::Timestamp = text.parse().ok()?;
@@ -279,6 +319,13 @@ fn timestamp(text: &str) -> Option<Timestamp> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_network_of_a_project_is_recognized_by_its_name() {
+        let names = ["orca-shop", "orca-shop.2", "orca-shop-2", "orca-shop.old", "bridge"];
+        let projects = [Some("shop"), Some("shop"), Some("shop-2"), None, None];
+        assert_eq!(names.map(network_project), projects.map(|name| name.map(|name| Label::new(name).unwrap())));
+    }
 
     #[test]
     fn times_are_read_as_docker_writes_them() {

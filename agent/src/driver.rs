@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::inventory::REPORT_PAUSE;
-use orca_cluster::reconciler::{ActionId, ActionResult, Reconciler};
+use orca_cluster::reconciler::{ActionId, ActionResult, Reconciler, RuntimeEvent, Task};
 use orca_dataplane::DataPlane;
 use orca_model::desired::DesiredState;
+use orca_model::report::network::NetworkReport;
 use orca_model::report::replica::{Engine, HostFacts, Observed};
 use orca_model::report::symptoms::Symptoms;
 use orca_model::report::traffic::HandoverCounters;
@@ -31,6 +32,7 @@ use crate::fence::{Fence, empty_desired_state};
 use crate::host::facts;
 use crate::mesh::Mesh;
 use crate::network::expose::PortsStatus;
+use crate::network::tunnel::TunnelHandle;
 
 /// How often replica resource usage is sampled.
 pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
@@ -52,6 +54,7 @@ pub struct Driver {
     pub reports: watch::Sender<Option<Arc<Observed>>>,
     pub data: std::path::PathBuf,
     pub mesh: Arc<Mesh>,
+    pub tunnel: TunnelHandle,
     pub version: String,
     pub labels: BTreeMap<String, String>,
 }
@@ -63,14 +66,18 @@ impl Driver {
         let (mut reported, mut has_news) = (Instant::now(), false);
         let mut named = BTreeSet::new();
         let mut intake = Intake::new(self.checkpoint.clone());
-        self.executor.configure(self.state_machine.desired());
+        self.configure();
         let mut scans = JoinSet::new();
         let mut links = self.mesh.links();
+        let mut routing = self.tunnel.routing();
         let mut is_fenced = false;
         let mut newest = self.state_machine.desired().number;
         loop {
             self.state_machine.handle_clock(now(), steady());
-            while let Some(action) = self.state_machine.poll_action() {
+            while let Some(mut action) = self.state_machine.poll_action() {
+                if let Task::Apply { tables, .. } = &mut action.task {
+                    self.tunnel.filter(tables);
+                }
                 self.executor.start(action);
             }
             if let Some(desired) = self.state_machine.poll_scan(steady()) {
@@ -100,17 +107,24 @@ impl Driver {
                     is_fenced = true;
                     // Effective immediately: a disk that cannot be written must not keep the replicas running.
                     self.state_machine.handle_desired_state(empty_desired_state(newest), steady());
-                    self.executor.configure(self.state_machine.desired());
+                    self.configure();
                     intake.take(empty_desired_state(newest));
                 }
                 desired = intake.written() => {
                     self.state_machine.handle_desired_state(desired, steady());
-                    self.executor.configure(self.state_machine.desired());
+                    self.configure();
                     self.sweep_modules(&mut named);
                 }
                 Some((id, finished)) = self.finished.recv() => self.state_machine.handle_finished(id, finished, steady()),
                 notice = self.events.next() => match notice {
-                    ContainerEvent::Seen(seen) => self.state_machine.handle_seen(seen, steady()),
+                    ContainerEvent::Seen(seen) => {
+                        if let RuntimeEvent::Running { replica, .. } = &seen {
+                            self.tunnel.request_scan(Some(*replica));
+                        } else if matches!(seen, RuntimeEvent::All(_) | RuntimeEvent::Found(_)) {
+                            self.tunnel.request_scan(None);
+                        }
+                        self.state_machine.handle_seen(seen, steady());
+                    }
                     ContainerEvent::Engine(is) => {
                         engine = is;
                         self.report(&engine, intake.fault().as_deref());
@@ -120,10 +134,16 @@ impl Driver {
                 Some(scanned) = scans.join_next() => self.state_machine.handle_scan(scanned.ok().flatten(), steady()),
                 usage = self.usage.next() => self.state_machine.handle_usage(usage),
                 Ok(()) = links.changed() => has_news = true,
+                Ok(()) = routing.changed() => self.state_machine.handle_path_change(steady()),
                 () = sleep_until(due) => {}
                 () = until(wake) => self.state_machine.handle_timeout(steady()),
             }
         }
+    }
+
+    fn configure(&self) {
+        self.executor.configure(self.state_machine.desired());
+        self.tunnel.configure(self.state_machine.desired());
     }
 
     fn sweep_modules(&self, named: &mut BTreeSet<String>) {
@@ -185,6 +205,7 @@ impl Driver {
             exposes,
             hooks,
             ports,
+            network: NetworkReport { ports: self.executor.exposed().paths(), ..self.tunnel.report() },
             forwarded: self.executor.shipper().forwarded(),
             ..facts::host(&self.data)
         }
@@ -291,6 +312,7 @@ mod tests {
             reports,
             data: directory.to_owned(),
             mesh: Arc::default(),
+            tunnel: TunnelHandle::default(),
             version: "test".to_owned(),
             labels: BTreeMap::new(),
         };

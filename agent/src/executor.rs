@@ -145,6 +145,7 @@ impl Executor {
     /// Applies the settings in a desired state that are not specific to a replica.
     pub fn configure(&self, desired: &DesiredState) {
         self.tools.wasm.allow_outbound(&desired.allow_outbound);
+        self.tools.docker.set_overlay(&desired.tables);
         self.forward(desired);
     }
 

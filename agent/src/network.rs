@@ -1,7 +1,9 @@
-//! Service networking on this node: discovery, exposed ports and TCP and UDP forwarding.
+//! Service networking on this node: discovery, exposed ports, TCP and UDP forwarding, and the tunnel to other nodes.
 
 pub mod callers;
 pub mod discovery;
 pub mod expose;
 pub(crate) mod forward;
+pub(crate) mod namespace;
 pub(crate) mod socket;
+pub mod tunnel;

@@ -32,10 +32,11 @@ use crate::executor::{Executor, ExecutorConfig};
 use crate::fence::Fence;
 use crate::logs::LogExporter;
 use crate::mesh::{Mesh, MeshConfig};
-use crate::network::discovery::{Direct, Discovery};
+use crate::network::discovery::{Direct, Discovery, PreviousProcess, SocketStore};
 use crate::network::expose;
 use crate::network::expose::{EbpfSwitch, ExposedPorts, KernelForwarder};
 use crate::network::forward::ForwardedConnections;
+use crate::network::tunnel::TunnelHandle;
 use crate::rpc::RpcHandler;
 use crate::rpc::attach::Attachments;
 use crate::session::{Servers, Session};
@@ -80,6 +81,8 @@ pub struct Config {
     pub desired: Option<DesiredState>,
     /// The counters of the predecessor proxy in a handover, from before this proxy accepts connections.
     pub legacy: Option<watch::Receiver<HandoverCounters>>,
+    /// Keeps the sockets of service discovery open between processes.
+    pub sockets: SocketStore,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -185,6 +188,7 @@ impl Agent {
             labels,
             desired,
             mut legacy,
+            sockets,
         } = config;
         let mut newest = identity.subscribe();
         let present = newest.borrow_and_update().clone();
@@ -225,11 +229,15 @@ impl Agent {
         let kernel = KernelForwarder::new(switch.pins(), docker.clone(), dataplane.services(), mesh.clone());
         let left = CancellationToken::new();
         let services = dataplane.services();
-        let direct = Direct::start(switch.clone(), docker.clone(), services, left.clone(), &mut answering);
-        let names =
-            Discovery::start(direct, switch.clone(), docker.clone(), carriers, legacy.is_some(), &mut answering);
+        let tunnel = TunnelHandle::start(&directory, switch.clone(), docker.clone(), left.clone(), &mut answering);
+        let direct =
+            Direct::start(switch.clone(), docker.clone(), services, tunnel.clone(), left.clone(), &mut answering);
+        let tables = desired.as_ref().map(|desired| desired.tables.clone()).unwrap_or_default();
+        let previous = PreviousProcess { is_serving: legacy.is_some(), sockets, tables };
+        let names = Discovery::start(direct, switch.clone(), docker.clone(), carriers, previous, &mut answering);
         let ports = expose::Config {
             own: dataplane.addresses().iter().map(SocketAddr::port).collect(),
+            http_limit: expose::HttpLimit::new(&dataplane),
             is_successor: legacy.is_some(),
             left: left.clone(),
             forwarded: forwarded.clone(),
@@ -297,6 +305,7 @@ impl Agent {
             reports,
             data: directory,
             mesh,
+            tunnel,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             labels,
         };

@@ -45,6 +45,7 @@ pub fn upstream(endpoint: route::Endpoint, reaches: &[Reach]) -> Arc<Upstream> {
         replica: ReplicaId(at),
         revision: Revision(1),
         reach: *reach,
+        routed: None,
         weight: 1,
         protocol: Default::default(),
     };

@@ -531,3 +531,21 @@ async fn who_is_no_member_reaches_nothing() {
     let error = timeout(DEADLINE, refused).await.unwrap();
     assert_eq!(error.kind(), std::io::ErrorKind::HostUnreachable, "{error}");
 }
+
+#[tokio::test]
+async fn a_replica_without_a_port_is_reached_only_at_a_requested_port() {
+    let cluster = Cluster::new(2);
+    let address = named("admin").await;
+    cluster.tell_all(&[(1, 2, Reach::Here(SocketAddr::new(address.ip(), 0))), (2, 2, Reach::Module)]).await;
+    let mesh = &cluster.nodes[&1].mesh;
+    let stream = mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, Some(address.port())).await.unwrap();
+    assert_eq!(Client::on(stream).get("/").await.text(), "admin");
+    for (replica, channel, port, reason) in [
+        (1, Channel::Stream, None, "declares no port"),
+        (1, Channel::Datagrams, None, "declares no port"),
+        (2, Channel::Stream, Some(9000), "only on the port of its service"),
+    ] {
+        let error = mesh.connect(NodeId(2), ReplicaId(replica), channel, port).await.err().unwrap();
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+}

@@ -4,13 +4,14 @@
 use std::cell::RefCell;
 use std::hint::black_box;
 
-use criterion::{Criterion, criterion_group, criterion_main};
+use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use orca_ebpf::gcra::{self, CELLS, Cells, ROWS};
 use orca_ebpf::hash::mix;
-use orca_ebpf::maglev::{Member, fill};
+use orca_ebpf::maglev::{Member, SLOTS, fill};
 
 fn rings(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("fill a ring");
+    group.throughput(Throughput::Elements(SLOTS as u64));
     for backends in [2, 20, 200] {
         let members: Vec<Member> = (1..=backends).map(|index| Member::new(index, u64::from(index), 1)).collect();
         group.bench_function(format!("of {backends} containers"), |bencher| {
@@ -33,6 +34,7 @@ impl Cells for Sketch {
 
 fn limits(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("limit a packet");
+    group.throughput(Throughput::Elements(1));
     for sources in [1, 1 << 20] {
         let cells = Sketch(RefCell::new(vec![0; (CELLS * ROWS) as usize]));
         let (mut number, gap) = (0_u64, gcra::gap(Some(1_000)));

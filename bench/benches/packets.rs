@@ -1,8 +1,9 @@
-//! Nanoseconds per packet in the XDP and tc programs, as `BPF_PROG_TEST_RUN` measures them. It needs root:
-//! `cargo bench -p orca-bench --bench packets`.
+//! Packets per second in the XDP and tc programs, as `BPF_PROG_TEST_RUN` measures them; the time to apply one changed service
+//! among 500; and the kernel memory of the maps. It needs root: `cargo bench -p orca-bench --bench packets`.
 //!
-//! Orca's loader fills the maps as it does for the agent. The kernel repeats a program on the packet that the previous run
-//! rewrote, so the container's and the relay's addresses are then replaced with those that the packet already has.
+//! Orca's loader fills and maintains the maps as it does for the agent. The kernel repeats a program on the packet that the
+//! previous run rewrote, so the container's and the relay's addresses are then replaced with those that the packet already
+//! has. The figures therefore apply to a port that is not renumbered, which otherwise costs one more helper call.
 
 #![expect(clippy::print_stdout, reason = "the figures are the result")]
 
@@ -10,15 +11,17 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use aya::maps::{Array, HashMap};
+use aya::maps::{Array, HashMap, MapData};
 use aya::programs::{Program, TestRun as _, TestRunOptions};
 use aya::{Ebpf, EbpfLoader};
-use orca_dataplane::l4::{Backend, Config, Exposed, Kernel, Node, Protocol, XdpMode};
-use orca_ebpf::{Address, BACKENDS_MAX, Endpoint, Ends, Family, Plain, Port, Relay};
+use criterion::{Criterion, Throughput};
+use orca_dataplane::l4::{Backend, CALLS_TO_SETTLE, Config, Exposed, Kernel, Node, Protocol, XdpMode};
+use orca_ebpf::{Address, BACKENDS_MAX, Endpoint, Ends, Family, Plain, Port, Relay, Usual};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -26,7 +29,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../dataplane/src/l4/kernel.o");
 /// Runs in one measurement; a relayed packet loses a hop in each.
 const REPEAT: u32 = 250;
-const ROUNDS: usize = 50;
+const SERVICES: u16 = 500;
 /// The external device, and its hardware address.
 const DEVICE: u32 = 9;
 const HARDWARE: [u8; 6] = [2, 0, 0, 0, 0, 9];
@@ -50,10 +53,47 @@ unsafe impl<T: Plain> aya::Pod for Raw<T> {}
 
 fn main() -> Result<()> {
     create_network().map_err(|error| format!("cannot create a network namespace, which requires root: {error}"))?;
-    let pins = format!("/sys/fs/bpf/orca-bench-{}", std::process::id());
-    let measured = measure(pins.as_ref());
-    Kernel::remove(pins.as_ref())?;
-    measured
+    let criterion = Criterion::default().warm_up_time(Duration::from_millis(300));
+    let mut criterion = criterion.measurement_time(Duration::from_secs(1)).configure_from_args();
+    let pins = PathBuf::from(format!("/sys/fs/bpf/orca-bench-{}", std::process::id()));
+    for measure in [measure_packets, measure_changes] {
+        let measured = measure(&mut criterion, &pins);
+        Kernel::remove(&pins)?;
+        measured?;
+    }
+    criterion.final_summary();
+    Ok(())
+}
+
+fn ip(arguments: String) -> Result<()> {
+    let status = Command::new("ip").args(arguments.split(' ')).status()?;
+    if status.success() { Ok(()) } else { Err(format!("`ip {arguments}` failed").into()) }
+}
+
+fn exposed(port: u16, backends: Vec<Backend>, nodes: Vec<Node>) -> Exposed {
+    Exposed {
+        port,
+        protocol: Protocol::Tcp,
+        from: Vec::new(),
+        packets_per_second: None,
+        connections_per_second: None,
+        spread: false,
+        backends,
+        nodes,
+    }
+}
+
+/// Reaches the state that a running agent has a few seconds after a change.
+fn settle(kernel: &mut Kernel) -> Result<()> {
+    for _ in 0..CALLS_TO_SETTLE {
+        kernel.maintain()?;
+    }
+    Ok(())
+}
+
+/// The directory with the loader's pins.
+fn pin_directory(pins: &Path) -> Result<PathBuf> {
+    Ok(fs::read_dir(pins)?.next().ok_or("nothing is pinned")??.path())
 }
 
 fn create_network() -> Result<()> {
@@ -62,10 +102,6 @@ fn create_network() -> Result<()> {
     for file in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
         fs::write(format!("/proc/sys/net/{file}"), "1")?;
     }
-    let ip = |arguments: String| -> Result<()> {
-        let status = Command::new("ip").args(arguments.split(' ')).status()?;
-        if status.success() { Ok(()) } else { Err(format!("`ip {arguments}` failed").into()) }
-    };
     let hardware = HARDWARE.map(|byte| format!("{byte:02x}")).join(":");
     ip(format!("link add name eth0 index {DEVICE} address {hardware} type veth peer name peer0"))?;
     ip("link add name container0 type veth peer name peer1".to_owned())?;
@@ -82,9 +118,26 @@ fn create_network() -> Result<()> {
     Ok(())
 }
 
-fn measure(pins: &Path) -> Result<()> {
+fn measure_packets(criterion: &mut Criterion, pins: &Path) -> Result<()> {
     let addresses = ADDRESSES.map(|row| row.map(|address| address.parse::<IpAddr>().expect("it is an address")));
     let mut programs = load(pins, &addresses)?;
+    let mut group = criterion.benchmark_group("packets");
+    group.throughput(Throughput::Elements(REPEAT.into()));
+    let mut measure =
+        |programs: &mut Ebpf, program: &str, name: &str, packet: &[u8], is_forwarded: bool| -> Result<()> {
+            let loaded = programs.program_mut(program).ok_or("no such program")?;
+            if run(loaded, packet)?.1 != is_forwarded {
+                return Err(format!("`{program}` takes the wrong path for {name}").into());
+            }
+            group.bench_function(format!("{program}/{name}"), |bencher| {
+                bencher.iter_custom(|rounds| (0..rounds).map(|_| run(loaded, packet).expect("it ran before").0).sum());
+            });
+            Ok(())
+        };
+    for program in ["empty_xdp", "empty_tc"] {
+        let [client, node, ..] = addresses[0];
+        measure(&mut programs, program, "baseline", &tcp((client, CLIENT_PORT), (node, 80), ACK), false)?;
+    }
     for [client, node, _, other] in addresses {
         // The route to this node's own address is local, so the relayed packet is addressed to the other node from the start
         // and takes the path of a response, which needs no exposed address.
@@ -98,19 +151,81 @@ fn measure(pins: &Path) -> Result<()> {
         };
         let relay = Relay { ends, device: DEVICE, flags: Relay::ANSWERED, ..Relay::default() };
         HashMap::try_from(programs.map_mut("RELAYED").ok_or("no such map")?)?.insert(Raw(ends), Raw(relay), 0)?;
-        for (name, packet) in [
-            ("another port", tcp((client, CLIENT_PORT), (node, 80), ACK)),
-            ("container, data", tcp((client, CLIENT_PORT), (node, LOCAL_PORT), ACK)),
-            ("container, SYN", tcp((client, CLIENT_PORT), (node, LOCAL_PORT), SYN)),
-            ("relayed, data", tcp((other, RELAYED_PORT), (client, relay_port), ACK)),
+        // Each with whether XDP and tc forward it.
+        for (name, packet, verdicts) in [
+            ("another port", tcp((client, CLIENT_PORT), (node, 80), ACK), [false, false]),
+            ("inbound data", tcp((client, CLIENT_PORT), (node, LOCAL_PORT), ACK), [false, true]),
+            ("inbound SYN", tcp((client, CLIENT_PORT), (node, LOCAL_PORT), SYN), [false, true]),
+            ("relayed data", tcp((other, RELAYED_PORT), (client, relay_port), ACK), [true, true]),
         ] {
-            for program in ["guard", "guard_and_enter"] {
-                let (time, verdict) = cost(programs.program_mut(program).ok_or("no such program")?, &packet)?;
-                println!("IPv{}, {name:16} {program:16} {:4} ns  {verdict}", family.version(), time.as_nanos());
+            for (program, is_forwarded) in ["guard", "guard_and_enter"].into_iter().zip(verdicts) {
+                measure(&mut programs, program, &format!("IPv{} {name}", family.version()), &packet, is_forwarded)?;
             }
         }
+        let reply = tcp((node, LOCAL_PORT), (client, CLIENT_PORT), ACK);
+        measure(&mut programs, "leave", &format!("IPv{} reply", family.version()), &reply, true)?;
     }
+    group.finish();
     Ok(())
+}
+
+/// Each service has a container with its own veth pair. The change alternately drains and restores one of two containers.
+fn measure_changes(criterion: &mut Criterion, pins: &Path) -> Result<()> {
+    let mut containers = Vec::new();
+    for number in 0..=SERVICES {
+        let [high, low] = number.to_be_bytes();
+        let address = IpAddr::from([10, 10, high, low]);
+        ip(format!("link add name service{number} up type veth peer name inside{number}"))?;
+        ip(format!("neigh add {address} lladdr 02:00:00:00:00:01 dev service{number}"))?;
+        let address = SocketAddr::new(address, 8080);
+        containers.push(Backend { id: number.into(), address, weight: 1, draining: false });
+    }
+    let second = containers.pop().ok_or("there are no containers")?;
+    let mut ports: Vec<_> =
+        containers.into_iter().zip(2000..).map(|(backend, port)| exposed(port, vec![backend], Vec::new())).collect();
+    ports[0].backends.push(second);
+    let config =
+        Config { pins: pins.to_owned(), devices: vec!["eth0".to_owned()], addresses: Vec::new(), xdp: XdpMode::Off };
+    let (mut kernel, nodes) = (Kernel::open(&config)?, BTreeSet::new());
+    if let Some(unreached) = kernel.apply(&ports, &nodes)?.pop() {
+        return Err(unreached.why.into());
+    }
+    println!("maps at {SERVICES} services: {:.1} MiB", map_memory(pins)? as f64 / f64::from(1_u32 << 20));
+
+    let mut group = criterion.benchmark_group("apply");
+    group.sample_size(10);
+    group.bench_function(format!("one changed service of {SERVICES}"), |bencher| {
+        bencher.iter_custom(|rounds| {
+            let mut total = Duration::ZERO;
+            for _ in 0..rounds {
+                settle(&mut kernel).expect("the maps exist");
+                ports[0].backends[1].draining ^= true;
+                let start = Instant::now();
+                kernel.apply(&ports, &nodes).expect("it was applied before");
+                total += start.elapsed();
+            }
+            total
+        });
+    });
+    group.finish();
+    Ok(())
+}
+
+/// The bytes that the kernel accounts to the pinned maps. Before Linux 6.4 that is only an estimate.
+fn map_memory(pins: &Path) -> Result<u64> {
+    let mut total = 0;
+    for entry in fs::read_dir(pin_directory(pins)?)? {
+        let entry = entry?;
+        // The names of links contain a hyphen.
+        if entry.file_name().to_string_lossy().contains('-') {
+            continue;
+        }
+        let map = MapData::from_pin(entry.path())?;
+        let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", map.fd().as_fd().as_raw_fd()))?;
+        let bytes = info.lines().find_map(|line| line.strip_prefix("memlock:")).ok_or("a map reports no size")?;
+        total += bytes.trim().parse::<u64>()?;
+    }
+    Ok(total)
 }
 
 /// A second copy of the programs, which shares the loader's maps.
@@ -118,26 +233,18 @@ fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
     let [_, own, containers, others] = [0, 1, 2, 3].map(|column| addresses.map(|row| row[column]));
     let config =
         Config { pins: pins.to_owned(), devices: vec!["eth0".to_owned()], addresses: own.into(), xdp: XdpMode::Off };
-    let port = |port, backends, nodes| Exposed {
-        port,
-        protocol: Protocol::Tcp,
-        from: Vec::new(),
-        packets_per_second: None,
-        connections_per_second: None,
-        host_flows: true,
-        backends,
-        nodes,
-    };
     let backend = |address| Backend { id: 1, address: SocketAddr::new(address, 8080), weight: 1, draining: false };
-    let exposed = [
-        port(LOCAL_PORT, containers.map(backend).into(), Vec::new()),
-        port(RELAYED_PORT, Vec::new(), others.map(|address| Node { id: 2, address, weight: 1 }).into()),
+    let ports = [
+        exposed(LOCAL_PORT, containers.map(backend).into(), Vec::new()),
+        exposed(RELAYED_PORT, Vec::new(), others.map(|address| Node { id: 2, address, weight: 1 }).into()),
     ];
-    if let Some(unreached) = Kernel::open(&config)?.apply(&exposed, &BTreeSet::from(others))?.pop() {
+    let mut kernel = Kernel::open(&config)?;
+    if let Some(unreached) = kernel.apply(&ports, &BTreeSet::from(others))?.pop() {
         return Err(unreached.why.into());
     }
+    settle(&mut kernel)?;
 
-    let directory = fs::read_dir(pins)?.next().ok_or("nothing is pinned")??.path();
+    let directory = pin_directory(pins)?;
     let names: Vec<_> = fs::read_dir(&directory)?.flatten().flat_map(|entry| entry.file_name().into_string()).collect();
     let mut loader = EbpfLoader::new();
     for name in &names {
@@ -153,18 +260,24 @@ fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
     }
     let mut backends: Array<_, Raw<orca_ebpf::Backend>> =
         programs.map_mut("BACKENDS").ok_or("no such map")?.try_into()?;
+    let mut fronts = Vec::new();
     for index in 1..BACKENDS_MAX {
         let Raw(backend) = backends.get(&index, 0)?;
         if backend.device != 0 && !backend.is_node() {
             let endpoint = Endpoint { address: backend.front.address, port: backend.front.port };
             backends.set(index, Raw(orca_ebpf::Backend { endpoint, ..backend }), 0)?;
+            fronts.push((endpoint, Usual { front: backend.front, has_others: 0 }));
         }
+    }
+    let mut map: HashMap<_, Raw<Endpoint>, Raw<Usual>> = programs.map_mut("FRONTS").ok_or("no such map")?.try_into()?;
+    for (endpoint, usual) in fronts {
+        map.insert(Raw(endpoint), Raw(usual), 0)?;
     }
     Ok(programs)
 }
 
-/// The best of many rounds, and the program's verdict.
-fn cost(program: &mut Program, packet: &[u8]) -> Result<(Duration, &'static str)> {
+/// The time of [`REPEAT`] runs, and whether the program forwarded the packet.
+fn run(program: &mut Program, packet: &[u8]) -> Result<(Duration, bool)> {
     // `struct xdp_md` with the end of the packet and the device, and `struct __sk_buff` up to the device.
     let xdp = [0, packet.len() as u32, 0, DEVICE, 0, 0].map(u32::to_ne_bytes).concat();
     let tc = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, DEVICE].map(u32::to_ne_bytes).concat();
@@ -174,17 +287,14 @@ fn cost(program: &mut Program, packet: &[u8]) -> Result<(Duration, &'static str)
         repeat: REPEAT,
         ..TestRunOptions::new()
     };
-    let mut best = (Duration::MAX, "");
-    for _ in 0..ROUNDS {
-        let (result, verdicts) = match program {
-            Program::Xdp(program) => (program.test_run(options(xdp.as_slice()))?, [2, 3]),
-            Program::SchedClassifier(program) => (program.test_run(options(tc.as_slice()))?, [u32::MAX, 7]),
-            _ => return Err("neither an XDP nor a tc program".into()),
-        };
-        let verdict = verdicts.iter().position(|verdict| *verdict == result.return_value).ok_or("it was dropped")?;
-        best = best.min((result.duration, ["passed", "forwarded"][verdict]));
-    }
-    Ok(best)
+    let (result, verdicts) = match program {
+        Program::Xdp(program) => (program.test_run(options(xdp.as_slice()))?, [2, 3]),
+        Program::SchedClassifier(program) => (program.test_run(options(tc.as_slice()))?, [u32::MAX, 7]),
+        _ => return Err("neither an XDP nor a tc program".into()),
+    };
+    let verdict = verdicts.iter().position(|verdict| *verdict == result.return_value).ok_or("it was dropped")?;
+    // The kernel reports the mean of the runs.
+    Ok((result.duration * REPEAT, verdict == 1))
 }
 
 /// A frame with 10 bytes of payload. The programs update checksums without verifying them, so they are left at 0.

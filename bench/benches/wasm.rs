@@ -203,7 +203,7 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
     let plane = DataPlane::start(config, modules).expect("a proxy");
     let name: ServiceName = "hello/web".parse().expect("a name");
     let (replica, revision, protocol) = (ReplicaId(1), Revision(1), Default::default());
-    let backend = Backend { replica, revision, reach: Reach::Module, weight: 1, protocol };
+    let backend = Backend { replica, revision, reach: Reach::Module, routed: None, weight: 1, protocol };
     let upstream = Upstream {
         backends: vec![backend],
         absence: Absence::Starting,

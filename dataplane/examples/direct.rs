@@ -39,7 +39,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let pins = Pinned(format!("/sys/fs/bpf/orca-bench-{}", std::process::id()).into());
     let mut direct = Direct::open(&pins.0)?;
     let network = Ipv4Addr::new(10, 9, 0, 0);
-    direct.apply(&[Service { network, address: SERVICE, is_shared: false, replicas: vec![(address, 1)] }])?;
+    direct.apply(&[Service {
+        network,
+        address: SERVICE,
+        is_shared: false,
+        needs_tunnel: false,
+        replicas: vec![(address, 1)],
+    }])?;
     direct.admit(File::open(caller)?, network)?;
 
     let enter = |namespace: &str| -> io::Result<()> {

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 
-use orca_dataplane::l4::{Backend, Config, Exposed, Kernel, Protocol, XdpMode};
+use orca_dataplane::l4::{Backend, CALLS_TO_SETTLE, Config, Exposed, Kernel, Protocol, XdpMode};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let words: Vec<String> = std::env::args().skip(1).collect();
@@ -24,12 +24,16 @@ fn main() -> Result<(), Box<dyn Error>> {
         from: Vec::new(),
         packets_per_second: None,
         connections_per_second: None,
-        host_flows: true,
+        spread: false,
         nodes: Vec::new(),
         backends: vec![Backend { id: 1, address, weight: 1, draining: false }],
     };
-    match kernel.apply(&[exposed], &BTreeSet::new())?.as_slice() {
-        [] => Ok(()),
-        [unreached, ..] => Err(unreached.why.clone().into()),
+    if let Some(unreached) = kernel.apply(&[exposed], &BTreeSet::new())?.pop() {
+        return Err(unreached.why.into());
     }
+    // The state that a running agent reaches after a few seconds.
+    for _ in 0..CALLS_TO_SETTLE {
+        kernel.maintain()?;
+    }
+    Ok(())
 }

@@ -32,7 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let plane = DataPlane::start(config, Arc::new(NoModules))?;
     let name = ServiceName::new(Label::new("example")?, Label::new("server")?);
     let (replica, revision, reach) = (ReplicaId(1), Revision(1), Reach::Here(server));
-    let backend = Backend { replica, revision, reach, weight: 1, protocol };
+    let backend = Backend { replica, revision, reach, routed: None, weight: 1, protocol };
     let upstream = Upstream {
         backends: vec![backend],
         absence: Absence::Starting,

@@ -20,6 +20,7 @@ use crate::now;
 use crate::proxy::middleware::https;
 use crate::proxy::middleware::rules::RuleCompiler;
 use crate::proxy::server::accept::{WorkerCommand, WorkerListeners};
+use crate::proxy::server::client_limit::ConnectionLimit;
 use crate::proxy::server::serve::Scheme;
 use crate::proxy::server::worker::ConnectionCounts;
 use crate::proxy::server::{accept, worker};
@@ -28,6 +29,7 @@ use crate::proxy::telemetry::metrics::MetricsRegistry;
 use crate::proxy::tls::certificate::Certificates;
 use crate::proxy::tls::handshake::PROVIDER;
 use crate::proxy::transport::splice::PIPES_MAX;
+use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
 use crate::services::Services;
 
@@ -52,6 +54,7 @@ struct Shared {
     services: Services,
     access_log: Option<WriteStatus>,
     rulebook: RuleCompiler,
+    connection_limit: Arc<ConnectionLimit>,
     /// Ensures that all workers receive commands in the same order.
     ordering: tokio::sync::Mutex<()>,
     /// Whether the first tables are in use, and connections accepted.
@@ -96,8 +99,10 @@ impl DataPlane {
         };
         let access_log = log.as_ref().map(Log::fault);
         let neighbours = config.neighbours.unwrap_or_else(|| Arc::new(NoMesh));
+        let routed = RoutedReplicas::default();
         let count = config.workers.max(1);
         let sources = Arc::new(ConnectionCounts::default());
+        let connection_limit = Arc::<ConnectionLimit>::default();
         let services_book = MetricsRegistry::default();
         let mut workers = Vec::with_capacity(count);
         for index in 0..count {
@@ -113,13 +118,15 @@ impl DataPlane {
                 trusted_proxies: config.trusted_proxies.clone(),
                 modules: Arc::clone(&modules),
                 neighbours: Arc::clone(&neighbours),
+                routed: routed.clone(),
                 book: Arc::clone(&book),
                 sources: Arc::clone(&sources),
                 log: log.clone(),
                 https_port,
                 api: config.api,
             };
-            let entrance = WorkerListeners { listeners: of_worker, chooser: book.chooser() };
+            let limit = Arc::clone(&connection_limit);
+            let entrance = WorkerListeners { listeners: of_worker, chooser: book.chooser(), limit };
             let orders = spawn(index, parts, entrance).map_err(StartError::Worker)?;
             workers.push(Worker { orders, book });
         }
@@ -134,12 +141,14 @@ impl DataPlane {
             services: Services::new(
                 Arc::downgrade(&modules),
                 Arc::downgrade(&neighbours),
+                routed,
                 orders,
                 services_book,
                 config.limits.hold_time_max,
             ),
             access_log,
             rulebook: RuleCompiler::new(),
+            connection_limit,
             ordering: tokio::sync::Mutex::new(()),
             serving: tokio::sync::watch::Sender::new(false),
         })))
@@ -154,6 +163,7 @@ impl DataPlane {
     /// flight continue.
     pub async fn apply_with(&self, tables: Arc<Tables>, opened: Arc<DecryptedSecrets>) {
         let _ordered = self.0.ordering.lock().await;
+        self.0.connection_limit.set(tables.http_connections_per_second);
         let certificates = self.certificates(&tables, &opened);
         let rules = Arc::new(self.0.rulebook.read(&tables, &opened));
         let mut applied = Vec::with_capacity(self.0.workers.len());
@@ -235,6 +245,11 @@ impl DataPlane {
     /// The same tables, for requests that originate in this process.
     pub fn services(&self) -> Services {
         self.0.services.clone()
+    }
+
+    /// The limit on each client's new connections.
+    pub fn connection_limit(&self) -> Arc<ConnectionLimit> {
+        Arc::clone(&self.0.connection_limit)
     }
 
     /// Where it serves plain HTTP.

@@ -11,40 +11,48 @@
 //! source (`ebpf/src/relay.rs`).
 //!
 //! The userspace forwarder is required for connections from this host or its containers, which do not arrive on an
-//! external device. It also handles fragments and packets with IP options. A container must reply through the veth pair
-//! on which the request arrived, so a container in several networks needs its default route there.
+//! external device. It also serves clients on the node's other interfaces, where the programs only enforce the limits,
+//! and packets with IP options. A container must reply through the veth pair on which the request arrived, so a container
+//! in several networks needs its default route there.
 
-mod clsact;
+pub(crate) mod clsact;
 pub mod direct;
 mod hook;
+mod host_flows;
 pub mod lookup;
 mod network;
-mod pins;
+mod paths;
+pub(crate) mod pins;
 mod plan;
-mod tables;
+pub(crate) mod tables;
 #[cfg(test)]
 mod tests;
-mod unavailable;
+pub(crate) mod unavailable;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use aya::maps::MapError;
 use aya::programs::{SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfLoader};
 use ipnet::IpNet;
+use orca_ebpf::maglev::Index;
 pub use orca_ebpf::relay::PORTS as RELAY_PORTS;
-use orca_ebpf::{Counts, Endpoint, Port, Service};
+use orca_ebpf::{BACKENDS_MAX, Counts, Endpoint, Port, Service};
 pub use orca_ebpf::{Protocol, Reason};
 pub use orca_model::network::xdp::XdpMode;
 
 pub use self::hook::{Hook, TcAttachment};
-use self::network::{Network, ProbeHost};
+use self::host_flows::HostFlows;
+use self::network::{Network, NetworkChanges, ProbeHost};
+pub use self::paths::{PathKind, PortPath};
+use self::paths::{Reachability, RelayTarget};
 use self::pins::{AttachError, Pins};
-use self::plan::{BalancedPort, HostNetwork, MapContents, NextHop, TrackedConnections};
+use self::plan::{HostNetwork, MapContents, NextHop, TrackedConnections};
 use self::tables::{Layout, Tables};
 pub use self::unavailable::Unavailable;
 use self::unavailable::{describe, not_created, refused, unloaded};
@@ -53,6 +61,13 @@ use self::unavailable::{describe, not_created, refused, unloaded};
 static OBJECT: &[u8] = aya::include_bytes_aligned!("l4/kernel.o");
 /// Some network cards reset and renegotiate their link when an XDP program is attached.
 const RESTART_TIME_MAX: Duration = Duration::from_secs(8);
+/// The slower tasks of [`Kernel::maintain`] run once in this many calls.
+const CHECK_PERIOD: u32 = 5;
+/// After this many calls of [`Kernel::maintain`] without a change, the programs skip the socket lookup on every port that
+/// has no connection on the host.
+pub const CALLS_TO_SETTLE: u32 = 3 * CHECK_PERIOD;
+/// The tc programs that are attached to devices.
+const CLASSIFIERS: [&str; 4] = ["enter", "guard_and_enter", "leave", "limit"];
 
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -78,9 +93,33 @@ pub struct Kernel {
     programs: Ebpf,
     tables: Tables,
     held: MapContents,
+    /// The host's network configuration; `None` if it must be read again.
+    network: Option<Arc<Network>>,
+    changes: NetworkChanges,
+    /// Whether the network has changed since [`Kernel::maintain`] last reported that.
+    has_network_changed: bool,
+    /// The interfaces to which this process has attached the `limit` program, or tried to.
+    limited: BTreeSet<u32>,
+    applied: Option<Applied>,
+    /// Whether the maps have changed since the tracked connections were last read.
+    needs_cleanup: bool,
+    host_flows: HostFlows,
+    silent: BTreeSet<RelayTarget>,
+    calls_since_check: u32,
 }
 
-/// A port that clients reach on every address of this node.
+/// The input and the result of the last [`Kernel::apply`].
+#[derive(Debug)]
+struct Applied {
+    exposed: Vec<Exposed>,
+    host: HostNetwork,
+    unreached: Vec<UnreachableBackend>,
+    /// The primary external device.
+    primary: Option<u32>,
+}
+
+/// A port that clients reach on every address of this node. Without backends and nodes, the programs enforce `from` and the
+/// limits, and pass all other packets to the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exposed {
     pub port: u16,
@@ -90,10 +129,11 @@ pub struct Exposed {
     /// The rate limit per source. An idle source may send a burst of one second's worth.
     pub packets_per_second: Option<u32>,
     pub connections_per_second: Option<u32>,
-    /// Whether a host process may have connections on this port, which then stay with the host.
-    pub host_flows: bool,
+    /// Whether new clients are divided among `backends` and `nodes` by weight. The share of a node that the kernel cannot
+    /// reach passes to the host. Clients that another node has relayed always go to `backends`.
+    pub spread: bool,
     pub backends: Vec<Backend>,
-    /// The nodes that receive new clients while no local container is available.
+    /// Without `spread`, these receive new clients only while no local container is available.
     pub nodes: Vec<Node>,
 }
 
@@ -165,27 +205,55 @@ impl Kernel {
     }
 
     fn open_object(config: &Config, object: &[u8]) -> Result<Kernel, Unavailable> {
-        let network = Network::read().map_err(Unavailable::NoNetwork)?;
-        let mut devices = config.devices.clone();
-        // Other nodes relay clients to these addresses.
-        for (_, name) in config.addresses.iter().filter_map(|address| network.device_of(*address)) {
-            if !devices.contains(&name) {
-                devices.push(name);
-            }
+        // Subscribe first, so that no change is missed.
+        let changes = NetworkChanges::subscribe().map_err(Unavailable::NoNetwork)?;
+        let network = Arc::new(Network::read().map_err(Unavailable::NoNetwork)?);
+        if let Some(missing) = config.devices.iter().find(|name| network.device(name).is_none()) {
+            return Err(Unavailable::NoDevice(missing.clone()));
         }
-        let external = external(&network, &devices)?;
         let pins = Pins::open(&config.pins)?;
+        if let Err(error) = pins.inherit(orca_ebpf::COMPATIBLE_LAYOUT, tables::LAYOUTS.map(|(name, ..)| name)) {
+            tracing::warn!(%error, "cannot reuse the eBPF maps of the previous release; some connections may be reset");
+            pins.renew().map_err(refused)?;
+        }
         let mut programs = load(&pins, object, &tables::LAYOUTS)?;
-        for name in ["enter", "guard_and_enter", "leave"] {
+        for name in CLASSIFIERS {
             classifier(&mut programs, name).load().map_err(unloaded)?;
         }
         let tables = Tables::take(&mut programs).map_err(refused)?;
         let held = tables.read().map_err(refused)?;
-        let (addresses, xdp) = (config.addresses.clone(), config.xdp);
-        let mut kernel =
-            Kernel { xdp, xdp_loaded: None, hooks: Vec::new(), devices, addresses, pins, programs, tables, held };
+        let mut kernel = Kernel {
+            xdp: config.xdp,
+            xdp_loaded: None,
+            hooks: Vec::new(),
+            devices: config.devices.clone(),
+            addresses: config.addresses.clone(),
+            pins,
+            programs,
+            tables,
+            held,
+            network: Some(Arc::clone(&network)),
+            changes,
+            has_network_changed: false,
+            limited: BTreeSet::new(),
+            applied: None,
+            needs_cleanup: true,
+            host_flows: HostFlows::default(),
+            silent: BTreeSet::new(),
+            calls_since_check: 0,
+        };
+        kernel.assume_host_flows().map_err(refused)?;
+        let external = kernel.present(&network);
         kernel.attach(&network, &external).map_err(|error| Unavailable::NotAttached(error.into()))?;
         Ok(kernel)
+    }
+
+    /// Replaces [`Config::devices`] in the next [`Kernel::apply`]. An empty list is ignored, because a default route may be
+    /// absent only briefly.
+    pub fn set_devices(&mut self, devices: Vec<String>) {
+        if !devices.is_empty() {
+            self.devices = devices;
+        }
     }
 
     /// The hook of each external device.
@@ -203,7 +271,9 @@ impl Kernel {
         if self.xdp == mode {
             return Ok(());
         }
-        let network = Network::read().map_err(ApplyError::Network)?;
+        let network = self.network()?;
+        // This may also attach the programs to a new device.
+        self.assume_host_flows()?;
         let before = std::mem::replace(&mut self.xdp, mode);
         let attached = self.attach(&network, &self.present(&network));
         attached.map_err(|source| {
@@ -220,64 +290,76 @@ impl Kernel {
         exposed: &[Exposed],
         nodes: &BTreeSet<IpAddr>,
     ) -> Result<Vec<UnreachableBackend>, ApplyError> {
-        let network = Network::read().map_err(ApplyError::Network)?;
+        self.applied = None;
+        let network = self.network()?;
         let (veths, unreached) = self.find_veths(&network, exposed)?;
         let external = self.present(&network);
-        let watched = self.pins.devices("enter").map_err(ApplyError::Pins)?;
-        // A device that was removed and recreated counts as a new device.
-        if external.iter().any(|(device, _)| !watched.contains(device)) {
-            let attached = self.attach(&network, &external);
-            attached.map_err(|source| ApplyError::Attach { device: self.devices.join("`, `"), source })?;
-        }
-        // Unlike a link, a filter is lost when another program replaces the device's qdisc.
-        for hook in self.hooks.iter().filter(|hook| hook.tc == TcAttachment::Clsact) {
-            let Some((device, _)) = network.device(&hook.device) else { continue };
-            let program = classifier(&mut self.programs, entry_program(hook.is_xdp));
-            let attached = self.pins.attach("enter", (device, &hook.device), program);
-            attached.map_err(|source| ApplyError::Attach { device: hook.device.clone(), source })?;
-        }
+        self.ensure_attached(&network, &external)?;
         let external: Vec<u32> = external.into_iter().map(|(device, _)| device).collect();
+        self.limit_other_interfaces(&network, &external).map_err(ApplyError::Pins)?;
         let ways = self.ways(&network, &external, exposed);
-        let around = HostNetwork::new(&network, &external, veths).with_nodes(nodes, ways);
-        let has_moving = self.held.services.values().any(|balanced| balanced.slots.iter().any(|slot| slot.is_moving()));
-        // Only ports that have a local container again can stop having relayed clients.
-        let has_container = |port: &Port| {
-            let mut with = exposed.iter().filter(|exposed| !exposed.backends.is_empty());
-            with.any(|exposed| (exposed.protocol, exposed.port) == outside(port))
-        };
-        let is_relayed = |(port, balanced): (&Port, &BalancedPort)| {
-            balanced.service.flags & Service::RELAYED != 0 && has_container(port)
-        };
-        let remembered = TrackedConnections {
-            slots: if has_moving { self.tables.tracked()? } else { BTreeSet::new() },
-            relayed: match self.held.services.iter().any(is_relayed) {
-                true => self.tables.relayed()?,
-                false => BTreeSet::new(),
-            },
-        };
-        let mut new = plan::plan(&self.held, exposed, &around, &remembered)?;
+        let host = HostNetwork::new(&network, &external, veths).with_nodes(nodes, ways);
+        // Retired indices must not cause a shortage.
+        if self.held.backends.len() + self.held.retired.len() > BACKENDS_MAX as usize / 2 {
+            self.tables.release(&mut self.held)?;
+        }
+        let new = plan::plan(&self.held, exposed, &host, None)?;
         // A container must not receive packets whose replies would not be rewritten.
         let leaving: BTreeSet<u32> =
             new.backends.values().filter(|backend| !backend.is_node()).map(|backend| backend.device).collect();
-        let attached = self.pins.devices("leave").map_err(ApplyError::Pins)?;
-        for device in leaving.iter().filter(|device| !attached.contains(device)) {
+        let attached = BTreeSet::from_iter(self.pins.devices("leave").map_err(ApplyError::Pins)?);
+        for device in leaving.difference(&attached) {
             let name = network.devices.get(device).map(|device| device.name.clone()).unwrap_or_default();
             let leave = classifier(&mut self.programs, "leave");
             self.pins
                 .attach("leave", (*device, &name), leave)
                 .map_err(|source| ApplyError::Attach { device: name, source })?;
         }
-        if let Err(error) = self.tables.write(&self.held, &mut new) {
-            // A partial write is valid, but the actual contents must be read back.
-            self.held = self.tables.read()?;
-            return Err(error.into());
-        }
-        self.held = new;
-        for device in attached.iter().filter(|device| !leaving.contains(device)) {
+        self.needs_cleanup |= new != self.held;
+        self.write(new)?;
+        for device in attached.difference(&leaving) {
             self.pins.detach("leave", *device).map_err(ApplyError::Pins)?;
         }
         self.pins.settle().map_err(ApplyError::Pins)?;
+        let primary = external.first().copied();
+        self.applied = Some(Applied { exposed: exposed.to_vec(), host, unreached: unreached.clone(), primary });
         Ok(unreached)
+    }
+
+    /// Does the work that [`Kernel::apply`] defers; call it about once a second. Returns true if the host's network or the
+    /// path of a port has changed, and the ports should be applied again.
+    pub fn maintain(&mut self) -> Result<bool, ApplyError> {
+        self.poll_changes()?;
+        let mut has_changed = false;
+        self.calls_since_check += 1;
+        if self.calls_since_check >= CHECK_PERIOD {
+            self.calls_since_check = 0;
+            self.clean_up()?;
+            self.host_flows.check(&mut self.tables, &mut self.held)?;
+            let mut silent = BTreeSet::new();
+            for (index, target) in self.relay_targets() {
+                if self.tables.is_silent(index)? {
+                    silent.insert(target);
+                }
+            }
+            has_changed = silent != self.silent;
+            self.silent = silent;
+        }
+        Ok(std::mem::take(&mut self.has_network_changed) || has_changed)
+    }
+
+    /// The path of each port of the last successful [`Kernel::apply`].
+    pub fn paths(&self) -> Vec<PortPath> {
+        let Some(applied) = &self.applied else { return Vec::new() };
+        let relayed: BTreeSet<_> = self.relay_targets().into_iter().map(|(_, target)| target).collect();
+        let reachability = Reachability {
+            unreached: &applied.unreached,
+            next_hops: &applied.host.ways,
+            relayed: &relayed,
+            silent: &self.silent,
+            primary: applied.primary.zip(self.hooks.first()),
+        };
+        applied.exposed.iter().map(|exposed| reachability.path(exposed)).collect()
     }
 
     /// The containers in the maps, each with its exposed port. After a restart, these are the previous process's
@@ -320,9 +402,129 @@ impl Kernel {
         })
     }
 
-    /// The external devices that exist.
+    fn poll_changes(&mut self) -> Result<(), ApplyError> {
+        if self.changes.take().map_err(ApplyError::Network)? {
+            (self.network, self.has_network_changed) = (None, true);
+        }
+        Ok(())
+    }
+
+    /// The host's current network configuration.
+    fn network(&mut self) -> Result<Arc<Network>, ApplyError> {
+        self.poll_changes()?;
+        let network = match self.network.take() {
+            Some(network) => network,
+            None => Arc::new(Network::read().map_err(ApplyError::Network)?),
+        };
+        self.network = Some(Arc::clone(&network));
+        Ok(network)
+    }
+
+    fn write(&mut self, mut new: MapContents) -> Result<(), MapError> {
+        if let Err(error) = self.tables.write(&self.held, &mut new) {
+            // A partial write is valid, but the actual contents must be read back.
+            self.held = self.tables.read()?;
+            return Err(error);
+        }
+        self.held = new;
+        Ok(())
+    }
+
+    /// Frees the entries of removed backends, settles the slots that no longer move, and stops looking up relayed
+    /// connections on ports that have none left.
+    fn clean_up(&mut self) -> Result<(), ApplyError> {
+        let Some(applied) = self.applied.as_ref().filter(|_| self.needs_cleanup) else { return Ok(()) };
+        self.tables.release(&mut self.held)?;
+        let mut tracked = TrackedConnections::default();
+        if self.held.services.values().any(|balanced| balanced.slots.is_moving) {
+            tracked.slots = self.tables.tracked()?;
+        }
+        // Only ports that have a local container again can stop having relayed clients.
+        let both = Service::LOCAL | Service::RELAYED;
+        if self.held.services.values().any(|balanced| balanced.service.flags & both == both) {
+            tracked.relayed = self.tables.relayed()?;
+        }
+        let new = plan::plan(&self.held, &applied.exposed, &applied.host, Some(&tracked))?;
+        self.write(new)?;
+        self.needs_cleanup = false;
+        Ok(())
+    }
+
+    /// The nodes in the maps, each with its backend index.
+    fn relay_targets(&self) -> Vec<(Index, RelayTarget)> {
+        let mut targets = Vec::new();
+        for (index, node) in self.held.backends.iter().filter(|(_, backend)| backend.is_node()) {
+            let (protocol, port) = outside(&node.endpoint.port);
+            targets.push((*index, (protocol, port, plan::to_ip(node.endpoint.address))));
+        }
+        targets
+    }
+
+    /// Makes the programs look for host sockets on all ports, because the host may have accepted connections that the
+    /// programs did not see.
+    fn assume_host_flows(&mut self) -> Result<(), MapError> {
+        for (port, balanced) in &self.held.services {
+            if port.protocol == Protocol::Tcp.number() {
+                self.tables.set_passed_syn(&balanced.service, true)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The external devices that exist: the configured ones, then those on which other nodes reach this one.
     fn present(&self, network: &Network) -> Vec<(u32, String)> {
-        self.devices.iter().filter_map(|name| Some((network.device(name)?.0, name.clone()))).collect()
+        let configured = self.devices.iter().filter_map(|name| Some((network.device(name)?.0, name.clone())));
+        let mut external = Vec::new();
+        for device in configured.chain(self.addresses.iter().filter_map(|address| network.device_of(*address))) {
+            if !external.contains(&device) {
+                external.push(device);
+            }
+        }
+        external
+    }
+
+    /// Attaches the programs again if the external devices have changed or may have lost them.
+    fn ensure_attached(&mut self, network: &Network, external: &[(u32, String)]) -> Result<(), ApplyError> {
+        let attached = self.pins.devices("enter").map_err(ApplyError::Pins)?;
+        // A device that was removed and recreated has a new index.
+        let is_current = external.iter().all(|(device, _)| attached.contains(device))
+            && external.iter().map(|(_, name)| name).eq(self.hooks.iter().map(|hook| &hook.device));
+        if !is_current || self.hooks.iter().any(|hook| hook.tc == TcAttachment::Clsact) {
+            self.assume_host_flows()?;
+        }
+        if !is_current {
+            let attached = self.attach(network, external);
+            return attached.map_err(|source| ApplyError::Attach { device: self.devices.join("`, `"), source });
+        }
+        // Unlike a link, a filter is lost when another program replaces the device's qdisc.
+        for ((device, name), hook) in external.iter().zip(&self.hooks) {
+            if hook.tc == TcAttachment::Clsact {
+                let program = classifier(&mut self.programs, entry_program(hook.is_xdp));
+                let attached = self.pins.attach("enter", (*device, name), program);
+                attached.map_err(|source| ApplyError::Attach { device: name.clone(), source })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Attaches the `limit` program to exactly the interfaces that are not external.
+    fn limit_other_interfaces(&mut self, network: &Network, external: &[u32]) -> io::Result<()> {
+        let mut interfaces = network.interfaces();
+        interfaces.retain(|device, _| !external.contains(device));
+        for (device, name) in interfaces.iter().filter(|(device, _)| !self.limited.contains(*device)) {
+            // Clients on this interface are served by the forwarder, which also enforces the limits.
+            if let Err(error) = self.pins.attach("limit", (*device, *name), classifier(&mut self.programs, "limit")) {
+                tracing::warn!(
+                    device = *name,
+                    error = describe(&error),
+                    "cannot enforce limits with eBPF on an interface"
+                );
+            }
+        }
+        self.limited = interfaces.into_keys().collect();
+        let attached = self.pins.devices("limit")?;
+        let mut unwanted = attached.into_iter().filter(|device| !self.limited.contains(device));
+        unwanted.try_for_each(|device| self.pins.detach("limit", device))
     }
 
     /// Attaches the programs to exactly the external devices. Programs on container devices are replaced.
@@ -382,16 +584,15 @@ impl Kernel {
     }
 
     /// The next hops for relaying clients to other nodes. To be recognized there, packets must come from an address of
-    /// this node that the others know, and replies must return through an attached device. A path with a smaller MTU
-    /// than the clients' is left to the host, which can fragment packets.
+    /// this node that the others know, and replies must return through an attached device.
     fn ways(&self, network: &Network, external: &[u32], exposed: &[Exposed]) -> BTreeMap<IpAddr, NextHop> {
         let mtu = |device: &u32| network.devices.get(device).map_or(0, |device| device.mtu);
-        let usual = external.first().map_or(0, mtu);
+        let client_mtu = external.first().map_or(0, mtu);
         let way = |address: IpAddr| {
             // Skips addresses without a route.
             let from = network::source_for(address).ok().filter(|from| self.addresses.contains(from))?;
             let (device, _) = network.device_of(from)?;
-            (external.contains(&device) && mtu(&device) >= usual).then_some((address, NextHop { device, from }))
+            external.contains(&device).then_some((address, NextHop { device, from, mtu: mtu(&device), client_mtu }))
         };
         let nodes: BTreeSet<IpAddr> =
             exposed.iter().flat_map(|exposed| &exposed.nodes).map(|node| node.address).collect();
@@ -437,16 +638,8 @@ fn outside(port: &Port) -> (Protocol, u16) {
     (if is_tcp { Protocol::Tcp } else { Protocol::Udp }, u16::from_be(port.port))
 }
 
-fn external(network: &Network, names: &[String]) -> Result<Vec<(u32, String)>, Unavailable> {
-    let find = |name: &String| {
-        let (device, _) = network.device(name).ok_or_else(|| Unavailable::NoDevice(name.clone()))?;
-        Ok((device, name.clone()))
-    };
-    names.iter().map(find).collect()
-}
-
 /// Loads an object with the pinned maps, or with new ones if they are incompatible.
-fn load(pins: &Pins, object: &[u8], layouts: &[Layout]) -> Result<Ebpf, Unavailable> {
+pub(crate) fn load(pins: &Pins, object: &[u8], layouts: &[Layout]) -> Result<Ebpf, Unavailable> {
     let once = || {
         let mut loader = EbpfLoader::new();
         for (name, ..) in layouts {
@@ -465,7 +658,7 @@ fn load(pins: &Pins, object: &[u8], layouts: &[Layout]) -> Result<Ebpf, Unavaila
     Ok(once()?.0)
 }
 
-fn classifier<'a>(programs: &'a mut Ebpf, name: &str) -> &'a mut SchedClassifier {
+pub(crate) fn classifier<'a>(programs: &'a mut Ebpf, name: &str) -> &'a mut SchedClassifier {
     let program = programs.program_mut(name).expect("the object has it");
     program.try_into().expect("it is of this kind")
 }

@@ -1,5 +1,5 @@
 //! The data plane of a node: the HTTP proxy in front of every service ([`DataPlane`]), replica selection for calls between
-//! services ([`Services`]), and TCP and UDP load balancing in the kernel ([`l4`]).
+//! services ([`Services`]), TCP and UDP load balancing in the kernel ([`l4`]), and the [`tunnel`] between nodes.
 //!
 //! It receives complete [routing tables](orca_model::route::Tables) and reports traffic metrics. It makes no decisions
 //! about the cluster.
@@ -13,6 +13,7 @@ pub mod mesh;
 pub mod netlink;
 mod proxy;
 mod services;
+pub mod tunnel;
 
 /// Internals that are exported only for `bench/benches/edge.rs`.
 #[doc(hidden)]
@@ -33,6 +34,7 @@ pub use self::listeners::{Listeners, StartError, listen_on};
 pub use self::proxy::protocol::body::{Body, BodyError};
 pub use self::proxy::protocol::header::strip as strip_hop_fields;
 pub use self::proxy::routing::retry::Attempts;
+pub use self::proxy::server::client_limit::{ClientLimiter, ClientRate, ConnectionLimit};
 pub use self::proxy::server::listen::Families;
 pub use self::proxy::telemetry::metrics::InFlightGuard;
 pub use self::proxy::upstream::wasm::{CallResult, ModuleError, ModuleResponse, Modules, NoModules, WhenBusy};

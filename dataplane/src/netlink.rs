@@ -1,5 +1,5 @@
-//! A synchronous client for the kernel's routing netlink interface. Each request opens its own socket, so it applies to
-//! the network namespace of the calling thread.
+//! A synchronous client for the kernel's routing and generic netlink interfaces. Each request opens its own socket, so it
+//! applies to the network namespace of the calling thread.
 //!
 //! Dumps are returned undecoded. Decoding a whole message fails if one attribute is invalid, such as a device alias that
 //! is not UTF-8, so callers decode only the attributes that they use.
@@ -10,12 +10,12 @@ use std::net::Ipv4Addr;
 use ipnet::Ipv4Net;
 use netlink_packet_core::{
     ErrorBuffer, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NLM_F_REQUEST, NLMSG_ALIGNTO, NLMSG_DONE,
-    NLMSG_ERROR, NetlinkBuffer, NetlinkMessage, NlaBuffer, NlasIterator,
+    NLMSG_ERROR, NetlinkBuffer, NetlinkMessage, NetlinkSerializable, NlaBuffer, NlasIterator,
 };
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
+use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_ROUTE};
 
 /// Larger than any datagram of a dump.
 const BUFFER_SIZE: usize = 64 << 10;
@@ -41,12 +41,23 @@ pub fn replace_local_route(range: Ipv4Net, source: Ipv4Addr) -> io::Result<()> {
 
 /// Requests a change and waits for its acknowledgement. A rejection is returned as the kernel's error number.
 pub(crate) fn execute(request: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
-    exchange(request, NLM_F_ACK | flags).map(drop)
+    exchange(NETLINK_ROUTE, request.into(), NLM_F_ACK | flags).map(drop)
+}
+
+/// Returns the payload of one object.
+pub(crate) fn get(request: RouteNetlinkMessage) -> io::Result<Vec<u8>> {
+    exchange(NETLINK_ROUTE, request.into(), NLM_F_ACK)?.pop().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
 /// Lists objects, and returns the payload of each: a fixed header followed by attributes.
 pub(crate) fn dump(request: RouteNetlinkMessage) -> io::Result<Vec<Vec<u8>>> {
-    exchange(request, NLM_F_DUMP)
+    exchange(NETLINK_ROUTE, request.into(), NLM_F_DUMP)
+}
+
+/// Sends a generic netlink request, and returns the payloads of the response. The flags must request a dump or an
+/// acknowledgement.
+pub(crate) fn generic(request: NetlinkMessage<impl NetlinkSerializable>, flags: u16) -> io::Result<Vec<Vec<u8>>> {
+    exchange(NETLINK_GENERIC, request, flags)
 }
 
 /// The attributes that follow a header of the given length.
@@ -54,13 +65,16 @@ pub(crate) fn attributes(payload: &[u8], header_length: usize) -> impl Iterator<
     NlasIterator::new(payload.get(header_length..).unwrap_or_default()).map_while(Result::ok)
 }
 
-fn exchange(request: RouteNetlinkMessage, flags: u16) -> io::Result<Vec<Vec<u8>>> {
-    let mut request: NetlinkMessage<RouteNetlinkMessage> = request.into();
+fn exchange(
+    protocol: isize,
+    mut request: NetlinkMessage<impl NetlinkSerializable>,
+    flags: u16,
+) -> io::Result<Vec<Vec<u8>>> {
     request.header.flags = NLM_F_REQUEST | flags;
     request.finalize();
     let mut encoded = vec![0; request.buffer_len()];
     request.serialize(&mut encoded);
-    let socket = Socket::new(NETLINK_ROUTE)?;
+    let socket = Socket::new(protocol)?;
     socket.send(&encoded, 0)?;
 
     let mut payloads = Vec::new();

@@ -5,14 +5,15 @@
 //! Callers run on any thread, so this table is shared, whereas each worker has its own. The lock is held for one
 //! selection.
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use http::StatusCode;
-use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
+use ipnet::Ipv4Net;
+use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::symptoms::{Observation, Observations};
 use orca_model::report::traffic::Traffic;
 use orca_model::route::Tables;
@@ -31,6 +32,7 @@ use crate::proxy::server::accept::WorkerCommand;
 use crate::proxy::telemetry::metrics::{
     Cell, FinishedRequest, InFlightGuard, MetricsRegistry, ReplicaTraffic, TrafficKind,
 };
+use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::target::Target;
 use crate::proxy::upstream::wasm::{CallResult, Modules, NoModules, WhenBusy};
 
@@ -75,6 +77,7 @@ struct Shared {
     modules: Weak<dyn Modules>,
     /// Weak, because the connector holds a reference to this state.
     neighbours: Weak<dyn MeshConnector>,
+    routed: RoutedReplicas,
     /// The proxy's workers. They stop when the last strong sender is dropped.
     workers: Vec<WeakUnboundedSender<WorkerCommand>>,
 }
@@ -101,6 +104,9 @@ struct Table {
     replicas: HashMap<ReplicaId, Arc<Replica>>,
     /// The replicas on this node.
     here: HashMap<ReplicaId, LocalTarget>,
+    aliases: BTreeMap<ServiceName, ServiceName>,
+    /// The container addresses of all nodes, which this node reaches through the tunnel.
+    blocks: Vec<Ipv4Net>,
 }
 
 #[derive(Debug)]
@@ -137,7 +143,14 @@ impl fmt::Debug for Shared {
 impl Default for Services {
     fn default() -> Services {
         let (modules, neighbours) = (Weak::<NoModules>::new(), Weak::<NoMesh>::new());
-        Services::new(modules, neighbours, Vec::new(), MetricsRegistry::default(), Duration::ZERO)
+        Services::new(
+            modules,
+            neighbours,
+            RoutedReplicas::default(),
+            Vec::new(),
+            MetricsRegistry::default(),
+            Duration::ZERO,
+        )
     }
 }
 
@@ -145,6 +158,7 @@ impl Services {
     pub(crate) fn new(
         modules: Weak<dyn Modules>,
         neighbours: Weak<dyn MeshConnector>,
+        routed: RoutedReplicas,
         workers: Vec<WeakUnboundedSender<WorkerCommand>>,
         registry: MetricsRegistry,
         hold_time_max: Duration,
@@ -160,6 +174,7 @@ impl Services {
             began,
             modules,
             neighbours,
+            routed,
             workers,
         }))
     }
@@ -208,16 +223,23 @@ impl Services {
         table.services.iter().find(|(_, service)| has_it(service)).map(|(name, _)| name.clone())
     }
 
-    /// Whether there is a service of this name, with or without replicas, that this project may use. A service
-    /// that it may not use is counted as a denied call.
-    pub fn has(&self, service: &ServiceName, project: &Label) -> bool {
+    /// The service with this name or alias, with or without replicas, if this project may use it. A service that it may
+    /// not use is counted as a denied call. An alias is valid only within its project.
+    pub fn resolve(&self, name: &ServiceName, project: &Label) -> Option<ServiceName> {
         let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
-        let Some(found) = table.services.get(service) else { return false };
-        let is_allowed = found.internal || service.project == *project;
+        let service = table.aliases.get(name).filter(|_| name.project == *project).unwrap_or(name);
+        let is_allowed = table.services.get(service)?.internal || service.project == *project;
         if !is_allowed {
             self.observe(Observation::Denied { caller: project.clone(), target: service.clone() });
         }
-        is_allowed
+        is_allowed.then(|| service.clone())
+    }
+
+    /// Whether an address is in the container block of any node. The tunnel lets this process reach every project there.
+    pub fn is_container_address(&self, address: IpAddr) -> bool {
+        let IpAddr::V4(address) = address.to_canonical() else { return false };
+        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        table.blocks.iter().any(|block| block.contains(&address))
     }
 
     /// Counts an event for the node's report.
@@ -250,6 +272,9 @@ impl Services {
         let now = millis_since(self.0.began);
         let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
         let mut backends: Vec<&Backend> = table.services.get(service)?.backends.iter().collect();
+        if !matches!(purpose, Purpose::L4(_)) {
+            backends.retain(|backend| !backend.target.is_portless());
+        }
         let is_local = |backend: &&Backend| backend.target.node().is_none();
         if purpose == Purpose::LocalRequest && backends.iter().any(is_local) {
             backends.retain(is_local);
@@ -307,7 +332,8 @@ impl Services {
 
     /// Switches to these tables. When this returns, earlier tables are no longer used.
     pub(crate) fn apply(&self, tables: &Tables) {
-        let Shared { table, changed, registry, hold_time_max, .. } = &*self.0;
+        let Shared { table, changed, registry, hold_time_max, routed, .. } = &*self.0;
+        routed.apply(tables);
         let new = Table::new(tables, &table.read().unwrap_or_else(PoisonError::into_inner), registry, *hold_time_max);
         *table.write().unwrap_or_else(PoisonError::into_inner) = new;
         changed.notify_waiters();
@@ -332,7 +358,7 @@ impl Table {
                 let place = match target {
                     Target::Address(address) => Some(LocalTarget::Address(address)),
                     Target::Module => Some(LocalTarget::Module),
-                    Target::Via(_) => None,
+                    Target::Via(_) | Target::Routed(..) => None,
                 };
                 here.extend(place.map(|place| (id, place)));
                 let replica = replicas.entry(id).or_insert_with(|| match before.replicas.get(&id) {
@@ -347,7 +373,11 @@ impl Table {
             let (internal, measured) = (upstream.endpoint.internal, upstream.measured.then(|| registry.unserved(name)));
             services.insert(name.clone(), Service { backends, hold, is_replaced, internal, measured });
         }
-        Table { services, replicas, here }
+        let mut blocks = Vec::new();
+        if let Some(overlay) = &tables.overlay {
+            blocks.extend(overlay.peers.values().map(|peer| peer.block).chain([overlay.block]));
+        }
+        Table { services, replicas, here, aliases: tables.aliases.clone(), blocks }
     }
 }
 
@@ -362,10 +392,12 @@ impl SelectedReplica {
 
     /// Its address, if it has one on this node.
     pub fn address(&self) -> Option<SocketAddr> {
-        match self.target {
-            Target::Address(address) => Some(address),
-            Target::Module | Target::Via(_) => None,
-        }
+        self.target.address().filter(|_| self.target.node().is_none())
+    }
+
+    /// The address at which it receives datagrams from this node, locally or through the tunnel.
+    pub fn datagram_address(&self) -> Option<SocketAddr> {
+        self.target.address()
     }
 
     /// Whether it is a module of this node, which is [called](SelectedReplica::call); a connection is made to all others.
@@ -388,22 +420,33 @@ impl SelectedReplica {
                 stream.set_nodelay(true)?;
                 Ok(Box::new(stream))
             }
-            Target::Via(node) => match self.services.neighbours.upgrade() {
-                Some(neighbours) => {
-                    let began = Instant::now();
-                    loop {
-                        let connected = neighbours.connect(node, self.replica.id, channel, port).await;
-                        let is_restarting = connected.as_ref().is_err_and(|error| error.kind() == RESTARTING);
-                        if !is_restarting || !self.is_only_node() || began.elapsed() >= RESTART_WAIT_MAX {
-                            return connected;
-                        }
-                        drop(connected);
-                        tokio::time::sleep(RESTART_POLL).await;
+            Target::Via(node) | Target::Routed(node, _) => {
+                let began = Instant::now();
+                loop {
+                    let connected = self.connect_to_node(node, channel, port).await;
+                    let is_restarting = connected.as_ref().is_err_and(|error| error.kind() == RESTARTING);
+                    if !is_restarting || !self.is_only_node() || began.elapsed() >= RESTART_WAIT_MAX {
+                        return connected;
                     }
+                    drop(connected);
+                    tokio::time::sleep(RESTART_POLL).await;
                 }
-                None => NoMesh.connect(node, self.replica.id, channel, port).await,
-            },
+            }
             Target::Module => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
+    /// Connects through the tunnel if possible, and otherwise through the mesh.
+    async fn connect_to_node(&self, node: NodeId, channel: Channel, port: Option<u16>) -> io::Result<Box<dyn Duplex>> {
+        if let (Target::Routed(_, address), Channel::Stream) = (self.target, channel) {
+            let address = SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
+            if let Some(stream) = self.services.routed.connect(address).await {
+                return Ok(stream);
+            }
+        }
+        match self.services.neighbours.upgrade() {
+            Some(neighbours) => neighbours.connect(node, self.replica.id, channel, port).await,
+            None => NoMesh.connect(node, self.replica.id, channel, port).await,
         }
     }
 
@@ -412,7 +455,7 @@ impl SelectedReplica {
         let table = self.services.table.read().unwrap_or_else(PoisonError::into_inner);
         table.services.values().any(|Service { backends, .. }| {
             backends.iter().any(|backend| backend.replica.id == self.replica.id)
-                && backends.iter().all(|backend| backend.target == self.target)
+                && backends.iter().all(|backend| backend.target.node() == self.target.node())
         })
     }
 

@@ -19,9 +19,10 @@ mod world;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread;
+use std::{fs, thread};
 
-use orca_dataplane::l4::{Exposed, Kernel, Protocol, Reason, XdpMode};
+use orca_dataplane::l4::{CALLS_TO_SETTLE, Exposed, Kernel, PathKind, Protocol, Reason, XdpMode};
+use orca_ebpf::{COMPATIBLE_LAYOUT, LAYOUT};
 use world::*;
 
 #[test]
@@ -113,6 +114,9 @@ fn no_connection_breaks_while_everything_changes() {
             old.iter_mut().rev().take(8).for_each(|connection| drop(connection.hello()));
             exposed.backends.iter_mut().for_each(|backend| backend.draining = backend.id == draining);
             world.apply(&mut kernel, &[exposed.clone()]);
+            for _ in 0..CALLS_TO_SETTLE {
+                world.node.inside(|| kernel.maintain()).unwrap();
+            }
             if draining == 0 {
                 drop(kernel);
                 kernel = world.kernel();
@@ -179,9 +183,12 @@ fn connections_that_the_host_has_taken_stay_with_it() {
     let mut kernel = world.kernel();
     let mut old = world.connect(CLIENT, NODE);
     assert_eq!(old.hello().0, "host");
-    world.apply(&mut kernel, &[Exposed { host_flows: true, ..world.exposed(Protocol::Tcp) }]);
+    world.apply(&mut kernel, &[world.exposed(Protocol::Tcp)]);
     old.echo();
     assert_ne!(world.connect(CLIENT, NODE).hello().0, "host");
+    for _ in 0..2 * CALLS_TO_SETTLE {
+        world.node.inside(|| kernel.maintain()).unwrap();
+    }
     old.echo();
     Kernel::remove(&world.config.pins).unwrap();
     assert_eq!(world.connect(CLIENT, NODE).hello().0, "host");
@@ -200,6 +207,68 @@ fn a_client_of_another_address_gets_its_answers_from_there() {
         assert_eq!(connection.hello().1, CLIENT, "{node}:{port}");
         connection.echo();
     }
+}
+
+#[test]
+fn large_datagrams_pass_in_both_directions() {
+    let Some(world) = World::new() else { return };
+    world.node.forward(false);
+    let mut kernel = world.kernel();
+    world.apply(&mut kernel, &[world.exposed(Protocol::Udp)]);
+    for (client, node) in [(CLIENT, NODE), (CLIENT, SECOND_NODE), (CLIENT_V6, NODE_V6)] {
+        world.client.echo_fragments(client, node);
+    }
+}
+
+#[test]
+fn a_port_of_the_host_is_limited_on_new_addresses_and_other_interfaces() {
+    let Some(world) = World::new() else { return };
+    let mut kernel = world.kernel();
+    let exposed = [Exposed { backends: Vec::new(), connections_per_second: Some(1), ..world.exposed(Protocol::Tcp) }];
+    world.apply(&mut kernel, &exposed);
+    world.node.inside(|| kernel.maintain()).unwrap();
+    world.node.ip("addr add 192.0.2.5/24 dev eth0");
+    world.node.cable("eth1", &world.client, "eth1");
+    world.node.ip("addr add 198.51.100.1/24 dev eth1");
+    world.client.ip("addr add 198.51.100.2/24 dev eth1");
+    assert!(world.node.inside(|| kernel.maintain()).unwrap());
+    world.apply(&mut kernel, &exposed);
+    assert_eq!(kernel.paths()[0].kind, PathKind::Userspace);
+    let dropped = |kernel: &Kernel| kernel.counters().unwrap()[0].drops.iter().map(|(_, count)| count).sum::<u64>();
+    for (client, node) in [(CLIENT, v4([192, 0, 2, 5])), (v4([198, 51, 100, 2]), v4([198, 51, 100, 1]))] {
+        let (_host, before) = (world.node.serve("host", node, PORT), dropped(&kernel));
+        assert_eq!(world.connect(client, node).hello().0, "host");
+        assert!((0..6).any(|_| world.try_connect(client, node, PORT).is_err()), "{node}");
+        assert!(dropped(&kernel) > before, "{node}");
+    }
+}
+
+#[test]
+fn connections_survive_an_upgrade_from_the_compatible_layout() {
+    let Some(world) = World::new() else { return };
+    let mut kernel = world.kernel();
+    let mut exposed = world.exposed(Protocol::Tcp);
+    world.apply(&mut kernel, &[exposed.clone()]);
+    let mut open: Vec<_> = (0..16).map(|_| world.connect(CLIENT, SECOND_NODE)).collect();
+    open.iter_mut().for_each(|connection| drop(connection.hello()));
+    // New maps would send the connections of the draining container to the other one.
+    exposed.backends.iter_mut().for_each(|backend| backend.draining = backend.id == 1);
+    world.apply(&mut kernel, &[exposed.clone()]);
+    drop(kernel);
+
+    let current = fs::read_dir(&world.config.pins).unwrap().next().unwrap().unwrap().path();
+    let namespace = current.file_name().unwrap().to_str().unwrap().strip_prefix(&format!("{LAYOUT}-")).unwrap();
+    let earlier = current.with_file_name(format!("{COMPATIBLE_LAYOUT}-{namespace}"));
+    fs::rename(&current, &earlier).unwrap();
+    for added in ["DISTANT", "DRAINING", "SHARES", "PASSED_SYNS", "UDP_FLOWS", "FRAGMENTS"] {
+        fs::remove_file(earlier.join(added)).unwrap();
+    }
+    let mut kernel = world.kernel();
+    open.iter_mut().for_each(Connection::echo);
+    world.apply(&mut kernel, &[exposed]);
+    assert!(!earlier.exists());
+    open.iter_mut().for_each(Connection::echo);
+    assert_eq!(world.connect(CLIENT, NODE).hello().0, "b");
 }
 
 #[test]

@@ -11,8 +11,11 @@ use crate::gcra::{self, Cells};
 use crate::hash;
 use crate::maglev::{Index, SLOTS, Slot};
 pub use crate::packet::Packet;
-use crate::relay::{self, Relays};
-use crate::{Address, Allowed, Backend, Endpoint, Flow, Front, Inner, Place, Port, Reason, Relay, Service, Usual};
+use crate::relay::{self, List, Relays};
+use crate::spread;
+use crate::{
+    Address, Allowed, Backend, Endpoint, Flow, Front, Inner, Place, Port, Reason, Relay, Service, UdpFlow, Usual,
+};
 
 /// The tables, and what else must be asked of the kernel.
 pub trait Tables: Cells + Relays {
@@ -22,16 +25,28 @@ pub trait Tables: Cells + Relays {
     fn is_allowed(&self, key: &Allowed) -> bool;
     fn slot(&self, ring: u32, slot: u32) -> Slot;
     fn backend(&self, index: Index) -> Option<&Backend>;
+    /// Whether a backend accepts no new clients.
+    fn is_draining(&self, index: Index) -> bool;
+    /// A slot of the port's [`spread::Shares`].
+    fn share(&self, service: &Service, slot: u32) -> Index;
+    fn udp_flow(&self, flow: &Flow) -> Option<&UdpFlow>;
+    fn set_udp_flow(&self, flow: &Flow, entry: &UdpFlow);
     /// Who has a connection of a moving slot, if it is remembered.
     fn tracked(&self, flow: &Flow) -> Option<Index>;
     fn track(&self, flow: &Flow, backend: Index);
     /// What a client sees in place of a container, if it is not what most see.
     fn other_front(&self, flow: &Inner) -> Option<&Front>;
     fn set_other_front(&self, flow: &Inner, front: &Front);
+    fn remove_other_front(&self, flow: &Inner);
     /// What clients see in place of a container, if it is behind an exposed port.
     fn usual(&self, endpoint: &Endpoint) -> Option<&Usual>;
     /// Whether a program of the host has this connection.
     fn is_hosts(&self, packet: &Packet) -> bool;
+    /// Whether a SYN for this port was passed to the host since the loader last checked.
+    fn has_passed_syn(&self, service: &Service) -> bool;
+    fn record_passed_syn(&self, service: &Service);
+    /// The number of packets that were merged into the current one; at least 1.
+    fn segments(&self) -> u32;
     fn count_drop(&self, service: &Service, reason: Reason);
     fn count(&self, service: &Service, packet: &Packet);
 }
@@ -60,20 +75,23 @@ fn refusal(tables: &impl Tables, service: &Service, packet: &Packet, now: impl F
     if !may_come(tables, service, packet) {
         return Some(Reason::NotAllowed);
     }
-    let is_limited = service.packet_gap | service.connection_gap != 0;
-    if is_limited && relay::may_be_passed_on(packet) && tables.place(&packet.source) == Place::Node {
+    let is_limited = service.packet_gap != 0 || service.connection_gap != 0 && packet.opens();
+    if !is_limited || relay::may_be_passed_on(packet) && tables.place(&packet.source) == Place::Node {
         return None;
     }
     // An IPv6 client has a whole /64 to send from.
     let [a, b, c, d] = packet.source.0;
     let source = if a | b == 0 { Address([a, b, c, d]) } else { Address([a, b, 0, 0]) };
-    let exceeds = |gap: u32, salt: u64| {
-        gap != 0 && !gcra::admits(tables, hash::address(&source, u64::from(service.index) << 1 | salt), gap, now())
-    };
-    if packet.opens() && exceeds(service.connection_gap, 1) {
+    let (salt, now) = (u64::from(service.index) << 1, now());
+    if packet.opens() && exceeds(tables, &source, salt | 1, service.connection_gap, 1, now) {
         return Some(Reason::TooManyConnections);
     }
-    exceeds(service.packet_gap, 0).then_some(Reason::TooManyPackets)
+    exceeds(tables, &source, salt, service.packet_gap, tables.segments(), now).then_some(Reason::TooManyPackets)
+}
+
+#[inline(always)]
+fn exceeds(cells: &impl Cells, source: &Address, salt: u64, gap: u32, count: u32, now: u64) -> bool {
+    gap != 0 && !gcra::admits_merged(cells, hash::address(source, salt), gap, count, now)
 }
 
 #[inline(always)]
@@ -106,69 +124,176 @@ pub fn pass_on<'a, T: Tables>(
     if packet.is_tcp() && !packet.opens() {
         return relay::within(tables, packet, now);
     }
+    if !packet.is_tcp()
+        && let Some(relay) = relayed_flow(tables, packet, now())
+    {
+        return Some(relay);
+    }
     if tables.place(&packet.source) != Place::Outside {
         return None;
     }
-    let slot = tables.slot(service.ring, hash::flow(&packet.flow()) as u32 % SLOTS as u32);
-    let node = tables.backend(slot.current()).filter(|backend| backend.is_node());
-    let relay = node.and_then(|node| relay::begin(tables, packet, slot.current(), node, now()));
-    if relay.is_none() && packet.opens() {
-        // It stays here. Another node may have had a connection with the same ends.
+    let index = if service.flags & Service::SPREAD == 0 {
+        slot(tables, service, packet).current()
+    } else if !packet.is_tcp() && local_flow(tables, service, packet, now()) != 0 {
+        spread::LOCAL
+    } else {
+        tables.share(service, spread::slot(&packet.flow()))
+    };
+    if let Some(node) = tables.backend(index)
+        && node.is_node()
+        && let Some(relay) = relay::begin(tables, packet, index, node, now())
+    {
+        return Some(relay);
+    }
+    if packet.opens() {
+        // The connection stays on this node, but an earlier one with the same addresses may have been relayed.
         relay::forget(tables, &packet.ends());
     }
-    relay
+    None
 }
 
-/// The container that a packet from outside goes to. Without one it goes up, to the host.
+/// The entry of a UDP flow that continues to be relayed.
 #[inline(always)]
-pub fn enter<'a, T: Tables>(tables: &'a T, service: &Service, packet: &Packet) -> Option<&'a Backend> {
-    if service.flags & Service::LOCAL == 0 {
-        return None;
+fn relayed_flow<'a, T: Tables>(tables: &'a T, packet: &Packet, now: u32) -> Option<&'a Relay> {
+    let ends = packet.ends();
+    let relay = tables.relay(List::Fleeting, &ends)?;
+    let index = relay.backend as Index;
+    let has_node_left = match tables.backend(index) {
+        // The index may have been reused for another backend.
+        Some(node) => !node.endpoint.address.is(&relay.ends.destination) || tables.is_draining(index),
+        None => true,
+    };
+    if relay::resume(tables, &ends, relay, has_node_left, now) { Some(relay) } else { None }
+}
+
+/// The container of a UDP flow, or 0 if the flow is new, was idle, or its container is draining or gone.
+#[inline(always)]
+fn local_flow(tables: &impl Tables, service: &Service, packet: &Packet, now: u32) -> Index {
+    let flow = packet.flow();
+    let Some(&UdpFlow { backend, seen }) = tables.udp_flow(&flow) else { return 0 };
+    let index = backend as Index;
+    let Some(container) = tables.backend(index) else { return 0 };
+    let has_left = container.is_node() || container.service != service.index || tables.is_draining(index);
+    if has_left || relay::is_older(seen, relay::IDLE, now) {
+        return 0;
     }
-    // The host knows which sources cannot come by this device. An answer to one of ours would not come back here.
-    let is_first = packet.opens() || !packet.is_tcp();
-    if is_first && !tables.place(&packet.source).is_beyond() {
-        return None;
+    if relay::is_older(seen, relay::PULSE, now) {
+        tables.set_udp_flow(&flow, &UdpFlow { backend, seen: now });
     }
-    if packet.is_tcp() && !is_first && service.flags & Service::HOST_FLOWS != 0 && tables.is_hosts(packet) {
+    index
+}
+
+/// The container that receives a client's packet. `None` passes the packet to the host.
+#[inline(always)]
+pub fn enter<'a, T: Tables>(
+    tables: &'a T,
+    service: &Service,
+    packet: &Packet,
+    now: impl Fn() -> u32,
+) -> Option<&'a Backend> {
+    let is_established = packet.is_tcp() && !packet.opens();
+    let index = if service.flags & Service::LOCAL == 0 {
+        0
+    } else if is_established {
+        connection_owner(tables, service, packet)
+    } else {
+        choose(tables, service, packet, now)
+    };
+    // A packet for another node that was not relayed is left to the host.
+    let Some(backend) = tables.backend(index).filter(|backend| !backend.is_node()) else {
+        if packet.opens() {
+            tables.record_passed_syn(service);
+        }
         return None;
-    }
-    // Those of other nodes that are still here are the host's.
-    let backend = tables.backend(choose(tables, service, packet)).filter(|backend| !backend.is_node())?;
-    // Only clients that came another way than most need to be remembered for their answers.
-    let Front { address, port, device, .. } = &backend.front;
-    if !address.is(&packet.destination) || port.port != packet.port.port || *device != packet.device {
+    };
+    // Replies come from the container's default frontend unless the client has an entry for another one.
+    if !is_front(&backend.front, packet) {
         remember_front(tables, backend, packet);
+    } else if !is_established {
+        forget_front(tables, backend, packet);
     }
     tables.count(service, packet);
     Some(backend)
 }
 
 #[inline(always)]
-fn choose(tables: &impl Tables, service: &Service, packet: &Packet) -> Index {
-    let flow = packet.flow();
-    let slot = tables.slot(service.ring, hash::flow(&flow) as u32 % SLOTS as u32);
-    // UDP has no connections that could break.
-    if !slot.is_moving() || !packet.is_tcp() {
+fn slot(tables: &impl Tables, service: &Service, packet: &Packet) -> Slot {
+    tables.slot(service.ring, hash::flow(&packet.flow()) as u32 % SLOTS as u32)
+}
+
+/// The backend of an established TCP connection, or 0 if the connection belongs to the host.
+#[inline(always)]
+fn connection_owner(tables: &impl Tables, service: &Service, packet: &Packet) -> Index {
+    // The socket lookup costs more than all other steps together.
+    if (service.flags & Service::HOST_FLOWS != 0 || tables.has_passed_syn(service)) && tables.is_hosts(packet) {
+        return 0;
+    }
+    let slot = slot(tables, service, packet);
+    if !slot.is_moving() {
         return slot.current();
     }
-    if packet.opens() {
-        if slot.current() != 0 {
-            tables.track(&flow, slot.current());
+    // The entries of a removed backend are deleted later. Until then, they may match a newer connection.
+    let tracked = tables.tracked(&packet.flow()).unwrap_or(0);
+    if tracked != 0 && tables.backend(tracked).is_some() { tracked } else { slot.anchor() }
+}
+
+/// The backend for a SYN or a datagram, or 0 to pass it to the host.
+#[inline(always)]
+fn choose(tables: &impl Tables, service: &Service, packet: &Packet, now: impl Fn() -> u32) -> Index {
+    // Replies to the host or to a container would not be rewritten.
+    let place = tables.place(&packet.source);
+    if !place.is_beyond() {
+        return 0;
+    }
+    if !packet.is_tcp() {
+        let index = local_flow(tables, service, packet, now());
+        if index != 0 {
+            return index;
         }
-        return slot.current();
     }
-    tables.tracked(&flow).unwrap_or(slot.anchor())
+    let flow = packet.flow();
+    let is_spread = service.flags & Service::SPREAD != 0 && place == Place::Outside;
+    if is_spread && tables.share(service, spread::slot(&flow)) != spread::LOCAL {
+        return 0;
+    }
+    let slot = slot(tables, service, packet);
+    let index = slot.current();
+    if index == 0 {
+        return 0;
+    }
+    if !packet.is_tcp() {
+        tables.set_udp_flow(&flow, &UdpFlow { backend: index.into(), seen: now() });
+    } else if slot.is_moving() {
+        tables.track(&flow, index);
+    }
+    index
+}
+
+/// Whether a packet was sent to this frontend.
+#[inline(always)]
+fn is_front(front: &Front, packet: &Packet) -> bool {
+    front.address.is(&packet.destination) && front.port.port == packet.port.port && front.device == packet.device
 }
 
 #[inline(always)]
 fn remember_front(tables: &impl Tables, backend: &Backend, packet: &Packet) {
     let flow = Inner { client: packet.source, client_port: u32::from(packet.source_port), backend: backend.endpoint };
-    let known = tables.other_front(&flow);
-    if !known.is_some_and(|known| known.address.is(&packet.destination) && known.device == packet.device) {
-        let front =
-            Front { address: packet.destination, port: packet.port, device: packet.device, mtu: backend.front.mtu };
-        tables.set_other_front(&flow, &front);
+    if let Some(known) = tables.other_front(&flow)
+        && is_front(known, packet)
+    {
+        return;
+    }
+    let front = Front { address: packet.destination, port: packet.port, device: packet.device, mtu: backend.front.mtu };
+    tables.set_other_front(&flow, &front);
+}
+
+/// The client may have used the same source port with another frontend before.
+#[inline(always)]
+fn forget_front(tables: &impl Tables, backend: &Backend, packet: &Packet) {
+    let flow = Inner { client: packet.source, client_port: u32::from(packet.source_port), backend: backend.endpoint };
+    // Unlike a deletion, a lookup takes no lock.
+    if tables.other_front(&flow).is_some() {
+        tables.remove_other_front(&flow);
     }
 }
 

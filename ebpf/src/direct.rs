@@ -1,32 +1,43 @@
-//! Direct connections between containers of one node. A program asks for the virtual address of a service, and its socket
-//! is connected to a replica in the program's own network instead: from then on no byte passes through anybody's hands.
-//! What has no entry here goes where it was sent, which is the forwarder behind the virtual address.
+//! Socket-level load balancing. When a container connects or sends to the virtual address of a service, the destination
+//! of its socket is replaced with the address of a replica, in its own network or behind the tunnel. No packet is
+//! rewritten. A destination without an entry is not changed, so it reaches the forwarder at the virtual address.
 //!
-//! Addresses and ports are in network order, as sockets have them. A change here needs a new [`LAYOUT`](crate::LAYOUT).
+//! Addresses and ports are in network order, as in sockets. A change here needs a new [`LAYOUT`](crate::LAYOUT). The loader
+//! also adopts the callers and the peers of an earlier layout, so it must be updated if their meaning changes.
 
 use crate::{Plain, hash};
 
-/// Network namespaces whose programs are led; the kernel forgets the least recently used one first. Their numbers are never
-/// used again, so one that is gone harms nobody.
+/// The number of network namespaces whose sockets are redirected; the kernel evicts the least recently used one. Cookies
+/// are never reused, so the entry of a deleted namespace is harmless.
 pub const CALLERS_MAX: u32 = 8192;
-/// Services of which a network has replicas.
+/// The number of service entries: one for each network of the service's project, and one more if it is `internal`.
 pub const SERVICES_MAX: u32 = 8192;
-/// Sockets for which is remembered what their program asked for.
+/// The number of sockets whose requested destination is remembered.
 pub const PEERS_MAX: u32 = 65_536;
-/// Replicas of one service in one network. More are left to the forwarder.
+/// The number of replicas in one entry. A service with more is left to the forwarder.
 pub const REPLICAS_MAX: usize = 64;
 
-/// A service as the containers of one network know it.
+/// In place of a network: the entry of an `internal` service, for the callers of all other projects.
+pub const ANY_NETWORK: u32 = 0;
+/// Set in a caller's network address, whose last bit is otherwise 0, if the caller is attached to the tunnel.
+pub const ATTACHED: u32 = 1_u32.to_be();
+
+/// In [`Replicas::flags`]: the forwarder receives the declared port, because it must count or divide the traffic.
+pub const SHARED: u32 = 1;
+/// In [`Replicas::flags`]: only [attached](ATTACHED) callers can reach all of the replicas.
+pub const NEEDS_TUNNEL: u32 = 2;
+
+/// A service as seen from one network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct Service {
-    /// The network's own address.
+    /// The address of the callers' network, or [`ANY_NETWORK`].
     pub network: u32,
     /// The virtual address.
     pub address: u32,
 }
 
-/// Where a socket is connected to, or sends.
+/// The destination of a socket or a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct Remote {
@@ -35,35 +46,35 @@ pub struct Remote {
     pub port: u32,
 }
 
-/// What a service's replicas take directly.
+/// The replicas that receive a service's connections directly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct Replicas {
-    /// The port that callers know. A replica may have another one for it; all other ports are the same.
+    /// The declared port, or 0. It is translated to the port of the replica; other ports are not translated.
     pub port: u32,
-    /// Not 0 if connections to that port are left to the forwarder, because replicas elsewhere are to have a share.
-    pub is_shared: u32,
-    /// The unused ones at the end repeat the last [`until`](Replica::until).
+    /// [`SHARED`] and [`NEEDS_TUNNEL`].
+    pub flags: u32,
+    /// Unused elements at the end repeat the last [`cumulative_weight`](Replica::cumulative_weight).
     pub list: [Replica; REPLICAS_MAX],
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Replica {
-    pub at: Remote,
+    pub remote: Remote,
     /// The sum of its weight and those before it.
-    pub until: u32,
+    pub cumulative_weight: u32,
 }
 
-/// Whom a socket really speaks to.
+/// A socket and the replica that was selected for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[repr(C)]
 pub struct Peer {
     pub socket: u64,
-    pub at: Remote,
+    pub replica: Remote,
 }
 
-// SAFETY: each is `repr(C)`, made of integers alone, and has no padding: the sizes below are the sums of the fields.
+// SAFETY: each is `repr(C)`, contains only integers, and has no padding: the sizes below are the sums of the fields.
 unsafe impl Plain for Service {}
 // SAFETY: as above.
 unsafe impl Plain for Remote {}
@@ -79,46 +90,57 @@ const _: () = {
     assert!(size_of::<Peer>() == 8 + 8);
 };
 
-/// What the decision reads.
+/// The maps that the selection reads.
 pub trait Tables {
-    /// The network of the containers in this namespace, if they are ours.
-    fn network(&self, namespace: u64) -> Option<u32>;
+    /// The network address of the container in this namespace, possibly with [`ATTACHED`]; `None` if it is not Orca's.
+    fn caller(&self, namespace: u64) -> Option<u32>;
     fn replicas(&self, service: &Service) -> Option<&Replicas>;
 }
 
-/// Where a socket is led that asks for this; nothing if it is to go there itself. A socket is always led to the same
-/// replica as long as there are the same ones: datagrams of one conversation belong together.
+/// Selects the replica for a requested destination; `None` leaves the destination unchanged. While the replicas stay the
+/// same, a socket always gets the same one, so that the datagrams of one flow stay together.
 #[inline(always)]
-pub fn lead(tables: &impl Tables, namespace: u64, socket: impl Fn() -> u64, asked: Remote) -> Option<Remote> {
-    let network = tables.network(namespace)?;
-    let replicas = tables.replicas(&Service { network, address: asked.address })?;
-    let is_known = asked.port == replicas.port;
-    if is_known && replicas.is_shared != 0 {
+pub fn select(tables: &impl Tables, namespace: u64, socket: impl Fn() -> u64, requested: Remote) -> Option<Remote> {
+    let caller = tables.caller(namespace)?;
+    let (network, address, is_attached) = (caller & !ATTACHED, requested.address, caller & ATTACHED != 0);
+    let replicas = match tables.replicas(&Service { network, address }) {
+        Some(replicas) => replicas,
+        None if is_attached => {
+            let internal = tables.replicas(&Service { network: ANY_NETWORK, address })?;
+            if requested.port != internal.port {
+                return None;
+            }
+            internal
+        }
+        None => return None,
+    };
+    let is_declared = requested.port == replicas.port;
+    if (is_declared && replicas.flags & SHARED != 0) || (!is_attached && replicas.flags & NEEDS_TUNNEL != 0) {
         return None;
     }
-    let Remote { address, port } = replicas.draw(hash::mix(socket()) as u32)?.at;
-    Some(Remote { address, port: if is_known { port } else { asked.port } })
+    let Remote { address, port } = replicas.pick(hash::mix(socket()) as u32)?.remote;
+    Some(Remote { address, port: if is_declared { port } else { requested.port } })
 }
 
 impl Replicas {
-    /// Replicas by their weights, 1 or more each. Nothing if there are too many.
-    pub fn new(port: u16, is_shared: bool, weighted: impl IntoIterator<Item = (Remote, u16)>) -> Option<Replicas> {
-        let (mut list, mut until) = ([Replica::default(); REPLICAS_MAX], 0);
-        let mut places = list.iter_mut();
-        for (at, weight) in weighted {
-            until += u32::from(weight.max(1));
-            *places.next()? = Replica { at, until };
+    /// A weight of 0 counts as 1. Returns `None` if there are more than [`REPLICAS_MAX`] replicas.
+    pub fn new(port: u16, flags: u32, weighted: impl IntoIterator<Item = (Remote, u16)>) -> Option<Replicas> {
+        let (mut list, mut cumulative_weight) = ([Replica::default(); REPLICAS_MAX], 0);
+        let mut slots = list.iter_mut();
+        for (remote, weight) in weighted {
+            cumulative_weight += u32::from(weight.max(1));
+            *slots.next()? = Replica { remote, cumulative_weight };
         }
-        places.for_each(|unused| unused.until = until);
-        Some(Replicas { port: port.to_be().into(), is_shared: is_shared.into(), list })
+        slots.for_each(|unused| unused.cumulative_weight = cumulative_weight);
+        Some(Replicas { port: port.to_be().into(), flags, list })
     }
 
     #[inline(always)]
-    fn draw(&self, random: u32) -> Option<&Replica> {
-        let total = self.list[REPLICAS_MAX - 1].until;
+    fn pick(&self, random: u32) -> Option<&Replica> {
+        let total = self.list[REPLICAS_MAX - 1].cumulative_weight;
         // The high half of the product is uniform below `total`.
         let point = ((u64::from(random) * u64::from(total)) >> 32) as u32;
-        self.list.iter().find(|replica| point < replica.until)
+        self.list.iter().find(|replica| point < replica.cumulative_weight)
     }
 }
 
@@ -128,18 +150,31 @@ mod tests {
 
     use super::*;
 
-    const SHOP: u32 = 1;
+    const SHOP: u32 = 0x0ae0_0100_u32.to_be();
+    const BLOG: u32 = 0x0ae0_0200_u32.to_be();
     const DB: u32 = 100;
 
-    struct World(Replicas);
+    /// The entry of `DB` for one network. A namespace's cookie is its entry in the map of callers, and 0 has none.
+    struct World(u32, Replicas);
 
     impl Tables for World {
-        fn network(&self, namespace: u64) -> Option<u32> {
-            [None, Some(SHOP), Some(2)].get(namespace as usize).copied().flatten()
+        fn caller(&self, namespace: u64) -> Option<u32> {
+            (namespace != 0).then_some(namespace as u32)
         }
 
         fn replicas(&self, service: &Service) -> Option<&Replicas> {
-            (*service == Service { network: SHOP, address: DB }).then_some(&self.0)
+            (*service == Service { network: self.0, address: DB }).then_some(&self.1)
+        }
+    }
+
+    impl World {
+        /// Port 5432 is declared, and the only replica listens on port 5433 of address 7.
+        fn new(network: u32, flags: u32) -> World {
+            World(network, Replicas::new(5432, flags, [(at(7, 5433), 1)]).unwrap())
+        }
+
+        fn connect(&self, caller: u32, port: u16) -> Option<Remote> {
+            select(self, caller.into(), || 9, at(DB, port))
         }
     }
 
@@ -148,38 +183,53 @@ mod tests {
     }
 
     #[test]
-    fn only_callers_in_the_network_of_the_replicas_are_led_to_them() {
-        let world = World(Replicas::new(5432, false, [(at(7, 5433), 1)]).unwrap());
-        let lead = |namespace, asked| lead(&world, namespace, || 9, asked);
-        assert_eq!(lead(1, at(DB, 5432)), Some(at(7, 5433)));
-        // Other ports are those of the replica itself.
-        assert_eq!(lead(1, at(DB, 9187)), Some(at(7, 9187)));
-        assert_eq!(lead(1, at(DB + 1, 5432)), None);
-        // Another project; a process that is none of our containers.
-        assert_eq!((lead(2, at(DB, 5432)), lead(0, at(DB, 5432))), (None, None));
+    fn callers_in_the_project_reach_every_port() {
+        let world = World::new(SHOP, 0);
+        for caller in [SHOP, SHOP | ATTACHED] {
+            assert_eq!(world.connect(caller, 5432), Some(at(7, 5433)));
+            assert_eq!(world.connect(caller, 9187), Some(at(7, 9187)));
+            assert_eq!(select(&world, caller.into(), || 9, at(DB + 1, 5432)), None);
+        }
+        assert_eq!([BLOG, BLOG | ATTACHED, 0].map(|caller| world.connect(caller, 5432)), [None; 3]);
+        let without_port = World(SHOP, Replicas::new(0, 0, [(at(7, 0), 1)]).unwrap());
+        assert_eq!(without_port.connect(SHOP, 9187), Some(at(7, 9187)));
     }
 
     #[test]
-    fn a_share_for_others_and_an_absence_are_left_to_the_forwarder() {
-        let shared = World(Replicas::new(80, true, [(at(7, 80), 1)]).unwrap());
-        assert_eq!(lead(&shared, 1, || 9, at(DB, 80)), None);
-        assert_eq!(lead(&shared, 1, || 9, at(DB, 81)), Some(at(7, 81)));
-        let nobody = World(Replicas::new(80, false, []).unwrap());
-        assert_eq!(lead(&nobody, 1, || 9, at(DB, 80)), None);
+    fn only_attached_callers_are_sent_through_the_tunnel() {
+        let world = World::new(SHOP, NEEDS_TUNNEL);
+        assert_eq!(world.connect(SHOP | ATTACHED, 9187), Some(at(7, 9187)));
+        assert_eq!([5432, 9187].map(|port| world.connect(SHOP, port)), [None; 2]);
+    }
+
+    #[test]
+    fn other_projects_reach_only_the_declared_port_of_an_internal_service() {
+        let world = World::new(ANY_NETWORK, NEEDS_TUNNEL);
+        assert_eq!(world.connect(BLOG | ATTACHED, 5432), Some(at(7, 5433)));
+        assert_eq!([5433, 9187].map(|port| world.connect(BLOG | ATTACHED, port)), [None; 2]);
+        assert_eq!([BLOG, 0].map(|caller| world.connect(caller, 5432)), [None; 2]);
+    }
+
+    #[test]
+    fn a_shared_port_and_a_service_without_replicas_are_left_to_the_forwarder() {
+        let shared = World::new(SHOP, SHARED);
+        assert_eq!(shared.connect(SHOP, 5432), None);
+        assert_eq!(shared.connect(SHOP, 81), Some(at(7, 81)));
+        assert_eq!(World(SHOP, Replicas::new(80, 0, []).unwrap()).connect(SHOP, 80), None);
         let too_many = (0..=REPLICAS_MAX as u32).map(|address| (at(address, 80), 1));
-        assert_eq!(Replicas::new(80, false, too_many), None);
+        assert_eq!(Replicas::new(80, 0, too_many), None);
     }
 
     proptest! {
         #[test]
         fn each_replica_gets_its_share(weights in prop::collection::vec(1..20_u16, 1..=REPLICAS_MAX)) {
             let listed = (0..).zip(&weights).map(|(address, weight)| (at(address, 80), *weight));
-            let world = World(Replicas::new(80, false, listed).unwrap());
+            let world = World(SHOP, Replicas::new(80, 0, listed).unwrap());
             let mut got = vec![0_u32; weights.len()];
             const SOCKETS: u32 = 20_000;
             for socket in 0..SOCKETS {
-                let led = lead(&world, 1, || socket.into(), at(DB, 80)).unwrap();
-                got[led.address as usize] += 1;
+                let selected = select(&world, SHOP.into(), || socket.into(), at(DB, 80)).unwrap();
+                got[selected.address as usize] += 1;
             }
             let total: u32 = weights.iter().copied().map(u32::from).sum();
             for (got, weight) in got.into_iter().zip(weights) {

@@ -27,13 +27,21 @@ pub fn gap(per_second: Option<u32>) -> u32 {
 /// Whether a packet is within the limit. If it is, it counts.
 #[inline(always)]
 pub fn admits(cells: &impl Cells, source: u64, gap: u32, now: u64) -> bool {
+    admits_merged(cells, source, gap, 1, now)
+}
+
+/// The same for packets that the kernel merged into one; `count` is at least 1. They cannot be separated, so all are
+/// admitted if the first is within the limit, and the source then waits for correspondingly longer.
+#[inline(always)]
+pub fn admits_merged(cells: &impl Cells, source: u64, gap: u32, count: u32, now: u64) -> bool {
     let (first, second) = (source as u32 % CELLS, CELLS + (source >> 32) as u32 % CELLS);
     let (one, other) = (cells.read(first), cells.read(second));
     let until = if one < other { one } else { other };
-    let until = if until < now { now } else { until } + u64::from(gap);
-    if until > now + SECOND {
+    let start = if until < now { now } else { until };
+    if start + u64::from(gap) > now + SECOND {
         return false;
     }
+    let until = start + u64::from(gap) * u64::from(count);
     // The cell that was further ahead belongs to somebody else too.
     if one < until {
         cells.write(first, until);
@@ -48,7 +56,7 @@ pub fn admits(cells: &impl Cells, source: u64, gap: u32, now: u64) -> bool {
 mod tests {
     use std::cell::RefCell;
 
-    use super::{CELLS, Cells, ROWS, SECOND, admits, gap};
+    use super::{CELLS, Cells, ROWS, SECOND, admits, admits_merged, gap};
     use crate::hash::mix;
 
     struct Sketch(RefCell<Vec<u64>>);
@@ -77,6 +85,13 @@ mod tests {
         let count = admitted(&sketch(), mix(1), 100, 50_000, 9);
         assert!((990..=1001).contains(&count), "{count}");
         assert_eq!(admitted(&sketch(), mix(1), 100, 900, 9), 900);
+    }
+
+    #[test]
+    fn merged_packets_count_individually_even_if_they_exceed_the_burst() {
+        let cells = sketch();
+        let at = |now| admits_merged(&cells, mix(1), gap(Some(10)), 40, now);
+        assert_eq!([10, 10, 13, 14].map(|seconds| at(seconds * SECOND)), [true, false, false, true]);
     }
 
     #[test]

@@ -10,17 +10,22 @@
 pub mod checksum;
 pub mod decide;
 pub mod direct;
+pub mod fragment;
 pub mod gcra;
 pub mod hash;
 pub mod lookup;
 pub mod maglev;
 pub mod packet;
 pub mod relay;
+pub mod spread;
+pub mod tunnel;
 
 use core::fmt;
 
-/// The version of everything below, and of the meaning of a [`maglev::Slot`]. Tables of another version are not reused.
-pub const LAYOUT: u32 = 2;
+/// The version of everything below, and of the meaning of a [`maglev::Slot`]. Each version has its own pins.
+pub const LAYOUT: u32 = 3;
+/// An earlier version whose maps for exposed ports all have the same format and meaning in this one, so they are reused.
+pub const COMPATIBLE_LAYOUT: u32 = 2;
 
 /// Exposed ports of a node. One that is reached by IPv4 and IPv6 counts twice, here and below.
 pub const SERVICES_MAX: u32 = 1024;
@@ -41,6 +46,11 @@ pub const RELAYED_MAX: u32 = 131_072;
 pub const ALLOWED_MAX: u32 = 16_384;
 /// Addresses and networks of the node itself, and addresses of the others.
 pub const PLACES_MAX: u32 = 4096;
+/// The 64-bit words of a bitmap with one bit for each IPv4 /16 block. A set bit means that the whole block is
+/// [`Place::Outside`], which saves a prefix lookup.
+pub const DISTANT_WORDS: u32 = 65_536 / 64;
+/// UDP flows to local containers; the least recently used one is evicted first.
+pub const UDP_FLOWS_MAX: u32 = 32_768;
 
 /// A type that is the same bytes in the kernel and in a process.
 ///
@@ -103,7 +113,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// The host may have connections of its own on this port, which stay there.
+    /// The host may have connections on this port, which stay there. Only the loader sets and clears this flag; the
+    /// programs record in a separate map that they passed a SYN to the host.
     pub const HOST_FLOWS: u32 = 1;
     /// Only the prefixes of the list may use it.
     pub const RESTRICTED: u32 = 2;
@@ -111,6 +122,17 @@ impl Service {
     pub const LOCAL: u32 = 4;
     /// Other nodes may have connections of its clients, or get new ones.
     pub const RELAYED: u32 = 8;
+    /// New clients are divided between this node and others by the table in [`spread`].
+    pub const SPREAD: u32 = 16;
+}
+
+/// The container that receives a UDP flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[repr(C)]
+pub struct UdpFlow {
+    pub backend: u32,
+    /// When the client last sent a datagram, in the time of [`relay`] and to within a second.
+    pub seen: u32,
 }
 
 /// What clients see in place of a container.
@@ -143,7 +165,7 @@ pub struct Backend {
     pub endpoint: Endpoint,
     /// The host's end of its network cable. For a node, the device that leads to it.
     pub device: u32,
-    /// Another node sees this one's address in place of the client's; nothing else of this is set then.
+    /// For a node, only `address` (the source of relayed packets) and `mtu` (of the device that leads to it) are set.
     pub front: Front,
     /// [`Service::index`] of the port that it is behind. A container behind two of them is here twice.
     pub service: u32,
@@ -295,6 +317,10 @@ unsafe impl Plain for Relay {}
 unsafe impl Plain for Allowed {}
 // SAFETY: as above.
 unsafe impl Plain for Counts {}
+// SAFETY: as above.
+unsafe impl Plain for UdpFlow {}
+// SAFETY: as above.
+unsafe impl Plain for spread::Shares {}
 
 const _: () = {
     assert!(size_of::<Endpoint>() == 16 + 4);
@@ -307,6 +333,7 @@ const _: () = {
     assert!(size_of::<Relay>() == 40 + 4 * 4);
     assert!(size_of::<Allowed>() == 4 + 16);
     assert!(size_of::<Counts>() == 7 * 8);
+    assert!(size_of::<UdpFlow>() == 2 * 4);
 };
 
 impl Address {

@@ -1,8 +1,8 @@
 //! A packet as far as decisions about it need it.
 
-use crate::{Address, Ends, Flow, Port, Protocol};
+use crate::{Address, Ends, Family, Flow, Port, Protocol};
 
-/// A TCP or UDP packet without IP options, which is no fragment.
+/// A TCP or UDP packet without IP options, or a [fragment](crate::fragment) of a UDP datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packet {
     pub source: Address,
@@ -37,6 +37,12 @@ impl Packet {
     #[inline(always)]
     pub fn opens(&self) -> bool {
         self.is_tcp() && self.tcp & (SYN | ACK) == SYN
+    }
+
+    /// Whether it is a SYN or a SYN-ACK with TCP options.
+    #[inline(always)]
+    pub fn may_have_mss(&self) -> bool {
+        self.tcp & SYN != 0 && self.tcp >> 12 > HEADER_MIN >> 12
     }
 
     #[inline(always)]
@@ -75,5 +81,38 @@ impl Packet {
     #[inline(always)]
     pub fn flow(&self) -> Flow {
         Flow { client: self.source, client_port: u32::from(self.source_port), port: self.port }
+    }
+}
+
+/// Lowers the maximum segment size so that segments fit into `mtu`; 0 means that the MTU is unknown. `option` is the first
+/// four bytes of the TCP options, where all common TCP stacks put the MSS. Any other option is returned unchanged.
+#[inline(always)]
+pub fn clamp_mss(option: u32, mtu: u32, family: Family) -> u32 {
+    /// The kind and the length of the MSS option.
+    const MSS: u32 = 0x0204;
+    let headers = match family {
+        Family::V4 => 20 + 20,
+        Family::V6 => 40 + 20,
+    };
+    let value = u32::from_be(option);
+    if value >> 16 != MSS || mtu <= headers || value & 0xffff <= mtu - headers {
+        return option;
+    }
+    (MSS << 16 | (mtu - headers)).to_be()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::clamp_mss;
+    use crate::Family;
+
+    #[test]
+    fn only_an_mss_that_exceeds_the_mtu_is_changed() {
+        let mss = |size: u32| (0x0204_0000 | size).to_be();
+        assert_eq!(clamp_mss(mss(1460), 1450, Family::V4), mss(1410));
+        assert_eq!(clamp_mss(mss(1440), 1450, Family::V6), mss(1390));
+        for (option, mtu) in [(mss(1400), 1450), (mss(1460), 0), (mss(1460), 70_000), (0x0101_080a_u32.to_be(), 1450)] {
+            assert_eq!(clamp_mss(option, mtu, Family::V4), option);
+        }
     }
 }

@@ -9,6 +9,7 @@
 //!
 //! Not every node can be reached in this way: a firewall may be between them, or the port may be closed there. So a node
 //! that does not answer gets nothing new for a while ([`SILENCE`]), and the host, which has other ways, takes its clients.
+//! Many UDP services never reply, so for UDP only an ICMP error shows that a node cannot be reached.
 //!
 //! Time is in units of 2^20 nanoseconds, about a millisecond.
 
@@ -29,7 +30,11 @@ const SILENCE: u32 = 60_000;
 /// For which the port of a connection that has ended is not used again: the other end remembers it for a minute.
 const REST: u32 = 61_000;
 /// Between two notes that a UDP flow is alive.
-const PULSE: u32 = 1_000;
+pub const PULSE: u32 = 1_000;
+/// A UDP flow that is idle for this long is balanced again.
+pub const IDLE: u32 = 60_000;
+/// Another processor may record a time that is later than this one's by up to this much.
+const SKEW: u32 = 1_000;
 
 /// Flags of a connection that has ended.
 const ENDED: u32 = Relay::ANSWERED | Relay::FINISHED;
@@ -57,6 +62,19 @@ pub enum List {
 #[inline(always)]
 pub const fn time(nanoseconds: u64) -> u32 {
     (nanoseconds >> 20) as u32
+}
+
+/// Whether more than `limit` has passed since `seen`.
+#[inline(always)]
+pub const fn is_older(seen: u32, limit: u32, now: u32) -> bool {
+    now.wrapping_sub(seen).wrapping_add(SKEW) > limit + SKEW
+}
+
+/// Whether a node with this [`Relays::silent_since`] receives no new clients.
+#[inline(always)]
+pub const fn is_silent(since: u32, now: u32) -> bool {
+    // The last bit of a recorded time is always set, so that it is never zero.
+    since != 0 && (now | 1).wrapping_sub(since) < SILENCE
 }
 
 /// Whether a port, in network order, is one of [`PORTS`].
@@ -117,8 +135,24 @@ pub fn error<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u3
     Some(relay)
 }
 
-/// The way of a packet that opens a connection, or of any packet of UDP, to the node that should have it. Without one the
-/// host must take it.
+/// Continues the UDP flow of a client's datagram, given its entry. Returns false and removes the flow if it was idle, if
+/// its node has left, or if its node never replied and is known to be unreachable.
+#[inline(always)]
+pub fn resume(relays: &impl Relays, ends: &Ends, relay: &Relay, has_node_left: bool, now: u32) -> bool {
+    let is_refused = relay.flags & Relay::ANSWERED == 0 && is_silent(relays.silent_since(relay.backend as Index), now);
+    if has_node_left || is_refused || is_older(relay.seen, IDLE, now) {
+        relays.remove_relay(List::Fleeting, &relay.ends.reversed());
+        relays.remove_relay(List::Fleeting, ends);
+        return false;
+    }
+    // Without this, the port of a flow that gets no replies would be given to another client.
+    if is_older(relay.seen, PULSE, now) {
+        note(relays, ends, relay, now, relay.flags);
+    }
+    true
+}
+
+/// Relays the first packet of a TCP connection or a UDP flow to a node. `None` leaves it to the host.
 #[inline(always)]
 pub fn begin<'a, R: Relays>(
     relays: &'a R,
@@ -141,7 +175,7 @@ pub fn begin<'a, R: Relays>(
         let age = now.wrapping_sub(relay.seen);
         if relay.flags & Relay::FINISHED != 0 || is_unanswered && age >= REST {
             note(relays, &ends, relay, now, 0);
-        } else if is_unanswered && age > PATIENCE {
+        } else if packet.is_tcp() && is_unanswered && age > PATIENCE {
             relays.set_silent(index, now);
             relays.remove_relay(List::Fleeting, &relay.ends.reversed());
             relays.remove_relay(List::Fleeting, &ends);
@@ -149,9 +183,7 @@ pub fn begin<'a, R: Relays>(
         }
         return Some(relay);
     }
-    let silent = relays.silent_since(index);
-    // Its last bit is always set, so that it is never zero.
-    if silent != 0 && (now | 1).wrapping_sub(silent) < SILENCE {
+    if is_silent(relays.silent_since(index), now) {
         return None;
     }
     if connect(relays, packet, index, node, now) { relays.relay(List::Fleeting, &ends) } else { None }
@@ -261,7 +293,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::{List, PATIENCE, REST, Relays, SILENCE, answer, begin, within};
+    use super::{IDLE, List, PATIENCE, REST, Relays, SILENCE, answer, begin, error, resume, within};
     use crate::maglev::Index;
     use crate::packet::Packet;
     use crate::{Address, Backend, Endpoint, Ends, Family, Front, Port, Protocol, Relay};
@@ -413,6 +445,37 @@ mod tests {
         assert!(!ask(1, 20 + PATIENCE) && !ask(2, 1000));
         assert!(ask(3, 1000 + SILENCE));
         connect(&lists, 4, 1, 1000 + SILENCE);
+    }
+
+    fn datagram(client: u16) -> Packet {
+        Packet { port: Port::new(5432, Protocol::Udp, Family::V4), tcp: 0, ..packet(client, 0) }
+    }
+
+    fn resumes(lists: &Lists, client: u16, has_node_left: bool, now: u32) -> bool {
+        let ends = datagram(client).ends();
+        resume(lists, &ends, lists.relay(List::Fleeting, &ends).unwrap(), has_node_left, now)
+    }
+
+    #[test]
+    fn one_way_udp_stays_relayed_until_it_is_idle() {
+        let lists = Lists::default();
+        begin(&lists, &datagram(1), 1, &node(1), 10).unwrap();
+        for now in [10 + 2 * PATIENCE, IDLE, 2 * IDLE - 10] {
+            assert!(resumes(&lists, 1, false, now), "at {now}");
+        }
+        assert_eq!(lists.silent_since(1), 0);
+        assert!(!resumes(&lists, 1, false, 3 * IDLE));
+        assert!(lists.fleeting.borrow().is_empty());
+    }
+
+    #[test]
+    fn a_udp_flow_ends_when_its_node_leaves_or_is_unreachable() {
+        let lists = Lists::default();
+        let [_, second] = [1, 2].map(|client| *begin(&lists, &datagram(client), 1, &node(1), 10).unwrap());
+        assert!(!resumes(&lists, 1, true, 20));
+        assert!(error(&lists, &reply(&second, 0), || 20).is_none());
+        assert!(!resumes(&lists, 2, false, 30));
+        assert!(begin(&lists, &datagram(2), 1, &node(1), 30).is_none());
     }
 
     #[test]

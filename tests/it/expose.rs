@@ -180,15 +180,47 @@ fn clients_over_the_limit_of_a_port_are_told_of() {
     let port = format!("expose = [\"{PORT}:8080/tcp\"]\nrate_limit = {{ connections_per_second = 1 }}");
     machine.deploy(1, &container("web", "1", &port)).succeeded();
     let address = SocketAddr::from((machine.machine(1).address(), PORT));
-    // Connections over the limit get no response.
-    let why = || machine.orca(1, &["why", "it/web", "--json"]).json();
-    wait_until("a diagnosis", WAIT_TIMEOUT, || {
+    // Connections over the limit get no response from the kernel, and a reset from the forwarder.
+    let flood = || {
         for _ in 0..8 {
             drop(TcpStream::connect_timeout(&address, std::time::Duration::from_millis(50)));
         }
+    };
+    let why = || machine.orca(1, &["why", "it/web", "--json"]).json();
+    wait_until("a diagnosis", WAIT_TIMEOUT, || {
+        flood();
         why()["diagnosis"]["code"] == "port-limited"
     });
-    let status: Value = machine.orca(1, &["status", "it/web", "--json"]).succeeded().json();
-    let drops = &status["services"][0]["ports"][format!("{PORT}/tcp")]["drops"];
-    assert!(drops["over_connection_limit"].as_u64() > Some(0), "{drops}");
+    let traffic = || {
+        let status: Value = machine.orca(1, &["status", "it/web", "--json"]).succeeded().json();
+        status["services"][0]["ports"][format!("{PORT}/tcp")].clone()
+    };
+    let has_drops = |traffic: &Value| traffic["drops"]["over_connection_limit"].as_u64() > Some(0);
+    assert!(has_drops(&traffic()), "{}", traffic());
+
+    // The kernel's counters are removed with its programs.
+    machine.orca(1, &["dataplane", "off"]).succeeded();
+    wait_until("drops in the forwarder", WAIT_TIMEOUT, || {
+        flood();
+        let counted = traffic();
+        counted["connections"] == 0 && counted["forwarded"].as_u64() > Some(0) && has_drops(&counted)
+    });
+}
+
+#[test]
+fn a_canary_gets_its_share_of_an_exposed_port_at_every_node() {
+    requires_machines!();
+    let cluster = Cluster::start(1, 1);
+    let more = format!("expose = [\"{PORT}:8080/tcp\"]\ndeploy = {{ strategy = \"canary\", canary_weight = 20 }}");
+    for version in ["1", "2"] {
+        cluster.deploy(1, &container("web", version, &more)).succeeded();
+    }
+    for node in [1, 2] {
+        let address = SocketAddr::from((cluster.machine(node).address(), PORT));
+        let is_canary = || Client::try_connect(address).unwrap().ask() == "2";
+        wait_until("the node to reach the canary", WAIT_TIMEOUT, || (0..20).any(|_| is_canary()));
+        // 60 are expected, with a standard deviation of 7.
+        let share = (0..300).filter(|_| is_canary()).count();
+        assert!((25..=95).contains(&share), "the canary got {share} of 300 connections at n{node}");
+    }
 }

@@ -117,7 +117,11 @@ fn a_user_installs_a_cluster_behind_ufw() {
         let sudo = "printf 'Defaults logfile=/root/sudo.log\\nanna ALL=(ALL) NOPASSWD: ALL\\n' > /etc/sudoers.d/anna";
         sh(number, &format!("useradd -m anna && {sudo} && ufw allow 80/tcp && ufw --force enable")).succeeded();
     }
-    as_user(1, "orca install-service").succeeded().says(&["ufw allow 6880:6884/udp", "ufw allow to 10.212.0.0/16"]);
+    as_user(1, "orca install-service").succeeded().says(&[
+        "ufw allow 6880:6884/udp",
+        "ufw allow 6885/udp",
+        "ufw allow to 10.212.0.0/16",
+    ]);
     sh(1, "orca doctor").exited(1).prints(&["ufw allow 443/tcp"]);
     as_user(1, "orca install-service --open-firewall").succeeded();
     let join = |role: &str| {

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdout, Stdio};
 
-use orca_test_bed::Part;
+use orca_test_bed::{Init, Part};
 
 use crate::support::{Cluster, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
 
@@ -160,4 +160,35 @@ fn version(machine: &Cluster, container: &str, address: &str) -> String {
         .stdout
         .trim()
         .to_owned()
+}
+
+#[test]
+fn aliases_and_services_without_a_port_are_reached_from_another_node() {
+    requires_machines!();
+    let machines = Cluster::start(1, 1);
+    let web = service("web", "1") + "placement.node = \"n1\"\n";
+    let worker = "[[service]]\nname = \"worker\"\nimage = \"orca-test/app:2\"\naliases = [\"queue\"]\n\
+                  placement.node = \"n2\"\n";
+    machines.deploy(1, &(web + worker)).succeeded();
+    let web = container(&machines, "it/web");
+    for address in ["worker:8080", "queue:8080"] {
+        wait_until(address, WAIT_TIMEOUT, || version(&machines, &web, address) == "2");
+    }
+}
+
+#[test]
+fn a_lookup_waits_for_orca_after_a_reload_and_a_crash() {
+    requires_machines!();
+    let machine = Cluster::machines(1, Init::Systemd);
+    machine.install(1, &[]);
+    machine.deploy(1, &(service("api", "1") + "internal = true\n")).succeeded();
+    // Only Orca's resolver knows a service of another project.
+    let other = machine.machine(1).directory().join("orca/other.toml");
+    fs::write(other, format!("project = \"other\"\n{}", service("web", "1"))).unwrap();
+    machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).succeeded();
+    let web = container(&machine, "other/web");
+    for command in ["systemctl reload orca", "systemctl kill --signal=KILL orca"] {
+        machine.run(1, &["sh", "-c", command]).succeeded();
+        assert_eq!(version(&machine, &web, "api.it:8080"), "1", "after `{command}`");
+    }
 }

@@ -1054,6 +1054,7 @@ impl World {
         invariant::drained::note(self);
         invariant::intent::check_capacity(self);
         invariant::rewritten::check(self);
+        invariant::routed::check(self);
     }
 
     /// Checks the invariants of a settled world.

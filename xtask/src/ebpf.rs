@@ -21,8 +21,11 @@ use crate::docker::run_for_text;
 use crate::test::target;
 
 /// Each build target, and the path of its committed object.
-const OBJECTS: [(&str, &str); 2] =
-    [("orca-kernel", "dataplane/src/l4/kernel.o"), ("orca-kernel-direct", "dataplane/src/l4/direct.o")];
+const OBJECTS: [(&str, &str); 3] = [
+    ("orca-kernel", "dataplane/src/l4/kernel.o"),
+    ("orca-kernel-direct", "dataplane/src/l4/direct.o"),
+    ("orca-kernel-tunnel", "dataplane/src/tunnel/tunnel.o"),
+];
 const RECORD: &str = "dataplane/src/l4/kernel.txt";
 const LINKER: &str = "bpf-linker";
 const LINKER_VERSION: &str = "0.13.0";

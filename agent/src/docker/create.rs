@@ -67,10 +67,20 @@ impl Docker {
             ..Default::default()
         }));
 
+        // An existing container keeps its network and its address.
+        if self.has(replica).await? {
+            return Ok(ActionResult::Created);
+        }
         let naming = self.naming().await;
-        let endpoint = self.endpoint(desired).await?;
-        let networks = self.inner.networks.lock().await;
-        let project = if container.host.network { None } else { Some(self.ensure_network(desired).await?) };
+        let mut endpoint = self.endpoint(desired).await?;
+        let mut networks = self.inner.networks.lock().await;
+        let project = if container.host.network {
+            None
+        } else {
+            let network = self.ensure_network(&mut networks, &desired.service, naming, None).await?;
+            endpoint.ipam_config = self.assign_address(&mut networks, &network, None).await?;
+            Some(network.name)
+        };
         let options = &container.options;
         let body = ContainerCreateBody {
             image: Some(image.to_owned()),

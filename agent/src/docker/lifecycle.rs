@@ -9,7 +9,7 @@ use bollard::query_parameters::{
     RemoveContainerOptionsBuilder, RemoveVolumeOptions, StartContainerOptions, StopContainerOptionsBuilder,
 };
 use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica};
-use orca_model::desired::{Container, DesiredPhase, DesiredReplica, network_name};
+use orca_model::desired::{Container, DesiredPhase, DesiredReplica};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::Cause;
 use orca_model::spec::template::argument_secrets;
@@ -21,7 +21,8 @@ use super::create::{container, volume_name};
 use super::listening::holder;
 use super::secrets::{Environment, Open, concealed};
 use super::{
-    ANSWER_MAX, Docker, Error, LABEL_REPLICA, address, error, healthcheck, ip, is_on, is_on_host_network, is_running,
+    ANSWER_MAX, Docker, Error, LABEL_REPLICA, address, error, healthcheck, ip, is_on_host_network,
+    is_on_project_network, is_running, pid,
 };
 
 /// The address is normally assigned when the start returns; the retries are for an engine under load.
@@ -72,6 +73,7 @@ impl Docker {
         if let Some(inspected) = self.inspect(&id).await? {
             if is_running(&inspected) {
                 self.inner.processes.track(replica, &inspected);
+                self.announce_start(replica, &desired.service.project, &inspected).await;
                 return Ok(ActionResult::Started {
                     address: address(&inspected),
                     has_check: healthcheck::is_in(&inspected),
@@ -87,14 +89,14 @@ impl Docker {
             if inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED) {
                 if desired.duty != DesiredPhase::Once && !has_mounts(&inspected, container(desired)?) {
                     // The data of its predecessor was adopted after it was prepared.
-                    self.take_away(replica, &desired.network(), true).await?;
+                    self.take_away(replica, &desired.service, true).await?;
                     return Err(Cause::Vanished);
                 }
                 self.check_command(&id, &inspected).await?;
             }
             // The container was disconnected from its network and would be unreachable.
-            if !is_on_host_network(&inspected) && !is_on(&inspected, &desired.network()) {
-                self.join(&id, desired).await?;
+            if !is_on_host_network(&inspected) && !is_on_project_network(&inspected, &desired.service.project) {
+                Box::pin(self.reconnect(&id, desired, true)).await?;
             }
         }
         // Files in memory do not survive a reboot.
@@ -112,10 +114,9 @@ impl Docker {
         }
         self.wait_for_client(replica, desired.attach_timeout).await;
         let mut started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
-        if let Err(error) = &started
-            && is_network_missing(&error::message(error))
-        {
-            self.join_again(&id, desired).await?;
+        let message = started.as_ref().err().map(error::message).unwrap_or_default();
+        if !asked.host.network && (is_network_missing(&message) || is_address_unusable(&message)) {
+            Box::pin(self.reconnect(&id, desired, !is_address_unusable(&message))).await?;
             self.wait_for_client(replica, desired.attach_timeout).await;
             started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
         }
@@ -145,6 +146,7 @@ impl Docker {
             }
             let address = address(&inspected);
             if address.is_some() || desired.port.is_none() {
+                self.announce_start(replica, &desired.service.project, &inspected).await;
                 return Ok((address, has_check));
             }
             tokio::time::sleep(ADDRESS_PAUSE).await;
@@ -221,13 +223,11 @@ impl Docker {
 
     /// Like [`remove`](Docker::remove), for a discovered container that is in no desired state. Its volumes are kept.
     pub async fn remove_found(&self, replica: ReplicaId, service: &ServiceName) -> ActionResult {
-        self.take_away(replica, &network_name(service), false)
-            .await
-            .map_or_else(ActionResult::Failed, |()| ActionResult::Removed)
+        self.take_away(replica, service, false).await.map_or_else(ActionResult::Failed, |()| ActionResult::Removed)
     }
 
     async fn try_remove(&self, replica: ReplicaId, desired: &DesiredReplica, erase: bool) -> Result<(), Cause> {
-        self.take_away(replica, &desired.network(), erase).await?;
+        self.take_away(replica, &desired.service, erase).await?;
         if erase {
             for volume in &container(desired)?.volumes {
                 if let VolumeSource::Named(name) = &volume.source {
@@ -238,7 +238,7 @@ impl Docker {
         Ok(())
     }
 
-    async fn take_away(&self, replica: ReplicaId, network: &str, erase: bool) -> Result<(), Cause> {
+    async fn take_away(&self, replica: ReplicaId, service: &ServiceName, erase: bool) -> Result<(), Cause> {
         if let Some(id) = self.find(replica).await? {
             // `v` deletes the container's anonymous volumes.
             let options = RemoveContainerOptionsBuilder::default().force(true).v(erase).build();
@@ -250,7 +250,7 @@ impl Docker {
             }
         }
         self.remove_secrets(replica)?;
-        self.remove_unused_network(network).await
+        self.remove_unused_networks(service).await
     }
 
     /// Waits for a removal that is already in progress to finish.
@@ -303,8 +303,7 @@ impl Docker {
     pub async fn process(&self, replica: ReplicaId) -> Result<Option<(u32, bool)>, Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(None) };
         let Some(inspected) = self.inspect(&id).await? else { return Ok(None) };
-        let pid = inspected.state.as_ref().and_then(|state| u32::try_from(state.pid?).ok()).filter(|pid| *pid > 0);
-        Ok(pid.map(|pid| (pid, is_on_host_network(&inspected))))
+        Ok(pid(&inspected).map(|pid| (pid, is_on_host_network(&inspected))))
     }
 }
 
@@ -339,6 +338,13 @@ async fn check_port(desired: &DesiredReplica) -> Result<(), Cause> {
 /// `network 225614cd… not found`: the network was pruned while no container was running on it.
 fn is_network_missing(message: &str) -> bool {
     message.contains("network ") && message.ends_with(" not found")
+}
+
+/// Whether the container's static address is taken, or its network was created again with another subnet.
+fn is_address_unusable(message: &str) -> bool {
+    let phrases =
+        ["Address already in use", "user configured subnets", "this network's subnets", "no configured subnet"];
+    phrases.iter().any(|phrase| message.contains(phrase))
 }
 
 /// Maps the engine's message for a failed start to a known cause.

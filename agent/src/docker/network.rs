@@ -1,67 +1,226 @@
-//! One bridge network for each project, which isolates its containers from other projects. It is created with the first
-//! container and removed with the last, because Docker has addresses for only about thirty networks.
+//! The bridge networks of projects, which isolate their containers from other projects. A network is created with its
+//! first container and removed with its last.
+//!
+//! A network uses the project's subnet of the overlay, so that other nodes can reach its containers directly. If that is
+//! not possible, Docker chooses the subnet. A subnet cannot be changed, so new containers then join a second network,
+//! `orca-PROJECT.2`, and the first one disappears as its replicas are replaced.
 //!
 //! Docker's embedded DNS server forwards unknown names to Orca's resolver, which serves service names. Each container
-//! also has a Docker alias under a search domain, so containers on the same node resolve while Orca is not running.
+//! also has a Docker alias under a search domain, so containers on the same network resolve while Orca is not running.
 
-use std::collections::{BTreeSet, HashMap};
-use std::net::Ipv4Addr;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bollard::models::{
-    ContainerSummary, EndpointSettings, NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest,
+    ContainerSummary, EndpointIpamConfig, EndpointSettings, Ipam, IpamConfig, NetworkConnectRequest,
+    NetworkCreateRequest, NetworkDisconnectRequest,
 };
 use bollard::query_parameters::{InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
 use ipnet::Ipv4Net;
-use orca_model::desired::{DesiredPhase, DesiredReplica, network_name, project_of_network};
+use orca_model::desired::{DesiredPhase, DesiredReplica, network_name};
 use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::network::overlay::{Overlay, overlaps};
 use orca_model::report::replica::Cause;
+use orca_model::route::Tables;
 use tokio::time::timeout;
 
-use super::{Docker, Identity, LABEL_CLUSTER, LABEL_PORT, LABEL_RESOLVER, error};
+use super::{
+    Docker, Identity, LABEL_CLUSTER, LABEL_PORT, LABEL_RESOLVER, addresses, error, network_project, project_endpoint,
+};
 use crate::host::resolv_conf::{Config, SEARCH_DOMAIN};
+use crate::host::{mtu, routes};
 
 /// How long container creation waits for the DNS mode to be determined.
 const NAMING_TIME_MAX: Duration = Duration::from_secs(10);
-/// Slightly longer than the timeout for external names. Docker's resolver sends no response if no server responds to it.
-const RESOLVER_OPTION: &str = "timeout:3";
+/// While Orca restarts, queries wait, and Docker's resolver tries the host's servers only after four seconds. Clients must
+/// wait longer than that. musl uses this value for all attempts together.
+const RESOLVER_OPTION: &str = "timeout:5";
 /// Resolvers ignore any further servers.
 const SERVERS_MAX: usize = 3;
+/// The subnet of a network in which Orca assigns the addresses.
+const LABEL_SUBNET: &str = "orca.subnet";
+const OPTION_MTU: &str = "com.docker.network.driver.mtu";
+
+/// The parts of the routing tables that determine the networks and aliases of new containers.
+#[derive(Debug, Default)]
+pub(super) struct NetworkSettings {
+    overlay: Option<Arc<Overlay>>,
+    /// The underlay addresses of the other nodes.
+    peers: Vec<IpAddr>,
+    /// Whether Orca's resolver serves each container service that has no port.
+    portless: BTreeMap<ServiceName, bool>,
+}
+
+/// The state of subnet and address allocation. It is only an optimization, and is lost in a restart.
+#[derive(Debug, Default)]
+pub(super) struct Allocations {
+    /// The most recently assigned address of each subnet.
+    latest: BTreeMap<Ipv4Net, Ipv4Addr>,
+    /// The subnet that Docker refused for each project. It is not requested again while the project has a network.
+    refused: BTreeMap<Label, Ipv4Net>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct ProjectNetwork {
+    pub(super) name: String,
+    /// [`None`] if Docker chose the subnet and assigns the addresses.
+    subnet: Option<Ipv4Net>,
+}
 
 impl Docker {
-    /// Ensures that the project's network exists.
-    pub(super) async fn ensure_network(&self, desired: &DesiredReplica) -> Result<String, Cause> {
-        let (client, name) = (self.client()?, desired.network());
-        match client.inspect_network(&name, None::<InspectNetworkOptions>).await {
-            Ok(network) => {
-                let owner = network.labels.unwrap_or_default().remove(LABEL_CLUSTER);
-                return match owner {
-                    Some(owner) if owner == self.config().cluster => Ok(name),
-                    _ => Err(Cause::Refused {
-                        reason: format!(
-                            "the Docker network {name} does not belong to this cluster; if nothing uses it, remove it: \
-                             docker network rm {name}"
-                        ),
-                    }),
-                };
-            }
-            Err(error) if error::status(&error) == Some(404) => {}
-            Err(error) => return Err(self.cause(error)),
+    /// Sets the subnets and aliases for containers created from now on.
+    pub fn set_overlay(&self, tables: &Tables) {
+        let is_usable = |overlay: &Arc<Overlay>| tables.service_cidr.is_none_or(|cidr| !overlaps(cidr, overlay.range));
+        let portless = tables.services.iter().filter(|(_, it)| !it.module && it.endpoint.port.is_none());
+        // Tables list replicas without a port from the cluster version that introduced the overlay.
+        let has_overlay = tables.overlay.is_some();
+        self.inner.network_settings.send_replace(NetworkSettings {
+            overlay: tables.overlay.clone().filter(is_usable),
+            peers: tables.neighbours.values().map(|address| address.ip()).collect(),
+            portless: portless.map(|(name, it)| (name.clone(), has_overlay && it.endpoint.address.is_some())).collect(),
+        });
+    }
+
+    /// The MTU of networks that are created with a subnet of the overlay.
+    pub fn container_mtu(&self) -> u32 {
+        let peers = self.inner.network_settings.borrow().peers.clone();
+        mtu::container_mtu(&peers)
+    }
+
+    /// Selects the network for a container of the project, and creates it if necessary. `previous` is the network with
+    /// which an existing container was created.
+    pub(super) async fn ensure_network(
+        &self,
+        allocations: &mut Allocations,
+        service: &ServiceName,
+        naming: DnsMode,
+        previous: Option<&str>,
+    ) -> Result<ProjectNetwork, Cause> {
+        let project = &service.project;
+        let existing = self.networks_of(service).await?;
+        let subnet = self.usable_subnet(project);
+        let current = (existing.iter().find(|network| Some(network.name.as_str()) == previous))
+            .or_else(|| existing.iter().find(|network| subnet.is_some() && network.subnet == subnet));
+        if let Some(network) = current {
+            return Ok(network.clone());
         }
+        let of_docker = existing.iter().find(|network| network.subnet.is_none());
+        match of_docker.or(existing.first()) {
+            Some(network) if self.needs_one_network(project, naming).await? => return Ok(network.clone()),
+            Some(_) => {}
+            None => {
+                allocations.refused.remove(project);
+            }
+        }
+
+        let name = unused_name(service, previous, &existing);
+        self.check_name_is_free(&name).await?;
+        if let Some(subnet) = subnet
+            && naming.resolver().is_some()
+            && allocations.refused.get(project) != Some(&subnet)
+        {
+            match self.create_network(&name, Some(subnet)).await {
+                Ok(network) => return Ok(network),
+                Err(cause @ Cause::NoEngine { .. }) => return Err(cause),
+                Err(cause) => {
+                    // The previous Orca process may have created it during a handover.
+                    let mut networks = self.networks_of(service).await?.into_iter();
+                    if let Some(network) = networks.find(|network| network.subnet == Some(subnet)) {
+                        return Ok(network);
+                    }
+                    tracing::info!(
+                        %project, %subnet, reason = error::words(&cause),
+                        "Docker refused the project's subnet; other nodes reach its containers through the mesh"
+                    );
+                    allocations.refused.insert(project.clone(), subnet);
+                }
+            }
+        }
+        match of_docker {
+            Some(network) => Ok(network.clone()),
+            None => self.create_network(&name, None).await,
+        }
+    }
+
+    /// This cluster's networks of the service's project.
+    async fn networks_of(&self, service: &ServiceName) -> Result<Vec<ProjectNetwork>, Cause> {
+        let filters = HashMap::from([
+            ("label", vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)]),
+            // This matches any part of a name.
+            ("name", vec![network_name(service)]),
+        ]);
+        let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
+        let networks = self.client()?.list_networks(Some(options)).await.map_err(|error| self.cause(error))?;
+        let own = networks.into_iter().filter_map(|network| {
+            let name = network.name.filter(|name| network_project(name).as_ref() == Some(&service.project))?;
+            let subnet = network.labels.and_then(|labels| labels.get(LABEL_SUBNET)?.parse().ok());
+            Some(ProjectNetwork { name, subnet })
+        });
+        Ok(own.collect())
+    }
+
+    /// The project's subnet of the overlay, unless the overlay would hide a route of the host.
+    fn usable_subnet(&self, project: &Label) -> Option<Ipv4Net> {
+        let overlay = self.inner.network_settings.borrow().overlay.clone()?;
+        overlay.subnet(project).filter(|_| routes::overlapping(overlay.range).is_none())
+    }
+
+    /// Whether some of the project's containers find each other only through Docker's DNS, which serves one network.
+    async fn needs_one_network(&self, project: &Label, naming: DnsMode) -> Result<bool, Cause> {
+        let Some(resolver) = naming.resolver() else { return Ok(true) };
+        let has_unserved = {
+            let settings = self.inner.network_settings.borrow();
+            settings.portless.iter().any(|(name, is_served)| name.project == *project && !is_served)
+        };
+        Ok(has_unserved || self.has_callers_of_before(project, resolver).await?)
+    }
+
+    /// Docker 20.10 would create a second network with the same name.
+    async fn check_name_is_free(&self, name: &str) -> Result<(), Cause> {
+        match self.client()?.inspect_network(name, None::<InspectNetworkOptions>).await {
+            Ok(_) => Err(Cause::Refused {
+                reason: format!(
+                    "the Docker network {name} does not belong to this cluster; if nothing uses it, remove it: docker \
+                     network rm {name}"
+                ),
+            }),
+            Err(error) if error::status(&error) == Some(404) => Ok(()),
+            Err(error) => Err(self.cause(error)),
+        }
+    }
+
+    async fn create_network(&self, name: &str, subnet: Option<Ipv4Net>) -> Result<ProjectNetwork, Cause> {
+        let mut labels = HashMap::from([(LABEL_CLUSTER.to_owned(), self.config().cluster.clone())]);
+        labels.extend(subnet.map(|subnet| (LABEL_SUBNET.to_owned(), subnet.to_string())));
+        let range = |subnet: Ipv4Net| IpamConfig {
+            subnet: Some(subnet.to_string()),
+            ip_range: Some(addresses::dynamic_range(subnet).to_string()),
+            gateway: Some(addresses::gateway(subnet).to_string()),
+            auxiliary_addresses: None,
+        };
         let request = NetworkCreateRequest {
-            name: name.clone(),
+            name: name.to_owned(),
             driver: Some("bridge".to_owned()),
-            labels: Some(HashMap::from([(LABEL_CLUSTER.to_owned(), self.config().cluster.clone())])),
+            labels: Some(labels),
+            ipam: subnet.map(|subnet| Ipam {
+                driver: Some("default".to_owned()),
+                config: Some(vec![range(subnet)]),
+                options: None,
+            }),
+            options: subnet.map(|_| HashMap::from([(OPTION_MTU.to_owned(), self.container_mtu().to_string())])),
             ..Default::default()
         };
-        let created = client.create_network(request).await;
+        let created = self.client()?.create_network(request).await;
         self.inner.network_changes.fetch_add(1, Ordering::Relaxed);
+        let network = ProjectNetwork { name: name.to_owned(), subnet };
         match created {
-            Ok(_) => Ok(name),
+            Ok(_) => Ok(network),
             // Another client of this cluster created the network first.
-            Err(error) if error::status(&error) == Some(409) => Ok(name),
-            Err(error) if error::message(&error).contains("non-overlapping IPv4 address pool") => Err(Cause::Refused {
+            Err(error) if subnet.is_none() && error::status(&error) == Some(409) => Ok(network),
+            Err(error) if is_pool_exhausted(&error::message(&error)) => Err(Cause::Refused {
                 reason: format!(
                     "no addresses are left for the network {name}; remove unused networks (docker network prune) or \
                      extend default-address-pools in /etc/docker/daemon.json"
@@ -71,47 +230,92 @@ impl Docker {
         }
     }
 
-    /// Connects a stopped container to a re-created network. The container still refers to the old network's ID.
-    pub(super) async fn join_again(&self, container: &str, desired: &DesiredReplica) -> Result<(), Cause> {
-        let endpoint = self.endpoint(desired).await?;
-        let _networks = self.inner.networks.lock().await;
-        let name = self.ensure_network(desired).await?;
-        let client = self.client()?;
-        let leave = NetworkDisconnectRequest { container: container.to_owned(), force: Some(true) };
-        let left = client.disconnect_network(&name, leave).await;
-        let join = NetworkConnectRequest { container: container.to_owned(), endpoint_config: Some(endpoint) };
-        let joined = client.connect_network(&name, join).await;
-        left.and(joined).map_err(|error| self.cause(error))
+    /// Selects a static address, unless Docker assigns the network's addresses. `own` is kept if no other container has
+    /// it. The caller must hold `allocations` until the container has the address.
+    pub(super) async fn assign_address(
+        &self,
+        allocations: &mut Allocations,
+        network: &ProjectNetwork,
+        own: Option<Ipv4Addr>,
+    ) -> Result<Option<EndpointIpamConfig>, Cause> {
+        let Some(subnet) = network.subnet else { return Ok(None) };
+        let assigned = |container: ContainerSummary| {
+            let address = static_address(container.network_settings?.networks?.get(&network.name)?)?;
+            subnet.contains(&address).then_some((container.created, address))
+        };
+        let members: Vec<_> = self.members(&network.name).await?.into_iter().filter_map(assigned).collect();
+        let used: BTreeSet<Ipv4Addr> = members.iter().map(|(_, address)| *address).collect();
+        let address = match own.filter(|own| subnet.contains(own) && !used.contains(own)) {
+            Some(own) => own,
+            None => {
+                // After a restart, continue after the newest container.
+                let newest = members.iter().max().map(|(_, address)| *address);
+                let previous = allocations.latest.get(&subnet).copied().or(newest);
+                let next = addresses::next(subnet, previous, &used).ok_or_else(|| Cause::Refused {
+                    reason: format!(
+                        "no addresses are left in the network {} ({subnet}): a project can have at most {} containers \
+                         on one node; reduce its replicas, add a node, or move services to another project",
+                        network.name,
+                        addresses::CAPACITY
+                    ),
+                })?;
+                allocations.latest.insert(subnet, next);
+                next
+            }
+        };
+        Ok(Some(EndpointIpamConfig { ipv4_address: Some(address.to_string()), ..Default::default() }))
     }
 
-    /// Reconnects a stopped container to its project's network.
-    pub(super) async fn join(&self, container: &str, desired: &DesiredReplica) -> Result<(), Cause> {
-        let endpoint = self.endpoint(desired).await?;
-        let _networks = self.inner.networks.lock().await;
-        let name = self.ensure_network(desired).await?;
-        let join = NetworkConnectRequest { container: container.to_owned(), endpoint_config: Some(endpoint) };
-        self.client()?.connect_network(&name, join).await.map_err(|error| self.cause(error))
-    }
-
-    /// Removes the project's network if no container, running or not, is attached. The network is kept if Orca does not
-    /// own it or a container joins concurrently.
-    pub(super) async fn remove_unused_network(&self, name: &str) -> Result<(), Cause> {
-        let _networks = self.inner.networks.lock().await;
-        let client = self.client()?;
-        let filters = HashMap::from([("network", vec![name])]);
+    /// All containers that are attached to a network, running or not.
+    async fn members(&self, network: &str) -> Result<Vec<ContainerSummary>, Cause> {
+        let filters = HashMap::from([("network", vec![network])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        let users = client.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
-        let network = client.inspect_network(name, None::<InspectNetworkOptions>).await;
-        let labels = network.ok().and_then(|network| network.labels).unwrap_or_default();
-        if !users.is_empty() || labels.get(LABEL_CLUSTER) != Some(&self.config().cluster) {
-            return Ok(());
+        self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))
+    }
+
+    /// Reconnects a stopped container that was disconnected, whose network was removed, or whose address is unusable.
+    pub(super) async fn reconnect(
+        &self,
+        container: &str,
+        desired: &DesiredReplica,
+        keep_address: bool,
+    ) -> Result<(), Cause> {
+        let (naming, mut endpoint) = (self.naming().await, self.endpoint(desired).await?);
+        let inspected = self.inspect(container).await?.ok_or(Cause::Vanished)?;
+        let previous = inspected.host_config.and_then(|host| host.network_mode);
+        let networks = inspected.network_settings.and_then(|settings| settings.networks).unwrap_or_default();
+        let connected = project_endpoint(&networks, &desired.service.project);
+
+        let mut allocations = self.inner.networks.lock().await;
+        let network = self.ensure_network(&mut allocations, &desired.service, naming, previous.as_deref()).await?;
+        let client = self.client()?;
+        if let Some((name, _)) = connected {
+            let leave = NetworkDisconnectRequest { container: container.to_owned(), force: Some(true) };
+            client.disconnect_network(name, leave).await.map_err(|error| self.cause(error))?;
         }
-        let removed = client.remove_network(name).await;
-        self.inner.network_changes.fetch_add(1, Ordering::Relaxed);
-        match removed {
-            Err(error) if !matches!(error::status(&error), Some(403 | 404 | 409)) => Err(self.cause(error)),
-            _ => Ok(()),
+        let own = connected.and_then(|(_, endpoint)| static_address(endpoint)).filter(|_| keep_address);
+        endpoint.ipam_config = self.assign_address(&mut allocations, &network, own).await?;
+        let join = NetworkConnectRequest { container: container.to_owned(), endpoint_config: Some(endpoint) };
+        client.connect_network(&network.name, join).await.map_err(|error| self.cause(error))
+    }
+
+    /// Removes each of the project's networks to which no container, running or not, is attached. A network is kept if
+    /// a container joins concurrently.
+    pub(super) async fn remove_unused_networks(&self, service: &ServiceName) -> Result<(), Cause> {
+        let _allocations = self.inner.networks.lock().await;
+        for ProjectNetwork { name, .. } in self.networks_of(service).await? {
+            if !self.members(&name).await?.is_empty() {
+                continue;
+            }
+            let removed = self.client()?.remove_network(&name).await;
+            self.inner.network_changes.fetch_add(1, Ordering::Relaxed);
+            if let Err(error) = removed
+                && !matches!(error::status(&error), Some(403 | 404 | 409))
+            {
+                return Err(self.cause(error));
+            }
         }
+        Ok(())
     }
 
     /// A container's endpoint settings on its project's network.
@@ -126,8 +330,9 @@ impl Docker {
             DnsMode::Pending | DnsMode::Aliases => vec![name],
             DnsMode::Resolver(resolver) => {
                 let mut aliases = vec![format!("{name}.{SEARCH_DOMAIN}"), format!("{full}.{SEARCH_DOMAIN}")];
-                if desired.port.is_none() {
-                    // The tables do not contain this container's address, so only Docker can resolve it.
+                let is_served = self.inner.network_settings.borrow().portless.get(&desired.service) == Some(&true);
+                if desired.port.is_none() && !is_served {
+                    // The tables will not contain this container's address, so only Docker can resolve it.
                     aliases.extend([name, full]);
                 } else if self.has_callers_of_before(project, resolver).await? {
                     aliases.push(name);
@@ -187,7 +392,7 @@ impl Docker {
             let (labels, networks) = (container.labels?, container.network_settings?.networks?);
             let Identity { replica, service, .. } = Identity::of(&labels)?;
             // A stopped container has no address.
-            let address = networks.get(&network_name(&service))?.ip_address.as_deref()?.parse().ok()?;
+            let address = project_endpoint(&networks, &service.project)?.1.ip_address.as_deref()?.parse().ok()?;
             Some(NetworkMember {
                 replica,
                 service,
@@ -198,13 +403,13 @@ impl Docker {
         Ok(self.list(&[]).await?.into_iter().filter_map(resident).collect())
     }
 
-    /// The project of each network, and its addresses.
+    /// The project of each network, and its addresses. A project may have several networks.
     pub async fn projects(&self) -> Result<Vec<(Label, Ipv4Net)>, Cause> {
         let filters = HashMap::from([("label", vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)])]);
         let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
         let networks = self.client()?.list_networks(Some(options)).await.map_err(|error| self.cause(error))?;
         let found = networks.into_iter().flat_map(|network| {
-            let project = network.name.as_deref().and_then(project_of_network);
+            let project = network.name.as_deref().and_then(network_project);
             let ranges = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
             let ranges = ranges.into_iter().filter_map(|range| range.subnet?.parse::<Ipv4Net>().ok());
             ranges.filter_map(move |range| Some((project.clone()?, range))).collect::<Vec<_>>()
@@ -260,4 +465,22 @@ impl DnsMode {
         self.resolver()?;
         Some(Config::of_containers().search.into_iter().chain([SEARCH_DOMAIN.to_owned()]).collect())
     }
+}
+
+/// The first name for a network of the service's project that is not in use, preferring `previous`.
+fn unused_name(service: &ServiceName, previous: Option<&str>, existing: &[ProjectNetwork]) -> String {
+    let first = network_name(service);
+    let previous = previous.filter(|name| network_project(name).as_ref() == Some(&service.project));
+    let numbered = (2..=existing.len() + 1).map(|number| format!("{first}.{number}"));
+    let mut names = previous.map(str::to_owned).into_iter().chain([first.clone()]).chain(numbered);
+    names.find(|name| existing.iter().all(|network| network.name != *name)).expect("there are more names than networks")
+}
+
+fn static_address(endpoint: &EndpointSettings) -> Option<Ipv4Addr> {
+    endpoint.ipam_config.as_ref()?.ipv4_address.as_deref()?.parse().ok()
+}
+
+/// The messages of Docker 20.10 and 28.
+fn is_pool_exhausted(message: &str) -> bool {
+    message.contains("non-overlapping IPv4 address pool") || message.contains("have been fully subnetted")
 }

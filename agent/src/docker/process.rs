@@ -23,7 +23,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{Docker, address, is_running};
+use super::{Docker, address, is_running, pid};
 
 /// The timeout for the inspection that confirms a probe.
 const CONFIRMATION_TIME_MAX: Duration = Duration::from_secs(5);
@@ -40,6 +40,7 @@ pub(super) struct Processes {
 pub(super) struct Process {
     /// The start time in the engine's format, which distinguishes processes of the same container.
     pub(super) started: String,
+    pid: Option<u32>,
     state: State,
 }
 
@@ -104,17 +105,17 @@ impl Processes {
             if is_current {
                 return false;
             }
-            let state = if is_running(inspected) { self.open(id, reported.pid) } else { State::Exited };
+            let state = if is_running(inspected) { self.open(id, pid(inspected)) } else { State::Exited };
             if let State::Observed(pidfd) = &state {
                 tokio::spawn(notify_on_exit(Arc::clone(pidfd), replica, self.latest.clone()));
             }
-            latest.insert(replica, Process { started, state });
+            latest.insert(replica, Process { started, pid: pid(inspected), state });
             true
         });
     }
 
-    fn open(&self, container: &str, pid: Option<i64>) -> State {
-        let pid = pid.and_then(|pid| i32::try_from(pid).ok()).filter(|pid| *pid > 0);
+    fn open(&self, container: &str, pid: Option<u32>) -> State {
+        let pid = pid.and_then(|pid| i32::try_from(pid).ok());
         let Some(pid) = pid.and_then(Pid::from_raw) else { return State::Unverified };
         let absent = || match self.shares_pid_namespace.load(Ordering::Relaxed) {
             true => State::Exited,
@@ -149,6 +150,11 @@ impl Processes {
 
     pub(super) fn has_exited(&self, replica: ReplicaId) -> bool {
         self.latest.borrow().get(&replica).is_some_and(Process::has_exited)
+    }
+
+    /// The verified PID of a replica whose process exists.
+    pub(super) fn observed_pid(&self, replica: ReplicaId) -> Option<u32> {
+        self.latest.borrow().get(&replica).filter(|process| matches!(process.state, State::Observed(_)))?.pid
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<BTreeMap<ReplicaId, Process>> {
@@ -195,8 +201,8 @@ mod tests {
     #[tokio::test]
     async fn a_pid_outside_the_cgroup_of_the_container_is_not_trusted() {
         let (processes, container) = (Processes::default(), "0123456789abcdef".repeat(4));
-        let (unrelated, absent) = (i64::from(std::process::id()), i64::from(i32::MAX));
-        for pid in [None, Some(0), Some(-1), Some(unrelated), Some(absent)] {
+        let (unrelated, absent) = (std::process::id(), i32::MAX.unsigned_abs());
+        for pid in [None, Some(0), Some(u32::MAX), Some(unrelated), Some(absent)] {
             assert!(matches!(processes.open(&container, pid), State::Unverified), "{pid:?}");
         }
     }

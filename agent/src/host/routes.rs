@@ -4,6 +4,9 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
+use orca_dataplane::tunnel;
+use orca_model::network::overlay::overlaps;
+use orca_model::report::network::HostRoute;
 
 /// Reads the table of this process's network namespace.
 pub fn read() -> String {
@@ -20,6 +23,31 @@ pub fn of_clients() -> Vec<String> {
         }
     }
     devices
+}
+
+/// The routes that container addresses must not overlap.
+pub fn foreign() -> Vec<HostRoute> {
+    foreign_in(&read())
+}
+
+/// The first route that prevents the use of this range for containers.
+pub fn overlapping(range: Ipv4Net) -> Option<HostRoute> {
+    foreign().into_iter().find(|route| overlaps(route.network, range))
+}
+
+fn foreign_in(text: &str) -> Vec<HostRoute> {
+    // VPN clients replace the default route with two /1 routes.
+    let routes = of(text).filter(|(device, network)| network.prefix_len() > 1 && !carries_containers(device));
+    // Unreachable routes have no device. The tunnel adds one for the whole range.
+    let routes = routes.filter(|(device, _)| *device != "*");
+    routes.map(|(device, network)| HostRoute { network, device: device.to_owned() }).collect()
+}
+
+/// Whether this is the tunnel or the bridge of a user-defined Docker network, whose name has 12 digits of its ID. Docker
+/// itself refuses a subnet that overlaps one of those.
+pub fn carries_containers(device: &str) -> bool {
+    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    device == tunnel::DEVICE || device.strip_prefix("br-").is_some_and(is_id)
 }
 
 /// The networks that are reached without a router.
@@ -49,6 +77,25 @@ pub fn of(text: &str) -> impl Iterator<Item = (&str, Ipv4Net)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn default_routes_docker_networks_and_the_tunnel_are_not_foreign() {
+        let mut text = "Iface\n".to_owned();
+        for (device, network) in [
+            ("eth0", "0.0.0.0/0"),
+            ("tun0", "0.0.0.0/1"),
+            ("br-0123456789ab", "10.224.1.0/24"),
+            (tunnel::DEVICE, "10.225.0.0/16"),
+            ("*", "10.224.0.0/11"),
+            ("br-lan", "10.0.0.0/8"),
+        ] {
+            let network: Ipv4Net = network.parse().unwrap();
+            let [address, mask] = [network.addr(), network.netmask()].map(|ip| u32::from_ne_bytes(ip.octets()));
+            text.push_str(&format!("{device} {address:08X} 00000000 0001 0 0 0 {mask:08X}\n"));
+        }
+        let expected = HostRoute { network: "10.0.0.0/8".parse().unwrap(), device: "br-lan".to_owned() };
+        assert_eq!(foreign_in(&text), [expected]);
+    }
 
     #[test]
     #[cfg(target_endian = "little")]

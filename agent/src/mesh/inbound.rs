@@ -1,6 +1,8 @@
 //! Relays a connection from another node to a local replica until both sides have closed it. The replica is resolved
 //! here, because container addresses are local to a node. Later table changes do not affect the connection, so a
 //! draining replica can finish its work.
+//!
+//! The requesting node decides which ports its client may use, because only that node knows the client's project.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -40,6 +42,12 @@ pub async fn carry(
     let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
     let refused = match (here, carries) {
         (None, _) => Connected::Gone,
+        (Some(LocalTarget::Address(address)), _) if at_port(address).port() == 0 => {
+            Connected::Refused { why: "its service declares no port".to_owned() }
+        }
+        (Some(LocalTarget::Module), _) if port.is_some() => {
+            Connected::Refused { why: "a module accepts connections only on the port of its service".to_owned() }
+        }
         (Some(LocalTarget::Module), Carries::Stream) => {
             if stream.send(&Connected::Here).await.is_ok()
                 && let Err(error) = services.serve(replica, stream.into_pipe()).await

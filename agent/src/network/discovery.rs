@@ -5,6 +5,9 @@
 //! directly; without eBPF, the resolver returns the replicas' addresses. All other clients reach a
 //! [forwarder](crate::network::forward) at the virtual address, which connects to a replica on any node.
 //!
+//! Queries wait during a restart, because systemd [keeps the sockets](socket_store). The next process answers them from its
+//! checkpoint, without waiting for its first tables.
+//!
 //! One route makes the whole range local, so no address is ever added or removed. The route and port 53 require
 //! privileges. Without them, containers resolve only Docker's aliases on their own node. Modules do not use DNS: they
 //! look up services in the [data plane](orca_dataplane::Services).
@@ -17,11 +20,13 @@ mod response;
 mod route;
 mod server;
 mod service_range;
+mod socket_store;
 mod virtual_port;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -38,6 +43,7 @@ use tracing::info;
 
 pub use self::direct::Direct;
 use self::service_range::ServiceRange;
+pub use self::socket_store::{NamedSockets, SocketStore};
 use crate::docker::{DnsMode, Docker};
 use crate::network::callers::Callers;
 use crate::network::expose::EbpfSwitch;
@@ -61,6 +67,16 @@ pub struct Discovery {
     direct: Direct,
 }
 
+/// The state that service discovery takes over from the node's previous process.
+#[derive(Debug, Default)]
+pub struct PreviousProcess {
+    /// It is still serving and is about to hand over.
+    pub is_serving: bool,
+    pub sockets: SocketStore,
+    /// The tables in its checkpoint.
+    pub tables: Tables,
+}
+
 #[derive(Debug, Default)]
 struct Status {
     /// Why containers do not find services of other nodes.
@@ -73,6 +89,9 @@ struct Status {
 #[derive(Debug)]
 struct DiscoveryState {
     tables: watch::Receiver<Arc<Tables>>,
+    /// Whether tables have been applied. Until then, `tables` has only the names and addresses from the checkpoint.
+    has_tables: AtomicBool,
+    sockets: SocketStore,
     services: Services,
     forwarded: ForwardedConnections,
     callers: Arc<Callers>,
@@ -127,11 +146,11 @@ impl Discovery {
         switch: EbpfSwitch,
         docker: Docker,
         carriers: (Services, ForwardedConnections),
-        is_successor: bool,
+        previous: PreviousProcess,
         tasks: &mut JoinSet<()>,
     ) -> Discovery {
         let callers = Callers::of_engine(docker.clone());
-        let names = Discovery::start_for(callers, direct, switch, docker.clone(), carriers, is_successor, tasks);
+        let names = Discovery::start_for(callers, direct, switch, docker.clone(), carriers, previous, tasks);
         tasks.spawn(check::run(docker, names.tables.subscribe(), names.checks.clone()));
         names
     }
@@ -142,12 +161,26 @@ impl Discovery {
         switch: EbpfSwitch,
         docker: Docker,
         (services, forwarded): (Services, ForwardedConnections),
-        is_successor: bool,
+        previous: PreviousProcess,
         tasks: &mut JoinSet<()>,
     ) -> Discovery {
-        let (names, callers) = (Discovery { direct: direct.clone(), ..Discovery::default() }, Arc::new(callers));
-        let (tables, taken) = (names.tables.subscribe(), RwLock::default());
-        let world = DiscoveryState { tables, services, forwarded, callers, direct, switch, is_successor, taken };
+        let PreviousProcess { is_serving: is_successor, sockets, mut tables } = previous;
+        // Virtual addresses are stable, but other containers may have the replicas' addresses by now.
+        tables.services.values_mut().for_each(|upstream| Arc::make_mut(upstream).backends.clear());
+        let tables = watch::Sender::new(Arc::new(tables));
+        let names = Discovery { tables, direct: direct.clone(), ..Discovery::default() };
+        let world = DiscoveryState {
+            tables: names.tables.subscribe(),
+            has_tables: AtomicBool::new(false),
+            sockets,
+            services,
+            forwarded,
+            callers: Arc::new(callers),
+            direct,
+            switch,
+            is_successor,
+            taken: RwLock::default(),
+        };
         docker.set_naming(DnsMode::Pending);
         tasks.spawn(follow(Arc::new(world), docker.clone(), Arc::clone(&names.status), names.opened.clone()));
         tasks.spawn(look_for_nearsighted(docker, Arc::clone(&names.nearsighted)));
@@ -203,10 +236,11 @@ async fn look_for_nearsighted(docker: Docker, found: Arc<Mutex<BTreeSet<ReplicaI
 async fn follow(world: Arc<DiscoveryState>, docker: Docker, status: Arc<Mutex<Status>>, has_opened: CancellationToken) {
     let mut tables = world.tables.clone();
     let mut open: Option<ServiceRange> = None;
-    // The initial value is meaningless until the first tables are applied.
+    let mut early_resolver = virtual_port::serve_inherited_resolver(&world);
     if tables.changed().await.is_err() {
         return;
     }
+    world.has_tables.store(true, Ordering::Relaxed);
     loop {
         let now = Arc::clone(&tables.borrow_and_update());
         let (mut retry, is_off) = (None, world.switch.is_off());
@@ -243,6 +277,10 @@ async fn follow(world: Arc<DiscoveryState>, docker: Docker, status: Arc<Mutex<St
                     status.fault = problem;
                 }
             }
+        }
+        drop(early_resolver.take());
+        if open.is_none() {
+            world.sockets.replace(Vec::new());
         }
         if let Some(open) = &mut open {
             let taken = open.listeners.follow(open.range, &now, &world);

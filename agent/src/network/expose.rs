@@ -1,8 +1,13 @@
 //! Exposed ports (`expose`). Each has a socket on all addresses, served by a [forwarder](crate::network::forward). Where the
 //! kernel supports it, [eBPF](kernel) handles most of the traffic.
 
+mod host_changes;
+mod http_limit;
 mod kernel;
+mod plan;
 mod switch;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,8 +17,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use orca_dataplane::Services;
+use orca_dataplane::{ClientLimiter, Services};
 use orca_model::network::xdp::DeviceHook;
+use orca_model::report::network::PortPath;
 use orca_model::report::port_traffic::{PortTraffic, PortsTraffic};
 use orca_model::route::Tables;
 use orca_model::spec::{ExposedPort, Transport};
@@ -23,11 +29,13 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use self::host_changes::HostChanges;
+pub use self::http_limit::HttpLimit;
 pub use self::kernel::KernelForwarder;
 pub use self::switch::{EbpfSwitch, PINS_OF_SERVICE, take_out};
 use crate::clock::{steady, until};
 use crate::docker::listening::holder;
-use crate::network::forward::{ForwardedConnections, Forwarder, Ingress};
+use crate::network::forward::{ForwardedConnections, Forwarder, Ingress, PortLimiter};
 use crate::network::socket;
 use crate::network::socket::{Datagrams, Share};
 
@@ -35,13 +43,15 @@ use crate::network::socket::{Datagrams, Share};
 const RETRY: Duration = Duration::from_secs(10);
 /// The interval between connection counts for draining containers.
 const LOOK: Duration = Duration::from_millis(250);
-/// The interval between reads of the kernel's counters and the [switch](EbpfSwitch).
+/// The interval between reads of the counters and the [switch](EbpfSwitch), and of the kernel's
+/// [maintenance](KernelForwarder::maintain). Changes to the host's network do not wait for it.
 const COUNT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub struct Config {
     /// Orca's own TCP ports, which no service can expose.
     pub own: BTreeSet<u16>,
+    pub http_limit: HttpLimit,
     /// The node's previous process is still serving these ports and is about to hand over.
     pub is_successor: bool,
     /// Cancelled when another process has taken over.
@@ -55,7 +65,7 @@ pub struct Config {
 #[derive(Debug, Clone, Default)]
 pub struct ExposedPorts {
     orders: Option<mpsc::Sender<ApplyRequest>>,
-    seen: Arc<Mutex<PortsStatus>>,
+    seen: Arc<Mutex<Reported>>,
     switch: Option<EbpfSwitch>,
 }
 
@@ -70,6 +80,12 @@ pub struct PortsStatus {
     pub traffic: PortsTraffic,
 }
 
+#[derive(Debug, Default)]
+struct Reported {
+    status: PortsStatus,
+    paths: BTreeMap<ExposedPort, PortPath>,
+}
+
 /// A request to apply routing tables, with a channel for the acknowledgement.
 type ApplyRequest = (Option<Arc<Tables>>, oneshot::Sender<()>);
 
@@ -78,6 +94,7 @@ type ApplyRequest = (Option<Arc<Tables>>, oneshot::Sender<()>);
 struct OpenPort {
     _listening: JoinSet<()>,
     forwarded: Arc<AtomicU64>,
+    limiter: Arc<PortLimiter>,
 }
 
 impl ExposedPorts {
@@ -115,7 +132,12 @@ impl ExposedPorts {
     }
 
     pub fn seen(&self) -> PortsStatus {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner).status.clone()
+    }
+
+    /// The path of new clients on each open port.
+    pub fn paths(&self) -> BTreeMap<ExposedPort, PortPath> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner).paths.clone()
     }
 }
 
@@ -123,8 +145,8 @@ async fn follow(
     mut orders: mpsc::Receiver<ApplyRequest>,
     services: Services,
     mut kernel: KernelForwarder,
-    config: Config,
-    seen: Arc<Mutex<PortsStatus>>,
+    mut config: Config,
+    seen: Arc<Mutex<Reported>>,
 ) {
     let tables = watch::Sender::<Arc<Tables>>::default();
     let mut retry_at = None;
@@ -132,6 +154,9 @@ async fn follow(
     let is_off = || config.switch.as_ref().is_some_and(EbpfSwitch::is_off);
     let (mut was_off, mut counts) = (false, interval(COUNT));
     counts.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let clients = Arc::<ClientLimiter>::default();
+    let mut has_http_limit = false;
+    let mut host_changes: Option<HostChanges> = None;
     loop {
         let done = tokio::select! {
             order = orders.recv() => match order {
@@ -144,9 +169,18 @@ async fn follow(
             },
             () = config.left.cancelled() => return std::future::pending().await,
             () = until(retry_at) => None,
-            _ = counts.tick(), if was_off || !open.is_empty() => {
-                count(&open, &kernel, &seen);
-                if is_off() == was_off {
+            _ = counts.tick(), if was_off || has_http_limit || !open.is_empty() => {
+                let by_kernel = kernel.traffic();
+                config.http_limit.log_rejections(&by_kernel);
+                count(&open, by_kernel, &seen);
+                let has_changed = is_off() != was_off || (!was_off && kernel.maintain().await);
+                if !has_changed {
+                    continue;
+                }
+                None
+            }
+            () = next_change(host_changes.as_ref()) => {
+                if !kernel.maintain().await {
                     continue;
                 }
                 None
@@ -167,8 +201,9 @@ async fn follow(
                 continue;
             }
             let forwarded = Arc::<AtomicU64>::default();
+            let limiter = Arc::new(PortLimiter::new(Arc::clone(&clients)));
             let forward = Forwarder {
-                door: Ingress::Port(port),
+                door: Ingress::Port(port, Arc::clone(&limiter)),
                 services: services.clone(),
                 tables: tables.subscribe(),
                 forwarded: config.forwarded.clone(),
@@ -177,7 +212,7 @@ async fn follow(
             match listen(port, forward, &config, now.service_cidr).await {
                 Ok(listening) => {
                     info!(%port, "opened an exposed port");
-                    open.insert(port, OpenPort { _listening: listening, forwarded });
+                    open.insert(port, OpenPort { _listening: listening, forwarded, limiter });
                 }
                 Err(why) => {
                     failed.insert(port, why);
@@ -186,15 +221,27 @@ async fn follow(
         }
         retry_at = (!failed.is_empty()).then(|| steady() + RETRY);
         was_off = is_off();
+        has_http_limit = now.http_connections_per_second.is_some();
+        // Subscribe before the host's network is read, so that no later change is missed.
+        host_changes = match !was_off && (has_http_limit || !open.is_empty()) {
+            true => host_changes.or_else(subscribe),
+            false => None,
+        };
+        let ports: BTreeSet<ExposedPort> = open.keys().copied().collect();
         match was_off {
             true => kernel.switch_off().await,
-            false => kernel.apply(&now, &open.keys().copied().collect::<BTreeSet<_>>()).await,
+            false => kernel.apply(&now, &ports, config.http_limit.ports()).await,
+        }
+        config.http_limit.follow(&kernel);
+        for (port, open) in &open {
+            open.limiter.set_in_kernel(kernel.has_port(*port));
         }
         let before = {
             let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
-            seen.served = kernel.told().map(str::to_owned);
-            seen.hooks = kernel.hooks();
-            std::mem::replace(&mut seen.closed, failed.clone())
+            seen.paths = ports.iter().map(|port| (*port, kernel.path(*port))).collect();
+            seen.status.served = kernel.told().map(str::to_owned);
+            seen.status.hooks = kernel.hooks();
+            std::mem::replace(&mut seen.status.closed, failed.clone())
         };
         for (port, why) in failed.iter().filter(|(port, why)| before.get(*port) != Some(*why)) {
             warn!(%port, why, "cannot open an exposed port on this node");
@@ -205,16 +252,31 @@ async fn follow(
     }
 }
 
+fn subscribe() -> Option<HostChanges> {
+    let subscribed = HostChanges::subscribe();
+    subscribed
+        .inspect_err(|error| warn!(%error, "cannot watch the host's network; changes are detected periodically"))
+        .ok()
+}
+
+async fn next_change(changes: Option<&HostChanges>) {
+    match changes {
+        Some(changes) => changes.next().await,
+        None => std::future::pending().await,
+    }
+}
+
 /// Records the traffic that the ports have received so far.
-fn count(open: &BTreeMap<ExposedPort, OpenPort>, kernel: &KernelForwarder, seen: &Mutex<PortsStatus>) {
-    let (now, mut by_kernel) = (steady(), kernel.traffic());
+fn count(open: &BTreeMap<ExposedPort, OpenPort>, mut by_kernel: PortsTraffic, seen: &Mutex<Reported>) {
+    let now = steady();
     let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
     let counted = open.iter().map(|(port, open)| {
         let forwarded = open.forwarded.load(Ordering::Relaxed);
-        let traffic = PortTraffic { forwarded, ..by_kernel.remove(port).unwrap_or_default() };
-        (*port, traffic.after(seen.traffic.get(port), now))
+        let mut traffic = PortTraffic { forwarded, ..by_kernel.remove(port).unwrap_or_default() };
+        open.limiter.add_to(&mut traffic);
+        (*port, traffic.after(seen.status.traffic.get(port), now))
     });
-    seen.traffic = counted.collect();
+    seen.status.traffic = counted.collect();
 }
 
 /// Opens a port, or returns a message that explains the failure.
@@ -265,139 +327,4 @@ async fn holder_of(port: ExposedPort, names: Option<Ipv4Net>) -> Option<String> 
     };
     // This reads the open files of all processes.
     spawn_blocking(move || holder(port.number.get(), port.transport, is_virtual)).await.ok().flatten()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::SocketAddr;
-
-    use orca_dataplane::{DataPlane, NoModules};
-    use orca_model::id::ServiceName;
-    use orca_model::route::{Exposed, Reach};
-    use orca_model::spec::Exposure;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::{TcpListener, TcpStream, UdpSocket};
-    use tokio::time::timeout;
-
-    use super::*;
-    use crate::testing::{no_engine, upstream};
-
-    const TIMEOUT: Duration = Duration::from_secs(20);
-
-    /// A node with one service, whose only replica is at this address.
-    struct Node {
-        dataplane: DataPlane,
-        ports: ExposedPorts,
-        replica: SocketAddr,
-        _tasks: JoinSet<()>,
-    }
-
-    impl Node {
-        fn new(replica: SocketAddr) -> Node {
-            let config =
-                orca_dataplane::Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Default::default() };
-            let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
-            let mut tasks = JoinSet::new();
-            // If nothing can be pinned, the userspace sockets handle all traffic.
-            let kernel =
-                KernelForwarder::new("/proc/nowhere".into(), no_engine(), dataplane.services(), Arc::default());
-            let ports = ExposedPorts::start(dataplane.services(), kernel, Config::default(), &mut tasks);
-            Node { dataplane, ports, replica, _tasks: tasks }
-        }
-
-        async fn expose(&self, port: ExposedPort, from: &[&str], proxy_protocol: bool) {
-            let service: ServiceName = "shop/db".parse().unwrap();
-            let from = from.iter().map(|network| network.parse().unwrap()).collect();
-            let exposure = Exposure {
-                to: self.replica.port().try_into().unwrap(),
-                from,
-                proxy_protocol,
-                limits: Default::default(),
-            };
-            let tables = Arc::new(Tables {
-                services: [(service.clone(), upstream(Default::default(), &[Reach::Here(self.replica)]))].into(),
-                exposed: [(port, Exposed::new(service, exposure))].into(),
-                ..Tables::default()
-            });
-            self.dataplane.apply(Arc::clone(&tables)).await;
-            self.ports.apply(tables).await;
-        }
-    }
-
-    /// A port that was free a moment ago.
-    async fn free(transport: Transport) -> ExposedPort {
-        let port = match transport {
-            Transport::Tcp => TcpListener::bind("[::]:0").await.unwrap().local_addr().unwrap().port(),
-            Transport::Udp => UdpSocket::bind("[::]:0").await.unwrap().local_addr().unwrap().port(),
-        };
-        ExposedPort { number: port.try_into().unwrap(), transport }
-    }
-
-    async fn ask(port: ExposedPort) -> io::Result<Vec<u8>> {
-        let mut stream = TcpStream::connect(("127.0.0.1", port.number.get())).await?;
-        stream.write_all(b"hello").await?;
-        stream.shutdown().await?;
-        let mut answer = Vec::new();
-        timeout(TIMEOUT, stream.read_to_end(&mut answer)).await??;
-        Ok(answer)
-    }
-
-    #[tokio::test]
-    async fn a_client_reaches_a_replica_and_may_be_announced_to_it() {
-        let replica = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let node = Node::new(replica.local_addr().unwrap());
-        tokio::spawn(async move {
-            while let Ok((mut stream, _)) = replica.accept().await {
-                tokio::spawn(async move {
-                    let mut heard = Vec::new();
-                    stream.read_to_end(&mut heard).await.unwrap();
-                    stream.write_all(&heard).await.unwrap();
-                });
-            }
-        });
-        let port = free(Transport::Tcp).await;
-        node.expose(port, &[], false).await;
-        assert_eq!(ask(port).await.unwrap(), b"hello");
-        // Each change applies to the next connection; the socket stays open.
-        node.expose(port, &[], true).await;
-        let announced = ask(port).await.unwrap();
-        assert!(announced.starts_with(b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x7f\0\0\x01"), "{announced:?}");
-        assert!(announced.ends_with(b"hello"));
-        node.expose(port, &["192.0.2.0/24"], false).await;
-        assert_eq!(ask(port).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
-    }
-
-    #[tokio::test]
-    async fn answers_to_datagrams_come_from_the_address_that_was_asked() {
-        let replica = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let node = Node::new(replica.local_addr().unwrap());
-        tokio::spawn(async move {
-            let mut space = [0; 4096];
-            while let Ok((length, from)) = replica.recv_from(&mut space).await {
-                replica.send_to(&space[..length], from).await.unwrap();
-            }
-        });
-        let port = free(Transport::Udp).await;
-        node.expose(port, &[], false).await;
-        for asked in ["127.0.0.1", "127.0.0.9"] {
-            let client = UdpSocket::bind("0.0.0.0:0").await.unwrap();
-            // A connected socket receives only from this address.
-            client.connect((asked, port.number.get())).await.unwrap();
-            client.send(&[7; 3000]).await.unwrap();
-            let mut answer = [0; 4096];
-            let length = timeout(TIMEOUT, client.recv(&mut answer)).await.unwrap().unwrap();
-            assert_eq!(answer[..length], [7; 3000]);
-        }
-    }
-
-    #[tokio::test]
-    async fn a_port_that_another_program_has_is_reported_with_its_name() {
-        let other = TcpListener::bind("0.0.0.0:0").await.unwrap();
-        let port =
-            ExposedPort { number: other.local_addr().unwrap().port().try_into().unwrap(), transport: Transport::Tcp };
-        let node = Node::new(([127, 0, 0, 1], 9).into());
-        node.expose(port, &[], false).await;
-        let why = &node.ports.seen().closed[&port];
-        assert!(why.ends_with(&format!("(process {})", std::process::id())), "{why}");
-    }
 }

@@ -2,12 +2,15 @@
 //! replica from the same tables as for HTTP requests, and counts the connection as in flight. While another replica is
 //! serving, a draining replica is stopped when its connections have closed or its drain timeout expires.
 //!
+//! A project reaches every port of its own services by name. Other clients reach only the declared port.
+//!
 //! If no replica is ready, a connection is held for a limited time and then reset. While the only replica is being
 //! replaced, it is held until the successor is ready.
 //!
 //! While a canary with `auto_promote` runs, HTTP connections to the service's name are handed to the proxy instead.
 
 mod datagrams;
+mod limit;
 mod module;
 mod proxy_protocol;
 #[cfg(test)]
@@ -21,10 +24,10 @@ use std::time::Duration;
 
 use orca_dataplane::mesh::{Channel, Duplex};
 use orca_dataplane::{SelectedReplica, Services};
-use orca_model::id::ServiceName;
+use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::symptoms::{ConnectResult, Observation};
 use orca_model::report::traffic::HandoverCounters;
-use orca_model::route::{Exposed, Tables};
+use orca_model::route::{Exposed, Reach, Tables};
 use orca_model::spec::{ExposedPort, Transport};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt as _, copy_bidirectional_with_sizes};
@@ -37,6 +40,8 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::{debug, warn};
 
+pub use self::limit::PortLimiter;
+use self::limit::{ClientLimits, is_relayed};
 use crate::network::callers::{Caller, Callers};
 use crate::network::socket;
 use crate::network::socket::{Datagrams, Share};
@@ -65,7 +70,7 @@ pub enum Ingress {
     /// the service.
     Name(Arc<Callers>),
     /// A port of this node that exposes a service to clients.
-    Port(ExposedPort),
+    Port(ExposedPort, Arc<PortLimiter>),
 }
 
 /// Tracks forwarded connections other than proxy requests, so that a handover can wait for them.
@@ -104,6 +109,8 @@ struct ForwardTarget {
     port: Option<u16>,
     /// Whether the port had `proxy_protocol` when the caller arrived.
     is_announced: bool,
+    /// Another node has selected this one by weight. Selecting among all nodes again would distort a canary's share.
+    is_relayed: bool,
 }
 
 impl ForwardedConnections {
@@ -177,7 +184,12 @@ impl Forwarder {
             debug!(door = ?self.door, %from, "refused a connection: the client is not allowed to use this port");
             return reset(&caller);
         };
-        if matches!(self.door, Ingress::Name(_)) && self.services.measure(&led.service, &caller).await {
+        let limits = self.client_limits(from);
+        if limits.as_ref().is_some_and(|limits| !limits.admits_connection()) {
+            return reset(&caller);
+        }
+        let is_declared_port = matches!(self.door, Ingress::Name(_)) && led.port.is_none();
+        if is_declared_port && self.services.measure(&led.service, &caller).await {
             self.count.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -191,8 +203,8 @@ impl Forwarder {
             false => Vec::new(),
         };
         let ended = match way {
-            NextHop::Connected(replica, _passage) => carry(caller, replica, &header).await,
-            NextHop::There(replica, _passage) => carry_elsewhere(caller, replica, &header).await,
+            NextHop::Connected(replica, _passage) => carry(caller, replica, &header, limits).await,
+            NextHop::There(replica, _passage) => carry_elsewhere(caller, replica, &header, limits).await,
             NextHop::Module => module::serve(caller, led.service.clone(), self.services).await,
             // An unconnected next hop is used only for datagrams.
             NextHop::Here(..) => return reset(&caller),
@@ -205,7 +217,7 @@ impl Forwarder {
 
 /// The path to a replica. The connection counts as in flight until this is dropped.
 enum NextHop {
-    /// The address at which the replica receives datagrams.
+    /// The address at which the replica receives datagrams, on this node or through the tunnel.
     Here(SocketAddr, SelectedReplica),
     Connected(TcpStream, SelectedReplica),
     There(Box<dyn Duplex>, SelectedReplica),
@@ -218,19 +230,24 @@ impl Forwarder {
         let tables = Arc::clone(&self.tables.borrow());
         match &self.door {
             Ingress::Name(callers) => {
-                let (service, upstream) = tables.services.iter().find(|(_, upstream)| {
-                    let endpoint = &upstream.endpoint;
-                    endpoint.address.map(IpAddr::V4) == Some(to.ip()) && endpoint.port == Some(to.port())
-                })?;
+                let mut services = tables.services.iter();
+                let (service, upstream) =
+                    services.find(|(_, upstream)| upstream.endpoint.address.map(IpAddr::V4) == Some(to.ip()))?;
                 let caller = callers.who(from.ip(), tables.service_cidr?).await;
-                let led = || ForwardTarget { service: service.clone(), port: None, is_announced: false };
-                let is_allowed = caller.may_use(service, &upstream.endpoint);
-                if !is_allowed && let Caller::Project { project, .. } = caller {
-                    self.services.observe(Observation::Denied { caller: project, target: service.clone() });
+                if !caller.may_use(service, &upstream.endpoint) {
+                    if let Caller::Project { project, .. } = caller {
+                        self.services.observe(Observation::Denied { caller: project, target: service.clone() });
+                    }
+                    return None;
                 }
-                is_allowed.then(led)
+                let port = Some(to.port()).filter(|port| Some(*port) != upstream.endpoint.port);
+                // Not for host processes: a module with `allow_outbound` is one of them.
+                let is_own = matches!(&caller, Caller::Project { project, .. } if *project == service.project);
+                let is_allowed = port.is_none() || (is_own && !upstream.module);
+                let service = service.clone();
+                is_allowed.then_some(ForwardTarget { service, port, is_announced: false, is_relayed: false })
             }
-            Ingress::Port(port) => {
+            Ingress::Port(port, _) => {
                 let Exposed { service, exposure, closed_on: _ } = tables.exposed.get(port)?;
                 // Replicas of an earlier revision may use a different port.
                 let known_by = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
@@ -238,6 +255,7 @@ impl Forwarder {
                     service: service.clone(),
                     port: Some(exposure.to.get()).filter(|to| Some(*to) != known_by),
                     is_announced: exposure.proxy_protocol,
+                    is_relayed: is_relayed(&tables, from),
                 };
                 let is_allowed = exposure.admits(from.ip());
                 if !is_allowed && port.transport == Transport::Tcp {
@@ -248,9 +266,22 @@ impl Forwarder {
         }
     }
 
+    /// The rate limits of a client of an exposed port, if it has any.
+    fn client_limits(&self, from: SocketAddr) -> Option<ClientLimits> {
+        let Ingress::Port(port, limiter) = &self.door else { return None };
+        limiter.of(&self.tables.borrow(), *port, from)
+    }
+
+    /// The ready replicas of a service on other nodes.
+    fn remote_replicas(&self, service: &ServiceName) -> Vec<ReplicaId> {
+        let tables = Arc::clone(&self.tables.borrow());
+        let backends = tables.services.get(service).into_iter().flat_map(|upstream| &upstream.backends);
+        backends.filter(|backend| matches!(backend.reach, Reach::Via(_))).map(|backend| backend.replica).collect()
+    }
+
     /// Whether the chosen replica expects a PROXY header. During a rollout, that depends on its revision.
     fn is_announced(&self, led: &ForwardTarget, way: &NextHop) -> bool {
-        let (Ingress::Port(port), NextHop::Connected(_, passage) | NextHop::There(_, passage)) = (&self.door, way)
+        let (Ingress::Port(port, _), NextHop::Connected(_, passage) | NextHop::There(_, passage)) = (&self.door, way)
         else {
             return false;
         };
@@ -260,13 +291,18 @@ impl Forwarder {
     /// Selects a replica and returns the next hop to it; `None` if none is ready within the hold time.
     async fn reach(&self, led: &ForwardTarget, channel: Channel) -> Option<NextHop> {
         let ForwardTarget { service, port, .. } = led;
+        let is_undeclared = matches!(self.door, Ingress::Name(_)) && port.is_some();
         let began = Instant::now();
         let mut refused = Vec::new();
         loop {
             // Subscribe before reading the tables, so that no later change is missed.
             let changed = self.services.changed();
             let until = began + self.hold(service, channel);
-            let Some(passage) = self.services.choose_l4(service, &refused, channel) else {
+            let avoid = match led.is_relayed && refused.is_empty() {
+                true => self.remote_replicas(service),
+                false => refused.clone(),
+            };
+            let Some(passage) = self.services.choose_l4(service, &avoid, channel) else {
                 if timeout_at(until, changed).await.is_err() {
                     self.observe(service, channel, ConnectResult::NoReplica);
                     return None;
@@ -275,10 +311,14 @@ impl Forwarder {
                 continue;
             };
             let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
-            let connected = match (passage.address().map(at_port), channel) {
-                (None, Channel::Stream) if passage.is_module() => return Some(NextHop::Module),
-                // Modules serve only HTTP and receive no datagrams.
-                (None, Channel::Datagrams) if passage.is_module() => return None,
+            let address = match channel {
+                Channel::Stream => passage.address(),
+                Channel::Datagrams => passage.datagram_address(),
+            };
+            let connected = match (address.map(at_port), channel) {
+                (None, Channel::Stream) if passage.is_module() && !is_undeclared => return Some(NextHop::Module),
+                // Modules serve only HTTP, on one port, and receive no datagrams.
+                (None, _) if passage.is_module() => return None,
                 (Some(address), Channel::Datagrams) => return Some(NextHop::Here(address, passage)),
                 (Some(address), Channel::Stream) => connect(address).await.map(Connected::Here),
                 (None, _) => {
@@ -306,7 +346,10 @@ impl Forwarder {
                 }
                 Err(error) => {
                     debug!(%service, replica = %passage.replica(), %error, "cannot connect to a replica");
-                    passage.refused(&error);
+                    // A client may try any port, and a closed one does not indicate a faulty replica.
+                    if !is_undeclared {
+                        passage.refused(&error);
+                    }
                     match error.kind() {
                         io::ErrorKind::ConnectionRefused => ConnectResult::Refused,
                         io::ErrorKind::TimedOut => ConnectResult::TimedOut,
@@ -316,7 +359,9 @@ impl Forwarder {
             };
             // A replica is selected again only if there is no other.
             if refused.contains(&passage.replica()) || refused.len() + 1 >= REPLICAS_TRIED_MAX {
-                self.observe(service, channel, failure);
+                if !is_undeclared || failure != ConnectResult::Refused {
+                    self.observe(service, channel, failure);
+                }
                 return None;
             }
             refused.push(passage.replica());
@@ -328,7 +373,7 @@ impl Forwarder {
         if channel == Channel::Stream {
             self.services.observe(match self.door {
                 Ingress::Name(_) => Observation::ConnectionByName(service.clone(), result),
-                Ingress::Port(_) => Observation::ConnectionByPort(service.clone(), result),
+                Ingress::Port(..) => Observation::ConnectionByPort(service.clone(), result),
             });
         }
     }
@@ -353,11 +398,16 @@ async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// Sends `first` before any of the caller's data.
-async fn carry(mut caller: TcpStream, mut replica: TcpStream, first: &[u8]) -> io::Result<()> {
+async fn carry(
+    mut caller: TcpStream,
+    mut replica: TcpStream,
+    first: &[u8],
+    limits: Option<ClientLimits>,
+) -> io::Result<()> {
     prepare(&caller);
     prepare(&replica);
     replica.write_all(first).await?;
-    let ended = copy_bidirectional_with_sizes(&mut caller, &mut replica, BUFFER, BUFFER).await;
+    let ended = copy(&mut caller, &mut replica, limits).await;
     if ended.is_err() {
         // One side has failed, and the other must see a reset instead of a clean close.
         reset(&caller);
@@ -366,14 +416,32 @@ async fn carry(mut caller: TcpStream, mut replica: TcpStream, first: &[u8]) -> i
     ended.map(|_| ())
 }
 
-async fn carry_elsewhere(mut caller: TcpStream, mut replica: Box<dyn Duplex>, first: &[u8]) -> io::Result<()> {
+async fn carry_elsewhere(
+    mut caller: TcpStream,
+    mut replica: Box<dyn Duplex>,
+    first: &[u8],
+    limits: Option<ClientLimits>,
+) -> io::Result<()> {
     prepare(&caller);
     replica.write_all(first).await?;
-    let ended = copy_bidirectional_with_sizes(&mut caller, &mut replica, BUFFER, BUFFER).await;
+    let ended = copy(&mut caller, &mut replica, limits).await;
     if ended.is_err() {
         reset(&caller);
     }
     ended.map(|_| ())
+}
+
+/// Copies both directions until they are closed, within the caller's packet limit.
+async fn copy<R: Duplex>(
+    caller: &mut TcpStream,
+    replica: &mut R,
+    limits: Option<ClientLimits>,
+) -> io::Result<(u64, u64)> {
+    let Some(limits) = limits.filter(ClientLimits::has_packet_limit) else {
+        return copy_bidirectional_with_sizes(caller, replica, BUFFER, BUFFER).await;
+    };
+    let segment_bytes = SockRef::from(&*caller).tcp_mss()? as usize;
+    copy_bidirectional_with_sizes(&mut limits.throttle(caller, segment_bytes), replica, BUFFER, BUFFER).await
 }
 
 /// Failing to set these options affects only performance.

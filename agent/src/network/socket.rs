@@ -5,10 +5,10 @@ mod steered;
 
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener as StdTcpListener, UdpSocket as StdUdpSocket};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
-use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery};
+use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 use socket2::{Domain, Socket, Type};
 use tokio::io::Interest;
 use tokio::net::{TcpListener, UdpSocket};
@@ -74,8 +74,7 @@ pub struct Received {
 impl Datagrams {
     pub fn new(socket: UdpSocket) -> io::Result<Datagrams> {
         let state = UdpSocketState::new((&socket).into())?;
-        // The socket was configured for QUIC, which never needs fragmentation. Other protocols do.
-        sockopt::set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::WANT)?;
+        allow_fragmentation(&socket)?;
         Ok(Datagrams { kind: Kind::Bound { state, local: socket.local_addr()? }, socket })
     }
 
@@ -129,6 +128,21 @@ impl AsFd for Datagrams {
     }
 }
 
+/// Reverts the options that `UdpSocketState` sets for QUIC, which never needs fragmentation. Other protocols do.
+fn allow_fragmentation(socket: &UdpSocket) -> io::Result<()> {
+    sockopt::set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::WANT)?;
+    if socket.local_addr()?.is_ipv4() {
+        return Ok(());
+    }
+    sockopt::set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::WANT)?;
+    let (off, length): (libc::c_int, _) = (0, size_of::<libc::c_int>() as libc::socklen_t);
+    // SAFETY: the descriptor is open while `socket` is borrowed, and the kernel reads `length` bytes, the size of `off`.
+    let result = unsafe {
+        libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, (&raw const off).cast(), length)
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 fn bind(address: SocketAddr, kind: Type, share: Share) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     socket.set_nonblocking(true)?;
@@ -159,5 +173,16 @@ mod tests {
         let address = first.local_addr().unwrap();
         assert_eq!(both(address, Share::Nobody).unwrap_err().kind(), io::ErrorKind::AddrInUse);
         both(address, Share::WithOwn).unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_ipv6_reply_over_the_mtu_is_fragmented() {
+        let socket = datagrams((Ipv6Addr::LOCALHOST, 0).into(), Share::Nobody).unwrap();
+        let source = socket.local_addr().unwrap();
+        let client = UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).await.unwrap();
+        // With its headers, this exceeds the loopback device's MTU of 65,536 bytes.
+        let reply = vec![7; 65_500];
+        Datagrams::new(socket).unwrap().send(&reply, client.local_addr().unwrap(), source).await.unwrap();
+        assert_eq!(client.recv(&mut vec![0; BATCH_BYTES]).await.unwrap(), reply.len());
     }
 }

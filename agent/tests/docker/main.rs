@@ -17,5 +17,6 @@ mod engine;
 mod image;
 mod life;
 mod logs;
+mod network;
 mod own;
 mod talk;

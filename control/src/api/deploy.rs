@@ -4,10 +4,12 @@
 pub mod replication;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::apply::put::{CallerScope, conflicts_of, forbidden, preview, preview_within};
 use orca_cluster::apply::{secret_warning, warning};
+use orca_cluster::network;
 use orca_diagnose::unplaced::unplaced;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::command::{Command, Detail, Refusal};
@@ -252,7 +254,18 @@ pub fn new_settings(
             Some("give the API its own domain, such as orca.example.com"),
         ));
     }
+    check_network(core, state, &settings)?;
     Ok(Some(settings))
+}
+
+/// Checks changed network settings against the cluster and the nodes' latest reports.
+pub(super) fn check_network(core: &Core, state: &State, settings: &Settings) -> Result<(), Refused> {
+    let inventory = Arc::clone(&core.overview.borrow().inventory);
+    network::check_settings(state, &inventory, settings).map_err(conflicting)
+}
+
+fn conflicting(conflict: network::Conflict) -> Refused {
+    invalid(conflict.message, Some(conflict.hint))
 }
 
 /// Returns the outcome of the put if its host access is authorized, and whether any of its services, changed or not,
@@ -277,6 +290,7 @@ pub(super) fn allowed(
             core.authorise(caller, Verb::ReachHost, Object::Cluster)?;
         }
     }
+    network::check_aliases(state, put).map_err(conflicting)?;
     let mut unfit = forbidden(state, put);
     match previewed {
         Ok(outcome) if unfit.is_empty() => Ok((outcome, demands_any)),

@@ -36,6 +36,7 @@ pub async fn set_settings(core: &Core, caller: &Caller, settings: Settings) -> A
     if let Some(fault) = check::settings(&settings).first() {
         return Err(invalid(fault.to_string(), fault.hint.as_deref()));
     }
+    deploy::check_network(core, &core.raft.state(), &settings)?;
     Ok(core.propose(caller, Command::SetSettings(Box::new(settings))).await?.response())
 }
 

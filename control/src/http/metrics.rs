@@ -221,7 +221,7 @@ fn exposed_ports(page: &mut MetricsWriter, overview: &Overview) {
         page.sample(metric, labels, traffic.bytes);
     }
     let metric = "orca_exposed_dropped_total";
-    page.head(metric, "counter", "Packets to exposed ports that the kernel dropped, by reason.");
+    page.head(metric, "counter", "Packets to exposed ports that were dropped or delayed, by reason.");
     for (labels, traffic) in &ports {
         for (reason, count) in &traffic.drops {
             page.sample(metric, &with(labels, "reason", reason.word()), count);

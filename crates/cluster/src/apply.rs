@@ -60,6 +60,7 @@ impl Apply for State {
         let result = change.carry_out(command);
         match result {
             Ok(Some(detail)) => {
+                self.allocate_overlay();
                 self.generation.0 += 1;
                 Applied::Done { generation: self.generation, detail }
             }

@@ -15,6 +15,7 @@
 pub mod apply;
 pub mod limit;
 pub mod monitor;
+pub mod network;
 pub mod notify;
 pub mod preview;
 

@@ -53,6 +53,7 @@ pub fn plan(view: View<'_>, tables: &Tables, explain: Explain) -> Plan {
         return plan;
     }
     plan.clock(view);
+    plan.tunnel_keys(view);
     let mut volume_steps = volume::next(view);
     if !volume_steps.is_empty() {
         plan.steps.append(&mut volume_steps);
@@ -85,6 +86,16 @@ impl Plan {
         let clock = view.inventory.clock();
         if Duration::from_millis(clock.ahead().abs_diff(view.state.clock_ahead)) >= SET_MIN {
             self.steps.push(Step::Clock { ahead: clock.ahead(), set: clock.set() });
+        }
+    }
+
+    /// Only nodes with a block need a key, and there are none before cluster version 2.
+    fn tunnel_keys(&mut self, view: View<'_>) {
+        for node in view.state.overlay.blocks.keys().copied() {
+            let reported = view.inventory.observed(node).and_then(|seen| seen.facts.network.key);
+            if let Some(key) = reported.filter(|key| view.state.overlay.keys.get(&node) != Some(key)) {
+                self.steps.push(Step::SetTunnelKey { node, key });
+            }
         }
     }
 

@@ -119,6 +119,7 @@ fn at_rest(spec: &Service) -> Service {
         replicas: 0,
         routes: BTreeSet::new(),
         main_domain: None,
+        aliases: BTreeSet::new(),
         edge: Edge { protocol: spec.edge.protocol, ..Edge::default() },
         schedules: Vec::new(),
         depends_on: BTreeSet::new(),

@@ -214,6 +214,8 @@ pub struct Reconciler {
     /// The differences from the leader's tables, for the tables in use and those being applied. See [`Rerouted`].
     rerouted: Rerouted,
     rerouting: Rerouted,
+    /// The path to a peer has changed since the last tables were passed on.
+    has_path_changed: bool,
     /// No replica is changed until a desired state is available from the checkpoint or a leader.
     has_desired_state: bool,
     found: bool,
@@ -246,6 +248,7 @@ impl Reconciler {
             told: BTreeMap::new(),
             rerouted: Rerouted::new(),
             rerouting: Rerouted::new(),
+            has_path_changed: false,
             has_desired_state: false,
             found: false,
             begun: now,
@@ -293,6 +296,12 @@ impl Reconciler {
         self.adopt(desired, now);
         self.work(now);
         true
+    }
+
+    /// Applies the current tables again, because the driver adapts them to the path to each peer.
+    pub fn handle_path_change(&mut self, now: Timestamp) {
+        self.has_path_changed = true;
+        self.work(now);
     }
 
     /// Handles an unsolicited runtime event.
@@ -666,7 +675,8 @@ impl Reconciler {
             return;
         }
         let rerouted = self.reroute();
-        if self.desired.tables.number > self.applied.0 || rerouted != self.rerouted {
+        let has_path_changed = std::mem::take(&mut self.has_path_changed);
+        if self.desired.tables.number > self.applied.0 || rerouted != self.rerouted || has_path_changed {
             let tables = Arc::new(rerouted_tables(&self.desired.tables, &rerouted));
             let generation = self.desired.generation;
             self.rerouting = rerouted;
@@ -834,6 +844,22 @@ mod tests {
     }
 
     #[test]
+    fn a_path_change_applies_the_tables_again_after_those_in_progress() {
+        let now = Timestamp(1_000) + ORIENTATION_MAX;
+        let mut node = Reconciler::new(None, Timestamp(1_000));
+        node.handle_desired_state(desired(1), now);
+        let (first, number) = next_tables(&mut node).unwrap();
+        node.handle_path_change(now);
+        assert!(next_tables(&mut node).is_none());
+        let applied = || ActionResult::Applied { number, generation: Generation(1) };
+        node.handle_finished(first, applied(), now);
+        let (second, repeated) = next_tables(&mut node).unwrap();
+        assert_eq!((repeated, node.observed().1.0), (number, number));
+        node.handle_finished(second, applied(), now);
+        assert!(next_tables(&mut node).is_none());
+    }
+
+    #[test]
     fn a_scheduled_run_may_wait_for_its_replica_as_long_as_it_may_be_late() {
         let start = Timestamp(1_000) + ORIENTATION_MAX;
         let mut node = Reconciler::new(None, Timestamp(1_000));
@@ -875,7 +901,7 @@ mod tests {
         let replica = ReplicaId(replica);
         let service = ServiceName::new(Label::new("shop").unwrap(), Label::new(&format!("web-{replica}")).unwrap());
         let (revision, reach) = (Revision(1), Reach::Here(address.parse().unwrap()));
-        let backend = Backend { replica, revision, reach, weight: 1, protocol: Default::default() };
+        let backend = Backend { replica, revision, reach, routed: None, weight: 1, protocol: Default::default() };
         let upstream = Upstream {
             backends: vec![backend],
             absence: Absence::Failing,

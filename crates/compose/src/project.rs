@@ -102,6 +102,7 @@ fn convert(
         has_one_site: services.iter().filter(|service| is_web(&service.node)).count() == 1,
         left_out: left_out(&top_services(root), &names),
         names: names.iter().map(|name| (*name).to_owned()).collect(),
+        aliases: BTreeSet::new(),
         environments: &environments,
         secrets,
         mounts,

@@ -7,6 +7,7 @@ mod scale;
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_config::toml::Kind;
+use orca_model::id::Label;
 
 use crate::keys::Section;
 use crate::load::{join, written};
@@ -20,7 +21,7 @@ use crate::yaml::{Entry, Node, Text, Value};
 use crate::{PathKind, label, ports};
 
 /// The generated keys that a `[[job]]` cannot have.
-const NOT_OF_JOBS: [&str; 7] = ["deploy", "domain", "domains", "expose", "port", "readiness", "replicas"];
+const NOT_OF_JOBS: [&str; 8] = ["aliases", "deploy", "domain", "domains", "expose", "port", "readiness", "replicas"];
 
 /// A variable of a service's environment.
 #[derive(Debug, Clone)]
@@ -41,6 +42,8 @@ pub struct Converter<'a> {
     /// Services of profiles that were not selected.
     pub left_out: BTreeSet<String>,
     pub names: BTreeSet<String>,
+    /// The aliases of the services that are already converted.
+    pub aliases: BTreeSet<Label>,
     pub environments: &'a BTreeMap<&'a str, BTreeMap<String, Variable>>,
     pub secrets: Secrets,
     pub mounts: Mounts<'a>,
@@ -78,7 +81,7 @@ impl Converter<'_> {
         self.process(&mut fields, name, &mut table);
         self.container(&mut fields, &mut table);
         self.privileges(&mut fields, &mut table);
-        self.networks(&mut fields);
+        self.networks(&mut fields, &ours, &mut table);
         self.environment(&mut fields, name, &mut table);
         self.dependencies(&mut fields, &mut table);
         self.readiness(&mut fields, name, port, is_job, &mut table, &mut deploy);
@@ -86,11 +89,6 @@ impl Converter<'_> {
         self.mounts.volumes(&mut fields, &ours, &mut table, self.report);
         self.mounts.contents(&mut fields, &ours, &mut table, &mut self.secrets, self.report);
         fields.finish(self.report);
-        if port.is_none() && !is_job && self.is_needed(name) {
-            let text = "its port is unknown, so only containers on the same node can reach it by name: set \
-                 `port` if other services connect to it";
-            self.report.note(Weight::ToDo, &path, at, text);
-        }
         if !deploy.lines.is_empty() {
             let entries = deploy.lines.into_iter().map(|line| (line.key, line.item)).collect();
             table.set_table("deploy", entries);
@@ -112,11 +110,6 @@ impl Converter<'_> {
             true => format!("{}.localhost", host(self.project)),
             false => format!("{}.{}.localhost", host(service), host(self.project)),
         }
-    }
-
-    fn is_needed(&self, name: &str) -> bool {
-        let names = |variable: &Variable| variable.text.as_ref().is_some_and(|text| text.flat() == name);
-        self.environments.values().any(|environment| environment.values().any(names))
     }
 
     fn image(&mut self, fields: &mut Fields<'_>, name: &str, at: SourceSpan, table: &mut Table) -> Option<String> {

@@ -182,8 +182,9 @@ fn wrapped(out: &mut String, text: &str) {
 }
 
 /// The keys of a service and of its tables as docs/service.toml has them.
-const ORDER: [&str; 47] = [
+const ORDER: [&str; 48] = [
     "name",
+    "aliases",
     "image",
     "pull_policy",
     "port",

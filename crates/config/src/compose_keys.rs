@@ -455,7 +455,7 @@ const FILE_MOUNT: &[Key] = &[
 ];
 
 const SERVICE_NETWORK: &[Key] = &[
-    absent("aliases", "a service is reachable only by its name; use that name, or rename the service"),
+    renamed("aliases", "aliases", "an alias has the form of a service name, and is unique in its project"),
     absent("driver_opts", ADDRESSES),
     needless("gw_priority", ONE_NETWORK),
     absent("interface_name", ADDRESSES),

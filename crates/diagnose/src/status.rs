@@ -13,13 +13,14 @@ use std::time::Duration;
 
 use orca_cluster::view::View;
 use orca_model::id::{ReplicaId, ServiceName};
-use orca_model::report::replica::{CRASH_LOOP_AFTER, Cause, Exit, Phase, ProbeKind, ReplicaError};
+use orca_model::report::network::NetworkReport;
+use orca_model::report::replica::{CRASH_LOOP_AFTER, Cause, Exit, Phase, ProbeKind, ReplicaError, ReplicaReport};
 use orca_model::report::traffic::InFlight;
 use orca_model::report::waiting::Waiting;
 use orca_model::spec::{Source, Strategy};
 use orca_model::state::{Deployed, Direction, PlacementState, Receipt};
 use orca_model::status::{
-    NodeCondition, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
+    NodeCondition, NodePaths, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
 };
 
 use crate::why;
@@ -56,6 +57,8 @@ fn nodes(view: View<'_>) -> Vec<NodeStatus> {
                 (false, Some(_)) => NodeCondition::Alive,
             };
             let replicas = view.state.placements.values().filter(|placement| placement.node == *id).count();
+            let mut facts = view.inventory.observed(*id).map(|seen| seen.facts.clone());
+            let network = facts.as_mut().map(|facts| std::mem::take(&mut facts.network)).unwrap_or_default();
             NodeStatus {
                 id: *id,
                 name: node.name.clone(),
@@ -74,10 +77,17 @@ fn nodes(view: View<'_>) -> Vec<NodeStatus> {
                 replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
                 keeps: view.state.kept_on(*id).cloned().collect(),
                 cluster_version: view.state.version,
-                facts: view.inventory.observed(*id).map(|seen| seen.facts.clone()),
+                facts,
+                paths: paths(view, network),
             }
         })
         .collect()
+}
+
+/// A report may still name a peer that has been removed.
+fn paths(view: View<'_>, report: NetworkReport) -> NodePaths {
+    let peers = report.peers.into_iter().filter_map(|(id, path)| Some((view.state.nodes.get(&id)?.name.clone(), path)));
+    NodePaths { peers: peers.collect(), ports: report.ports }
 }
 
 pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &[Waiting]) -> ServiceStatus {
@@ -157,7 +167,7 @@ fn replica(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placeme
         },
         since: shown(report.map_or(placement.since, |report| report.since)),
         placed: shown(placement.since),
-        address: report.and_then(|report| report.address),
+        address: report.and_then(ReplicaReport::service_address),
         restarts: report.map_or(0, |report| report.restarts),
         failures: report.map_or(0, |report| report.failures),
         last_exit: report.and_then(|report| report.last_exit.clone()).map(|exit| Exit { at: shown(exit.at), ..exit }),

@@ -569,7 +569,7 @@ fn unwatched(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
     serving.into_iter().find_map(|(id, placement)| {
         // Only a container has an address.
-        view.inventory.replica(placement.node, id)?.address?;
+        view.inventory.replica(placement.node, id)?.service_address()?;
         let away = replica::engine_away(view, id)?;
         let cause = format!("it serves, but {}: a container that exits now is not restarted", away.cause);
         Some(Diagnosis { cause, ..away })

@@ -3,6 +3,7 @@
 //! into the cluster's range (`service_cidr`), so changing the range moves all addresses without collisions. Packets
 //! with a virtual address never leave a node.
 
+pub mod overlay;
 pub mod path;
 pub mod xdp;
 
@@ -13,6 +14,7 @@ use ipnet::Ipv4Net;
 pub const SERVICE_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 212, 0, 0), 16);
 
 pub const CIDR_HINT: &str = "for example \"10.90.0.0/16\"";
+pub const CONTAINER_CIDR_HINT: &str = "for example \"10.96.0.0/11\", which has room for 32 nodes";
 
 /// The offset of the resolver on every node.
 const RESOLVER: u32 = 1;
@@ -39,14 +41,30 @@ pub fn range(text: &str) -> Result<Ipv4Net, &'static str> {
     problem(range).map_or(Ok(range), Err)
 }
 
+/// Parses a range of container addresses.
+pub fn container_range(text: &str) -> Result<Ipv4Net, &'static str> {
+    let range: Ipv4Net = text.parse().map_err(|_| "this is not a range of IPv4 addresses")?;
+    container_problem(range).map_or(Ok(range), Err)
+}
+
 /// Why the range is unusable for service addresses, if it is.
 pub(crate) fn problem(range: Ipv4Net) -> Option<&'static str> {
+    let size = "the prefix must have 8 to 20 bits, so that there is an address for every service";
+    range_problem(range, PREFIX_MAX, size)
+}
+
+/// Why the range is unusable for container addresses, if it is.
+pub(crate) fn container_problem(range: Ipv4Net) -> Option<&'static str> {
+    range_problem(range, overlay::BLOCK_PREFIX, "the prefix must have 8 to 16 bits, because each node needs a /16")
+}
+
+fn range_problem(range: Ipv4Net, prefix_max: u8, wrong_size: &'static str) -> Option<&'static str> {
     let shared = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
     let is_private = range.network().is_private() && range.broadcast().is_private();
     if range != range.trunc() {
         Some("the address has bits set outside the prefix")
-    } else if !(PREFIX_MIN..=PREFIX_MAX).contains(&range.prefix_len()) {
-        Some("the prefix must have 8 to 20 bits, so that there is an address for every service")
+    } else if !(PREFIX_MIN..=prefix_max).contains(&range.prefix_len()) {
+        Some(wrong_size)
     } else if !is_private && !shared.contains(&range) {
         Some("this is not a private range; use a subnet of 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 or 100.64.0.0/10")
     } else {

@@ -3,6 +3,7 @@
 pub mod excerpt;
 pub mod log_export;
 pub mod module_memory;
+pub mod network;
 pub mod peers;
 pub mod port_traffic;
 pub mod replica;

@@ -2,8 +2,8 @@
 //! the data plane's only input.
 //!
 //! Tables are specific to one node. A local replica is listed by address; a remote replica is listed by number, which
-//! its own node resolves. Container addresses are never sent between nodes, because the same address identifies a
-//! different container on another node.
+//! its own node resolves. Its address is sent too only if it is unique in the cluster ([`Backend::routed`]): an address
+//! that Docker chose identifies a different container on another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::certificate::Challenge;
 use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
+use crate::network::overlay::Overlay;
 use crate::network::xdp::XdpMode;
 use crate::resource::Memory;
 use crate::secret::SecretName;
@@ -43,14 +44,35 @@ pub struct Tables {
     /// The ports that every node opens for services.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed: BTreeMap<ExposedPort, Exposed>,
+    /// Absent while the node has no block of container addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overlay: Option<Arc<Overlay>>,
+    /// The service that each alias names. An alias is valid only within its project.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub aliases: BTreeMap<ServiceName, ServiceName>,
+    /// The limit on new connections to the HTTP and HTTPS ports, per client address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http_connections_per_second: Option<u32>,
 }
 
 impl Tables {
     /// Whether the tables have the same content, ignoring their version.
     pub fn is_same(&self, other: &Tables) -> bool {
         // No `..`: changes to a field that is not compared would not be sent to nodes.
-        let Tables { number: _, generation: _, routes, services, certificates, neighbours, service_cidr, xdp, exposed } =
-            other;
+        let Tables {
+            number: _,
+            generation: _,
+            routes,
+            services,
+            certificates,
+            neighbours,
+            service_cidr,
+            xdp,
+            exposed,
+            overlay,
+            aliases,
+            http_connections_per_second,
+        } = other;
         self.routes == *routes
             && self.services == *services
             && self.certificates == *certificates
@@ -58,6 +80,9 @@ impl Tables {
             && self.service_cidr == *service_cidr
             && self.xdp == *xdp
             && self.exposed == *exposed
+            && self.overlay == *overlay
+            && self.aliases == *aliases
+            && self.http_connections_per_second == *http_connections_per_second
     }
 
     /// Whether a replica of this revision expects a PROXY header on connections from an exposed port. `None` if the port
@@ -196,7 +221,8 @@ pub struct Endpoint {
     /// The same on every node for the lifetime of the service. `None` in an upgraded cluster until its next deploy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<Ipv4Addr>,
-    /// The port that callers use, TCP and UDP. A service without one is reached on its own node only.
+    /// The declared port, TCP and UDP, which is the only one that other projects may use. Without one, the backends have
+    /// port 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// Other projects may use it too.
@@ -216,6 +242,9 @@ pub struct Backend {
     pub replica: ReplicaId,
     pub revision: Revision,
     pub reach: Reach,
+    /// Only with [`Reach::Via`]: the container's own address, if it is in its node's subnet of its project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub routed: Option<SocketAddr>,
     /// Share of the requests relative to the other backends, 1 to 1000; equal for all but a canary.
     pub weight: u16,
     /// Follows the replica's revision, as the keys of [`Rewrite`] do: during a rollout there may be replicas of both kinds.
@@ -252,6 +281,7 @@ struct StoredBackend {
     revision: Revision,
     reach: Option<Reach>,
     address: Option<SocketAddr>,
+    routed: Option<SocketAddr>,
     weight: u16,
     #[serde(default)]
     protocol: Protocol,
@@ -259,9 +289,9 @@ struct StoredBackend {
 
 impl From<StoredBackend> for Backend {
     fn from(stored: StoredBackend) -> Backend {
-        let StoredBackend { replica, revision, reach, address, weight, protocol } = stored;
+        let StoredBackend { replica, revision, reach, address, routed, weight, protocol } = stored;
         let reach = reach.unwrap_or_else(|| address.map_or(Reach::Module, Reach::Here));
-        Backend { replica, revision, reach, weight, protocol }
+        Backend { replica, revision, reach, routed, weight, protocol }
     }
 }
 

@@ -89,6 +89,8 @@ described_as!(String:
     crate::backup::VolumeName,
     crate::diagnosis::Code,
     crate::event::EventKind,
+    crate::report::network::PeerPathKind,
+    crate::report::network::PortPathKind,
     crate::report::port_traffic::DropReason,
     crate::secret::SecretName,
     crate::spec::check::Kind,

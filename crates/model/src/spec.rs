@@ -52,6 +52,7 @@ use self::template::{Template, argument_secrets};
 pub use self::update::Update;
 use crate::id::{Label, ServiceName};
 use crate::network;
+use crate::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT, TunnelKind, overlaps};
 use crate::network::path;
 use crate::network::path::PathProblem;
 use crate::network::xdp::XdpMode;
@@ -109,6 +110,9 @@ pub struct Service {
     /// Services of other projects may use it, too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub internal: bool,
+    /// Additional names within its project.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub aliases: BTreeSet<Label>,
     /// Ports of the nodes that lead to it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub expose: BTreeMap<ExposedPort, Exposure>,
@@ -376,6 +380,18 @@ pub struct Settings {
     pub service_cidr: Option<Ipv4Net>,
     #[serde(default, skip_serializing_if = "XdpMode::is_auto")]
     pub xdp: XdpMode,
+    /// The network for the addresses of containers, if it is not the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Option<String>"))]
+    pub container_cidr: Option<Ipv4Net>,
+    #[serde(default, skip_serializing_if = "TunnelKind::is_default")]
+    pub tunnel: TunnelKind,
+    /// The UDP port of the tunnel, if it is not the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnel_port: Option<u16>,
+    /// The limit on new connections to the HTTP and HTTPS ports, per client address and node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connections_per_second: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gitops: Option<GitOps>,
     /// The language model for `orca ask`.
@@ -419,6 +435,16 @@ impl Settings {
 
     pub fn service_cidr(&self) -> Ipv4Net {
         self.service_cidr.unwrap_or(network::SERVICE_CIDR)
+    }
+
+    /// The range of container addresses. There is none if it overlaps `service_cidr`, as the default may in a cluster
+    /// that predates it.
+    pub fn container_cidr(&self) -> Option<Ipv4Net> {
+        Some(self.container_cidr.unwrap_or(CONTAINER_CIDR)).filter(|range| !overlaps(*range, self.service_cidr()))
+    }
+
+    pub fn tunnel_port(&self) -> u16 {
+        self.tunnel_port.unwrap_or(DEFAULT_TUNNEL_PORT)
     }
 
     pub fn acme_directory(&self) -> &str {

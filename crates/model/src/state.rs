@@ -8,6 +8,7 @@ pub mod dependencies;
 pub mod gitops;
 pub mod moves;
 pub mod nodes;
+pub mod overlay;
 mod placements;
 pub mod preview;
 pub mod problem;
@@ -25,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use self::attempt::Attempts;
 use self::moves::Move;
+use self::overlay::OverlayState;
 pub use self::placements::Placements;
 use self::preview::Preview;
 use self::problem::Problem;
@@ -61,6 +63,9 @@ pub struct State {
     pub nodes: BTreeMap<NodeId, Node>,
     pub services: Services,
     pub placements: Placements,
+    /// From cluster version 2.
+    #[serde(default, skip_serializing_if = "OverlayState::is_empty")]
+    pub overlay: OverlayState,
     /// Of the last rebalance, in the order in which they are carried out.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<ServiceName, Vec<Move>>,

@@ -18,12 +18,13 @@ use self::volume::PinnedBy;
 use crate::diagnosis::Diagnosis;
 use crate::diagnosis::health::Health;
 use crate::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
+use crate::report::network::{PeerPath, PortPath};
 use crate::report::port_traffic::PortsTraffic;
 use crate::report::replica::{Exit, HostFacts, Phase, Pulled, Pulling, ReplicaError, ReplicaUsage};
 use crate::report::traffic::InFlight;
 use crate::report::waiting::Waiting;
 use crate::secret::SecretName;
-use crate::spec::Strategy;
+use crate::spec::{ExposedPort, Strategy};
 use crate::state::{Availability, NodeRole, Receipt, ScheduleRecord, Window};
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
@@ -79,6 +80,27 @@ pub struct NodeStatus {
     pub cluster_version: ClusterVersion,
     /// The node's last reported version, container engine and resources.
     pub facts: Option<HostFacts>,
+    /// The paths that the node's traffic takes.
+    #[serde(default, skip_serializing_if = "NodePaths::is_empty")]
+    pub paths: NodePaths,
+}
+
+/// The paths that a node last reported.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct NodePaths {
+    /// The path of container traffic to each peer, by node name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub peers: BTreeMap<String, PeerPath>,
+    /// The path of each exposed port.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ports: BTreeMap<ExposedPort, PortPath>,
+}
+
+impl NodePaths {
+    pub fn is_empty(&self) -> bool {
+        self.peers.is_empty() && self.ports.is_empty()
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 //! lists. All other requests are refused before any DNS lookup.
 //!
 //! A listed host is reached only at a public address or in a network of `[policy] allow_outbound`. The connection uses
-//! the address that was checked, so a DNS change cannot bypass the check.
+//! the address that was checked, so a DNS change cannot bypass the check. No policy opens the cluster's container addresses.
 //!
 //! The data plane ([`Services`]) selects the replica of a service in the same way as for clients. The request is in
 //! flight until its response is read, so a drain waits for it. Other modules are called in this process. Recursive
@@ -130,7 +130,7 @@ impl Policy {
         // `store`, or `store.shop` with its project.
         let (service, project) = target.host.split_once('.').unwrap_or((&target.host, self.project.as_str()));
         let service = Label::new(project).and_then(|project| Ok(ServiceName::new(project, Label::new(service)?)));
-        if let Some(service) = service.ok().filter(|service| self.services.has(service, &self.project)) {
+        if let Some(service) = service.ok().and_then(|service| self.services.resolve(&service, &self.project)) {
             return Ok(Destination::Service(service));
         }
         if !is_listed(&self.listed, target) {
@@ -138,6 +138,11 @@ impl Policy {
             return Err(self.refuse(target, problem, Error::HttpRequestDenied));
         }
         match permitted_address(target, &self.allowed).await {
+            // A network in `allow_outbound`, such as 10.0.0.0/8, may include the containers of all projects.
+            Ok(address) if self.services.is_container_address(address.ip()) => {
+                let problem = "its address is in `container_cidr`; call the service by its name";
+                Err(self.refuse(target, problem, Error::DestinationIpProhibited))
+            }
             Ok(address) => Ok(Destination::Outside(address)),
             Err(problem) => Err(self.refuse(target, &problem, Error::DestinationIpProhibited)),
         }

@@ -14,6 +14,7 @@ use http_body::Frame;
 use http_body_util::BodyExt as _;
 use orca_dataplane::{Body, BodyError, DataPlane, Modules, NoModules, Services, WhenBusy};
 use orca_model::id::{ReplicaId, Revision};
+use orca_model::network::overlay::{Overlay, TunnelKind};
 use orca_model::resource::Memory;
 use orca_model::route::{Absence, Backend, Reach, Tables, Upstream};
 use orca_model::spec::{HostLimits, ModuleLimits};
@@ -589,6 +590,7 @@ async fn proxy_before(store: Vec<Option<SocketAddr>>, modules: Arc<dyn Modules>)
         replica: ReplicaId(number),
         revision: Revision(1),
         reach: address.map_or(Reach::Module, Reach::Here),
+        routed: None,
         weight: 1,
         protocol: Default::default(),
     });
@@ -631,6 +633,7 @@ fn replacing(store: &[SocketAddr]) -> Arc<Tables> {
         replica: ReplicaId(number),
         revision: Revision(1),
         reach: Reach::Here(*address),
+        routed: None,
         weight: 1,
         protocol: Default::default(),
     };
@@ -835,6 +838,27 @@ async fn a_policy_opens_and_closes_a_private_address_for_running_modules_that_li
 
     bench.engine.allow_outbound(&BTreeSet::new());
     assert!(answer(&listing, &path).await.1.contains("DestinationIpProhibited"));
+}
+
+#[tokio::test]
+async fn a_module_reaches_a_container_by_an_alias_but_never_by_its_address() {
+    let bench = Bench::new();
+    let (proxy, address) = (proxy(&[]).await, neighbour().await);
+    let mut tables = Arc::unwrap_or_clone(replacing(&[address]));
+    tables.aliases.insert("shop/depot".parse().unwrap(), "shop/store".parse().unwrap());
+    let block = "127.0.0.0/16".parse().unwrap();
+    let (kind, projects, peers) = (TunnelKind::Vxlan, Default::default(), Default::default());
+    tables.overlay = Some(Arc::new(Overlay { kind, port: 6885, vni: 1, range: block, block, projects, peers }));
+    proxy.apply(Arc::new(tables)).await;
+    let module = bench.probe(|start| {
+        start.services = proxy.services();
+        start.limits.outbound = BTreeSet::from([address.to_string()]);
+    });
+    let module = module.await;
+    bench.engine.allow_outbound(&BTreeSet::from([address.ip().into()]));
+    assert_eq!(answer(&module, "/fetch?http://depot/stock").await.0, StatusCode::OK);
+    assert!(answer(&module, &format!("/fetch?http://{address}/stock")).await.1.contains("DestinationIpProhibited"));
+    bench.logged("refused: its address is in `container_cidr`").await;
 }
 
 #[tokio::test]

@@ -19,9 +19,10 @@ use crate::netlink;
 const PRIORITY: u32 = 23;
 const QDISC: TcHandle = TcHandle { major: u16::MAX, minor: 0 };
 const INGRESS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
+const EGRESS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_EGRESS };
 const ALL_PROTOCOLS: u16 = libc::ETH_P_ALL as u16;
 
-/// A filter on the ingress of a device.
+/// A filter on the ingress of a device, unless it is attached with [`Filter::attach_to_egress`].
 #[derive(Debug, Clone, Copy)]
 pub struct Filter {
     pub device: u32,
@@ -31,6 +32,15 @@ pub struct Filter {
 impl Filter {
     /// Adds the filter, or replaces its program between two packets.
     pub fn attach(self, program: BorrowedFd<'_>, name: &str) -> io::Result<()> {
+        self.attach_at(INGRESS, program, name)
+    }
+
+    /// The same for the egress. Such a filter is removed only with its device.
+    pub fn attach_to_egress(self, program: BorrowedFd<'_>, name: &str) -> io::Result<()> {
+        self.attach_at(EGRESS, program, name)
+    }
+
+    fn attach_at(self, parent: TcHandle, program: BorrowedFd<'_>, name: &str) -> io::Result<()> {
         let mut qdisc = TcMessage::with_index(self.device.cast_signed());
         qdisc.header.handle = QDISC;
         qdisc.header.parent = TcHandle::CLSACT;
@@ -40,7 +50,7 @@ impl Filter {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => created?,
         }
-        let mut filter = self.message();
+        let mut filter = self.message(parent);
         filter.attributes.push(TcAttribute::Options(vec![
             TcOption::Bpf(TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned())),
             TcOption::Bpf(TcFilterBpfOption::ProgName(format!("orca-{name}"))),
@@ -51,7 +61,7 @@ impl Filter {
 
     /// Succeeds also if the filter, its qdisc or its device no longer exists.
     pub fn remove(self) -> io::Result<()> {
-        match netlink::execute(RouteNetlinkMessage::DelTrafficFilter(self.message()), 0) {
+        match netlink::execute(RouteNetlinkMessage::DelTrafficFilter(self.message(INGRESS)), 0) {
             Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOENT | Errno::INVAL | Errno::NODEV)) => {
                 Ok(())
             }
@@ -59,10 +69,10 @@ impl Filter {
         }
     }
 
-    fn message(self) -> TcMessage {
+    fn message(self, parent: TcHandle) -> TcMessage {
         let mut message = TcMessage::with_index(self.device.cast_signed());
         message.header.handle = self.handle.into();
-        message.header.parent = INGRESS;
+        message.header.parent = parent;
         message.header.info = PRIORITY << 16 | u32::from(ALL_PROTOCOLS.to_be());
         message.attributes.push(TcAttribute::Kind(TcFilterBpf::KIND.to_owned()));
         message

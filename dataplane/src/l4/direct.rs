@@ -1,6 +1,6 @@
-//! Direct connections between containers on this node. [`Direct`] loads programs that intercept `connect` and fills
-//! their maps, so that the virtual address of a service resolves to a replica in the caller's own network. The programs
-//! keep working while this process is down, including for new connections.
+//! Direct connections between containers. [`Direct`] loads programs that intercept `connect` and fills their maps, so
+//! that the virtual address of a service resolves to a replica in the caller's own network or behind the tunnel. The
+//! programs keep working while this process is down, including for new connections.
 //!
 //! The programs are attached to the root cgroup, so they run for every socket on the host. They act only on sockets in
 //! [admitted](Direct::admit) network namespaces. Unlike the userspace forwarder, they do not retry a refused connection
@@ -16,7 +16,9 @@ use std::{io, thread};
 use aya::Ebpf;
 use aya::maps::{HashMap, MapData, MapError};
 use aya::programs::CgroupSockAddr;
-use orca_ebpf::direct::{CALLERS_MAX, PEERS_MAX, Peer, Remote, Replicas, SERVICES_MAX};
+use orca_ebpf::direct::{
+    ANY_NETWORK, ATTACHED, CALLERS_MAX, NEEDS_TUNNEL, PEERS_MAX, Peer, Remote, Replicas, SERVICES_MAX, SHARED,
+};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::pins::Pins;
@@ -32,6 +34,11 @@ const LAYOUTS: [Layout; 3] = [
     ("REPLICAS", size_of::<Key>(), size_of::<Replicas>(), SERVICES_MAX),
     ("PEERS", size_of::<Peer>(), size_of::<Remote>(), PEERS_MAX),
 ];
+/// The maps that are taken over from an earlier layout. Without them, running containers would lose their admission, and
+/// connected UDP sockets would receive from an address that they did not connect to.
+const INHERITED_MAPS: [&str; 2] = ["CALLERS", "PEERS"];
+/// The earlier layout in which those maps have the same format and meaning.
+const INHERITED_LAYOUT: u32 = 2;
 
 /// The subdirectory of the pins that belongs to the [socket lookup](super::lookup) program.
 pub(super) const LOOKUP_PINS: &str = "lookup";
@@ -50,14 +57,22 @@ pub struct Direct {
 /// A service as the containers of one network see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
-    /// The network's own address.
+    /// The address of the callers' network, or [`Service::OTHER_PROJECTS`].
     pub network: Ipv4Addr,
-    /// The virtual address and the port that callers use.
+    /// The virtual address and the declared port, which is 0 if the service has none.
     pub address: SocketAddrV4,
-    /// Whether remote replicas should receive a share of this port's traffic.
+    /// Whether the declared port is left to the forwarder.
     pub is_shared: bool,
-    /// The ready replicas in the network, with their weights.
+    /// Whether the entry applies only to callers that are [attached](Direct::admit_attached) to the tunnel.
+    pub needs_tunnel: bool,
+    /// The ready replicas, with their weights.
     pub replicas: Vec<(SocketAddrV4, u16)>,
+}
+
+impl Service {
+    /// In place of a network: attached callers whose network has no entry for the service. They reach only its declared
+    /// port.
+    pub const OTHER_PROJECTS: Ipv4Addr = Ipv4Addr::from_bits(ANY_NETWORK);
 }
 
 impl std::fmt::Debug for Direct {
@@ -72,6 +87,7 @@ impl Direct {
         cookie().map_err(|source| Unavailable::Unsupported { feature: "SO_NETNS_COOKIE (Linux 5.14)", source })?;
         let root = control_groups()?;
         let pins = Pins::open(pins)?;
+        pins.inherit(INHERITED_LAYOUT, INHERITED_MAPS).map_err(refused)?;
         let mut programs = load(&pins, OBJECT, &LAYOUTS)?;
         let mut map = |name| programs.take_map(name).expect("the object has all tables");
         let callers = map("CALLERS").try_into().map_err(refused)?;
@@ -112,6 +128,15 @@ impl Direct {
 
     /// Enables direct connections for processes in this network namespace, which must belong to a container.
     pub fn admit(&mut self, namespace: File, network: Ipv4Addr) -> io::Result<()> {
+        self.add_caller(namespace, u32::from(network).to_be())
+    }
+
+    /// As [`admit`](Direct::admit), for a container that is attached to the tunnel.
+    pub fn admit_attached(&mut self, namespace: File, network: Ipv4Addr) -> io::Result<()> {
+        self.add_caller(namespace, u32::from(network).to_be() | ATTACHED)
+    }
+
+    fn add_caller(&mut self, namespace: File, caller: u32) -> io::Result<()> {
         let inside = move || {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
             cookie()
@@ -124,7 +149,7 @@ impl Direct {
         if theirs == cookie()? {
             return Err(io::Error::other("the container uses the host's network namespace"));
         }
-        self.callers.insert(theirs, u32::from(network).to_be(), 0).map_err(io::Error::other)
+        self.callers.insert(theirs, caller, 0).map_err(io::Error::other)
     }
 
     /// Whether a process has left programs for direct connections under these pins.
@@ -158,7 +183,8 @@ fn entry(service: &Service) -> Option<(Key, Replicas)> {
     let number = |address: &Ipv4Addr| u32::from(*address).to_be();
     let at = |at: &SocketAddrV4| Remote { address: number(at.ip()), port: at.port().to_be().into() };
     let replicas = service.replicas.iter().map(|(address, weight)| (at(address), *weight));
-    let replicas = Replicas::new(service.address.port(), service.is_shared, replicas)?;
+    let flags = (u32::from(service.is_shared) * SHARED) | (u32::from(service.needs_tunnel) * NEEDS_TUNNEL);
+    let replicas = Replicas::new(service.address.port(), flags, replicas)?;
     Some((Key { network: number(&service.network), address: number(service.address.ip()) }, replicas))
 }
 

@@ -6,18 +6,20 @@ use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use netlink_packet_core::{
     Emitable as _, NLM_F_CREATE, NLM_F_REPLACE, Parseable as _, ParseableParametrized as _, parse_u32,
 };
 use netlink_packet_route::address::{
     AddressAttribute, AddressHeader, AddressHeaderFlags, AddressMessage, AddressScope,
 };
-use netlink_packet_route::link::{LinkHeader, LinkMessage};
+use netlink_packet_route::link::{LinkHeader, LinkLayerType, LinkMessage};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourHeader, NeighbourMessage, NeighbourState,
 };
+use netlink_packet_route::route::RouteMessage;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use netlink_sys::protocols::NETLINK_ROUTE;
 
 use crate::netlink;
 
@@ -31,13 +33,25 @@ const DISCARD: u16 = 9;
 // From linux/ethtool.h: the command, and the size of `struct ethtool_drvinfo`.
 const ETHTOOL_GDRVINFO: u32 = 3;
 const DRIVER_INFO_SIZE: usize = 196;
+/// The size of `struct rtmsg`, whose second byte is the length of the destination prefix.
+const ROUTE_HEADER_SIZE: usize = 12;
+/// The device through which containers on other nodes are routed.
+const TUNNEL: &str = "orca-tunnel";
+/// The kinds of virtual devices that act as a network interface of the host.
+const INTERFACE_KINDS: [&str; 5] = ["bond", "macvlan", "team", "veth", "vlan"];
 
 /// The devices and addresses of this network namespace.
 #[derive(Debug, Clone, Default)]
 pub struct Network {
     pub devices: BTreeMap<u32, Device>,
     pub addresses: Vec<DeviceAddress>,
+    /// The container networks of other nodes.
+    pub tunneled: Vec<IpNet>,
 }
+
+/// A subscription to changes of the devices, addresses and routes of the namespace in which it was created.
+#[derive(Debug)]
+pub struct NetworkChanges(netlink_sys::Socket);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Device {
@@ -45,6 +59,7 @@ pub struct Device {
     /// `veth`, `bridge`, …; a physical device has none.
     pub kind: Option<String>,
     pub mtu: u32,
+    pub is_ethernet: bool,
 }
 
 /// An address of a device, and the network that is reached through it.
@@ -89,7 +104,23 @@ impl Network {
         for payload in netlink::dump(RouteNetlinkMessage::GetAddress(AddressMessage::default()))? {
             network.addresses.extend(parse_address(&payload));
         }
+        if let Some((tunnel, _)) = network.device(TUNNEL) {
+            let mut request = RouteMessage::default();
+            request.header.address_family = AddressFamily::Inet;
+            let routes = netlink::dump(RouteNetlinkMessage::GetRoute(request))?;
+            network.tunneled = routes.iter().filter_map(|payload| parse_route(payload, tunnel)).collect();
+        }
         Ok(network)
+    }
+
+    /// The Ethernet interfaces that have a global address, excluding bridges and tunnels.
+    pub fn interfaces(&self) -> BTreeMap<u32, &str> {
+        let interface = |assigned: &DeviceAddress| {
+            let device = self.devices.get(&assigned.device).filter(|device| assigned.is_main && device.is_ethernet)?;
+            let is_interface = device.kind.as_deref().is_none_or(|kind| INTERFACE_KINDS.contains(&kind));
+            is_interface.then_some((assigned.device, device.name.as_str()))
+        };
+        self.addresses.iter().filter_map(interface).collect()
     }
 
     pub fn device(&self, name: &str) -> Option<(u32, &Device)> {
@@ -106,6 +137,9 @@ impl Network {
     /// The host's end of the veth pair for each address, or the reason why there is none. A packet is sent to each
     /// unresolved address to trigger address resolution.
     pub fn find_veths(&self, addresses: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Result<u32, VethError>>> {
+        if addresses.is_empty() {
+            return Ok(BTreeMap::new());
+        }
         let start = Instant::now();
         loop {
             let (hosts, ports) = (neighbours(AddressFamily::Unspec)?, neighbours(AddressFamily::Bridge)?);
@@ -143,6 +177,34 @@ impl Network {
                 failure(false, format!("{address} is reached through `{}`, which is not a veth device", found.name))
             }
             None => failure(true, format!("the network device for {address} no longer exists")),
+        }
+    }
+}
+
+impl NetworkChanges {
+    pub fn subscribe() -> io::Result<NetworkChanges> {
+        let groups = libc::RTMGRP_LINK
+            | libc::RTMGRP_IPV4_IFADDR
+            | libc::RTMGRP_IPV6_IFADDR
+            | libc::RTMGRP_IPV4_ROUTE
+            | libc::RTMGRP_IPV6_ROUTE;
+        let mut socket = netlink_sys::Socket::new(NETLINK_ROUTE)?;
+        socket.bind(&netlink_sys::SocketAddr::new(0, groups.cast_unsigned()))?;
+        Ok(NetworkChanges(socket))
+    }
+
+    /// Discards the pending notifications and returns whether there were any. It does not block.
+    pub fn take(&self) -> io::Result<bool> {
+        let mut has_changed = false;
+        loop {
+            // The rest of a truncated message is discarded.
+            let mut start: &mut [u8] = &mut [0; 16];
+            match self.0.recv(&mut start, libc::MSG_DONTWAIT) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(has_changed),
+                // `ENOBUFS` means that notifications were lost.
+                Err(error) if error.raw_os_error() != Some(libc::ENOBUFS) => return Err(error),
+                _ => has_changed = true,
+            }
         }
     }
 }
@@ -190,7 +252,7 @@ impl ProbeHost {
 
 fn parse_device(payload: &[u8]) -> Option<(u32, Device)> {
     let header = LinkHeader::parse(payload).ok()?;
-    let mut device = Device::default();
+    let mut device = Device { is_ethernet: header.link_layer_type == LinkLayerType::Ether, ..Device::default() };
     // `LinkAttribute` is not used: it decodes the kind together with the driver's settings, and fails if one is invalid.
     for attribute in netlink::attributes(payload, header.buffer_len()) {
         match attribute.kind() {
@@ -220,6 +282,20 @@ fn parse_address(payload: &[u8]) -> Option<DeviceAddress> {
     let network = IpNet::new(local.or(address)?, header.prefix_len).ok()?;
     let is_main = !header.flags.contains(AddressHeaderFlags::Secondary) && header.scope == AddressScope::Universe;
     Some(DeviceAddress { device: header.index, network, is_main })
+}
+
+/// The destination of an IPv4 route, if the route uses this device and is not a default route.
+fn parse_route(payload: &[u8], device: u32) -> Option<IpNet> {
+    let (mut destination, mut output) = (None, None);
+    for attribute in netlink::attributes(payload, ROUTE_HEADER_SIZE) {
+        match attribute.kind() {
+            libc::RTA_DST => destination = <[u8; 4]>::try_from(attribute.value()).ok(),
+            libc::RTA_OIF => output = parse_u32(attribute.value()).ok(),
+            _ => {}
+        }
+    }
+    let network = Ipv4Net::new(destination?.into(), *payload.get(1)?).ok()?;
+    (output == Some(device)).then_some(network.into())
 }
 
 /// Makes the kernel check that a neighbour is still reachable.
@@ -315,6 +391,7 @@ mod tests {
     fn an_invalid_attribute_does_not_hide_a_device() {
         let mut link = LinkMessage::default();
         link.header.index = 7;
+        link.header.link_layer_type = LinkLayerType::Ether;
         link.attributes = vec![
             LinkAttribute::Other(DefaultNla::new(libc::IFLA_IFALIAS, vec![0xff, 0])),
             LinkAttribute::IfName("veth0".to_owned()),
@@ -323,7 +400,7 @@ mod tests {
         ];
         let mut payload = vec![0; link.buffer_len()];
         link.emit(&mut payload);
-        let expected = Device { name: "veth0".to_owned(), kind: Some("veth".to_owned()), mtu: 1400 };
+        let expected = Device { name: "veth0".to_owned(), kind: Some("veth".to_owned()), mtu: 1400, is_ethernet: true };
         assert_eq!(parse_device(&payload), Some((7, expected)));
     }
 }

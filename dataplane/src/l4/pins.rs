@@ -55,6 +55,8 @@ pub enum AttachError {
 #[derive(Debug)]
 pub struct Pins {
     directory: PathBuf,
+    /// The inode number of the network namespace.
+    namespace: u64,
     /// The directories of other layouts and namespaces, which are removed once the new maps are filled.
     others: Vec<PathBuf>,
 }
@@ -83,7 +85,7 @@ impl Pins {
             others.push(entry.map_err(failed)?.path());
         }
         others.retain(|other| *other != directory);
-        Ok(Pins { directory, others })
+        Ok(Pins { directory, namespace, others })
     }
 
     /// Removes all pins of a node. `stop` is called for each directory first.
@@ -98,6 +100,19 @@ impl Pins {
             clear(&directory)?;
         }
         fs::remove_dir(node)
+    }
+
+    /// Pins the named maps of an earlier layout here too, unless they are absent there or exist here. The programs of
+    /// both layouts then share them until [`Pins::settle`].
+    pub fn inherit<'a>(&self, layout: u32, names: impl IntoIterator<Item = &'a str>) -> io::Result<()> {
+        let earlier = self.directory.with_file_name(format!("{layout}-{}", self.namespace));
+        for name in names {
+            match fs::hard_link(earlier.join(name), self.path(name)) {
+                Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists) => {}
+                linked => linked?,
+            }
+        }
+        Ok(())
     }
 
     /// Removes all pins of this layout and namespace.

@@ -3,13 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use orca_ebpf::maglev::{self, Index, Member, SLOTS, Slot};
+use orca_ebpf::spread::{self, Shares};
 use orca_ebpf::{
-    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Endpoint, Family, Front, LOCAL_MAX, Port, SERVICES_MAX, Service, gcra,
+    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, DISTANT_WORDS, Endpoint, Family, Front, LOCAL_MAX, Port, Protocol,
+    SERVICES_MAX, Service, gcra,
 };
 
 use super::network::Network;
@@ -20,17 +22,34 @@ use super::{ApplyError, Backend, Exposed, Node};
 pub struct MapContents {
     pub services: BTreeMap<Port, BalancedPort>,
     pub backends: BTreeMap<Index, orca_ebpf::Backend>,
+    /// The backends that accept no new clients.
+    pub draining: BTreeSet<Index>,
+    /// The indices of removed backends. Tracked connections may still refer to them, so they are not reused yet.
+    pub retired: BTreeSet<Index>,
     /// The frontend address that most clients of each container see.
     pub usual: BTreeMap<Endpoint, Front>,
     pub allowed: BTreeSet<Prefix<Allowed>>,
     pub places: BTreeMap<Prefix<Address>, u32>,
+    /// The bitmap of the IPv4 /16 blocks that contain none of the `places`. Missing words are 0.
+    pub distant: Vec<u64>,
+}
+
+impl MapContents {
+    /// Whether this is an address of the node, other than a loopback address.
+    pub fn is_own(&self, address: Address) -> bool {
+        self.places.get(&Prefix { bits: 128, of: address }) == Some(&OWN)
+    }
 }
 
 /// An exposed port with its ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BalancedPort {
     pub service: Service,
-    pub slots: Arc<[Slot; SLOTS]>,
+    pub slots: Ring,
+    /// The division of new clients between this node and others, if [`Service::SPREAD`] is set.
+    pub shares: Option<Arc<Shares>>,
+    /// The backends whose connections the ring preserves; empty after a restart.
+    pub living: BTreeSet<Index>,
     /// The recipients of new flows. The kernel does not store them, so they are unknown after a restart.
     pub members: Option<Vec<Share>>,
 }
@@ -50,10 +69,27 @@ pub struct Prefix<T> {
     pub of: T,
 }
 
-impl BalancedPort {
-    /// Whether the kernel can forward connections to any backend.
-    pub fn has_ring(&self) -> bool {
-        self.slots.iter().any(|slot| *slot != Slot::default())
+/// The slots of a port, with the properties that would otherwise require a scan for every port on every change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ring {
+    slots: Arc<[Slot; SLOTS]>,
+    pub has_backends: bool,
+    pub is_moving: bool,
+}
+
+impl Ring {
+    pub fn new(slots: [Slot; SLOTS]) -> Ring {
+        let has_backends = slots.iter().any(|slot| *slot != Slot::default());
+        let is_moving = slots.iter().any(|slot| slot.is_moving());
+        Ring { slots: Arc::new(slots), has_backends, is_moving }
+    }
+}
+
+impl Deref for Ring {
+    type Target = [Slot; SLOTS];
+
+    fn deref(&self) -> &[Slot; SLOTS] {
+        &self.slots
     }
 }
 
@@ -80,6 +116,16 @@ pub struct NextHop {
     pub device: u32,
     /// This node's address, as the other one sees it.
     pub from: IpAddr,
+    /// The MTU of `device`, and that of the primary external device.
+    pub mtu: u32,
+    pub client_mtu: u32,
+}
+
+impl NextHop {
+    /// Whether the kernel can relay a protocol here. It clamps the MSS of TCP, but cannot fragment UDP datagrams.
+    pub fn carries(&self, protocol: Protocol) -> bool {
+        protocol == Protocol::Tcp || self.mtu == self.client_mtu
+    }
 }
 
 impl HostNetwork {
@@ -96,6 +142,10 @@ impl HostNetwork {
                 places.entry(prefix(&assigned.network.trunc())).or_insert(INSIDE);
             }
             places.insert(prefix(&IpNet::from(address)), OWN);
+        }
+        // Replies to containers on other nodes must not be rewritten either.
+        for tunneled in &network.tunneled {
+            places.entry(prefix(tunneled)).or_insert(INSIDE);
         }
         for device in external {
             for assigned in network.addresses.iter().filter(|assigned| assigned.device == *device && assigned.is_main) {
@@ -129,21 +179,23 @@ pub struct TrackedConnections {
     pub relayed: BTreeSet<Port>,
 }
 
-/// Computes the desired map contents.
+/// Computes the desired map contents. Reading the tracked connections is slow, so they are optional: without them, every
+/// moving slot and every relayed port is assumed to still have connections.
 pub fn plan(
     old: &MapContents,
     exposed: &[Exposed],
     around: &HostNetwork,
-    remembered: &TrackedConnections,
+    tracked: Option<&TrackedConnections>,
 ) -> Result<MapContents, ApplyError> {
     let exposed = by_port(exposed)?;
     let local = exposed.iter().filter(|(port, exposed)| backends(exposed, **port).next().is_some()).count();
     // Local containers take precedence over relaying, which the host can also do.
     let mut room_for_nodes = (LOCAL_MAX as usize).saturating_sub(local);
     let fronts = usual_fronts(old, &exposed, around);
-    let mut new = MapContents { places: around.places.clone(), ..MapContents::default() };
+    let mut new =
+        MapContents { places: around.places.clone(), distant: distant(&around.places), ..MapContents::default() };
     let mut indices = free(0..SERVICES_MAX, old.services.values().map(|balanced| balanced.service.index));
-    let mut places = free(1..BACKENDS_MAX, old.backends.keys().map(|index| u32::from(*index)));
+    let mut places = free(1..BACKENDS_MAX, old.backends.keys().chain(&old.retired).map(|index| u32::from(*index)));
     let known: BTreeMap<_, _> =
         old.backends.iter().map(|(place, held)| ((held.service, held.id, held.endpoint), *place)).collect();
     for (port, exposed) in exposed {
@@ -168,35 +220,51 @@ pub fn plan(
             if !backend.draining {
                 members.push(Share { id: backend.id, place, weight: backend.weight });
             }
+            if backend.draining || backend.weight == 0 {
+                new.draining.insert(place);
+            }
         }
-        let is_local = !living.is_empty();
-        let mut has_nodes = false;
-        if members.is_empty() && (is_local || room_for_nodes > 0) {
+        let (is_local, has_ready) = (!living.is_empty(), !members.is_empty());
+        let local_weight = members.iter().map(|share| u32::from(share.weight)).sum();
+        let flags_before = before.map_or(0, |before| before.service.flags);
+        let had_nodes = flags_before & Service::RELAYED != 0;
+        // A relayed UDP flow ends when its node is no longer a backend.
+        let keeps_flows = had_nodes && exposed.protocol == Protocol::Udp;
+        let mut reached = BTreeMap::new();
+        if (!has_ready || exposed.spread || keeps_flows) && (is_local || room_for_nodes > 0) {
             for node in nodes(exposed, port) {
-                let Some(way) = around.ways.get(&node.address) else { continue };
+                let Some(way) = around.ways.get(&node.address).filter(|way| way.carries(exposed.protocol)) else {
+                    continue;
+                };
                 let endpoint = Endpoint { address: from_ip(node.address), port };
                 let Some(place) = place(node.id, endpoint) else { break };
-                let front = Front { address: from_ip(way.from), ..Front::default() };
+                let front = Front { address: from_ip(way.from), mtu: way.mtu, ..Front::default() };
                 let held = orca_ebpf::Backend { id: node.id, endpoint, device: way.device, front, service: index };
                 new.backends.insert(place, held);
-                living.insert(place);
-                members.push(Share { id: node.id, place, weight: node.weight });
-                has_nodes = true;
+                reached.insert(node.id, place);
+                if node.weight == 0 {
+                    new.draining.insert(place);
+                }
+                if !has_ready {
+                    living.insert(place);
+                    members.push(Share { id: node.id, place, weight: node.weight });
+                }
             }
-            room_for_nodes -= usize::from(has_nodes && !is_local);
+            room_for_nodes -= usize::from(!reached.is_empty() && !is_local);
         }
-        let had_nodes = before.is_some_and(|before| before.service.flags & Service::RELAYED != 0);
-        let may_be_relayed = has_nodes || had_nodes && (!is_local || remembered.relayed.contains(&port));
+        let has_nodes = !reached.is_empty();
+        let has_relayed = tracked.is_none_or(|tracked| tracked.relayed.contains(&port));
+        let may_be_relayed = has_nodes || had_nodes && (!is_local || has_relayed);
+        let is_spread = exposed.spread && !exposed.nodes.is_empty() && (is_local || has_nodes);
+        let shares = is_spread.then(|| Arc::new(shares(local_weight, &exposed.nodes, &reached)));
         members.sort();
-        let slots = ring(before, &members, &living, |slot, current| {
-            let of_slot = remembered.slots.range((port, slot, 0)..=(port, slot, Index::MAX)).map(|(_, _, place)| place);
-            of_slot.filter(|place| living.contains(place)).any(|place| *place != current)
-        });
+        let slots = ring(port, before, &members, &living, tracked);
         let flag = |is_set: bool, flag| if is_set { flag } else { 0 };
         let service = Service {
             index,
             ring: before.map_or(0, |before| before.service.ring),
-            flags: flag(exposed.host_flows, Service::HOST_FLOWS)
+            flags: (flags_before & Service::HOST_FLOWS)
+                | flag(is_spread, Service::SPREAD)
                 | flag(!exposed.from.is_empty(), Service::RESTRICTED)
                 | flag(is_local, Service::LOCAL)
                 | flag(may_be_relayed, Service::RELAYED),
@@ -207,7 +275,7 @@ pub fn plan(
                 .get(&(port.version == Family::V6.version()))
                 .map_or(Address::default(), |front| front.address),
         };
-        new.services.insert(port, BalancedPort { service, slots, members: Some(members) });
+        new.services.insert(port, BalancedPort { service, slots, shares, living, members: Some(members) });
         // In the encoding of these maps, `::/0` would include every IPv4 address.
         let is_of_family = |network: &&IpNet| network.addr().is_ipv4() == (port.version == Family::V4.version());
         new.allowed.extend(exposed.from.iter().filter(is_of_family).map(|network| {
@@ -215,7 +283,9 @@ pub fn plan(
             Prefix { bits: 32 + bits, of: Allowed { service: index, source: of } }
         }));
     }
-    if new.services.values().filter(|balanced| balanced.has_ring()).count() > LOCAL_MAX as usize {
+    let removed = old.backends.keys().filter(|index| !new.backends.contains_key(index));
+    new.retired = removed.chain(&old.retired).copied().collect();
+    if new.services.values().filter(|balanced| balanced.slots.has_backends).count() > LOCAL_MAX as usize {
         return Err(ApplyError::TooManyPorts { max: LOCAL_MAX });
     }
     if new.allowed.len() > ALLOWED_MAX as usize {
@@ -224,18 +294,24 @@ pub fn plan(
     Ok(new)
 }
 
-/// Computes a port's slots from the previous ones. `is_elsewhere` returns whether a tracked connection of a slot
-/// belongs to a live backend other than the given one.
+/// Computes a port's slots from the previous ones.
 fn ring(
+    port: Port,
     before: Option<&BalancedPort>,
     members: &[Share],
     living: &BTreeSet<Index>,
-    is_elsewhere: impl Fn(usize, Index) -> bool,
-) -> Arc<[Slot; SLOTS]> {
+    tracked: Option<&TrackedConnections>,
+) -> Ring {
     let same = before.filter(|before| before.members.as_deref() == Some(members));
-    if let Some(same) = same.filter(|same| !same.slots.iter().any(|slot| slot.is_moving())) {
+    if let Some(same) = same.filter(|same| !same.slots.is_moving || tracked.is_none() && same.living == *living) {
         return same.slots.clone();
     }
+    // Whether a tracked connection of a slot belongs to a living backend other than `current`.
+    let is_elsewhere = |slot: usize, current: Index| {
+        let Some(tracked) = tracked else { return !living.is_empty() };
+        let mut of_slot = tracked.slots.range((port, slot, 0)..=(port, slot, Index::MAX));
+        of_slot.any(|(_, _, place)| *place != current && living.contains(place))
+    };
     let current = same.map_or_else(
         || {
             let member = |share: &Share| Member::new(share.place, share.id, share.weight);
@@ -243,11 +319,37 @@ fn ring(
         },
         |same| same.slots.map(Slot::current),
     );
-    let follow = |number| {
+    let follow = |number: usize| {
         let before: Slot = before.map_or(Slot::default(), |before| before.slots[number]);
         maglev::follow(before, current[number], |index| living.contains(&index), |index| is_elsewhere(number, index))
     };
-    Arc::new(std::array::from_fn(follow))
+    Ring::new(std::array::from_fn(follow))
+}
+
+/// Divides new clients between the local containers and the nodes. `reached` has the backend index of each node that the
+/// kernel relays to.
+fn shares(local_weight: u32, nodes: &[Node], reached: &BTreeMap<u64, Index>) -> Shares {
+    // A node may be listed once for each IP version.
+    let weights: BTreeMap<u64, u16> = nodes.iter().map(|node| (node.id, node.weight)).collect();
+    let mut recipients = vec![(spread::LOCAL, local_weight)];
+    for (id, weight) in weights {
+        recipients.push((reached.get(&id).copied().unwrap_or(spread::HOST), u32::from(weight)));
+    }
+    Shares::new(&recipients)
+}
+
+/// Computes [`MapContents::distant`].
+fn distant(places: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
+    let mut words = vec![u64::MAX; DISTANT_WORDS as usize];
+    for prefix in places.keys() {
+        let IpAddr::V4(address) = to_ip(prefix.of) else { continue };
+        let first = u32::from(address) >> 16;
+        let blocks = 1_u32 << (96 + 16 - prefix.bits.clamp(96, 96 + 16));
+        for block in first..first + blocks {
+            words[block as usize / 64] &= !(1 << (block % 64));
+        }
+    }
+    words
 }
 
 fn by_port(exposed: &[Exposed]) -> Result<BTreeMap<Port, &Exposed>, ApplyError> {
@@ -331,11 +433,11 @@ fn prefix(network: &IpNet) -> Prefix<Address> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::net::{Ipv4Addr, SocketAddr};
+    use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
     use orca_ebpf::{Front, Protocol, Service};
 
-    use super::{HostNetwork, MapContents, NextHop, TrackedConnections, plan};
+    use super::{HostNetwork, MapContents, NextHop, TrackedConnections, distant, plan, prefix};
     use crate::l4::{Backend, Exposed, Node};
 
     const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
@@ -351,10 +453,56 @@ mod tests {
             from: Vec::new(),
             packets_per_second: None,
             connections_per_second: None,
-            host_flows: false,
+            spread: false,
             backends: backends.iter().map(backend).collect(),
             nodes: vec![Node { id: 9, address: NODE.into(), weight: 1 }],
         }
+    }
+
+    /// A host with containers 1 and 2, and a next hop with this MTU to the other node.
+    fn host_network(mtu: u32) -> HostNetwork {
+        let way = NextHop { device: 2, from: Ipv4Addr::new(192, 0, 2, 1).into(), mtu, client_mtu: 1500 };
+        HostNetwork {
+            fronts: BTreeMap::from([(false, Front { device: 2, ..Front::default() })]),
+            cables: BTreeMap::from([1, 2].map(|id| (IpAddr::from([10, 9, 0, id]), 7))),
+            ways: BTreeMap::from([(NODE.into(), way)]),
+            ..HostNetwork::default()
+        }
+    }
+
+    #[test]
+    fn slots_settle_only_after_the_tracked_connections_were_read() {
+        let around = host_network(1500);
+        let mut held = MapContents::default();
+        for backends in [&[(1, false)][..], &[(1, true), (2, false)], &[(2, false)]] {
+            held = plan(&held, &[exposed(backends)], &around, None).unwrap();
+        }
+        let is_moving = |held: &MapContents| held.services.values().any(|balanced| balanced.slots.is_moving);
+        assert!(is_moving(&held));
+        let held = plan(&held, &[exposed(&[(2, false)])], &around, Some(&TrackedConnections::default())).unwrap();
+        assert!(!is_moving(&held));
+        // The index of the removed backend is not given to the next one.
+        let held = plan(&held, &[exposed(&[(1, false), (2, false)])], &around, None).unwrap();
+        assert!(held.retired.len() == 1 && held.retired.iter().all(|index| !held.backends.contains_key(index)));
+    }
+
+    #[test]
+    fn a_smaller_mtu_prevents_relaying_only_for_udp() {
+        for (protocol, mtus) in [(Protocol::Tcp, vec![1450]), (Protocol::Udp, vec![])] {
+            let exposed = [Exposed { protocol, ..exposed(&[]) }];
+            let held = plan(&MapContents::default(), &exposed, &host_network(1450), None).unwrap();
+            assert_eq!(held.backends.values().map(|node| node.front.mtu).collect::<Vec<_>>(), mtus);
+        }
+    }
+
+    #[test]
+    fn a_block_is_distant_unless_it_overlaps_a_known_network() {
+        let places = ["10.224.0.0/11", "192.0.2.1/32", "fd00::/8"]
+            .map(|network| (prefix(&network.parse::<ipnet::IpNet>().unwrap()), 2));
+        let words = distant(&BTreeMap::from(places));
+        let is_distant = |[a, b]: [usize; 2]| (words[(a * 256 + b) / 64] >> (b % 64)) & 1 != 0;
+        let blocks = [[10, 223], [10, 224], [10, 255], [11, 0], [192, 0], [192, 1]];
+        assert_eq!(blocks.map(is_distant), [true, false, false, true, false, true]);
     }
 
     /// How many slots give new connections to how many backends, and how many are moving.
@@ -365,7 +513,7 @@ mod tests {
             cables: exposed[0].backends.iter().map(|backend| (backend.address.ip(), 7)).collect(),
             ..HostNetwork::default()
         };
-        *held = plan(held, &exposed, &around, &TrackedConnections::default()).unwrap();
+        *held = plan(held, &exposed, &around, Some(&TrackedConnections::default())).unwrap();
         let balanced = held.services.values().find(|balanced| balanced.service.flags & Service::LOCAL != 0);
         let slots = balanced.map(|balanced| &balanced.slots[..]).unwrap_or_default();
         let mut shares: BTreeMap<_, usize> = BTreeMap::new();
@@ -393,17 +541,12 @@ mod tests {
 
     #[test]
     fn other_nodes_get_new_connections_only_while_there_is_no_container_here() {
-        let around = HostNetwork {
-            fronts: BTreeMap::from([(false, Front { device: 2, ..Front::default() })]),
-            cables: BTreeMap::from([(Ipv4Addr::new(10, 9, 0, 1).into(), 7)]),
-            ways: BTreeMap::from([(NODE.into(), NextHop { device: 2, from: Ipv4Addr::new(192, 0, 2, 1).into() })]),
-            ..HostNetwork::default()
-        };
+        let around = host_network(1500);
         let mut held = MapContents::default();
         let mut next = |backends: &[(u64, bool)], relayed: bool| {
             let relayed = held.services.keys().filter(|_| relayed).copied().collect();
             let remembered = TrackedConnections { relayed, ..TrackedConnections::default() };
-            held = plan(&held, &[exposed(backends)], &around, &remembered).unwrap();
+            held = plan(&held, &[exposed(backends)], &around, Some(&remembered)).unwrap();
             let balanced = held.services.values().next().unwrap();
             let nodes = balanced.slots.iter().filter(|slot| held.backends[&slot.current()].is_node()).count();
             (nodes, balanced.service.flags & (Service::LOCAL | Service::RELAYED))

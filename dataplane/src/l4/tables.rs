@@ -5,20 +5,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io, thread};
+use std::{fmt, io, mem, thread};
 
 use aya::Ebpf;
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuValues};
 use aya::sys::SyscallError;
 use orca_ebpf::maglev::{Index, SLOTS, Slot};
+use orca_ebpf::spread::Shares;
 use orca_ebpf::{
-    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, Counts, EXPOSED_WORDS, Endpoint, Ends, Flow, Front, Inner,
-    PLACES_MAX, Plain, Port, RELAYED_MAX, RINGS_MAX, Relay, SERVICES_MAX, Service, TRACKED_MAX, Usual, gcra, hash,
+    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, Counts, DISTANT_WORDS, EXPOSED_WORDS, Endpoint, Ends, Flow,
+    Front, Inner, PLACES_MAX, Plain, Port, RELAYED_MAX, RINGS_MAX, Relay, SERVICES_MAX, Service, TRACKED_MAX,
+    UDP_FLOWS_MAX, UdpFlow, Usual, fragment, gcra, hash, relay,
 };
 use rustix::thread::{MembarrierCommand, membarrier};
 
-use super::plan::{BalancedPort, MapContents, Prefix};
+use super::plan::{BalancedPort, MapContents, Prefix, Ring};
 
 /// Exceeds any program's processing time for a packet. Used on kernels that cannot wait for running programs.
 const PACKET_TIME_MAX: Duration = Duration::from_secs(1);
@@ -42,6 +44,13 @@ pub struct Tables {
     tracked: HashMap<MapData, Raw<Flow>, u32>,
     relayed: HashMap<MapData, Raw<Ends>, Raw<Relay>>,
     counts: PerCpuArray<MapData, Raw<Counts>>,
+    silent: Array<MapData, u32>,
+    distant: Array<MapData, u64>,
+    draining: Array<MapData, u32>,
+    shares: Array<MapData, Raw<Shares>>,
+    passed_syns: Array<MapData, u32>,
+    /// Replaced rings, which a running program may still read.
+    retired_rings: BTreeSet<u32>,
 }
 
 impl fmt::Debug for Tables {
@@ -53,7 +62,7 @@ impl fmt::Debug for Tables {
 /// The name, key size, value size and capacity of a pinned map. aya does not check them when it reuses a pin.
 pub type Layout = (&'static str, usize, usize, u32);
 
-pub const LAYOUTS: [Layout; 14] = [
+pub const LAYOUTS: [Layout; 20] = [
     ("SERVICES", size_of::<Port>(), size_of::<Service>(), SERVICES_MAX),
     ("EXPOSED", 4, 8, EXPOSED_WORDS),
     ("RINGS", 4, size_of::<[Slot; SLOTS]>(), RINGS_MAX),
@@ -68,6 +77,12 @@ pub const LAYOUTS: [Layout; 14] = [
     ("SILENT", 4, 4, BACKENDS_MAX),
     ("CELLS", 4, 8, gcra::CELLS * gcra::ROWS),
     ("COUNTS", 4, size_of::<Counts>(), SERVICES_MAX),
+    ("DISTANT", 4, 8, DISTANT_WORDS),
+    ("DRAINING", 4, 4, BACKENDS_MAX),
+    ("SHARES", 4, size_of::<Shares>(), SERVICES_MAX),
+    ("PASSED_SYNS", 4, 4, SERVICES_MAX),
+    ("UDP_FLOWS", size_of::<Flow>(), size_of::<UdpFlow>(), UDP_FLOWS_MAX),
+    ("FRAGMENTS", size_of::<fragment::Datagram>(), size_of::<fragment::Ports>(), fragment::DATAGRAMS_MAX),
 ];
 
 /// Whether the maps have this version's layout; pinned maps may come from another version.
@@ -105,6 +120,12 @@ impl Tables {
             tracked: map("TRACKED").try_into()?,
             relayed: map("RELAYED").try_into()?,
             counts: map("COUNTS").try_into()?,
+            silent: map("SILENT").try_into()?,
+            distant: map("DISTANT").try_into()?,
+            draining: map("DRAINING").try_into()?,
+            shares: map("SHARES").try_into()?,
+            passed_syns: map("PASSED_SYNS").try_into()?,
+            retired_rings: BTreeSet::new(),
         })
     }
 
@@ -113,14 +134,25 @@ impl Tables {
         for entry in self.services.iter() {
             let (Raw(port), Raw(service)) = entry?;
             let Raw(slots) = self.rings.get(&service.ring, 0)?;
-            held.services.insert(port, BalancedPort { service, slots: Arc::new(slots), members: None });
+            let shares = match service.flags & Service::SPREAD {
+                0 => None,
+                _ => Some(Arc::new(self.shares.get(&service.index, 0)?.0)),
+            };
+            let (slots, living) = (Ring::new(slots), BTreeSet::new());
+            held.services.insert(port, BalancedPort { service, slots, shares, living, members: None });
         }
         for index in 1..BACKENDS_MAX {
             let Raw(backend) = self.backends.get(&index, 0)?;
             if backend.device != 0 {
                 held.backends.insert(index as Index, backend);
             }
+            if self.draining.get(&index, 0)? != 0 {
+                held.draining.insert(index as Index);
+            }
         }
+        let tracked = self.tracked()?.into_iter().map(|(_, _, index)| index);
+        held.retired = tracked.filter(|index| !held.backends.contains_key(index)).collect();
+        held.distant = self.distant.iter().collect::<Result<_, _>>()?;
         for entry in self.fronts.iter() {
             let (Raw(endpoint), Raw(usual)) = entry?;
             held.usual.insert(endpoint, usual.front);
@@ -154,12 +186,43 @@ impl Tables {
         ends.map(|ends| Ok(ends?.0.port)).collect()
     }
 
-    /// After it returns, packets of new flows see only the new state.
+    /// Whether the programs currently relay no new clients to this node, because it did not respond.
+    pub fn is_silent(&self, node: Index) -> Result<bool, MapError> {
+        let since = self.silent.get(&u32::from(node), 0)?;
+        Ok(since != 0 && relay::is_silent(since, now()))
+    }
+
+    /// Whether the programs passed a SYN for this port to the host since the record was last reset.
+    pub fn has_passed_syn(&self, service: &Service) -> Result<bool, MapError> {
+        Ok(self.passed_syns.get(&service.index, 0)? != 0)
+    }
+
+    pub fn set_passed_syn(&mut self, service: &Service, has_passed: bool) -> Result<(), MapError> {
+        self.passed_syns.set(service.index, u32::from(has_passed), 0)
+    }
+
+    /// Sets or clears [`Service::HOST_FLOWS`], in the map and then in `service`.
+    pub fn set_host_flows(&mut self, port: Port, service: &mut Service, is_set: bool) -> Result<(), MapError> {
+        let flags = if is_set { service.flags | Service::HOST_FLOWS } else { service.flags & !Service::HOST_FLOWS };
+        if flags != service.flags {
+            self.services.insert(Raw(port), Raw(Service { flags, ..*service }), 0)?;
+            service.flags = flags;
+        }
+        Ok(())
+    }
+
+    /// Packets that arrive after it returns see only the new state. It does not wait for running programs, so the rings and
+    /// backend indices that it frees are reused only after [`Tables::release`].
     pub fn write(&mut self, old: &MapContents, new: &mut MapContents) -> Result<(), MapError> {
         if old == new {
             return Ok(());
         }
         // First the entries that take effect only when later writes refer to them.
+        for (word, after) in (0_u32..).zip(&new.distant) {
+            if old.distant.get(word as usize) != Some(after) {
+                self.distant.set(word, after, 0)?;
+            }
+        }
         for (prefix, place) in changed(&old.places, &new.places) {
             self.places.insert(&key(prefix), place, 0)?;
         }
@@ -174,10 +237,11 @@ impl Tables {
             let has_others = u32::from(old.usual.contains_key(endpoint));
             self.fronts.insert(Raw(*endpoint), Raw(Usual { front: *front, has_others }), 0)?;
         }
-        self.write_services(old, new)?;
-        for port in old.services.keys().filter(|port| !new.services.contains_key(port)) {
+        for (port, balanced) in old.services.iter().filter(|(port, _)| !new.services.contains_key(*port)) {
             self.services.remove(&Raw(*port))?;
+            self.retired_rings.insert(balanced.service.ring);
         }
+        self.write_services(old, new)?;
         let (before, after) = (bits(old), bits(new));
         for word in before.keys().chain(after.keys()) {
             let bits = after.get(word).copied().unwrap_or_default();
@@ -185,55 +249,75 @@ impl Tables {
                 self.exposed.set(*word, bits, 0)?;
             }
         }
-        quiesce();
+        for index in old.draining.symmetric_difference(&new.draining) {
+            self.draining.set(u32::from(*index), u32::from(new.draining.contains(index)), 0)?;
+        }
         self.clear(old, new)
+    }
+
+    /// Makes the retired rings and backend indices available again. It waits for running programs and may read all tracked
+    /// connections.
+    pub fn release(&mut self, held: &mut MapContents) -> Result<(), MapError> {
+        if self.retired_rings.is_empty() && held.retired.is_empty() {
+            return Ok(());
+        }
+        quiesce();
+        self.retired_rings.clear();
+        if !held.retired.is_empty() {
+            // The next backend with one of these indices must not inherit connections.
+            let flows: Vec<_> = self.tracked.iter().take(2 * TRACKED_MAX as usize).collect::<Result<_, _>>()?;
+            for (flow, _) in flows.into_iter().filter(|(_, backend)| held.retired.contains(&(*backend as Index))) {
+                absent_is_fine(self.tracked.remove(&flow))?;
+            }
+            held.retired.clear();
+        }
+        Ok(())
     }
 
     /// Writes each ring to an unused location, then points the service at it.
     fn write_services(&mut self, old: &MapContents, new: &mut MapContents) -> Result<(), MapError> {
         let used: BTreeSet<u32> = old.services.values().map(|balanced| balanced.service.ring).collect();
-        let mut free: VecDeque<u32> = (1..RINGS_MAX).filter(|ring| !used.contains(ring)).collect();
-        let mut left = Vec::new();
-        for (port, balanced) in &mut new.services {
+        let is_free = |ring: &u32| !used.contains(ring) && !self.retired_rings.contains(ring);
+        let mut free: VecDeque<u32> = (1..RINGS_MAX).filter(is_free).collect();
+        // A ring must be freed before it is needed, so the ports that give one up come first.
+        let mut ports: Vec<_> = new.services.iter_mut().collect();
+        ports.sort_by_key(|(_, balanced)| balanced.slots.has_backends);
+        for (port, balanced) in ports {
             let before = old.services.get(port);
-            if before == Some(balanced) {
+            if before == Some(&*balanced) {
                 continue;
             }
-            if !balanced.has_ring() {
+            if !balanced.slots.has_backends {
                 balanced.service.ring = 0;
-                left.extend(before.map(|before| before.service.ring));
             } else if before.is_none_or(|before| before.slots != balanced.slots) {
                 if free.is_empty() {
                     quiesce();
-                    free.extend(left.drain(..).filter(|ring| *ring != 0));
+                    free.extend(mem::take(&mut self.retired_rings).into_iter().filter(|ring| *ring != 0));
                 }
                 balanced.service.ring = free.pop_front().expect("there are more rings than services");
                 self.rings.set(balanced.service.ring, Raw(*balanced.slots), 0)?;
-                left.extend(before.map(|before| before.service.ring));
+            }
+            if let Some(shares) = &balanced.shares {
+                self.shares.set(balanced.service.index, Raw(**shares), 0)?;
             }
             if before.is_none() {
                 let processors = aya::util::nr_cpus().map_err(|(_, error)| MapError::IoError(error))?;
                 let zeros = PerCpuValues::try_from(vec![Raw(Counts::default()); processors])?;
                 self.counts.set(balanced.service.index, zeros, 0)?;
+                // Until now the host received all connections to this port.
+                self.set_passed_syn(&balanced.service, true)?;
             }
             self.services.insert(Raw(*port), Raw(balanced.service), 0)?;
+            let replaced = before.map(|before| before.service.ring).filter(|ring| *ring != balanced.service.ring);
+            self.retired_rings.extend(replaced);
         }
         Ok(())
     }
 
-    /// Removes entries that no packet can reach any more.
+    /// Removes the entries that no service refers to.
     fn clear(&mut self, old: &MapContents, new: &MapContents) -> Result<(), MapError> {
-        let gone: BTreeSet<Index> =
-            old.backends.keys().filter(|index| !new.backends.contains_key(index)).copied().collect();
-        if !gone.is_empty() {
-            // The index may be reused by another backend, which must not inherit connections.
-            let flows: Vec<_> = self.tracked.iter().take(2 * TRACKED_MAX as usize).collect::<Result<_, _>>()?;
-            for (flow, _) in flows.into_iter().filter(|(_, backend)| gone.contains(&(*backend as Index))) {
-                absent_is_fine(self.tracked.remove(&flow))?;
-            }
-            for index in gone {
-                self.backends.set(u32::from(index), Raw(Backend::default()), 0)?;
-            }
+        for index in old.backends.keys().filter(|index| !new.backends.contains_key(index)) {
+            self.backends.set(u32::from(*index), Raw(Backend::default()), 0)?;
         }
         for endpoint in old.usual.keys().filter(|endpoint| !new.usual.contains_key(endpoint)) {
             self.fronts.remove(&Raw(*endpoint))?;
@@ -252,6 +336,14 @@ impl Tables {
         let processors = self.counts.get(&service.index, 0)?;
         Ok(processors.iter().fold(Counts::default(), |sum, Raw(counts)| sum.plus(counts)))
     }
+}
+
+/// The current time on the programs' clock.
+fn now() -> u32 {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the kernel writes one `timespec`. The call cannot fail for this clock.
+    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_COARSE, &raw mut time) };
+    relay::time(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
 }
 
 /// The non-zero words of the bitmap of exposed ports.

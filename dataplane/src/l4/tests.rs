@@ -12,10 +12,12 @@ use ipnet::IpNet;
 use orca_ebpf::{Counts, Service};
 
 use super::network::{Device, DeviceAddress, Network};
-use super::plan::{HostNetwork, MapContents, NextHop, TrackedConnections, plan};
+use super::plan::{HostNetwork, MapContents, NextHop, plan};
 use super::tables::Tables;
-use super::{Backend, Exposed, Node, OBJECT, Protocol, classifier, guard};
+use super::{Backend, CLASSIFIERS, Exposed, Node, OBJECT, Protocol, classifier, guard};
 
+mod flows;
+mod fragments;
 mod golden;
 mod loading;
 mod packet;
@@ -36,8 +38,9 @@ struct Bench {
     device: u32,
     programs: Ebpf,
     tables: Tables,
-    /// How many ports are exposed; one that is reached by both versions of IP counts twice.
-    ports: u32,
+    held: MapContents,
+    /// The MTU toward the other node.
+    node_mtu: u32,
 }
 
 /// A node with an IPv4 and an IPv6 container behind port 443. `None` if the test cannot run.
@@ -64,7 +67,7 @@ fn exposed(port: u16, protocol: Protocol) -> Exposed {
         from: Vec::new(),
         packets_per_second: None,
         connections_per_second: None,
-        host_flows: false,
+        spread: false,
         backends: backends.into(),
         nodes: Vec::new(),
     }
@@ -81,38 +84,55 @@ fn bench_with(device: u32, exposed: &[Exposed]) -> Option<Bench> {
         return None;
     }
     let mut programs = EbpfLoader::new().load(OBJECT).unwrap();
-    for name in ["enter", "guard_and_enter", "leave"] {
+    for name in CLASSIFIERS {
         classifier(&mut programs, name).load().unwrap();
     }
     guard(&mut programs).load().unwrap();
-    let mut tables = Tables::take(&mut programs).unwrap();
-
-    let assigned = |device, network: &str| DeviceAddress { device, network: network.parse().unwrap(), is_main: true };
-    let named = |name: &str| Device { name: name.to_owned(), kind: None, mtu: 1500 };
-    let network = Network {
-        devices: BTreeMap::from([(device, named("eth0")), (2, named("br0"))]),
-        addresses: vec![
-            assigned(device, "192.0.2.1/24"),
-            assigned(device, "2001:db8::1/64"),
-            assigned(2, "10.9.0.1/24"),
-            assigned(2, "fd00::1/64"),
-        ],
-    };
-    let containers = exposed.iter().flat_map(|exposed| &exposed.backends);
-    let cables = containers.map(|backend| (backend.address.ip(), CABLE)).collect();
-    let nodes = NODES.map(|node| node.parse().unwrap());
-    let way = |node: IpAddr| {
-        let from = if node.is_ipv4() { "192.0.2.1" } else { "2001:db8::1" };
-        (node, NextHop { device, from: from.parse().unwrap() })
-    };
-    let ways = nodes.into_iter().map(way).collect();
-    let around = HostNetwork::new(&network, &[device], cables).with_nodes(&BTreeSet::from(nodes), ways);
-    let mut held = plan(&MapContents::default(), exposed, &around, &TrackedConnections::default()).unwrap();
-    tables.write(&MapContents::default(), &mut held).unwrap();
-    Some(Bench { device, programs, tables, ports: held.services.len() as u32 })
+    let tables = Tables::take(&mut programs).unwrap();
+    let mut bench = Bench { device, programs, tables, held: MapContents::default(), node_mtu: 1500 };
+    bench.apply(exposed);
+    Some(bench)
 }
 
 impl Bench {
+    fn apply(&mut self, exposed: &[Exposed]) {
+        let device = self.device;
+        let assigned =
+            |device, network: &str| DeviceAddress { device, network: network.parse().unwrap(), is_main: true };
+        let named = |name: &str| Device { name: name.to_owned(), kind: None, mtu: 1500, is_ethernet: true };
+        let network = Network {
+            devices: BTreeMap::from([(device, named("eth0")), (2, named("br0"))]),
+            addresses: vec![
+                assigned(device, "192.0.2.1/24"),
+                assigned(device, "192.0.2.4/24"),
+                assigned(device, "2001:db8::1/64"),
+                assigned(device, "2001:db8::4/64"),
+                assigned(2, "10.9.0.1/24"),
+                assigned(2, "fd00::1/64"),
+            ],
+            tunneled: vec!["10.225.0.0/16".parse().unwrap()],
+        };
+        let containers = exposed.iter().flat_map(|exposed| &exposed.backends);
+        let cables = containers.map(|backend| (backend.address.ip(), CABLE)).collect();
+        let nodes = NODES.map(|node| node.parse::<IpAddr>().unwrap());
+        let way = |node: IpAddr| {
+            let from = if node.is_ipv4() { "192.0.2.1" } else { "2001:db8::1" };
+            (node, NextHop { device, from: from.parse().unwrap(), mtu: self.node_mtu, client_mtu: 1500 })
+        };
+        let ways = nodes.into_iter().map(way).collect();
+        let host = HostNetwork::new(&network, &[device], cables).with_nodes(&BTreeSet::from(nodes), ways);
+        let mut new = plan(&self.held, exposed, &host, None).unwrap();
+        self.tables.write(&self.held, &mut new).unwrap();
+        self.held = new;
+    }
+
+    /// The source and destination of a packet after a program has forwarded it; `None` if it passes to the host.
+    fn forward(&mut self, program: &str, packet: &Packet) -> Option<[SocketAddr; 2]> {
+        let (verdict, received) = self.verdict(program, &packet.bytes());
+        assert_ne!(verdict, "dropped");
+        (verdict != "passed").then(|| addresses(&received))
+    }
+
     /// A program's verdict for each packet, and the packet if it was changed.
     fn run(&mut self, program: &str, packets: &[(&str, Packet)]) -> String {
         self.run_bytes(program, packets.iter().map(|(name, packet)| (*name, packet.bytes())))
@@ -131,7 +151,7 @@ impl Bench {
     /// The counters of each port.
     fn counts(&self) -> Vec<Counts> {
         let service = |index| Service { index, ..Service::default() };
-        (0..self.ports).map(|index| self.tables.counts(&service(index)).unwrap()).collect()
+        (0..self.held.services.len() as u32).map(|index| self.tables.counts(&service(index)).unwrap()).collect()
     }
 
     fn test_run(&mut self, program: &str, options: TestRunOptions<'_>) -> TestRunResult {
@@ -152,7 +172,7 @@ impl Bench {
         received.truncate(result.data_size_out as usize);
         // XDP and the others number their verdicts differently.
         let verdict = match (program, result.return_value as i32) {
-            ("guard", 1) | ("guard_and_enter", 2) => "dropped",
+            ("guard", 1) | ("guard_and_enter" | "limit", 2) => "dropped",
             ("guard", 2) | (_, -1) => "passed",
             ("guard", 3) => "sent back",
             (_, 7) => "redirected",
@@ -166,13 +186,23 @@ fn tcp(from: &str, to: &str, flags: u8) -> Packet {
     Packet::new(Protocol::Tcp, from, to).flags(flags)
 }
 
+fn udp(from: &str, to: &str) -> Packet {
+    Packet::new(Protocol::Udp, from, to)
+}
+
+/// The source and destination of a packet with valid checksums.
+fn addresses(packet: &[u8]) -> [SocketAddr; 2] {
+    let text = read(packet);
+    let (from, to) = text.split_once(" -> ").unwrap();
+    [from, to].map(|address| address.parse().unwrap())
+}
+
 const SYN: u8 = 2;
 const ACK: u8 = 16;
 
 #[test]
 fn what_is_for_a_container_is_put_into_it() {
     let Some(mut bench) = bench(|_| {}) else { return };
-    let udp = |from, to| Packet::new(Protocol::Udp, from, to);
     let packets = [
         ("SYN", tcp("198.51.100.7:1234", "192.0.2.1:443", SYN)),
         ("data", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).payload(777)),
@@ -239,6 +269,7 @@ fn answers_leave_as_the_node() {
         ("to the host", tcp("10.9.0.2:8080", "10.9.0.1:1234", ACK)),
         ("to the host's other address", tcp("10.9.0.2:8080", "192.0.2.1:1234", ACK)),
         ("to a neighbour", tcp("10.9.0.2:8080", "10.9.0.3:1234", ACK)),
+        ("to a container on another node", tcp("10.9.0.2:8080", "10.225.1.2:1234", ACK)),
         ("from another port", tcp("10.9.0.2:40000", "198.51.100.7:443", ACK)),
         ("a connection of its own", tcp("10.9.0.2:8080", "198.51.100.7:443", SYN)),
         ("too long for the way", tcp("10.9.0.2:8080", "198.51.100.7:1234", ACK).payload(1461)),
@@ -251,6 +282,7 @@ fn answers_leave_as_the_node() {
         to the host: passed
         to the host's other address: passed
         to a neighbour: passed
+        to a container on another node: passed
         from another port: passed
         a connection of its own: passed
         too long for the way: passed
@@ -300,7 +332,7 @@ fn a_source_is_held_to_its_limits_and_others_are_not() {
         exposed.packets_per_second = Some(10);
         exposed.connections_per_second = Some(5);
     };
-    for program in ["guard", "guard_and_enter"] {
+    for program in ["guard", "guard_and_enter", "limit"] {
         let Some(mut bench) = bench(limit) else { return };
         let node = "192.0.2.1:443";
         for (flags, limit) in [(SYN, 5), (ACK, 5)] {

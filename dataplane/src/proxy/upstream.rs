@@ -5,6 +5,7 @@ pub mod h2;
 pub mod pool;
 pub mod request;
 pub mod response;
+pub mod routed;
 pub mod stream;
 pub mod target;
 pub mod wasm;

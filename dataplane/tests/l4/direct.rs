@@ -1,7 +1,7 @@
 //! Tests that containers connecting to a service's virtual address are connected directly to each other.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
 use std::path::PathBuf;
@@ -38,7 +38,13 @@ fn service(replicas: &[&Container]) -> Service {
         IpAddr::V6(_) => panic!("containers of these tests are known by IPv4"),
     };
     let replicas = replicas.iter().map(at).collect();
-    Service { network: NETWORK, address: SocketAddrV4::new(SERVICE, KNOWN_PORT), is_shared: false, replicas }
+    Service {
+        network: NETWORK,
+        address: SocketAddrV4::new(SERVICE, KNOWN_PORT),
+        is_shared: false,
+        needs_tunnel: false,
+        replicas,
+    }
 }
 
 /// Returns the responding server, the client address that it sees, and the peer address of the caller's socket.
@@ -118,4 +124,58 @@ fn datagrams_go_to_one_replica_and_answers_come_from_the_service() {
             assert_eq!(from, known, "connected: {is_connected}");
         }
     }
+}
+
+#[test]
+fn only_attached_callers_use_entries_that_need_the_tunnel() {
+    let Some(world) = World::new() else { return };
+    let pins = pins(&world);
+    let [a, b] = &world.containers[..] else { panic!("there are two") };
+    let mut direct = Direct::open(&pins.0).unwrap();
+    let namespace = || File::open(a.host.namespace()).unwrap();
+    // Connecting a UDP socket sends nothing, and the socket's table shows its actual destination.
+    let is_redirected = |port: u16| {
+        a.host.inside(|| {
+            let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+            let IpAddr::V4(replica) = b.address else { panic!("containers have IPv4 addresses") };
+            let destination = format!("{:08X}:{INNER_PORT:04X}", u32::from_ne_bytes(replica.octets()));
+            socket.connect((SERVICE, port)).is_ok()
+                && fs::read_to_string("/proc/thread-self/net/udp").unwrap().contains(&destination)
+        })
+    };
+    let own = Service { needs_tunnel: true, ..service(&[b]) };
+    let internal = Service { network: Service::OTHER_PROJECTS, ..own.clone() };
+    for (entry, has_every_port) in [(own, true), (internal, false)] {
+        direct.apply(&[entry]).unwrap();
+        direct.admit(namespace(), NETWORK).unwrap();
+        assert!(!is_redirected(KNOWN_PORT));
+        direct.admit_attached(namespace(), NETWORK).unwrap();
+        assert_eq!([KNOWN_PORT, INNER_PORT].map(is_redirected), [true, has_every_port]);
+    }
+}
+
+#[test]
+fn callers_and_connected_sockets_survive_a_new_layout() {
+    let Some(world) = World::new() else { return };
+    let pins = pins(&world);
+    let [a, b] = &world.containers[..] else { panic!("there are two") };
+    let mut direct = Direct::open(&pins.0).unwrap();
+    direct.apply(&[service(&[b])]).unwrap();
+    direct.admit(File::open(a.host.namespace()).unwrap(), NETWORK).unwrap();
+    let known = SocketAddr::from((SERVICE, KNOWN_PORT));
+    let socket = a.host.inside(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+    socket.connect(known).unwrap();
+    drop(direct);
+
+    let current = fs::read_dir(&pins.0).unwrap().next().unwrap().unwrap();
+    let name = current.file_name().into_string().unwrap();
+    let earlier = pins.0.join(format!("2-{}", name.split_once('-').unwrap().1));
+    fs::rename(current.path(), earlier).unwrap();
+    let mut direct = Direct::open(&pins.0).unwrap();
+    assert_eq!(ask(&a.host, &known.to_string()).0, "b");
+    direct.apply(&[service(&[a])]).unwrap();
+    assert_eq!(fs::read_dir(&pins.0).unwrap().count(), 1);
+    assert_eq!(socket.peer_addr().unwrap(), known);
+    let new = a.host.inside(|| TcpStream::connect_timeout(&known, TIMEOUT)).unwrap();
+    assert_eq!(new.peer_addr().unwrap(), known);
 }

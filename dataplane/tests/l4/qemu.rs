@@ -1,4 +1,5 @@
-//! Orca's loader on Debian 12's Linux 6.1, which has no tcx and a stricter verifier than newer kernels.
+//! Orca's loader on Debian 12's Linux 6.1, which has no tcx and a stricter verifier than newer kernels. The same
+//! boot tests the [WireGuard tunnel](wireguard).
 //!
 //! The guest runs this same test. There it is the node, with its containers in network namespaces and a virtio_net device. On
 //! the host it is the client, in a namespace that holds only the other end of that device. The two take turns: the guest
@@ -6,6 +7,8 @@
 
 #[path = "qemu/guest.rs"]
 mod guest;
+#[path = "qemu/wireguard.rs"]
+mod wireguard;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -33,6 +36,9 @@ const BURST: u64 = 200;
 
 #[test]
 fn linux_6_1_balances_and_limits_under_clsact() {
+    if wireguard::run_child() {
+        return;
+    }
     if guest::is_inside() {
         return node();
     }
@@ -132,6 +138,7 @@ fn node() {
 
     connect_directly(&world);
     steer(&world);
+    wireguard::connection_survives_kill(TEST);
 }
 
 /// The programs of `direct.o` connect one container to the other by a virtual address.
@@ -141,7 +148,7 @@ fn connect_directly(world: &World) {
     let IpAddr::V4(replica) = b.address else { panic!("containers have IPv4 addresses") };
     let mut direct = Direct::open("/sys/fs/bpf/direct".as_ref()).unwrap();
     let replicas = vec![(SocketAddrV4::new(replica, INNER_PORT), 1)];
-    direct.apply(&[Service { network, address: service, is_shared: false, replicas }]).unwrap();
+    direct.apply(&[Service { network, address: service, is_shared: false, needs_tunnel: false, replicas }]).unwrap();
     direct.admit(File::open(a.host.namespace()).unwrap(), network).unwrap();
     assert_eq!(a.host.connect((*service.ip()).into(), service.port()).hello(), ("b".to_owned(), a.address));
 }

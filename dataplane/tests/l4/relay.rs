@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 
-use orca_dataplane::l4::{Config, Exposed, Kernel, Node, Protocol, XdpMode};
+use orca_dataplane::l4::{Config, Exposed, Kernel, Node, PathKind, Protocol, XdpMode};
 
 use super::world::*;
 
@@ -99,10 +99,32 @@ fn clients_are_sent_on_to_a_node_that_has_a_container() {
         for _ in 0..8 {
             assert_eq!(world.ask(visitor, to), seen);
         }
+        world.client.echo_fragments(visitor, to);
     }
     let counters = here.counters().unwrap();
     let tcp = counters.iter().find(|counters| counters.protocol == Protocol::Tcp).unwrap();
     assert!(tcp.connections == 66 && tcp.packets >= 3 * 66, "{tcp:?}");
+}
+
+#[test]
+fn tcp_is_relayed_through_a_network_with_a_smaller_mtu() {
+    let Some(entrance) = Entrance::new() else { return };
+    let world = &entrance.world;
+    entrance.host.forward(false);
+    for host in [&entrance.host, &world.node] {
+        host.ip("link set dev eth1 mtu 1400");
+    }
+    let (mut here, mut there) = (entrance.kernel(), world.kernel());
+    world.apply(&mut there, &[world.exposed(Protocol::Tcp)]);
+    entrance.apply(&mut here, &[Protocol::Tcp, Protocol::Udp].map(|protocol| entrance.exposed(protocol)));
+    for (visitor, to) in [(VISITOR, ENTRANCE), (VISITOR_V6, ENTRANCE_V6)] {
+        let mut connection = world.connect(visitor, to);
+        connection.hello();
+        connection.exchange(1 << 20);
+    }
+    let paths = here.paths();
+    assert_eq!([paths[0].kind, paths[1].kind], [PathKind::Relay, PathKind::Userspace]);
+    assert!(paths[1].reason.as_ref().unwrap().contains("1400"), "{paths:?}");
 }
 
 #[test]

@@ -130,7 +130,7 @@ impl World {
             from: Vec::new(),
             packets_per_second: None,
             connections_per_second: None,
-            host_flows: false,
+            spread: false,
             backends: backends.collect(),
             nodes: Vec::new(),
         }
@@ -234,14 +234,30 @@ impl Host {
         listener
     }
 
-    /// Responds to each UDP datagram with the sender's address.
+    /// Responds to a short UDP datagram with the sender's address, and echoes a long one.
     fn answer(&self, address: IpAddr) {
         let socket = self.inside(|| UdpSocket::bind((address, INNER_PORT))).unwrap();
         thread::spawn(move || {
-            while let Ok((_, from)) = socket.recv_from(&mut [0; 64]) {
-                socket.send_to(from.ip().to_string().as_bytes(), from).unwrap();
+            let mut request = [0; 8192];
+            while let Ok((length, from)) = socket.recv_from(&mut request) {
+                let sender = from.ip().to_string();
+                socket.send_to(if length > 64 { &request[..length] } else { sender.as_bytes() }, from).unwrap();
             }
         });
+    }
+
+    /// Sends datagrams that need several fragments and receives their echoes.
+    pub fn echo_fragments(&self, from: IpAddr, to: IpAddr) {
+        for length in [1473, 2000, 8000] {
+            let socket = self.inside(|| UdpSocket::bind((from, 0))).unwrap();
+            socket.set_read_timeout(Some(ANSWER_TIME_MAX)).unwrap();
+            socket.connect((to, PORT)).unwrap();
+            let sent: Vec<u8> = (0..length).map(|number: u32| (number % 251) as u8).collect();
+            socket.send(&sent).unwrap();
+            let mut received = [0; 8192];
+            let count = socket.recv(&mut received).unwrap();
+            assert!(received[..count] == sent[..], "the echo of {length} bytes from {to} differs");
+        }
     }
 
     /// The source address that a container sees over UDP.

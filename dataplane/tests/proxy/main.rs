@@ -13,6 +13,7 @@ mod meaning;
 mod measure;
 mod module;
 mod responses;
+mod routed;
 mod rules;
 mod services;
 mod tls;

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_dataplane::Limits;
 use orca_dataplane::mesh::Channel;
-use orca_model::id::{NodeId, ReplicaId};
+use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::report::traffic::InFlight;
 use orca_model::route::{Reach, Upstream};
 
@@ -109,7 +110,31 @@ async fn a_caller_of_modules_gets_a_local_replica_however_busy_it_is() {
 async fn a_service_without_replicas_is_known_and_leads_nowhere() {
     let plane = proxy(&[]).await;
     let services = plane.services();
-    assert!(services.has(&service(), &service().project));
+    assert_eq!(services.resolve(&service(), &service().project), Some(service()));
     assert!(services.choose(&service(), &[]).is_none());
-    assert!(!services.has(&"shop/other".parse().unwrap(), &service().project));
+    assert_eq!(services.resolve(&"shop/other".parse().unwrap(), &service().project), None);
+}
+
+#[tokio::test]
+async fn an_alias_resolves_only_within_its_project() {
+    let plane = proxy(&[]).await;
+    let (alias, blog): (ServiceName, _) = ("shop/www".parse().unwrap(), Label::new("blog").unwrap());
+    let mut internal = upstream(&[]);
+    internal.endpoint.internal = true;
+    let mut tables = tables_with(internal);
+    tables.aliases.insert(alias.clone(), service());
+    plane.apply(Arc::new(tables)).await;
+    let services = plane.services();
+    assert_eq!(services.resolve(&alias, &alias.project), Some(service()));
+    assert_eq!((services.resolve(&alias, &blog), services.resolve(&service(), &blog)), (None, Some(service())));
+}
+
+#[tokio::test]
+async fn a_replica_without_a_port_receives_connections_but_no_requests() {
+    let plane = start(1, Limits { hold_time_max: Duration::ZERO, ..limits() });
+    plane.apply(tables(&[(1, ([127, 0, 0, 1], 0).into())])).await;
+    let services = plane.services();
+    assert!(services.choose(&service(), &[]).is_none());
+    assert!(services.choose_l4(&service(), &[], Channel::Stream).is_some());
+    assert_eq!(Client::connect(&plane).await.get("/").await.status, 503);
 }

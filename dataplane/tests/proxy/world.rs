@@ -38,6 +38,7 @@ pub fn upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
         replica: ReplicaId(number),
         revision: Revision(number),
         reach: Reach::Here(address),
+        routed: None,
         weight: 1,
         protocol: Default::default(),
     };

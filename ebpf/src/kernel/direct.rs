@@ -1,5 +1,5 @@
-//! The programs that see what sockets connect to, of all processes in a control group. They ask [`orca_ebpf::direct`], and
-//! touch only the sockets of containers that the loader has named. They can forbid nothing.
+//! The cgroup programs that rewrite socket destinations as [`orca_ebpf::direct`] decides. They run for every process, change
+//! only the sockets of containers that the loader has admitted, and never reject a call.
 //!
 //! The object also contains the [socket lookup](lookup) program.
 
@@ -16,84 +16,84 @@ use aya_ebpf::maps::{HashMap, LruHashMap};
 use aya_ebpf::programs::SockAddrContext;
 use orca_ebpf::direct::{self, CALLERS_MAX, PEERS_MAX, Peer, Remote, Replicas, SERVICES_MAX, Service, Tables};
 
-/// Network namespaces by their cookies, and the network that their containers are in.
+/// The network of each admitted container, by the cookie of its network namespace.
 #[map]
 static CALLERS: LruHashMap<u64, u32> = LruHashMap::with_max_entries(CALLERS_MAX, 0);
 #[map]
 static REPLICAS: HashMap<Service, Replicas> = HashMap::with_max_entries(SERVICES_MAX, BPF_F_NO_PREALLOC);
-/// What the program of a socket asked for, by whom it got.
+/// The requested destination, by socket and selected replica.
 #[map]
 static PEERS: LruHashMap<Peer, Remote> = LruHashMap::with_max_entries(PEERS_MAX, 0);
 
-/// Of a program that lets everything go on.
+/// The return value that allows the system call.
 const PROCEED: i32 = 1;
 
 #[cgroup_sock_addr(connect4)]
 pub fn connect4(context: SockAddrContext) -> i32 {
-    lead(&V4(context), |_| false)
+    redirect(&V4(context), |_| false)
 }
 
-/// Programs that know both versions of IP ask for IPv4 addresses in their mapped form.
+/// Dual-stack clients connect to IPv4-mapped addresses.
 #[cgroup_sock_addr(connect6)]
 pub fn connect6(context: SockAddrContext) -> i32 {
-    lead(&V6(context), |_| false)
+    redirect(&V6(context), |_| false)
 }
 
-/// Datagrams of sockets that are not connected. Those to mapped addresses come by here too.
+/// Runs for datagrams of unconnected sockets, including those to IPv4-mapped addresses.
 #[cgroup_sock_addr(sendmsg4)]
 pub fn sendmsg4(context: SockAddrContext) -> i32 {
-    // SAFETY: a value that is replaced meanwhile is read whole or compared in vain; then it is written again.
-    lead(&V4(context), |(peer, asked)| unsafe { PEERS.get(peer) } == Some(asked))
+    // SAFETY: the value is only compared. If a concurrent update makes the comparison fail, it is written again.
+    redirect(&V4(context), |(peer, requested)| unsafe { PEERS.get(peer) } == Some(requested))
 }
 
 #[cgroup_sock_addr(recvmsg4)]
 pub fn recvmsg4(context: SockAddrContext) -> i32 {
-    pretend(&V4(context))
+    restore(&V4(context))
 }
 
 #[cgroup_sock_addr(recvmsg6)]
 pub fn recvmsg6(context: SockAddrContext) -> i32 {
-    pretend(&V6(context))
+    restore(&V6(context))
 }
 
 #[cgroup_sock_addr(getpeername4)]
 pub fn getpeername4(context: SockAddrContext) -> i32 {
-    pretend(&V4(context))
+    restore(&V4(context))
 }
 
 #[cgroup_sock_addr(getpeername6)]
 pub fn getpeername6(context: SockAddrContext) -> i32 {
-    pretend(&V6(context))
+    restore(&V6(context))
 }
 
-/// Sends a socket to a replica instead of the service that it asks for. A socket that sends datagrams does so again and again,
-/// and what it asked for is written once.
+/// Replaces a virtual address with that of a replica, and records the original. `is_recorded` avoids a map update for every
+/// datagram.
 #[inline(always)]
-fn lead(socket: &impl Socket, is_written: impl Fn((&Peer, &Remote)) -> bool) -> i32 {
-    let Some(asked) = socket.remote() else { return PROCEED };
+fn redirect(socket: &impl Socket, is_recorded: impl Fn((&Peer, &Remote)) -> bool) -> i32 {
+    let Some(requested) = socket.remote() else { return PROCEED };
     let context = socket.context();
     // SAFETY: both helpers take the context that the program was given.
     let (namespace, cookie) =
         unsafe { (bpf_get_netns_cookie(context.cast()), || bpf_get_socket_cookie(context.cast())) };
-    let Some(at) = direct::lead(&Maps, namespace, cookie, asked) else { return PROCEED };
-    let peer = Peer { socket: cookie(), at };
-    if !is_written((&peer, &asked)) {
-        // If it fails, the program sees the replica's own address.
-        let _ = PEERS.insert(peer, asked, 0);
+    let Some(replica) = direct::select(&Maps, namespace, cookie, requested) else { return PROCEED };
+    let peer = Peer { socket: cookie(), replica };
+    if !is_recorded((&peer, &requested)) {
+        // If this fails, the application sees the replica's address.
+        let _ = PEERS.insert(peer, requested, 0);
     }
-    socket.set_remote(at);
+    socket.set_remote(replica);
     PROCEED
 }
 
-/// Shows a program the address that it asked for, where it would see the replica's.
+/// Returns the requested address to the application in place of the replica's.
 #[inline(always)]
-fn pretend(socket: &impl Socket) -> i32 {
-    let Some(at) = socket.remote() else { return PROCEED };
+fn restore(socket: &impl Socket) -> i32 {
+    let Some(replica) = socket.remote() else { return PROCEED };
     // SAFETY: the helper takes the context that the program was given.
     let cookie = unsafe { bpf_get_socket_cookie(socket.context().cast()) };
-    // SAFETY: an element is only reused when it is the one that was used least recently of very many.
-    if let Some(asked) = unsafe { PEERS.get(Peer { socket: cookie, at }) } {
-        socket.set_remote(*asked);
+    // SAFETY: only the least recently used element is reused, and this lookup marks the element as used.
+    if let Some(requested) = unsafe { PEERS.get(Peer { socket: cookie, replica }) } {
+        socket.set_remote(*requested);
     }
     PROCEED
 }
@@ -102,8 +102,8 @@ struct Maps;
 
 impl Tables for Maps {
     #[inline(always)]
-    fn network(&self, namespace: u64) -> Option<u32> {
-        // SAFETY: a number is read whole.
+    fn caller(&self, namespace: u64) -> Option<u32> {
+        // SAFETY: an aligned integer is read atomically.
         unsafe { CALLERS.get(namespace) }.copied()
     }
 
@@ -114,11 +114,11 @@ impl Tables for Maps {
     }
 }
 
-/// The address that a program hands over, or is about to be given. The kernel allows no other access than to one whole
-/// number at a time.
+/// The address that an application passes to a system call or receives from it. The verifier allows only accesses of one
+/// 32-bit word.
 trait Socket {
     fn context(&self) -> *mut bpf_sock_addr;
-    /// Nothing if it is not an IPv4 address.
+    /// `None` if it is not an IPv4 address.
     fn remote(&self) -> Option<Remote>;
     fn set_remote(&self, remote: Remote);
 }
@@ -186,6 +186,6 @@ impl Socket for V6 {
 #[cfg(target_arch = "bpf")]
 #[panic_handler]
 fn panic(_: &core::panic::PanicInfo<'_>) -> ! {
-    // The kernel accepts no program that could come here, so the compiler has removed every way to it.
+    // Unreachable: the verifier would reject a program that can panic.
     loop {}
 }

@@ -8,7 +8,7 @@ use orca_ebpf::checksum::replace;
 use orca_ebpf::decide::Packet;
 use orca_ebpf::{Address, Endpoint, Ends, Family, Port, Protocol};
 
-use crate::packet::{IPV4, IPV6, Raw};
+use crate::packet::{ICMP, ICMP_V6, IPV4, IPV6, Raw};
 use crate::rewrite::Torn;
 
 /// Up to the quoted ports.
@@ -23,9 +23,7 @@ const QUOTED_IP_CHECKSUM: usize = 52;
 const QUOTED_SOURCE: [usize; 2] = [54, 70];
 const QUOTED_PORT: [usize; 2] = [62, 102];
 
-/// Protocols of IP, and the types of errors: unreachable, too long, too many hops.
-const ICMP: u8 = 1;
-const ICMP_V6: u8 = 58;
+/// The types of errors: unreachable, too long, too many hops.
 const TYPES: [u8; 2] = [3, 11];
 const TYPES_V6: [u8; 3] = [1, 2, 3];
 

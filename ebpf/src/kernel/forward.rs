@@ -1,30 +1,84 @@
-//! Sending a packet on from the driver, by the host's own routes.
+//! Relays a packet from the driver, using the host's routes. A route lookup costs more than the rest of the program, so each
+//! processor caches the results briefly.
 
 use core::mem::MaybeUninit;
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::{BPF_FIB_LKUP_RET_SUCCESS, bpf_fib_lookup as Route};
 use aya_ebpf::helpers::bpf_fib_lookup;
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::PerCpuArray;
 use aya_ebpf::programs::XdpContext;
 use orca_ebpf::decide::Packet;
-use orca_ebpf::{Family, Relay};
+use orca_ebpf::fragment::Part;
+use orca_ebpf::{Address, Family, Relay, hash, relay};
 
 use crate::packet::{Header, Raw};
 use crate::rewrite::replace_in_driver;
+use crate::tables::now;
 
+/// Indexed by a hash of the destination. It is not pinned.
+#[map]
+static NEXT_HOPS: PerCpuArray<NextHop> = PerCpuArray::with_max_entries(NEXT_HOPS_MAX, 0);
+
+const NEXT_HOPS_MAX: u32 = 256;
+/// A changed route or neighbour takes effect after this time, in the unit of [`relay`].
+const NEXT_HOP_LIFETIME: u32 = 100;
 /// Of linux/socket.h.
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 /// Where the answer has the hardware addresses: that of the device, and that of the next router or machine.
 const HARDWARE: usize = 52;
 
-/// Makes the packet one that can go back out by the device that it came by. If false, it is as it was: it has to leave by
-/// another one, or the host does not yet know the next machine.
+/// The result of a route lookup.
+#[repr(C)]
+struct NextHop {
+    source: Address,
+    destination: Address,
+    /// 0 in an unused entry.
+    device: u32,
+    seen: u32,
+    /// The destination and source MAC addresses, as in an Ethernet header.
+    hardware: [u16; 6],
+}
+
+/// Rewrites the packet for transmission on the device that received it. Returns false and leaves it unchanged for tc if it
+/// is a fragment, if it must leave through another device, or if the next hop is not resolved yet.
 #[inline(always)]
 pub fn from_driver(context: &XdpContext, raw: &Raw, header: Header, packet: &Packet, relay: &Relay) -> bool {
-    if relay.device != raw.device {
+    if relay.device != raw.device || header.part != Part::Whole {
         return false;
     }
+    let Address([_, network, _, host]) = relay.ends.destination.load();
+    let Some(hop) = NEXT_HOPS.get_ptr_mut(hash::mix(u64::from(network ^ host)) as u32 % NEXT_HOPS_MAX) else {
+        return false;
+    };
+    // SAFETY: the element belongs to this processor and lives as long as the program.
+    let hop = unsafe { &mut *hop };
+    let now = now();
+    let is_cached = hop.device == raw.device
+        && hop.destination.is(&relay.ends.destination)
+        && hop.source.is(&relay.ends.source)
+        && !relay::is_older(hop.seen, NEXT_HOP_LIFETIME, now);
+    if !is_cached {
+        if !look_up(context, header.family, relay, hop) {
+            return false;
+        }
+        hop.seen = now;
+    }
+    if !replace_in_driver(raw, header, packet, &relay.ends) {
+        return false;
+    }
+    for (at, word) in hop.hardware.iter().enumerate() {
+        // SAFETY: a reference is valid for reads. A plain copy could become a call of `memmove`.
+        raw.put(2 * at, unsafe { core::ptr::read_volatile(word) });
+    }
+    true
+}
+
+/// Fills `hop`, except for its time. Returns false and leaves it unchanged if the route does not use the relay's device.
+#[inline(always)]
+fn look_up(context: &XdpContext, family: Family, relay: &Relay, hop: &mut NextHop) -> bool {
     let mut route = MaybeUninit::<Route>::uninit();
     // SAFETY: the loop writes every word of the structure, which consists of integers, so 0 is valid. The writes are volatile
     // because the compiler would otherwise replace them with a call of `memset`.
@@ -34,9 +88,9 @@ pub fn from_driver(context: &XdpContext, raw: &Raw, header: Header, packet: &Pac
         }
         route.assume_init_mut()
     };
-    route.ifindex = raw.device;
-    route.l4_protocol = packet.port.protocol;
-    match header.family {
+    route.ifindex = relay.device;
+    route.l4_protocol = relay.ends.port.protocol;
+    match family {
         Family::V4 => {
             route.family = AF_INET;
             route.__bindgen_anon_3.ipv4_src = relay.ends.source.0[3];
@@ -50,18 +104,16 @@ pub fn from_driver(context: &XdpContext, raw: &Raw, header: Header, packet: &Pac
     }
     // SAFETY: the context is the one that the program was given, and the kernel writes no more than the size that is given.
     let found = unsafe { bpf_fib_lookup(context.as_ptr(), &raw mut *route, size_of::<Route>() as i32, 0) };
-    if found != i64::from(BPF_FIB_LKUP_RET_SUCCESS) || route.ifindex != raw.device {
-        return false;
-    }
-    if !replace_in_driver(raw, header, packet, &relay.ends) {
+    if found != i64::from(BPF_FIB_LKUP_RET_SUCCESS) || route.ifindex != relay.device {
         return false;
     }
     // SAFETY: the place is inside the structure, and aligned for numbers of two bytes.
-    let word = |at: usize| unsafe { *(&raw const *route).cast::<u8>().add(HARDWARE + 2 * at).cast::<u16>() };
-    for at in 0..3 {
-        raw.put(2 * at, word(3 + at));
-        raw.put(6 + 2 * at, word(at));
-    }
+    let word =
+        |at: usize| unsafe { (&raw const *route).cast::<u8>().add(HARDWARE + 2 * at).cast::<u16>().read_volatile() };
+    hop.hardware = [word(3), word(4), word(5), word(0), word(1), word(2)];
+    hop.source = relay.ends.source.load();
+    hop.destination = relay.ends.destination.load();
+    hop.device = relay.device;
     true
 }
 

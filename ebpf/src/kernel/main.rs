@@ -3,6 +3,9 @@
 //! Each program is one function. The verifier adds up the stack frames of a call chain, and before Linux 6.9 it rounds each
 //! frame up to 32 bytes, so a single call can exceed the limit of 512. `cargo xtask ebpf` fails on any call, including those
 //! of `memset` and `memmove` that the compiler inserts.
+//!
+//! Each program contains separate code for IPv4, IPv6 and ICMP. In the IPv4 code, three of an address's four words are
+//! constants, which the compiler removes.
 
 #![no_std]
 #![no_main]
@@ -18,25 +21,95 @@ use aya_ebpf::bindings::{__sk_buff, TC_ACT_SHOT, TC_ACT_UNSPEC, xdp_action};
 use aya_ebpf::helpers::{bpf_ktime_get_coarse_ns, bpf_redirect_neigh, bpf_redirect_peer};
 use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
-use orca_ebpf::decide::{self, Packet};
-use orca_ebpf::{Port, Relay, Service, relay};
+use orca_ebpf::decide::{self, Packet, Tables as _};
+use orca_ebpf::maglev::Index;
+use orca_ebpf::{Family, Port, Relay, Service, relay};
 
-use packet::{HEADERS_MAX, Header, Raw};
-use rewrite::{hop, rewrite};
-use tables::Maps;
+use packet::{HEADERS_MAX, Header, ICMP, ICMP_V6, IPV4, IPV6, Raw};
+use rewrite::{clamp_mss, hop, rewrite};
+use tables::{Maps, now};
 
 /// Of linux/if_packet.h.
 const PACKET_HOST: u32 = 0;
 
-/// On the devices that clients come by, in or just behind the driver. It drops, and sends on what another node serves, if
-/// that leaves by the same device. Everything else goes up as it came.
+/// In the driver of an external device: enforces the limits, and relays packets that leave through the same device. All
+/// other packets pass unchanged.
 #[xdp(frags)]
 #[inline(always)]
 pub fn guard(context: XdpContext) -> u32 {
     // SAFETY: the kernel gives the program a valid context.
     let device = unsafe { (*context.ctx).ingress_ifindex };
     let raw = Raw { start: context.data(), end: context.data_end(), device };
-    let Some((packet, header)) = raw.parse() else { return xdp_action::XDP_PASS };
+    match raw.ether_type() {
+        IPV4 => guard_family::<false>(&context, &raw),
+        IPV6 => guard_family::<true>(&context, &raw),
+        _ => xdp_action::XDP_PASS,
+    }
+}
+
+/// After [`guard`], on the same device: delivers packets to containers, and relays the packets that XDP could not.
+#[classifier]
+#[inline(always)]
+pub fn enter(context: TcContext) -> i32 {
+    ingress::<false>(&context)
+}
+
+/// Replaces [`enter`] on a device without XDP.
+#[classifier]
+#[inline(always)]
+pub fn guard_and_enter(context: TcContext) -> i32 {
+    ingress::<true>(&context)
+}
+
+/// On the node's other network interfaces: enforces the limits, and passes all other packets to the host.
+#[classifier]
+#[inline(always)]
+pub fn limit(context: TcContext) -> i32 {
+    if !is_ours(&context) {
+        return TC_ACT_UNSPEC;
+    }
+    let Some(raw) = raw(&context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
+    match raw.ether_type() {
+        IPV4 => limit_family::<false>(&context, &raw),
+        IPV6 => limit_family::<true>(&context, &raw),
+        _ => TC_ACT_UNSPEC,
+    }
+}
+
+/// On the host's end of a container's veth pair: sends replies to clients, bypassing the host's bridge and firewall.
+#[classifier]
+#[inline(always)]
+pub fn leave(context: TcContext) -> i32 {
+    let Some(raw) = raw(&context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
+    match raw.ether_type() {
+        IPV4 => leave_family::<false>(&context, &raw),
+        IPV6 => leave_family::<true>(&context, &raw),
+        _ => TC_ACT_UNSPEC,
+    }
+}
+
+/// The benchmarks' baseline for the tc programs. It is never attached.
+#[classifier]
+#[inline(always)]
+pub fn empty_tc(_context: TcContext) -> i32 {
+    TC_ACT_UNSPEC
+}
+
+/// The benchmarks' baseline for [`guard`]. It is never attached.
+#[xdp]
+#[inline(always)]
+pub fn empty_xdp(_context: XdpContext) -> u32 {
+    xdp_action::XDP_PASS
+}
+
+#[inline(always)]
+const fn family(is_v6: bool) -> Family {
+    if is_v6 { Family::V6 } else { Family::V4 }
+}
+
+#[inline(always)]
+fn guard_family<const IS_V6: bool>(context: &XdpContext, raw: &Raw) -> u32 {
+    let Some((packet, header)) = raw.parse(family(IS_V6)) else { return xdp_action::XDP_PASS };
     let maps = Maps::of_frame(raw.end - raw.start);
     let may_go_on = header.may_go_on();
     let (service, relay) = match decide::answer(&maps, &packet, now).filter(|_| may_go_on) {
@@ -55,55 +128,56 @@ pub fn guard(context: XdpContext) -> u32 {
             }
         }
     };
-    if !forward::from_driver(&context, &raw, header, &packet, relay) {
+    // Both directions use one device and therefore one MTU, so the MSS is not clamped.
+    if !forward::from_driver(context, raw, header, &packet, relay) {
         return xdp_action::XDP_PASS;
     }
     if let Some(service) = service {
-        decide::Tables::count(&maps, service, &packet);
+        maps.count(service, &packet);
     }
     xdp_action::XDP_TX
 }
 
-/// Behind [`guard`], on the same devices: what is for a container goes straight into it, and what another node serves goes
-/// on to that.
-#[classifier]
 #[inline(always)]
-pub fn enter(context: TcContext) -> i32 {
-    let_in(&context, |_, _, _| false)
+fn limit_family<const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
+    let Some((packet, _)) = raw.parse(family(IS_V6)) else { return TC_ACT_UNSPEC };
+    let maps = Maps::new(context);
+    match decide::service(&maps, &packet) {
+        Some(service) if is_refused(&maps, service, &packet) => TC_ACT_SHOT,
+        _ => TC_ACT_UNSPEC,
+    }
 }
 
-/// In place of [`enter`] where [`guard`] cannot be.
-#[classifier]
 #[inline(always)]
-pub fn guard_and_enter(context: TcContext) -> i32 {
-    let_in(&context, is_refused)
-}
-
-/// On the host's end of a container's cable: answers to clients leave as they came, past the host's bridge and firewall.
-#[classifier]
-#[inline(always)]
-pub fn leave(context: TcContext) -> i32 {
-    let Some((packet, header)) = read(&context) else { return TC_ACT_UNSPEC };
-    let maps = Maps::new(&context);
+fn leave_family<const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
+    let Some((packet, header)) = raw.parse(family(IS_V6)) else { return TC_ACT_UNSPEC };
+    let maps = Maps::new(context);
     let Some(front) = decide::leave(&maps, &packet) else { return TC_ACT_UNSPEC };
-    let skb = context.skb.skb;
-    // The host tells the container that the packet is too long for the way, if it goes through the host.
-    if packet::length(skb, header.family, &packet) > front.mtu {
+    // The host reports the MTU to the container.
+    if packet::length(context.skb.skb, header.family, &packet) > front.mtu {
+        packet::release_fragments(&packet, header);
         return TC_ACT_UNSPEC;
     }
     let device = front.device;
     let new = Packet { source: front.address, source_port: front.port.port, ..packet }.ends();
-    if rewrite(&context, header, &packet, &new).is_err() {
+    if rewrite(context, header, &packet, &new).is_err() {
         return TC_ACT_SHOT;
     }
     redirect(device)
 }
 
-/// Out by a device, to the next machine on the way.
+/// Transmits the packet to its next hop on a device.
 #[inline(always)]
 fn redirect(device: u32) -> i32 {
     // SAFETY: the helper takes no parameters here, and the kernel looks up the device by its number.
     unsafe { bpf_redirect_neigh(device, core::ptr::null_mut(), 0, 0) as i32 }
+}
+
+/// Delivers the packet to the container at the other end of a veth pair.
+#[inline(always)]
+fn deliver(device: u32) -> i32 {
+    // SAFETY: the kernel looks up the device by its number.
+    unsafe { bpf_redirect_peer(device, 0) as i32 }
 }
 
 #[inline(always)]
@@ -114,68 +188,78 @@ fn is_refused(maps: &Maps, service: &Service, packet: &Packet) -> bool {
 }
 
 #[inline(always)]
-fn now() -> u32 {
-    // SAFETY: the helper only reads a clock.
-    relay::time(unsafe { bpf_ktime_get_coarse_ns() })
-}
-
-/// What others say about the packets of a container goes to that container too.
-#[inline(always)]
-fn let_in(context: &TcContext, is_refused: impl Fn(&Maps, &Service, &Packet) -> bool) -> i32 {
+fn ingress<const LIMITS: bool>(context: &TcContext) -> i32 {
     if !is_ours(context) {
         return TC_ACT_UNSPEC;
     }
-    let maps = Maps::new(context);
-    let (service, packet, header) = match read(context) {
-        Some((packet, header)) => {
-            let may_go_on = header.may_go_on();
-            if let Some(relay) = decide::answer(&maps, &packet, now).filter(|_| may_go_on) {
-                return send_on(context, header, &packet, relay);
-            }
-            let Some(service) = decide::service(&maps, &packet) else { return TC_ACT_UNSPEC };
-            if is_refused(&maps, service, &packet) {
-                return TC_ACT_SHOT;
-            }
-            if may_go_on && let Some(relay) = decide::pass_on(&maps, service, &packet, now) {
-                decide::Tables::count(&maps, service, &packet);
-                return send_on(context, header, &packet, relay);
-            }
-            (service, packet, Ok(header))
-        }
-        None => {
-            let Some(raw) = raw(context, error::HEADERS_MAX) else { return TC_ACT_UNSPEC };
-            let Some((packet, error)) = error::parse(&raw) else { return TC_ACT_UNSPEC };
-            if let Some(relay) = relay::error(&maps, &packet, now) {
-                return match error::send_on(context, error, &packet, &relay.ends) {
-                    Ok(()) => redirect(relay.device),
-                    Err(_) => TC_ACT_SHOT,
-                };
-            }
-            let Some(service) = decide::service(&maps, &packet) else { return TC_ACT_UNSPEC };
-            (service, packet, Err(error))
-        }
-    };
-    let Some(backend) = decide::enter(&maps, service, &packet) else { return TC_ACT_UNSPEC };
-    let (device, endpoint) = (backend.device, backend.endpoint);
-    let written = match header {
-        Ok(header) => {
-            let port = Port { port: endpoint.port.port, ..packet.port };
-            rewrite(context, header, &packet, &Packet { destination: endpoint.address, port, ..packet }.ends())
-        }
-        Err(error) => error::rewrite(context, error, &packet, &endpoint),
-    };
-    if written.is_err() {
-        return TC_ACT_SHOT;
+    let Some(raw) = raw(context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
+    match raw.ether_type() {
+        IPV4 if raw.protocol(Family::V4) != ICMP => ingress_family::<LIMITS, false>(context, &raw),
+        IPV6 if raw.protocol(Family::V6) != ICMP_V6 => ingress_family::<LIMITS, true>(context, &raw),
+        IPV4 | IPV6 => ingress_error(context),
+        _ => TC_ACT_UNSPEC,
     }
-    // SAFETY: the kernel looks up the device by its number.
-    unsafe { bpf_redirect_peer(device, 0) as i32 }
 }
 
-/// To another node, or from there to the client.
 #[inline(always)]
-fn send_on(context: &TcContext, mut header: Header, packet: &Packet, relay: &Relay) -> i32 {
+fn ingress_family<const LIMITS: bool, const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
+    let Some((packet, header)) = raw.parse(family(IS_V6)) else { return TC_ACT_UNSPEC };
+    let maps = Maps::new(context);
+    let may_go_on = header.may_go_on();
+    if let Some(relay) = decide::answer(&maps, &packet, now).filter(|_| may_go_on) {
+        return send_on(context, &maps, header, &packet, relay);
+    }
+    let Some(service) = decide::service(&maps, &packet) else { return TC_ACT_UNSPEC };
+    if LIMITS && is_refused(&maps, service, &packet) {
+        return TC_ACT_SHOT;
+    }
+    if may_go_on && let Some(relay) = decide::pass_on(&maps, service, &packet, now) {
+        maps.count(service, &packet);
+        return send_on(context, &maps, header, &packet, relay);
+    }
+    let Some(backend) = decide::enter(&maps, service, &packet, now) else { return TC_ACT_UNSPEC };
+    let (device, endpoint) = (backend.device, backend.endpoint);
+    let port = Port { port: endpoint.port.port, ..packet.port };
+    let new = Packet { destination: endpoint.address, port, ..packet }.ends();
+    if rewrite(context, header, &packet, &new).is_err() {
+        return TC_ACT_SHOT;
+    }
+    deliver(device)
+}
+
+/// Forwards an ICMP error to the container, client or node that sent the quoted packet.
+#[inline(always)]
+fn ingress_error(context: &TcContext) -> i32 {
+    let Some(raw) = raw(context, error::HEADERS_MAX) else { return TC_ACT_UNSPEC };
+    let Some((packet, header)) = error::parse(&raw) else { return TC_ACT_UNSPEC };
+    let maps = Maps::new(context);
+    if let Some(relay) = relay::error(&maps, &packet, now) {
+        return match error::send_on(context, header, &packet, &relay.ends) {
+            Ok(()) => redirect(relay.device),
+            Err(_) => TC_ACT_SHOT,
+        };
+    }
+    let Some(service) = decide::service(&maps, &packet) else { return TC_ACT_UNSPEC };
+    let Some(backend) = decide::enter(&maps, service, &packet, now) else { return TC_ACT_UNSPEC };
+    let (device, endpoint) = (backend.device, backend.endpoint);
+    if error::rewrite(context, header, &packet, &endpoint).is_err() {
+        return TC_ACT_SHOT;
+    }
+    deliver(device)
+}
+
+/// Relays a packet to another node, or from there to the client.
+#[inline(always)]
+fn send_on(context: &TcContext, maps: &Maps, mut header: Header, packet: &Packet, relay: &Relay) -> i32 {
     let device = relay.device;
     if hop(context, &mut header).is_err() || rewrite(context, header, packet, &relay.ends).is_err() {
+        return TC_ACT_SHOT;
+    }
+    // Neither end knows the MTU between the two nodes.
+    if packet.may_have_mss()
+        && let Some(node) = maps.backend(relay.backend as Index)
+        && clamp_mss(context, header.family, node.front.mtu).is_err()
+    {
         return TC_ACT_SHOT;
     }
     redirect(device)
@@ -186,11 +270,6 @@ fn send_on(context: &TcContext, mut header: Header, packet: &Packet, relay: &Rel
 fn is_ours(context: &TcContext) -> bool {
     // SAFETY: the kernel gives the program a valid context.
     unsafe { (*context.skb.skb).pkt_type == PACKET_HOST }
-}
-
-#[inline(always)]
-fn read(context: &TcContext) -> Option<(Packet, Header)> {
-    raw(context, HEADERS_MAX)?.parse()
 }
 
 /// A packet without a VLAN tag: one with a tag belongs to another device. So many of its bytes can be read, if it has them.

@@ -1,19 +1,31 @@
-//! Reading packets. What is not plain TCP or UDP over IP is nothing to us: fragments, IP options, extension headers.
+//! Parses TCP and UDP packets, and fragments of UDP datagrams. Packets with IP options or with other extension headers are
+//! left to the host.
 
 use aya_ebpf::bindings::__sk_buff;
 use orca_ebpf::decide::Packet;
-use orca_ebpf::{Address, Family, Port, Protocol};
+use orca_ebpf::fragment::{self, Datagram, Part, Ports};
+use orca_ebpf::{Address, Family, Port, Protocol, relay};
+
+use crate::tables::{FRAGMENTS, now};
 
 const ETHERNET: usize = 14;
 pub const IPV4: u16 = 0x0800;
 pub const IPV6: u16 = 0x86dd;
-/// Ethernet, IPv6, and TCP up to its flags.
-pub const HEADERS_MAX: usize = ETHERNET + 40 + 14;
+pub const ICMP: u8 = 1;
+pub const ICMP_V6: u8 = 58;
+/// The protocol number and the length of the IPv6 fragment header.
+const FRAGMENT: u8 = 44;
+const FRAGMENT_LENGTH: usize = 8;
+/// Ethernet, IPv6, a fragment header and UDP. This also covers TCP up to its flags.
+pub const HEADERS_MAX: usize = ETHERNET + 40 + FRAGMENT_LENGTH + 8;
 
 /// What is needed to write into a packet.
 #[derive(Clone, Copy)]
 pub struct Header {
     pub family: Family,
+    pub part: Part,
+    /// The identifier of a fragmented datagram.
+    pub id: u32,
     /// Of the IP header; IPv6 has none.
     pub checksum: u16,
     /// How many routers it may still pass, and what stands beside it in the header, as a packet has them.
@@ -55,6 +67,15 @@ pub const fn payload(family: Family) -> usize {
     }
 }
 
+/// Where UDP begins in a first fragment.
+#[inline(always)]
+pub const fn fragment_payload(family: Family) -> usize {
+    match family {
+        Family::V4 => payload(family),
+        Family::V6 => payload(family) + FRAGMENT_LENGTH,
+    }
+}
+
 /// The part of a packet that can be read directly.
 #[derive(Clone, Copy)]
 pub struct Raw {
@@ -84,59 +105,110 @@ impl Raw {
         unsafe { *((self.start + offset) as *mut T) = value }
     }
 
+    /// The EtherType, or 0 if the frame is too short for an IP header.
     #[inline(always)]
-    pub fn parse(&self) -> Option<(Packet, Header)> {
-        if !self.has(payload(Family::V4) + 8) {
-            return None;
-        }
-        match u16::from_be(self.at(12)) {
-            IPV4 => {
-                let (first, fragment, protocol): (u8, u16, u8) = (self.at(14), self.at(20), self.at(23));
-                // One that may not be fragmented says so in the same field.
-                if first != 0x45 || fragment & 0x3fff_u16.to_be() != 0 {
-                    return None;
-                }
-                let addresses = (Address::v4(self.at(26)), Address::v4(self.at(30)));
-                self.transport(
-                    Header { family: Family::V4, checksum: self.at(24), hops: self.at(22) },
-                    protocol,
-                    addresses,
-                )
-            }
-            IPV6 => {
-                if !self.has(payload(Family::V6) + 8) {
-                    return None;
-                }
-                let addresses = (
-                    Address([self.at(22), self.at(26), self.at(30), self.at(34)]),
-                    Address([self.at(38), self.at(42), self.at(46), self.at(50)]),
-                );
-                self.transport(Header { family: Family::V6, checksum: 0, hops: self.at(20) }, self.at(20), addresses)
-            }
-            _ => None,
+    pub fn ether_type(&self) -> u16 {
+        if self.has(payload(Family::V4)) { u16::from_be(self.at(12)) } else { 0 }
+    }
+
+    /// The protocol that follows the IP header. The family must match [`Raw::ether_type`].
+    #[inline(always)]
+    pub fn protocol(&self, family: Family) -> u8 {
+        match family {
+            Family::V4 => self.at(23),
+            Family::V6 => self.at(20),
         }
     }
 
+    /// The family must match [`Raw::ether_type`].
     #[inline(always)]
-    fn transport(
-        &self,
-        header: Header,
-        protocol: u8,
-        (source, destination): (Address, Address),
-    ) -> Option<(Packet, Header)> {
-        let at = payload(header.family);
-        let tcp = if protocol == Protocol::Tcp.number() {
+    pub fn parse(&self, family: Family) -> Option<(Packet, Header)> {
+        let at = payload(family);
+        if !self.has(at) {
+            return None;
+        }
+        let protocol = self.protocol(family);
+        let (source, destination, checksum, hops, is_fragment) = match family {
+            Family::V4 => {
+                if self.at::<u8>(14) != 0x45 {
+                    return None;
+                }
+                // The mask covers the offset and "more fragments", but not "don't fragment".
+                let is_fragment = self.at::<u16>(20) & 0x3fff_u16.to_be() != 0;
+                (
+                    Address::v4(self.at(26)),
+                    Address::v4(self.at(30)),
+                    self.at::<u16>(24),
+                    self.at::<u16>(22),
+                    is_fragment,
+                )
+            }
+            Family::V6 => {
+                let source = Address([self.at(22), self.at(26), self.at(30), self.at(34)]);
+                let destination = Address([self.at(38), self.at(42), self.at(46), self.at(50)]);
+                (source, destination, 0, self.at::<u16>(20), protocol == FRAGMENT)
+            }
+        };
+        let mut header = Header { family, part: Part::Whole, id: 0, checksum, hops };
+        let port = Port { port: 0, protocol, version: family.version() };
+        let mut packet = Packet { source, destination, source_port: 0, port, tcp: 0, device: self.device };
+        if is_fragment {
+            return if self.parse_fragment(&mut packet, &mut header) { Some((packet, header)) } else { None };
+        }
+        if protocol == Protocol::Tcp.number() {
             if !self.has(at + 14) {
                 return None;
             }
-            u16::from_be(self.at(at + 12))
-        } else if protocol == Protocol::Udp.number() {
-            0
-        } else {
+            packet.tcp = u16::from_be(self.at(at + 12));
+        } else if protocol != Protocol::Udp.number() || !self.has(at + 8) {
             return None;
+        }
+        (packet.source_port, packet.port.port) = (self.at(at), self.at(at + 2));
+        Some((packet, header))
+    }
+
+    /// Completes the packet and its header. Returns false if it is not UDP or its ports are unknown.
+    #[inline(always)]
+    fn parse_fragment(&self, packet: &mut Packet, header: &mut Header) -> bool {
+        let at = fragment_payload(header.family);
+        if !self.has(at) {
+            return false;
+        }
+        let (protocol, id, offset) = match header.family {
+            Family::V4 => {
+                (packet.port.protocol, u32::from(self.at::<u16>(18)), self.at::<u16>(20) & 0x1fff_u16.to_be())
+            }
+            Family::V6 => (self.at::<u8>(54), self.at::<u32>(58), self.at::<u16>(56) & 0xfff8_u16.to_be()),
         };
-        let port = Port { port: self.at(at + 2), protocol, version: header.family.version() };
-        Some((Packet { source, destination, source_port: self.at(at), port, tcp, device: self.device }, header))
+        if protocol != Protocol::Udp.number() {
+            return false;
+        }
+        (packet.port.protocol, header.id) = (protocol, id);
+        let datagram = Datagram { source: packet.source, destination: packet.destination, id };
+        if offset == 0 {
+            if !self.has(at + 8) {
+                return false;
+            }
+            let ports = Ports { source: self.at(at), destination: self.at(at + 2), seen: now() };
+            (packet.source_port, packet.port.port, header.part) = (ports.source, ports.destination, Part::First);
+            // Datagrams for other ports are recorded too, to replace an earlier entry with the same identifier. If this
+            // fails, the datagram is lost.
+            let _ = FRAGMENTS.insert(datagram, ports, 0);
+            return true;
+        }
+        // SAFETY: an evicted element may be reused at once, but it consists of integers.
+        let Some(ports) = (unsafe { FRAGMENTS.get(datagram) }) else { return false };
+        (packet.source_port, packet.port.port, header.part) = (ports.source, ports.destination, Part::Later);
+        !relay::is_older(ports.seen, fragment::LIFETIME, now())
+    }
+}
+
+/// Leaves the remaining fragments of this packet's datagram to the host, which needs all of them.
+#[inline(always)]
+pub fn release_fragments(packet: &Packet, header: Header) {
+    if header.part == Part::First {
+        // It may have been evicted already.
+        let _ = FRAGMENTS.remove(Datagram { source: packet.source, destination: packet.destination, id: header.id });
     }
 }
 

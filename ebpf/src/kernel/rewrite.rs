@@ -1,14 +1,15 @@
-//! Writing other addresses and ports into a packet, with its checksums. Each call of the kernel costs more than all that we
-//! compute here, so there are two, for the checksum of TCP or UDP: only the kernel knows whether that is complete yet. Where
-//! the packet is still with the driver it is, and there are none.
+//! Rewrites the addresses, ports and checksums of a packet. In tc only the kernel knows whether the TCP or UDP checksum is
+//! complete yet, so a helper updates it: one call for the addresses, and a second if a port changes. In XDP the checksum is
+//! always complete and is updated directly.
 
 use aya_ebpf::bindings::{BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR};
 use aya_ebpf::helpers::bpf_csum_update;
 use aya_ebpf::programs::TcContext;
 use orca_ebpf::decide::Packet;
-use orca_ebpf::{Address, Ends, Family, Protocol, checksum};
+use orca_ebpf::fragment::Part;
+use orca_ebpf::{Address, Ends, Family, checksum};
 
-use crate::packet::{Header, Raw, payload};
+use crate::packet::{Header, Raw, fragment_payload, payload};
 
 /// The kernel refused, so the packet is half written.
 pub struct Torn;
@@ -17,18 +18,20 @@ pub struct Torn;
 #[inline(always)]
 pub fn rewrite(context: &TcContext, header: Header, old: &Packet, new: &Ends) -> Result<(), Torn> {
     let torn = |_| Torn;
-    let is_tcp = old.port.protocol == Protocol::Tcp.number();
     let transport = payload(header.family);
-    // UDP may have no checksum, which is written as 0.
-    let (at, flags) = if is_tcp { (transport + 16, 0) } else { (transport + 6, u64::from(BPF_F_MARK_MANGLED_0)) };
     let ports = |source: u16, destination: u16| u32::from(source) | u32::from(destination) << 16;
     let old_ports = ports(old.source_port, old.port.port);
     let new_ports = ports(new.source_port as u16, new.port.port);
     let raw = Raw { start: context.data(), end: context.data_end(), device: 0 };
-    if !raw.has(transport + 4) {
+    if !raw.has(transport) {
         return Err(Torn);
     }
-    raw.put(transport, new_ports);
+    if header.part == Part::Whole {
+        if !raw.has(transport + 4) {
+            return Err(Torn);
+        }
+        raw.put(transport, new_ports);
+    }
     let (Address([a, b, c, source]), Address([d, e, f, destination])) = (new.source, new.destination);
     let (Address([g, h, i, old_source]), Address([j, k, l, old_destination])) = (old.source, old.destination);
     let difference = match header.family {
@@ -54,8 +57,34 @@ pub fn rewrite(context: &TcContext, header: Header, old: &Packet, new: &Ends) ->
             difference
         }
     };
+    if header.part == Part::Later {
+        return Ok(());
+    }
+    let mut transport = transport;
+    if header.part == Part::First {
+        transport = fragment_payload(header.family);
+        context.store(transport, &new_ports, 0).map_err(torn)?;
+    }
+    // UDP may have no checksum, which is written as 0.
+    let (at, flags) = if old.is_tcp() { (transport + 16, 0) } else { (transport + 6, u64::from(BPF_F_MARK_MANGLED_0)) };
     context.l4_csum_replace(at, 0, difference.into(), flags | u64::from(BPF_F_PSEUDO_HDR)).map_err(torn)?;
+    if old_ports == new_ports {
+        return Ok(());
+    }
     context.l4_csum_replace(at, old_ports.into(), new_ports.into(), flags | 4).map_err(torn)
+}
+
+/// Lowers the maximum segment size in a SYN or SYN-ACK that has options, so that segments fit into `mtu`.
+#[inline(always)]
+pub fn clamp_mss(context: &TcContext, family: Family, mtu: u32) -> Result<(), Torn> {
+    let transport = payload(family);
+    let old: u32 = context.load(transport + 20).map_err(|_| Torn)?;
+    let new = orca_ebpf::packet::clamp_mss(old, mtu, family);
+    if new == old {
+        return Ok(());
+    }
+    context.store(transport + 20, &new, 0).map_err(|_| Torn)?;
+    context.l4_csum_replace(transport + 16, old.into(), new.into(), 4).map_err(|_| Torn)
 }
 
 /// Takes one from the number of routers that a packet may still pass. To be called before [`rewrite`].

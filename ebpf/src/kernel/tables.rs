@@ -2,18 +2,21 @@
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::{__sk_buff, BPF_NOEXIST, bpf_sock_tuple, bpf_sock_tuple__bindgen_ty_1};
-use aya_ebpf::helpers::{bpf_sk_release, bpf_skc_lookup_tcp};
+use aya_ebpf::helpers::{bpf_ktime_get_coarse_ns, bpf_sk_release, bpf_skc_lookup_tcp};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::{Key, LpmTrie};
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray};
 use aya_ebpf::programs::TcContext;
 use orca_ebpf::decide::{Packet, Tables};
+use orca_ebpf::fragment::{DATAGRAMS_MAX, Datagram, Ports};
 use orca_ebpf::gcra::{self, Cells};
 use orca_ebpf::maglev::{Index, SLOTS, Slot};
-use orca_ebpf::relay::{List, Relays};
+use orca_ebpf::relay::{self, List, Relays};
+use orca_ebpf::spread::{self, Shares};
 use orca_ebpf::{
-    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, Counts, EXPOSED_WORDS, Endpoint, Ends, Flow, Front, Inner,
-    PLACES_MAX, Place, Port, RELAYED_MAX, RINGS_MAX, Reason, Relay, SERVICES_MAX, Service, TRACKED_MAX, Usual,
+    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, Counts, DISTANT_WORDS, EXPOSED_WORDS, Endpoint, Ends, Flow,
+    Front, Inner, PLACES_MAX, Place, Port, RELAYED_MAX, RINGS_MAX, Reason, Relay, SERVICES_MAX, Service, TRACKED_MAX,
+    UDP_FLOWS_MAX, UdpFlow, Usual,
 };
 
 #[map]
@@ -46,9 +49,30 @@ static SILENT: Array<u32> = Array::with_max_entries(BACKENDS_MAX, 0);
 static CELLS: Array<u64> = Array::with_max_entries(gcra::CELLS * gcra::ROWS, 0);
 #[map]
 static COUNTS: PerCpuArray<Counts> = PerCpuArray::with_max_entries(SERVICES_MAX, 0);
+#[map]
+static DISTANT: Array<u64> = Array::with_max_entries(DISTANT_WORDS, 0);
+/// Not 0 for each backend that accepts no new clients.
+#[map]
+static DRAINING: Array<u32> = Array::with_max_entries(BACKENDS_MAX, 0);
+#[map]
+static SHARES: Array<Shares> = Array::with_max_entries(SERVICES_MAX, 0);
+/// Not 0 for each port for which a SYN was passed to the host.
+#[map]
+static PASSED_SYNS: Array<u32> = Array::with_max_entries(SERVICES_MAX, 0);
+#[map]
+static UDP_FLOWS: LruHashMap<Flow, UdpFlow> = LruHashMap::with_max_entries(UDP_FLOWS_MAX, 0);
+#[map]
+pub static FRAGMENTS: LruHashMap<Datagram, Ports> = LruHashMap::with_max_entries(DATAGRAMS_MAX, 0);
 
 /// Of a socket that waits for connections.
 const LISTEN: u32 = 10;
+
+/// The current time in the unit of [`relay`].
+#[inline(always)]
+pub fn now() -> u32 {
+    // SAFETY: the helper only reads a clock.
+    relay::time(unsafe { bpf_ktime_get_coarse_ns() })
+}
 
 /// The tables, and what is asked of the kernel about a packet.
 pub struct Maps {
@@ -65,7 +89,13 @@ impl Maps {
         let context: *mut __sk_buff = context.as_ptr().cast();
         // SAFETY: the kernel gives the program a valid context.
         let (length, count) = unsafe { ((*context).len, (*context).gso_segs) };
-        Maps { context, length, count: if count == 0 { 1 } else { count } }
+        if count != 0 {
+            return Maps { context, length, count };
+        }
+        // A hypervisor that merges packets reports only their size.
+        // SAFETY: as above.
+        let size = unsafe { (*context).gso_size };
+        Maps { context, length, count: length.checked_div(size).unwrap_or(1).max(1) }
     }
 
     /// For one that is still with the driver.
@@ -164,6 +194,14 @@ impl Tables for Maps {
 
     #[inline(always)]
     fn place(&self, address: &Address) -> Place {
+        if Address::v4(address.0[3]).is(address) {
+            let block = u32::from_be(address.0[3]) >> 16;
+            if let Some(word) = DISTANT.get(block / 64)
+                && *word >> (block % 64) & 1 != 0
+            {
+                return Place::Outside;
+            }
+        }
         match PLACES.get(Key::new(128, *address)) {
             Some(1) => Place::Own,
             Some(3) => Place::Node,
@@ -192,6 +230,30 @@ impl Tables for Maps {
     }
 
     #[inline(always)]
+    fn is_draining(&self, index: Index) -> bool {
+        DRAINING.get(index.into()).is_some_and(|is_draining| *is_draining != 0)
+    }
+
+    #[inline(always)]
+    fn share(&self, service: &Service, slot: u32) -> Index {
+        let Some(shares) = SHARES.get_ptr(service.index) else { return spread::LOCAL };
+        // SAFETY: as for the slot of a ring. While the loader replaces the table, both the old and the new slots are valid.
+        unsafe { shares.cast::<Index>().add(slot as usize % spread::SLOTS).read_volatile() }
+    }
+
+    #[inline(always)]
+    fn udp_flow(&self, flow: &Flow) -> Option<&UdpFlow> {
+        // SAFETY: an evicted element may be reused at once, but it consists of integers, which the caller validates.
+        unsafe { UDP_FLOWS.get(flow) }
+    }
+
+    #[inline(always)]
+    fn set_udp_flow(&self, flow: &Flow, entry: &UdpFlow) {
+        // If it fails, the next datagram tries again.
+        let _ = UDP_FLOWS.insert(flow, entry, 0);
+    }
+
+    #[inline(always)]
     fn tracked(&self, flow: &Flow) -> Option<Index> {
         // SAFETY: a number is read whole, even if the element is reused for another flow at this moment.
         unsafe { TRACKED.get(flow) }.map(|backend| *backend as Index)
@@ -217,6 +279,12 @@ impl Tables for Maps {
             // SAFETY: the element is not freed while the program runs, and this field is only ever set.
             unsafe { (&raw mut (*usual).has_others).write_volatile(1) }
         }
+    }
+
+    #[inline(always)]
+    fn remove_other_front(&self, flow: &Inner) {
+        // It may have been evicted already.
+        let _ = OTHER_FRONTS.remove(flow);
     }
 
     #[inline(always)]
@@ -263,10 +331,33 @@ impl Tables for Maps {
     }
 
     #[inline(always)]
+    fn has_passed_syn(&self, service: &Service) -> bool {
+        // SAFETY: an element of an array lives as long as the program, and a number of this size is read whole.
+        PASSED_SYNS.get_ptr(service.index).is_some_and(|passed| unsafe { passed.read_volatile() } != 0)
+    }
+
+    #[inline(always)]
+    fn record_passed_syn(&self, service: &Service) {
+        if let Some(passed) = PASSED_SYNS.get_ptr_mut(service.index) {
+            // SAFETY: as for reading. An unconditional write would move the cache line between processors.
+            unsafe {
+                if passed.read_volatile() == 0 {
+                    passed.write_volatile(1);
+                }
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn segments(&self) -> u32 {
+        self.count
+    }
+
+    #[inline(always)]
     fn count_drop(&self, service: &Service, reason: Reason) {
         if let Some(counts) = COUNTS.get_ptr_mut(service.index) {
             // SAFETY: the element is this processor's, and lives as long as the program.
-            unsafe { (*counts).drops[reason as usize] += 1 }
+            unsafe { (*counts).drops[reason as usize] += u64::from(self.count) }
         }
     }
 

@@ -9,8 +9,10 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 
+use orca_agent::network::discovery::{NamedSockets, SocketStore};
 use orca_dataplane::{DataPlane, Families, Listeners, StartError, listen_on};
 use rustix::net::{Shutdown, shutdown, sockopt};
+use tokio::sync::mpsc::UnboundedReceiver;
 use tracing::{info, warn};
 
 use super::addresses::{PORT_PUBLIC, PORT_UNPRIVILEGED};
@@ -90,6 +92,16 @@ pub fn store(dataplane: &DataPlane) {
             systemd::store(NAME, &http.iter().chain(&https).map(AsFd::as_fd).collect::<Vec<_>>())
         }
         Err(error) => warn!(%error, "cannot pass the listeners to systemd; a restart will refuse connections"),
+    }
+}
+
+/// Has systemd keep the current sockets of service discovery open for the next process.
+pub async fn store_discovery_sockets(mut updates: UnboundedReceiver<NamedSockets>) {
+    while let Some(sockets) = updates.recv().await {
+        for name in SocketStore::NAMES {
+            let named = sockets.iter().filter(|(own, _)| own == name).map(|(_, socket)| socket.as_fd());
+            systemd::replace_stored(name, &named.collect::<Vec<_>>());
+        }
     }
 }
 

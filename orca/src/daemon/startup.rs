@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use orca_agent::docker::socket_from_environment;
 use orca_agent::host::facts::Machine;
+use orca_agent::network::discovery::SocketStore;
 use orca_agent::startup::Modules;
 use orca_agent::{Agent, Servers};
 use orca_control::UnsealSource;
@@ -45,7 +46,9 @@ impl Server {
     pub async fn start(args: &ServerArgs) -> Result<Server, Failure> {
         let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
         // Before a child process can inherit them.
-        let stored = systemd::take_stored();
+        let (of_discovery, stored): (Vec<_>, Vec<_>) =
+            systemd::take_stored().into_iter().partition(|(name, _)| SocketStore::NAMES.contains(&name.as_str()));
+        let (sockets, socket_updates) = SocketStore::new(of_discovery);
         reload::name_process();
         disable_core_dumps();
         raise_files_max();
@@ -127,6 +130,7 @@ impl Server {
             labels: args.labels.iter().cloned().collect(),
             desired,
             legacy: None,
+            sockets,
         };
         // Runs for the lifetime of the process and needs no shutdown.
         tokio::spawn(memory::trim_periodically());
@@ -170,6 +174,8 @@ impl Server {
                 return Err(failure);
             }
         };
+        // Not earlier: the stored sockets of a successor that failed would take the traffic from its predecessor.
+        tokio::spawn(listeners::store_discovery_sockets(socket_updates));
         // In a handover, only after the predecessor has been released.
         if let Some(address) = listens {
             data_dir::write_address(&data, address);

@@ -72,6 +72,14 @@ pub fn store(name: &str, descriptors: &[BorrowedFd<'_>]) {
     }
 }
 
+/// Has systemd keep these open in place of all descriptors with this name. It keeps them even after a socket error.
+pub fn replace_stored(name: &str, descriptors: &[BorrowedFd<'_>]) {
+    notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"));
+    for some in descriptors.chunks(DESCRIPTORS_MAX) {
+        notify_with(&format!("FDSTORE=1\nFDNAME={name}\nFDPOLL=0"), some);
+    }
+}
+
 /// The descriptors that earlier processes stored, with their names. Only the first call returns them.
 pub fn take_stored() -> Vec<(String, OwnedFd)> {
     static IS_TAKEN: AtomicBool = AtomicBool::new(false);

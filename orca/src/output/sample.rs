@@ -161,6 +161,7 @@ pub fn node() -> NodeStatus {
         replicas: 4,
         keeps: Vec::new(),
         cluster_version: Default::default(),
+        paths: Default::default(),
         facts: Some(HostFacts {
             cpu: Cpu(8000),
             memory: Memory(16 << 30),

@@ -21,6 +21,7 @@
 //! | 21 to 25 promotions, replica counts, rollbacks and the order of dependants are as users chose | [`intent`] |
 //! | 26 a replica gets requests in the form that its revision expects | [`rewritten`] |
 //! | 27 a cut link to the leader takes no service away from the peers that reach the node | [`linked`] |
+//! | 28 blocks and project indexes are unique, and a routed address is in its replica's subnet | [`routed`] |
 //! | no deadline is in the past, and no failed action is retried immediately | [`busy`] |
 
 pub mod availability;
@@ -37,6 +38,7 @@ pub mod once;
 pub mod reached;
 pub mod rebalanced;
 pub mod rewritten;
+pub mod routed;
 pub mod same_log;
 pub mod schedule;
 pub mod served;

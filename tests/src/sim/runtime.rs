@@ -1,18 +1,20 @@
-//! The ground truth about a node's containers and its proxy's requests. All times are local to the node. As with
-//! Docker, every node has a bridge with the same addresses, and a new container gets the first free one.
+//! The ground truth about a node's containers and its proxy's requests. All times are local to the node. A container
+//! is in its project's subnet if the node had one when it was created, and otherwise on a bridge whose addresses are the same
+//! on every node. It gets the first free address, as with Docker, so that addresses are reused as early as possible.
 //!
 //! The image name selects a container's behaviour: `ok`, `errs`, `slow`, `fades`, `crash`, `deaf`, `missing`. Its
 //! volumes are in [`storage`](super::storage). The tag selects the pull behaviour: `1-large` is slow, and `1-stalls`
 //! never completes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica, Exited, RuntimeEvent, Task};
 use orca_model::desired::{DesiredPhase, DesiredReplica, Workload};
 use orca_model::id::{ReplicaId, Revision, ServiceName};
+use orca_model::network::overlay::Overlay;
 use orca_model::report::replica::{Cause, ProbeFailure, Pulled, RunState};
 use orca_model::report::traffic::{InFlight, ServiceTraffic};
 use orca_model::spec::{Check, VolumeSource};
@@ -26,6 +28,8 @@ use super::storage::Storage;
 /// shorter than the quiet period.
 const LARGE_MILLIS: u64 = 25_000;
 const STALL_MILLIS: u64 = 30_000;
+/// The subnet that Docker chooses.
+const BRIDGE: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 0);
 
 #[derive(Debug, Default)]
 pub struct Runtime {
@@ -42,6 +46,8 @@ pub struct Runtime {
     made: BTreeSet<ReplicaId>,
     /// The number of actions on each replica, excluding probes.
     pub touched: BTreeMap<ReplicaId, u64>,
+    /// From the tables that were last applied.
+    overlay: Option<Arc<Overlay>>,
 }
 
 #[derive(Debug, Clone)]
@@ -53,7 +59,9 @@ pub struct Container {
     /// It runs in the agent's process and exits with it.
     pub module: bool,
     port: Option<u16>,
-    /// The last part of its address on the node's bridge, while it runs.
+    /// The network address of its /24.
+    subnet: Ipv4Addr,
+    /// The last part of its address, while it runs.
     host: Option<u8>,
     pub running: Option<Timestamp>,
     /// The exit code of a one-off container.
@@ -144,6 +152,7 @@ impl Runtime {
                     return Done { millis: 5, finished: ActionResult::Failed(cause), events };
                 }
                 let volumes = named_volumes(desired);
+                let subnet = self.overlay.as_ref().and_then(|overlay| overlay.subnet(&desired.service.project));
                 let container = Container {
                     service: desired.service.clone(),
                     revision: desired.revision,
@@ -151,6 +160,7 @@ impl Runtime {
                     volumes,
                     module: matches!(desired.workload, Workload::Module(_)),
                     port: desired.port,
+                    subnet: subnet.map_or(BRIDGE, |subnet| subnet.network()),
                     host: None,
                     running: None,
                     once: (desired.duty == DesiredPhase::Once).then(|| exit_code(&desired.workload)),
@@ -203,6 +213,7 @@ impl Runtime {
                 (rng.random_range(5..100), ActionResult::Removed)
             }
             Task::Apply { tables, generation, .. } => {
+                self.overlay.clone_from(&tables.overlay);
                 let finished = ActionResult::Applied { number: tables.number, generation: *generation };
                 (rng.random_range(0..10), finished)
             }
@@ -365,8 +376,9 @@ fn named_volumes(desired: &DesiredReplica) -> Vec<String> {
 
 impl Container {
     fn address(&self) -> Option<SocketAddr> {
-        let port = self.port.filter(|_| !self.module)?;
-        Some(SocketAddr::from(([172, 18, 0, self.host?], port)))
+        let host = self.host.filter(|_| !self.module)?;
+        let [first, second, third, _] = self.subnet.octets();
+        Some(SocketAddr::from(([first, second, third, host], self.port.unwrap_or(0))))
     }
 
     fn end(&mut self, code: i64) {

@@ -1,70 +1,79 @@
 //! Direct connections between containers. eBPF redirects a connection to a service's virtual address to a ready replica
-//! in the client's own network. All other connections reach the [forwarder](crate::network::forward).
+//! in the client's own network or behind the [tunnel](crate::network::tunnel). All other connections reach the
+//! [forwarder](crate::network::forward).
 //!
-//! The program is first attached when a container resolves a name. A container with the program receives the virtual
-//! address, which is stable for the lifetime of the service; other containers receive the replicas' addresses.
+//! A container is admitted when it is attached to the tunnel, or else when it first resolves a name. An admitted container
+//! receives the virtual address, which is stable for the lifetime of the service; other containers receive the addresses
+//! of local replicas.
 //!
-//! Before new tables are acknowledged, the connections of draining replicas are counted in their network namespaces as
-//! requests in flight. This includes connections to a replica's own address.
+//! Before new tables are acknowledged, the connections of draining replicas are [counted](drain).
 
-use std::collections::{BTreeMap, HashMap};
-use std::fs::{self, File};
+mod drain;
+
+use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use orca_dataplane::Services;
 use orca_dataplane::l4::direct::{Direct as Kernel, Service};
-use orca_dataplane::{InFlightGuard, Services};
-use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::id::Label;
 use orca_model::route::Tables;
 use orca_wire::cause::chain;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{Instant, interval, timeout};
+use tokio::time::{Instant, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::local_replicas;
-use crate::docker::{Docker, NetworkMember, listening};
-use crate::host::routes;
+use self::drain::{COUNT_INTERVAL, Drains};
+use super::local_replicas::{self, Networks};
+use crate::docker::{Docker, NetworkMember, RunningContainer};
 use crate::network::callers::Caller;
 use crate::network::expose::{EbpfSwitch, take_out};
+use crate::network::namespace::Namespace;
+use crate::network::tunnel::{AttachedContainers, TunnelHandle};
 
 /// Even a busy engine responds in a fraction of this. No new tables are applied during the wait.
-const ENGINE_TIME_MAX: Duration = Duration::from_secs(2);
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a container's first query waits for the container to be identified.
-const ADMISSION_TIME_MAX: Duration = Duration::from_millis(300);
+const ADMISSION_TIMEOUT: Duration = Duration::from_millis(300);
 /// The delay before an address that matched no Orca container is looked up again.
-const STRANGE_FOR: Duration = Duration::from_secs(10);
+const UNKNOWN_CALLER_TTL: Duration = Duration::from_secs(10);
 /// The interval between checks of whether eBPF is enabled.
-const SWITCH_LOOK: Duration = Duration::from_secs(1);
-/// The interval between connection counts for draining replicas.
-const LOOK: Duration = Duration::from_millis(250);
+const SWITCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A handle that applies routing tables to the eBPF program.
 #[derive(Debug, Clone, Default)]
 pub struct Direct {
-    orders: Option<mpsc::Sender<DirectRequest>>,
-    seen: Arc<RwLock<DirectStatus>>,
+    requests: Option<mpsc::Sender<DirectRequest>>,
+    status: Arc<RwLock<DirectStatus>>,
 }
 
 #[derive(Debug, Default)]
 struct DirectStatus {
-    /// The clients that have sent queries, each with its network namespace if its connections are redirected.
-    callers: HashMap<Ipv4Addr, (Instant, Option<Namespace>)>,
-    /// A description of how containers reach local replicas; `None` until one has sent a query.
-    told: Option<String>,
+    /// The entry of a removed container is overwritten when its address is reused.
+    callers: HashMap<Ipv4Addr, Admission>,
+    /// A description of how containers reach replicas; `None` until there is a caller.
+    description: Option<String>,
 }
 
-/// A network namespace, identified by a process in it and its inode. Either can be reused, but not both together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Namespace {
-    process: u32,
-    number: u64,
+enum Admission {
+    Admitted { namespace: Namespace, is_attached: bool },
+    Failed { at: Instant },
+}
+
+/// A container to admit.
+#[derive(Debug, Clone, Copy)]
+struct Candidate {
+    address: Ipv4Addr,
+    network: Ipv4Net,
+    pid: u32,
+    is_attached: bool,
 }
 
 #[derive(Debug)]
@@ -80,82 +89,76 @@ impl Direct {
         switch: EbpfSwitch,
         docker: Docker,
         services: Services,
+        tunnel: TunnelHandle,
         left: CancellationToken,
         tasks: &mut JoinSet<()>,
     ) -> Direct {
-        let (orders, taken) = mpsc::channel(64);
-        let seen = Arc::<RwLock<DirectStatus>>::default();
-        let (ready, leaving, networks) = Default::default();
-        let tables = Arc::default();
+        let (requests, received) = mpsc::channel(64);
+        let status = Arc::<RwLock<DirectStatus>>::default();
         let follower = Follower {
             pins: switch.pins_of_containers(),
             was_off: switch.is_off(),
             switch,
             docker,
             services,
-            seen: Arc::clone(&seen),
+            attached: tunnel.attached(),
+            tunnel,
+            status: Arc::clone(&status),
             kernel: None,
             is_unavailable: false,
-            has_begun: false,
-            tables,
-            networks,
-            ready,
-            leaving,
+            has_tables: false,
+            tables: Arc::default(),
+            networks: Networks::new(),
+            drains: Drains::default(),
         };
         tasks.spawn(async move {
-            left.run_until_cancelled(follower.run(taken)).await;
+            left.run_until_cancelled(Box::pin(follower.run(received))).await;
         });
-        Direct { orders: Some(orders), seen }
+        Direct { requests: Some(requests), status }
     }
 
     /// After this returns, no new connection is routed by older tables.
     pub async fn apply(&self, tables: Arc<Tables>) {
-        self.order(|done| DirectRequest::Apply(tables, done)).await;
+        self.request(|done| DirectRequest::Apply(tables, done)).await;
     }
 
-    /// Whether eBPF redirects this caller's connections.
+    /// Whether eBPF redirects this caller's connections. An unknown caller is admitted first.
     pub async fn leads(&self, address: IpAddr, caller: &Caller) -> bool {
         let (IpAddr::V4(address), Caller::Project { project, network }) = (address.to_canonical(), caller) else {
             return false;
         };
-        if let Some(known) = self.known(address) {
-            return known;
+        if let Some(is_admitted) = is_admitted(&self.status, address) {
+            return is_admitted;
         }
-        let admission = self.order(|done| {
+        let admission = self.request(|done| {
             let (project, network) = (project.clone(), *network);
             DirectRequest::Admit { address, project, network, done }
         });
-        timeout(ADMISSION_TIME_MAX, admission).await.is_ok() && self.known(address).unwrap_or(false)
+        timeout(ADMISSION_TIMEOUT, admission).await.is_ok() && is_admitted(&self.status, address).unwrap_or(false)
     }
 
-    /// Describes how containers reach local replicas.
+    /// Describes how containers reach replicas.
     pub fn told(&self) -> Option<String> {
-        self.seen.read().unwrap_or_else(PoisonError::into_inner).told.clone()
+        self.status.read().unwrap_or_else(PoisonError::into_inner).description.clone()
     }
 
-    fn known(&self, address: Ipv4Addr) -> Option<bool> {
-        let seen = self.seen.read().unwrap_or_else(PoisonError::into_inner);
-        match seen.callers.get(&address)? {
-            // Another container may have the address by now.
-            (_, Some(namespace)) => (Namespace::of(namespace.process) == Some(*namespace)).then_some(true),
-            (looked, None) => (looked.elapsed() < STRANGE_FOR).then_some(false),
-        }
-    }
-
-    async fn order(&self, order: impl FnOnce(oneshot::Sender<()>) -> DirectRequest) {
-        let Some(orders) = &self.orders else { return };
+    async fn request(&self, request: impl FnOnce(oneshot::Sender<()>) -> DirectRequest) {
+        let Some(requests) = &self.requests else { return };
         let (done, is_done) = oneshot::channel();
-        if orders.send(order(done)).await.is_ok() {
+        if requests.send(request(done)).await.is_ok() {
             // An error means that the follower task has exited.
             let _ = is_done.await;
         }
     }
 }
 
-impl Namespace {
-    fn of(process: u32) -> Option<Namespace> {
-        let number = fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino();
-        Some(Namespace { process, number })
+/// `None` if the address has to be looked up.
+fn is_admitted(status: &RwLock<DirectStatus>, address: Ipv4Addr) -> Option<bool> {
+    let admission = *status.read().unwrap_or_else(PoisonError::into_inner).callers.get(&address)?;
+    match admission {
+        // Another container may have the address by now.
+        Admission::Admitted { namespace, .. } => namespace.is_alive().then_some(true),
+        Admission::Failed { at } => (at.elapsed() < UNKNOWN_CALLER_TTL).then_some(false),
     }
 }
 
@@ -166,256 +169,245 @@ struct Follower {
     was_off: bool,
     docker: Docker,
     services: Services,
-    seen: Arc<RwLock<DirectStatus>>,
+    tunnel: TunnelHandle,
+    attached: watch::Receiver<AttachedContainers>,
+    status: Arc<RwLock<DirectStatus>>,
     kernel: Option<Kernel>,
     /// eBPF was tried and is unavailable.
     is_unavailable: bool,
-    has_begun: bool,
+    has_tables: bool,
     tables: Arc<Tables>,
-    /// The networks from which queries have arrived.
-    networks: BTreeMap<Ipv4Net, Label>,
-    /// The replicas to which the newest tables redirect containers, with their service and port.
-    ready: BTreeMap<ReplicaId, (ServiceName, u16)>,
-    /// The replicas that receive no new connections but may still have open ones.
-    leaving: BTreeMap<ReplicaId, DrainingReplica>,
-}
-
-#[derive(Debug)]
-struct DrainingReplica {
-    /// The replica's first process, through which its connections are found.
-    process: u32,
-    port: u16,
-    /// One guard per connection, so that the replica is not stopped before they close.
-    in_flight: Vec<InFlightGuard>,
+    /// The networks that have callers.
+    networks: Networks,
+    drains: Drains,
 }
 
 impl Follower {
-    async fn run(mut self, mut orders: mpsc::Receiver<DirectRequest>) {
-        let mut turned = interval(SWITCH_LOOK);
+    async fn run(mut self, mut requests: mpsc::Receiver<DirectRequest>) {
+        let (mut switch_checks, mut count_at) = (interval(SWITCH_INTERVAL), Instant::now());
         loop {
-            let done = tokio::select! {
-                _ = turned.tick() => {
-                    let is_off = self.switch.is_off();
-                    if std::mem::replace(&mut self.was_off, is_off) != is_off {
-                        self.is_unavailable = false;
-                        match is_off {
-                            true => self.remove().await,
-                            false if !self.networks.is_empty() => {
-                                self.begin().await;
-                                self.apply().await;
-                            }
-                            false => {}
-                        }
-                    }
-                    continue;
-                }
-                order = orders.recv() => match order {
-                    Some(DirectRequest::Apply(tables, done)) => {
-                        self.tables = tables;
-                        if !std::mem::replace(&mut self.has_begun, true) && Kernel::is_pinned(&self.pins) {
-                            self.resume().await;
-                        }
-                        self.apply().await;
-                        done
-                    }
-                    // The requester has stopped waiting.
-                    Some(DirectRequest::Admit { done, .. }) if done.is_closed() => continue,
-                    Some(DirectRequest::Admit { address, project, network, done }) => {
-                        self.admit(address, project, network).await;
-                        done
-                    }
+            tokio::select! {
+                _ = switch_checks.tick() => self.check_switch().await,
+                Ok(()) = self.attached.changed(), if self.has_tables => self.apply().await,
+                request = requests.recv() => match request {
+                    Some(request) => self.handle(request).await,
                     None => return,
                 },
-                () = tokio::time::sleep(LOOK), if !self.leaving.is_empty() => {
-                    self.count();
-                    continue;
+                () = sleep_until(count_at), if self.drains.is_waiting() => {
+                    self.drains.count(&self.services);
+                    count_at = Instant::now() + COUNT_INTERVAL;
                 }
-            };
-            // The requester may have stopped waiting.
-            let _ = done.send(());
+            }
+        }
+    }
+
+    async fn handle(&mut self, request: DirectRequest) {
+        let done = match request {
+            DirectRequest::Apply(tables, done) => {
+                self.tables = tables;
+                let is_first = !std::mem::replace(&mut self.has_tables, true);
+                if is_first && (Kernel::is_pinned(&self.pins) || self.tunnel.is_open()) {
+                    self.resume().await;
+                }
+                self.apply().await;
+                done
+            }
+            DirectRequest::Admit { address, project, network, done } => {
+                if !done.is_closed() && is_admitted(&self.status, address).is_none() {
+                    self.admit_caller(address, project, network).await;
+                }
+                done
+            }
+        };
+        // The requester may have stopped waiting.
+        let _ = done.send(());
+    }
+
+    async fn check_switch(&mut self) {
+        let is_off = self.switch.is_off();
+        if std::mem::replace(&mut self.was_off, is_off) == is_off {
+            return;
+        }
+        self.is_unavailable = false;
+        if is_off {
+            self.remove().await;
+        } else if self.has_tables {
+            self.apply().await;
         }
     }
 
     /// Resumes from the state that an earlier process left.
     async fn resume(&mut self) {
-        let Ok(Ok(networks)) = timeout(ENGINE_TIME_MAX, self.docker.projects()).await else { return };
+        let Ok(Ok(networks)) = timeout(DOCKER_TIMEOUT, self.docker.projects()).await else { return };
         self.networks = networks.into_iter().map(|(project, network)| (network, project)).collect();
-        self.begin().await;
         // Any replica that is missing from the tables may be draining.
-        let Ok(Ok(found)) = timeout(ENGINE_TIME_MAX, self.docker.residents()).await else { return };
-        let before = |NetworkMember { replica, service, port, .. }| Some((replica, (service, port?)));
-        self.ready = found.into_iter().filter_map(before).collect();
+        let Ok(Ok(members)) = timeout(DOCKER_TIMEOUT, self.docker.residents()).await else { return };
+        let serving = |NetworkMember { replica, service, port, .. }| (replica, (service, port.unwrap_or(0)));
+        self.drains.serving = members.into_iter().map(serving).collect();
     }
 
-    /// Enables eBPF redirection, if the kernel supports it.
-    async fn begin(&mut self) {
+    /// Updates the kernel from the tables and from the containers that are attached to the tunnel.
+    async fn apply(&mut self) {
+        let tables = Arc::clone(&self.tables);
+        let overlay = tables.overlay.as_deref().filter(|_| self.tunnel.is_open());
+        let attached = self.attached.borrow_and_update().clone();
+        let mut candidates = Vec::new();
+        for (address, container) in attached {
+            let subnet = tables.overlay.as_ref().and_then(|overlay| overlay.subnet(&container.project));
+            let Some(network) = subnet.filter(|subnet| subnet.contains(&address)) else { continue };
+            self.networks.insert(network, container.project);
+            let candidate = Candidate { address, network, pid: container.namespace.pid, is_attached: true };
+            candidates.push((candidate, Admission::Admitted { namespace: container.namespace, is_attached: true }));
+        }
+        let projects: BTreeSet<&Label> = tables.services.keys().map(|name| &name.project).collect();
+        // A project that has only jobs still calls the internal services of others.
+        let has_callers = |network: &Ipv4Net| candidates.iter().any(|(candidate, _)| candidate.network == *network);
+        self.networks.retain(|network, project| projects.contains(&*project) || has_callers(network));
+
+        let entries = local_replicas::services(&tables, &self.networks, overlay);
+        let mut remote = local_replicas::remote(&tables, &entries);
+        if self.networks.is_empty() {
+            self.remove().await;
+        } else {
+            self.load().await;
+            self.write(entries).await;
+        }
+        let local = match self.kernel {
+            Some(_) => local_replicas::local(&tables, &self.networks, overlay),
+            None => {
+                remote.clear();
+                local_replicas::local(&tables, &Networks::new(), overlay)
+            }
+        };
+        self.drains.update(&tables, local, remote, &self.docker, &self.services).await;
+
+        let new: Vec<Candidate> = {
+            let status = self.status.read().unwrap_or_else(PoisonError::into_inner);
+            candidates.retain(|(candidate, admission)| status.callers.get(&candidate.address) != Some(admission));
+            candidates.into_iter().map(|(candidate, _)| candidate).collect()
+        };
+        self.admit(new).await;
+    }
+
+    /// Loads the programs, if the kernel supports them.
+    async fn load(&mut self) {
         if self.kernel.is_some() || self.is_unavailable || self.was_off {
             return;
         }
         let pins = self.pins.clone();
-        let opened = spawn_blocking(move || Kernel::open(&pins)).await;
-        let opened =
-            opened.map_err(|panicked| panicked.to_string()).and_then(|opened| opened.map_err(|why| chain(&why)));
-        match opened {
+        let opened = spawn_blocking(move || Kernel::open(&pins).map_err(|error| chain(&error))).await;
+        match opened.unwrap_or_else(|panicked| Err(panicked.to_string())) {
             Ok(kernel) => {
-                let told = "eBPF connects containers of the same project directly on this node";
-                info!(how = told, "connections between services");
-                self.seen.write().unwrap_or_else(PoisonError::into_inner).told = Some(told.to_owned());
+                self.describe("eBPF connects containers directly to replicas".to_owned());
                 self.kernel = Some(kernel);
             }
-            Err(why) => {
-                // A program left by an earlier process would keep routing with stale tables.
-                self.remove().await;
-                self.tell(&why);
-                self.is_unavailable = true;
-            }
+            Err(reason) => self.disable(&reason).await,
         }
     }
 
-    async fn apply(&mut self) {
-        let has_project = |project: &Label| self.tables.services.keys().any(|name| name.project == *project);
-        self.networks.retain(|_, project| has_project(project));
-        if self.networks.is_empty() {
-            return self.remove().await;
-        }
-        let wanted = local_replicas::services(&self.tables, &self.networks);
-        self.write(wanted).await;
-        if self.kernel.is_none() {
-            return;
-        }
-        let ready = local_replicas::ready(&self.tables, &self.networks);
-        let before = std::mem::replace(&mut self.ready, ready);
-        self.leaving.retain(|replica, _| !self.ready.contains_key(replica));
-        for (replica, (service, port)) in before {
-            if self.ready.contains_key(&replica) || !self.tables.services.contains_key(&service) {
-                continue;
-            }
-            match timeout(ENGINE_TIME_MAX, self.docker.process(replica)).await {
-                Ok(Ok(Some((process, _)))) => {
-                    self.leaving.insert(replica, DrainingReplica { process, port, in_flight: Vec::new() });
-                }
-                // The replica has exited, or its state is unknown.
-                Ok(_) => {}
-                Err(_) => {
-                    warn!(%replica, "Docker did not report the replica's network namespace; its connections will not be drained");
-                    break;
-                }
-            }
-        }
-        // Count after draining replicas stop receiving connections but before the tables are acknowledged, because a
-        // replica without connections is then stopped.
-        self.count();
-    }
-
-    async fn write(&mut self, wanted: Vec<Service>) {
+    async fn write(&mut self, entries: Vec<Service>) {
         let Some(mut kernel) = self.kernel.take() else { return };
         let written = spawn_blocking(move || {
-            let written = kernel.apply(&wanted).or_else(|_| kernel.apply(&wanted));
+            let written = kernel.apply(&entries).or_else(|_| kernel.apply(&entries));
             (kernel, written)
         });
-        let why = match written.await {
+        let reason = match written.await {
             Ok((kernel, Ok(()))) => return self.kernel = Some(kernel),
-            Ok((_, Err(fault))) => chain(&fault),
+            Ok((_, Err(error))) => chain(&error),
             Err(panicked) => panicked.to_string(),
         };
-        // Stale tables would route containers to replicas that are about to be stopped. The forwarder serves all
-        // clients instead.
-        warn!(why, "cannot update the eBPF service table; direct connections between containers are disabled");
+        warn!(reason, "cannot update the eBPF service table; direct connections between containers are disabled");
+        self.disable(&reason).await;
+    }
+
+    /// Leaves all clients to the forwarder. Programs that stayed attached would route to replicas that are about to stop.
+    async fn disable(&mut self, reason: &str) {
         self.remove().await;
         self.is_unavailable = true;
-        self.tell(&why);
+        self.describe(format!("containers connect to replica addresses without eBPF load balancing: {reason}"));
     }
 
     /// Removes all eBPF state from the kernel, including any left by an earlier process.
     async fn remove(&mut self) {
-        *self.seen.write().unwrap_or_else(PoisonError::into_inner) = DirectStatus::default();
-        self.ready.clear();
-        self.leaving.clear();
+        *self.status.write().unwrap_or_else(PoisonError::into_inner) = DirectStatus::default();
         take_out(self.kernel.take(), self.pins.clone(), Kernel::detach).await;
     }
 
-    /// Starts redirecting a container's connections, if it is an Orca container.
-    async fn admit(&mut self, address: Ipv4Addr, project: Label, network: Ipv4Net) {
-        let is_new = self.networks.get(&network) != Some(&project);
-        if is_new {
-            self.networks.insert(network, project);
+    /// Starts redirecting the connections of a client that has sent a query, if it is an Orca container.
+    async fn admit_caller(&mut self, address: Ipv4Addr, project: Label, network: Ipv4Net) {
+        if !self.has_tables {
+            return;
         }
-        self.begin().await;
-        if is_new {
+        if self.networks.insert(network, project.clone()).as_ref() != Some(&project) {
             self.apply().await;
         }
-        let namespace = self.enter(address, network).await;
-        let mut seen = self.seen.write().unwrap_or_else(PoisonError::into_inner);
-        // The entry of a removed container is overwritten when its address is reused.
-        seen.callers.insert(address, (Instant::now(), namespace));
+        if let Some(container) = self.find(address, project).await {
+            let pid = container.pid;
+            // A query can arrive before the container's start has been reported to the tunnel. If this times out, the
+            // container is admitted again when it has been attached.
+            let _ = timeout(ADMISSION_TIMEOUT, self.tunnel.attach(container)).await;
+            let is_attached = self.attached.borrow().get(&address).is_some_and(|known| known.namespace.pid == pid);
+            self.admit(vec![Candidate { address, network, pid, is_attached }]).await;
+        }
+        if is_admitted(&self.status, address).is_none() {
+            let mut status = self.status.write().unwrap_or_else(PoisonError::into_inner);
+            status.callers.insert(address, Admission::Failed { at: Instant::now() });
+        }
     }
 
-    async fn enter(&mut self, address: Ipv4Addr, network: Ipv4Net) -> Option<Namespace> {
+    /// The container at this address. `None` without a lookup if it could not be admitted anyway.
+    async fn find(&mut self, address: Ipv4Addr, project: Label) -> Option<RunningContainer> {
         self.kernel.as_ref()?;
-        let found = timeout(ENGINE_TIME_MAX, self.docker.residents()).await.ok()?.ok()?;
-        let replica = found.into_iter().find(|found| found.address == address)?.replica;
-        let (process, is_on_host_network) =
-            timeout(ENGINE_TIME_MAX, self.docker.process(replica)).await.ok()?.ok()??;
-        if is_on_host_network {
-            return None;
-        }
-        let kernel = self.kernel.as_mut()?;
-        let entered = File::open(format!("/proc/{process}/ns/net")).and_then(|file| {
-            let number = file.metadata()?.ino();
-            kernel.admit(file, network.network()).map(|()| Namespace { process, number })
+        let members = timeout(DOCKER_TIMEOUT, self.docker.residents()).await.ok()?.ok()?;
+        let replica = members.into_iter().find(|member| member.address == address)?.replica;
+        let (pid, is_on_host_network) = timeout(DOCKER_TIMEOUT, self.docker.process(replica)).await.ok()?.ok()??;
+        (!is_on_host_network).then_some(RunningContainer { replica, project, address, pid })
+    }
+
+    async fn admit(&mut self, candidates: Vec<Candidate>) {
+        let Some(mut kernel) = self.kernel.take_if(|_| !candidates.is_empty()) else { return };
+        let admitted = spawn_blocking(move || {
+            let admit = |candidate: Candidate| (candidate, admit_one(&mut kernel, candidate));
+            let results: Vec<_> = candidates.into_iter().map(admit).collect();
+            (kernel, results)
         });
-        match entered {
-            Ok(namespace) => Some(namespace),
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                self.remove().await;
-                self.is_unavailable = true;
-                self.tell(
-                    "this process is not permitted to enter container network namespaces; it needs CAP_SYS_ADMIN \
-                     and CAP_SYS_PTRACE, which `orca install-service` grants",
-                );
-                None
-            }
-            Err(error) => {
-                debug!(%replica, %error, "cannot enable eBPF load balancing for a container");
-                None
+        let (kernel, results) = match admitted.await {
+            Ok(admitted) => admitted,
+            Err(panicked) => return self.disable(&panicked.to_string()).await,
+        };
+        self.kernel = Some(kernel);
+        for (Candidate { address, pid, is_attached, .. }, result) in results {
+            // The kernel also denies access to a process that has just exited.
+            let is_running = || Path::new("/proc").join(pid.to_string()).exists();
+            match result {
+                Ok(namespace) => {
+                    let mut status = self.status.write().unwrap_or_else(PoisonError::into_inner);
+                    status.callers.insert(address, Admission::Admitted { namespace, is_attached });
+                }
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied && is_running() => {
+                    let reason = "this process is not permitted to enter container network namespaces; it needs \
+                                  CAP_SYS_ADMIN and CAP_SYS_PTRACE, which `orca install-service` grants";
+                    return self.disable(reason).await;
+                }
+                Err(error) => debug!(%address, %error, "cannot enable eBPF load balancing for a container"),
             }
         }
     }
 
-    /// Reports why eBPF is not used.
-    fn tell(&self, why: &str) {
-        let told = format!("containers connect to replica addresses without eBPF load balancing: {why}");
-        let mut seen = self.seen.write().unwrap_or_else(PoisonError::into_inner);
-        if seen.told.as_ref() != Some(&told) {
-            info!(how = told, "connections between services");
-            seen.told = Some(told);
+    fn describe(&self, description: String) {
+        let mut status = self.status.write().unwrap_or_else(PoisonError::into_inner);
+        if status.description.as_ref() != Some(&description) {
+            info!(how = description, "connections between services");
+            status.description = Some(description);
         }
-    }
-
-    /// Counts the connections of draining replicas, and drops the replicas that have exited.
-    fn count(&mut self) {
-        let services = &self.services;
-        self.leaving.retain(|replica, leaving| {
-            let Some(connections) = connections_of_neighbours(leaving.process, leaving.port) else { return false };
-            leaving.in_flight.truncate(connections);
-            while leaving.in_flight.len() < connections {
-                leaving.in_flight.push(services.board(*replica));
-            }
-            true
-        });
     }
 }
 
-/// The number of connections from containers in the same network to this port of a process; `None` if it has exited.
-fn connections_of_neighbours(process: u32, port: u16) -> Option<usize> {
-    let read = |table: &str| fs::read_to_string(format!("/proc/{process}/net/{table}"));
-    let routes = read("route").ok()?;
-    let (near, host) = (routes::connected(&routes), routes::routers(&routes));
-    // A kernel without IPv6 has no such table.
-    let tables = [read("tcp").ok()?, read("tcp6").unwrap_or_default()];
-    let connections = tables.iter().flat_map(|table| listening::connections(table));
-    let counts = |(local, remote): &(SocketAddr, SocketAddr)| {
-        local.port() == port && local_replicas::is_from_neighbour(remote.ip(), &near, &host)
-    };
-    Some(connections.filter(counts).count())
+fn admit_one(kernel: &mut Kernel, Candidate { network, pid, is_attached, .. }: Candidate) -> io::Result<Namespace> {
+    let (namespace, file) = Namespace::open(pid)?;
+    match is_attached {
+        true => kernel.admit_attached(file, network.network())?,
+        false => kernel.admit(file, network.network())?,
+    }
+    Ok(namespace)
 }

@@ -1,13 +1,17 @@
-//! Selects the replicas that a container can reach directly: those in its project's network. Docker isolates networks,
-//! so all other replicas are reached through a forwarder. This module performs no I/O.
+//! Selects the replicas that a container can reach directly: those in its own network, and those behind a working tunnel.
+//! Docker isolates networks, so all other replicas are reached through a forwarder. This module performs no I/O.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr, SocketAddrV4};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use ipnet::{IpNet, Ipv4Net};
 use orca_dataplane::l4::direct::Service;
 use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::network::overlay::Overlay;
 use orca_model::route::{Backend, Tables, Upstream};
+
+/// The project of each Docker network. A project has two while its replicas move to routed addresses.
+pub type Networks = BTreeMap<Ipv4Net, Label>;
 
 /// The ready replicas of a service in a network.
 pub fn replicas(upstream: &Upstream, network: Ipv4Net) -> impl Iterator<Item = (&Backend, SocketAddrV4)> {
@@ -17,48 +21,98 @@ pub fn replicas(upstream: &Upstream, network: Ipv4Net) -> impl Iterator<Item = (
     })
 }
 
-/// The kernel table entries that redirect containers in these projects' networks to local replicas. Every service in a
-/// network belongs to that network's project, so access is always allowed.
-pub fn services<'a>(tables: &'a Tables, networks: impl IntoIterator<Item = (&'a Ipv4Net, &'a Label)>) -> Vec<Service> {
-    let in_network = |(network, project): (&Ipv4Net, &Label)| {
-        let network = *network;
-        let own = tables.services.iter().filter(move |(name, _)| name.project == *project);
-        own.filter_map(move |(_, upstream)| service(upstream, network)).collect::<Vec<_>>()
-    };
-    networks.into_iter().flat_map(in_network).collect()
-}
-
-fn service(upstream: &Upstream, network: Ipv4Net) -> Option<Service> {
-    let address = SocketAddrV4::new(upstream.endpoint.address?, upstream.endpoint.port?);
-    let near: Vec<_> = replicas(upstream, network).map(|(backend, address)| (address, backend.weight)).collect();
-    // On trial, a revision gets its exact share wherever its replicas are. Otherwise all weights are 1.
-    let is_trial = upstream.backends.iter().any(|backend| backend.weight > 1);
-    // The forwarder also gets the connections whose requests have to be counted.
-    let is_shared = upstream.measured || (is_trial && near.len() < upstream.backends.len());
-    (!near.is_empty()).then(|| Service { network: network.network(), address, is_shared, replicas: near })
-}
-
-/// The replicas to which containers in these networks are redirected, with their service and port.
-pub fn ready<'a>(
-    tables: &'a Tables,
-    networks: impl IntoIterator<Item = (&'a Ipv4Net, &'a Label)>,
-) -> BTreeMap<ReplicaId, (ServiceName, u16)> {
-    let mut ready = BTreeMap::new();
-    for (network, project) in networks {
-        for (name, upstream) in tables.services.iter().filter(|(name, _)| name.project == *project) {
-            let near = replicas(upstream, *network);
-            ready.extend(near.map(|(backend, address)| (backend.replica, (name.clone(), address.port()))));
+/// The entries of the connect hooks for containers in these networks. `overlay` is `None` unless the tunnel is open.
+pub fn services(tables: &Tables, networks: &Networks, overlay: Option<&Overlay>) -> Vec<Service> {
+    let (by_project, mut entries) = (by_project(networks), Vec::new());
+    for (name, upstream) in &tables.services {
+        let subnet = overlay.and_then(|overlay| overlay.subnet(&name.project));
+        for network in by_project.get(&name.project).into_iter().flatten() {
+            entries.extend(service(upstream, *network, subnet == Some(*network)));
+        }
+        if let Some(subnet) = subnet.filter(|_| upstream.endpoint.internal && upstream.endpoint.port.is_some()) {
+            // The tunnel's programs also carry traffic between two projects on one node.
+            let entry = service(upstream, subnet, true);
+            entries.extend(entry.map(|entry| Service {
+                network: Service::OTHER_PROJECTS,
+                needs_tunnel: true,
+                ..entry
+            }));
         }
     }
-    ready
+    entries
 }
 
-/// Whether a connection to a container comes from another container in its networks. Connections from this host are
-/// excluded, because they are counted where they are opened. `near` lists the container's networks, and `host` this
-/// node's addresses in them.
-pub fn is_from_neighbour(remote: IpAddr, near: &[IpNet], host: &[IpAddr]) -> bool {
+/// Local replicas are preferred, unless a canary needs its share.
+fn service(upstream: &Upstream, network: Ipv4Net, is_routed: bool) -> Option<Service> {
+    let address = SocketAddrV4::new(upstream.endpoint.address?, upstream.endpoint.port.unwrap_or(0));
+    let mut selected: Vec<_> =
+        replicas(upstream, network).map(|(backend, address)| (address, backend.weight)).collect();
+    let remote = upstream.backends.iter().filter(|_| is_routed);
+    let remote: Vec<_> = remote.filter_map(|backend| Some((routed(backend)?, backend.weight))).collect();
+    // All weights are 1 unless a canary runs.
+    let has_canary = upstream.backends.iter().any(|backend| backend.weight > 1);
+    let reaches_all = selected.len() + remote.len() == upstream.backends.len();
+    let needs_tunnel = !remote.is_empty() && (selected.is_empty() || (has_canary && reaches_all));
+    if needs_tunnel {
+        selected.extend(remote);
+    }
+    // The forwarder also gets the connections whose requests have to be counted.
+    let is_shared = upstream.measured || (has_canary && !reaches_all);
+    let network = network.network();
+    (!selected.is_empty()).then_some(Service { network, address, is_shared, needs_tunnel, replicas: selected })
+}
+
+fn routed(backend: &Backend) -> Option<SocketAddrV4> {
+    match backend.routed? {
+        SocketAddr::V4(address) => Some(address),
+        SocketAddr::V6(_) => None,
+    }
+}
+
+fn by_project(networks: &Networks) -> BTreeMap<&Label, Vec<Ipv4Net>> {
+    let mut by_project = BTreeMap::<_, Vec<_>>::new();
+    for (network, project) in networks {
+        by_project.entry(project).or_default().push(*network);
+    }
+    by_project
+}
+
+/// The local replicas that containers in these networks or on other nodes reach directly, with their service and port.
+pub fn local(
+    tables: &Tables,
+    networks: &Networks,
+    overlay: Option<&Overlay>,
+) -> BTreeMap<ReplicaId, (ServiceName, u16)> {
+    let (by_project, mut local) = (by_project(networks), BTreeMap::new());
+    for (name, upstream) in &tables.services {
+        let subnet = overlay.and_then(|overlay| overlay.subnet(&name.project));
+        for network in by_project.get(&name.project).into_iter().flatten().copied().chain(subnet) {
+            let near = replicas(upstream, network);
+            local.extend(near.map(|(backend, address)| (backend.replica, (name.clone(), address.port()))));
+        }
+    }
+    local
+}
+
+/// The replicas on other nodes that these entries list.
+pub fn remote(tables: &Tables, entries: &[Service]) -> BTreeSet<ReplicaId> {
+    let listed: BTreeSet<_> = entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address).collect();
+    let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
+    let is_listed = |backend: &&Backend| routed(backend).is_some_and(|address| listed.contains(&address));
+    backends.filter(is_listed).map(|backend| backend.replica).collect()
+}
+
+/// Whether a connection to a container comes from another container. Connections from a node are excluded, because they
+/// are counted where they are opened. `near` lists the container's networks, `host` this node's addresses in them, and
+/// `range` contains the routed addresses of all nodes.
+pub fn is_from_container(remote: IpAddr, near: &[IpNet], host: &[IpAddr], range: Option<Ipv4Net>) -> bool {
     let remote = remote.to_canonical();
-    !remote.is_loopback() && !host.contains(&remote) && near.iter().any(|network| network.contains(&remote))
+    // Index 0 of a block is the node itself.
+    let is_routed = |address: Ipv4Addr| range.is_some_and(|range| range.contains(&address)) && address.octets()[2] != 0;
+    let is_near = near.iter().any(|network| network.contains(&remote));
+    !remote.is_loopback()
+        && !host.contains(&remote)
+        && (is_near || matches!(remote, IpAddr::V4(address) if is_routed(address)))
 }
 
 #[cfg(test)]
@@ -66,65 +120,137 @@ mod tests {
     use std::sync::Arc;
 
     use orca_model::id::NodeId;
+    use orca_model::network::overlay::{CONTAINER_CIDR, TunnelKind};
     use orca_model::route::{Endpoint, Reach};
 
     use super::*;
     use crate::testing::upstream;
 
-    fn here(address: &str) -> Reach {
-        Reach::Here(address.parse().unwrap())
-    }
+    /// The networks of `shop` on this node.
+    const DOCKER: &str = "172.18.0.0/16";
+    const ROUTED: &str = "10.224.1.0/24";
 
-    /// Describes the redirects for containers of `shop`.
-    fn led(reaches: &[Reach], weights: &[u16]) -> String {
-        let endpoint = Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(5432), internal: true };
-        let mut db = upstream(endpoint, reaches);
-        for (backend, weight) in Arc::make_mut(&mut db).backends.iter_mut().zip(weights) {
-            backend.weight = *weight;
-        }
-        let tables = Tables { services: [("shop/db".parse().unwrap(), db)].into(), ..Tables::default() };
-        let networks = [("shop", "172.18.0.0/16"), ("blog", "172.19.0.0/16")]
-            .map(|(project, network)| (network.parse().unwrap(), Label::new(project).unwrap()));
-        let services = services(&tables, networks.iter().map(|(network, project)| (network, project)));
-        let words = services.iter().map(|Service { network, address, is_shared, replicas }| {
-            let replicas: Vec<_> = replicas.iter().map(|(at, weight)| format!("{at} x{weight}")).collect();
-            let shared = if *is_shared { " and others" } else { "" };
-            format!("{network}: {address} is {}{shared}", replicas.join(", "))
-        });
-        words.collect::<Vec<_>>().join("; ")
-    }
-
-    #[test]
-    fn containers_are_led_to_ready_replicas_in_their_own_network() {
-        let (near, second, far) = (here("172.18.0.5:5433"), here("172.18.0.6:5432"), Reach::Via(NodeId(2)));
-        assert_eq!(led(&[near, second], &[]), "172.18.0.0: 10.212.0.16:5432 is 172.18.0.5:5433 x1, 172.18.0.6:5432 x1");
-        // Local replicas are preferred while any exist.
-        assert_eq!(led(&[near, far], &[]), "172.18.0.0: 10.212.0.16:5432 is 172.18.0.5:5433 x1");
-        assert_eq!(led(&[far], &[]), "");
-        // On the host's network, or in that of another project.
-        assert_eq!(led(&[here("127.0.0.1:5432"), here("172.19.0.5:5432")], &[]), "");
-    }
-
-    #[test]
-    fn a_revision_on_trial_gets_its_share_on_other_nodes_too() {
-        let (near, second, far) = (here("172.18.0.5:80"), here("172.18.0.6:80"), Reach::Via(NodeId(2)));
-        assert!(led(&[near, second], &[9, 1]).ends_with("172.18.0.5:80 x9, 172.18.0.6:80 x1"));
-        assert!(led(&[near, far], &[9, 1]).ends_with("172.18.0.5:80 x9 and others"));
-    }
-
-    #[test]
-    fn connections_to_a_measured_service_are_left_to_the_forwarder() {
+    /// The service `shop/db`. A replica is `here ADDRESS`, `tunnel ADDRESS` or `mesh`, and may be followed by its weight.
+    fn db(replicas: &[&str]) -> Upstream {
         let endpoint = Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(80), internal: false };
-        let mut api = upstream(endpoint, &[here("172.18.0.5:80")]);
-        Arc::make_mut(&mut api).measured = true;
-        assert!(service(&api, "172.18.0.0/16".parse().unwrap()).unwrap().is_shared);
+        let mut db = Arc::unwrap_or_clone(upstream(endpoint, &vec![Reach::Via(NodeId(2)); replicas.len()]));
+        for (backend, replica) in db.backends.iter_mut().zip(replicas) {
+            let (place, weight) = replica.split_once(" x").unwrap_or((*replica, "1"));
+            backend.weight = weight.parse().unwrap();
+            match place.split_once(' ') {
+                Some(("here", address)) => backend.reach = Reach::Here(address.parse().unwrap()),
+                Some((_, address)) => backend.routed = Some(address.parse().unwrap()),
+                None => {}
+            }
+        }
+        db
+    }
+
+    fn overlay() -> Overlay {
+        Overlay {
+            kind: TunnelKind::Vxlan,
+            port: 6885,
+            vni: 1,
+            range: CONTAINER_CIDR,
+            block: "10.224.0.0/16".parse().unwrap(),
+            projects: [(Label::new("shop").unwrap(), 1)].into(),
+            peers: BTreeMap::new(),
+        }
+    }
+
+    fn tables(db: Upstream) -> Tables {
+        Tables { services: [("shop/db".parse().unwrap(), Arc::new(db))].into(), ..Tables::default() }
+    }
+
+    /// Describes the entries for these networks of `shop` and one network of `blog`.
+    fn entries(db: Upstream, networks: &[&str], overlay: Option<&Overlay>) -> String {
+        let networks = networks.iter().map(|network| (*network, "shop")).chain([("172.19.0.0/16", "blog")]);
+        let networks = networks.map(|(network, project)| (network.parse().unwrap(), Label::new(project).unwrap()));
+        let entries = services(&tables(db), &networks.collect(), overlay);
+        let lines = entries.iter().map(|Service { network, address, is_shared, needs_tunnel, replicas }| {
+            let replicas: Vec<_> = replicas.iter().map(|(at, weight)| format!("{at} x{weight}")).collect();
+            let shared = if *is_shared { " shared" } else { "" };
+            let attached = if *needs_tunnel { " attached" } else { "" };
+            format!("{network}{attached} :{}{shared} -> {}", address.port(), replicas.join(", "))
+        });
+        lines.collect::<Vec<_>>().join("; ")
+    }
+
+    fn routed_entries(db: Upstream) -> String {
+        entries(db, &[ROUTED], Some(&overlay()))
     }
 
     #[test]
-    fn what_comes_through_this_host_is_no_neighbours() {
-        let (near, host) = (["172.18.0.0/16".parse().unwrap()], ["172.18.0.1".parse().unwrap()]);
-        let is = |remote: &str| is_from_neighbour(remote.parse().unwrap(), &near, &host);
-        assert!(is("172.18.0.7") && is("::ffff:172.18.0.7"));
-        assert!(!is("172.18.0.1") && !is("192.0.2.1") && !is("127.0.0.1") && !is("::1"));
+    fn without_a_tunnel_containers_reach_only_their_own_network() {
+        let entries = |replicas: &[&str]| entries(db(replicas), &[DOCKER], None);
+        assert_eq!(
+            entries(&["here 172.18.0.5:81", "here 172.18.0.6:80", "mesh"]),
+            "172.18.0.0 :80 -> 172.18.0.5:81 x1, 172.18.0.6:80 x1"
+        );
+        // On another node, on the host's network, and in the network of another project.
+        assert_eq!(entries(&["mesh", "here 127.0.0.1:80", "here 172.19.0.5:80"]), "");
+    }
+
+    #[test]
+    fn remote_replicas_are_used_when_there_is_no_local_one() {
+        let (near, far) = ("here 10.224.1.2:80", "tunnel 10.225.1.2:80");
+        assert_eq!(routed_entries(db(&[near, far])), "10.224.1.0 :80 -> 10.224.1.2:80 x1");
+        assert_eq!(routed_entries(db(&[far, "mesh"])), "10.224.1.0 attached :80 -> 10.225.1.2:80 x1");
+        let tables = tables(db(&["mesh", far]));
+        let networks = [(ROUTED.parse().unwrap(), Label::new("shop").unwrap())].into();
+        assert_eq!(remote(&tables, &services(&tables, &networks, Some(&overlay()))), [ReplicaId(2)].into());
+    }
+
+    #[test]
+    fn during_a_migration_each_network_has_its_own_entry() {
+        let entries = |replicas: &[&str]| entries(db(replicas), &[DOCKER, ROUTED], Some(&overlay()));
+        assert_eq!(
+            entries(&["here 172.18.0.5:80", "tunnel 10.225.1.2:80"]),
+            "10.224.1.0 attached :80 -> 10.225.1.2:80 x1; 172.18.0.0 :80 -> 172.18.0.5:80 x1"
+        );
+        assert_eq!(entries(&["here 10.224.1.2:80", "tunnel 10.225.1.2:80"]), "10.224.1.0 :80 -> 10.224.1.2:80 x1");
+    }
+
+    #[test]
+    fn a_canary_gets_its_share_on_every_node() {
+        let (near, far) = ("here 10.224.1.2:80 x8", "tunnel 10.225.1.2:80 x2");
+        assert_eq!(routed_entries(db(&[near, far])), "10.224.1.0 attached :80 -> 10.224.1.2:80 x8, 10.225.1.2:80 x2");
+        assert_eq!(routed_entries(db(&[near, far, "mesh x2"])), "10.224.1.0 :80 shared -> 10.224.1.2:80 x8");
+        assert_eq!(
+            routed_entries(Upstream { measured: true, ..db(&[near]) }),
+            "10.224.1.0 :80 shared -> 10.224.1.2:80 x8"
+        );
+    }
+
+    #[test]
+    fn only_an_internal_service_with_a_port_has_an_entry_for_other_projects() {
+        let internal = |replica: &str, port| {
+            let db = db(&[replica]);
+            Upstream { endpoint: Endpoint { internal: true, port, ..db.endpoint }, ..db }
+        };
+        let overlay = overlay();
+        let open = Some(&overlay);
+        assert_eq!(
+            entries(internal("here 10.224.1.2:80", Some(80)), &[], open),
+            "0.0.0.0 attached :80 -> 10.224.1.2:80 x1"
+        );
+        assert_eq!(entries(internal("here 10.224.1.2:80", Some(80)), &[], None), "");
+        assert_eq!(entries(internal("here 172.18.0.5:80", Some(80)), &[], open), "");
+        assert_eq!(routed_entries(internal("tunnel 10.225.1.2:0", None)), "10.224.1.0 attached :0 -> 10.225.1.2:0 x1");
+    }
+
+    #[test]
+    fn a_routed_replica_is_drained_although_it_has_no_local_callers() {
+        let tables = tables(db(&["here 10.224.1.2:80", "here 172.18.0.5:80"]));
+        assert_eq!(local(&tables, &Networks::new(), Some(&overlay())).into_keys().collect::<Vec<_>>(), [ReplicaId(1)]);
+        assert!(local(&tables, &Networks::new(), None).is_empty());
+    }
+
+    #[test]
+    fn connections_from_containers_on_any_node_are_counted_and_those_from_nodes_are_not() {
+        let (near, host) = ([ROUTED.parse().unwrap()], ["10.224.1.1".parse().unwrap()]);
+        let is_counted = |remote: &str| is_from_container(remote.parse().unwrap(), &near, &host, Some(CONTAINER_CIDR));
+        assert!(["10.224.1.7", "::ffff:10.224.1.7", "10.225.1.2", "10.224.2.2"].into_iter().all(is_counted));
+        assert!(!["10.224.1.1", "10.225.0.1", "192.0.2.1", "127.0.0.1", "::1"].into_iter().any(is_counted));
     }
 }

@@ -26,8 +26,8 @@ const HEADER_LENGTH: usize = 12;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reply {
     Answer(Vec<u8>),
-    /// Replicas are in the caller's network. If eBPF redirects the caller's connections, the virtual address is
-    /// preferred because it is stable.
+    /// A container asks for the address of a service. If eBPF redirects its connections, it receives the virtual address,
+    /// which is stable. Otherwise it receives the replicas in its own network, if there are any.
     Near {
         replicas: Vec<u8>,
         service: Vec<u8>,
@@ -61,17 +61,13 @@ pub(super) fn reply(packet: &[u8], tables: &Tables, taken: &BTreeSet<Ipv4Addr>, 
                 written(&query, code, addresses)
             };
             let near = replicas_near(upstream, caller);
-            if near.is_empty() {
-                return answer(own.as_slice());
-            }
-            match (answer(&near), own.filter(|_| upstream.endpoint.port.is_some()).map(|own| answer(&[own]))) {
-                // A call to a replica's own address would not be counted. The kernel is still asked to admit the caller,
-                // for the service's other ports.
-                (_, Some(Reply::Answer(service))) if upstream.measured => {
-                    Reply::Near { replicas: service.clone(), service }
-                }
+            // A call to a replica's own address would not be counted.
+            let is_counted = upstream.measured && own.is_some() && upstream.endpoint.port.is_some();
+            let replicas = answer(if near.is_empty() || is_counted { own.as_slice() } else { near.as_slice() });
+            let own = own.filter(|_| matches!(caller, Caller::Project { .. }));
+            match (replicas, own.map(|own| answer(&[own]))) {
                 (Reply::Answer(replicas), Some(Reply::Answer(service))) => Reply::Near { replicas, service },
-                (answer, _) => answer,
+                (replicas, _) => replicas,
             }
         }
         // The name exists but has no other records. A client that also queries for an IPv6 address must not receive an
@@ -106,7 +102,7 @@ fn meaning<'a>(question: &Query, tables: &'a Tables, caller: &Caller) -> Resolut
     };
     let service = service.and_then(|(project, service)| {
         let name = ServiceName::new(Label::new(project).ok()?, Label::new(service).ok()?);
-        tables.services.get_key_value(&name)
+        find_service(&name, tables, caller)
     });
     match service {
         Some((name, upstream)) if caller.may_use(name, &upstream.endpoint) => Resolution::Service(upstream),
@@ -117,6 +113,17 @@ fn meaning<'a>(question: &Query, tables: &'a Tables, caller: &Caller) -> Resolut
         None if is_ours => Resolution::Nobody,
         None => Resolution::Outside,
     }
+}
+
+/// The service with this name or alias. An alias is valid only within its project.
+fn find_service<'a>(
+    name: &ServiceName,
+    tables: &'a Tables,
+    caller: &Caller,
+) -> Option<(&'a ServiceName, &'a Upstream)> {
+    let is_own = matches!(caller, Caller::Project { project, .. } if *project == name.project);
+    let name = tables.aliases.get(name).filter(|_| is_own).unwrap_or(name);
+    tables.services.get_key_value(name).map(|(name, upstream)| (name, &**upstream))
 }
 
 /// Whether a response is NXDOMAIN.
@@ -136,8 +143,8 @@ pub(super) fn unresolved(packet: &[u8], tables: &Tables, caller: &Caller) -> Opt
     let (service, project) = name.split_once('.').unwrap_or((name, own.as_str()));
     let target = ServiceName::new(Label::new(project).ok()?, Label::new(service).ok()?);
     let is_project = target.project == *own || tables.services.keys().any(|known| known.project == target.project);
-    let observation = match tables.services.get(&target) {
-        Some(upstream) if caller.may_use(&target, &upstream.endpoint) => return None,
+    let observation = match find_service(&target, tables, caller) {
+        Some((service, upstream)) if caller.may_use(service, &upstream.endpoint) => return None,
         Some(_) => Observation::Denied { caller: own.clone(), target },
         None if is_project => Observation::UnknownName { caller: own.clone(), name: name.to_owned() },
         None => return None,
@@ -220,11 +227,13 @@ pub(super) mod tests {
             ("shop/cache", upstream(endpoint(16, false), &[here("172.18.0.5:80"), Reach::Via(NodeId(2))])),
             ("shop/far", upstream(endpoint(17, true), &[Reach::Via(NodeId(2))])),
             ("shop/host", upstream(endpoint(18, true), &[here("127.0.0.1:80")])),
+            ("shop/worker", upstream(Endpoint { port: None, ..endpoint(20, false) }, &[here("172.18.0.6:0")])),
             ("blog/web", upstream(endpoint(19, false), &[])),
             ("blog/old", upstream(Endpoint::default(), &[])),
         ];
         let services = services.map(|(name, upstream)| (name.parse().unwrap(), upstream)).into();
-        Tables { services, ..Tables::default() }
+        let aliases = [("shop/remote".parse().unwrap(), "shop/far".parse().unwrap())].into();
+        Tables { services, aliases, ..Tables::default() }
     }
 
     fn container(project: &str) -> Caller {
@@ -245,6 +254,7 @@ pub(super) mod tests {
             Reply::Outside => "outside".to_owned(),
             Reply::Nothing => "nothing".to_owned(),
             Reply::Answer(answer) => words(&answer),
+            Reply::Near { replicas, service } if replicas == service => words(&service),
             Reply::Near { replicas, service } => format!("{}, or led by {}", words(&replicas), words(&service)),
         }
     }
@@ -269,6 +279,7 @@ pub(super) mod tests {
             ("db.blog.", unknown("db.blog")),
             ("web.blog.", Some(denied)),
             ("cache.", None),
+            ("remote.", None),
             ("example.test.", None),
             ("www.example.test.orca.internal.", None),
         ] {
@@ -291,6 +302,10 @@ pub(super) mod tests {
             (&shop, "cache.orca.internal.", "NoError 172.18.0.5 1s, or led by NoError 10.212.0.16 1s"),
             (&shop, "far.", "NoError 10.212.0.17 1s"),
             (&blog, "far.shop.", "NoError 10.212.0.17 1s"),
+            (&shop, "worker.", "NoError 172.18.0.6 1s, or led by NoError 10.212.0.20 1s"),
+            (&shop, "remote.", "NoError 10.212.0.17 1s"),
+            (&shop, "remote.shop.orca.internal.", "NoError 10.212.0.17 1s"),
+            (&blog, "remote.shop.orca.internal.", "NXDomain"),
             // The service listens on the host, whose loopback interface differs from the caller's.
             (&shop, "host.", "NoError 10.212.0.18 1s"),
             // A service resolves before it is ready.
@@ -321,6 +336,12 @@ pub(super) mod tests {
         let answer = reply(&query("cache.", RecordType::A), &tables, &BTreeSet::new(), &container("shop"));
         let Reply::Near { replicas, service } = answer else { panic!("a replica is in the caller's network") };
         assert_eq!([words(&replicas), words(&service)], ["NoError 10.212.0.16 1s"; 2]);
+    }
+
+    #[test]
+    fn a_container_is_offered_to_ebpf_also_without_a_local_replica() {
+        let reply = reply(&query("far.", RecordType::A), &tables(), &BTreeSet::new(), &container("shop"));
+        assert!(matches!(reply, Reply::Near { .. }), "{reply:?}");
     }
 
     #[test]

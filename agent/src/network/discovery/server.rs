@@ -1,6 +1,7 @@
 //! The resolver's sockets. Local queries are served immediately, and forwarded queries do not block them.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -117,7 +118,10 @@ async fn respond(
             Some(response)
         }
         Reply::Near { replicas, service } => {
-            Some(if state.direct.leads(from.ip(), &caller).await { service } else { replicas })
+            // Without tables, admitting a container would remove the kernel's entries of the previous process.
+            let is_redirected =
+                state.has_tables.load(Ordering::Relaxed) && state.direct.leads(from.ip(), &caller).await;
+            Some(if is_redirected { service } else { replicas })
         }
         Reply::Outside => {
             let mut upstream = None;

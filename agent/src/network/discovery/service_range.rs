@@ -93,14 +93,15 @@ fn claim(range: Ipv4Net, world: &DiscoveryState) -> Result<UnixDatagram, Discove
             .and_then(|name| UnixDatagram::bind_addr(&name)),
     };
     let lock = lock.map_err(|source| DiscoveryError::of(range, source))?;
-    if !world.is_successor && has_listener(resolver) {
+    if !world.is_successor && has_listener(resolver, world) {
         return Err(DiscoveryError::Taken(resolver));
     }
     Ok(lock)
 }
 
-/// A server that serves a range listens on the resolver's address, with or without the `sk_lookup` program.
-fn has_listener(resolver: Ipv4Addr) -> bool {
+/// A server that serves a range listens on the resolver's address, with or without the `sk_lookup` program. The sockets
+/// that this process has inherited do not count.
+fn has_listener(resolver: Ipv4Addr, world: &DiscoveryState) -> bool {
     let table = std::fs::read_to_string("/proc/thread-self/net/tcp").unwrap_or_default();
-    listening::listening(&table).any(|listener| listener.ip() == resolver)
+    listening::listening(&table).any(|listener| listener.ip() == resolver && !world.sockets.contains(listener))
 }

@@ -112,7 +112,7 @@ fn beside_a_node(
                 directory.switch(),
                 docker.clone(),
                 (dataplane.services(), Default::default()),
-                false,
+                PreviousProcess::default(),
                 &mut tasks,
             );
             let tables = Arc::new(tables());
@@ -131,15 +131,16 @@ fn beside_a_node(
     }
 }
 
-/// Another node, on which every replica sends its number and then echoes its input.
+/// Another node, on which every replica sends its number and any undeclared port, and then echoes its input.
 #[derive(Debug)]
 struct Echo;
 
 impl MeshConnector for Echo {
-    fn connect(&self, node: NodeId, replica: ReplicaId, channel: Channel, _: Option<u16>) -> Connecting<'_> {
+    fn connect(&self, node: NodeId, replica: ReplicaId, channel: Channel, port: Option<u16>) -> Connecting<'_> {
         let (ours, mut theirs) = tokio::io::duplex(1024);
         tokio::spawn(async move {
-            let hello = format!("{node} {replica}\n");
+            let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+            let hello = format!("{node} {replica}{port}\n");
             let length = u16::try_from(hello.len()).unwrap().to_be_bytes();
             let framing = if channel == Channel::Datagrams { &length[..] } else { &[] };
             theirs.write_all(&[framing, hello.as_bytes()].concat()).await.unwrap();
@@ -193,7 +194,11 @@ fn tables(services: impl IntoIterator<Item = (&'static str, Arc<Upstream>)>) -> 
 
 /// A local replica that responds to each connection and datagram with `says` and the received data.
 fn replica(says: &'static str) -> Reach {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    replica_at(0, says)
+}
+
+fn replica_at(port: u16, says: &'static str) -> Reach {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
     let address = listener.local_addr().unwrap();
     let socket = UdpSocket::bind(address).unwrap();
     thread::spawn(move || {
@@ -265,8 +270,9 @@ fn reach_services(is_steered: bool) {
         let refused = |from: Ipv4Addr, to: &str| container.ask(from, to, "get a").unwrap_err().kind();
         assert_eq!(refused(IN_BLOG, "10.212.0.17:6379"), io::ErrorKind::ConnectionReset);
         assert_eq!(refused(STRANGE, "10.212.0.18:6379"), io::ErrorKind::ConnectionReset);
-        // Nothing listens on this port, so the connection is not accepted.
-        assert_eq!(refused(IN_SHOP, "10.212.0.17:82"), io::ErrorKind::ConnectionRefused);
+        // No replica listens on this port. Without eBPF, the forwarder does not either.
+        let closed = if is_steered { io::ErrorKind::ConnectionReset } else { io::ErrorKind::ConnectionRefused };
+        assert_eq!(refused(IN_SHOP, "10.212.0.17:82"), closed);
         assert_eq!(refused(IN_SHOP, "10.212.0.99:82"), io::ErrorKind::ConnectionRefused);
 
         let socket = UdpSocket::bind((IN_SHOP, 0)).unwrap();
@@ -284,6 +290,40 @@ fn reach_services(is_steered: bool) {
         socket.connect("10.212.0.18:6379").unwrap();
         socket.send(b"three").unwrap();
         assert_eq!((hear(), hear()), ("n2 r1\n".to_owned(), "three".to_owned()));
+    });
+}
+
+#[test]
+fn a_project_reaches_every_port_of_its_services() {
+    if !is_root() {
+        return;
+    }
+    let services = || {
+        replica_at(9000, "admin");
+        let portless = |last| Endpoint { port: None, ..endpoint(last, true) };
+        tables([
+            ("shop/cache", upstream(endpoint(16, true), &[replica("cache")])),
+            ("shop/worker", upstream(portless(17), &[Reach::Here((Ipv4Addr::LOCALHOST, 0).into())])),
+            ("shop/far", upstream(portless(18), &[Reach::Via(NodeId(2))])),
+        ])
+    };
+    beside_a_node(true, services, |container| {
+        assert_eq!(container.look_up(IN_SHOP, "far."), "NoError 10.212.0.18 1s");
+        assert_eq!(container.ask(IN_BLOG, "10.212.0.16:6379", "a").unwrap(), "cache a");
+        // One socket for all services, as some clients use.
+        let socket = UdpSocket::bind((IN_SHOP, 0)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        for (to, prefix) in
+            [("10.212.0.16:9000", "admin "), ("10.212.0.17:9000", "admin "), ("10.212.0.18:9000", "n2 r1:9000\n")]
+        {
+            assert_eq!(container.ask(IN_SHOP, to, "a").unwrap(), format!("{prefix}a"));
+            assert!(container.ask(IN_BLOG, to, "a").is_err(), "another project reached {to}");
+            socket.send_to(b"a", to).unwrap();
+            let mut response = [0; 64];
+            let (length, from) = socket.recv_from(&mut response).unwrap();
+            assert!(response[..length].starts_with(prefix.as_bytes()), "{to}");
+            assert_eq!(from.to_string(), to);
+        }
     });
 }
 

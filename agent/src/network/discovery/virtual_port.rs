@@ -1,8 +1,8 @@
 //! The listeners at the virtual addresses, for the resolver and for each service, TCP and UDP.
 //!
 //! Normally an [`sk_lookup` program](orca_dataplane::l4::lookup) steers the traffic to sockets on ephemeral ports, so the host
-//! and the services can use the same port numbers. Where that program is disabled or cannot be loaded, each address and port is
-//! bound instead. Such a socket conflicts with a host process that listens on the same port on all addresses.
+//! and the services can use the same port numbers. Where that program is disabled or cannot be loaded, only the declared port of
+//! each service is bound. Such a socket conflicts with a host process that listens on the same port on all addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,6 +22,7 @@ use tokio::net::TcpListener;
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
 
+use super::socket_store::{FORWARDER, RESOLVER, duplicate};
 use super::{DiscoveryState, route, server};
 use crate::network::socket;
 use crate::network::socket::{Datagrams, Share};
@@ -65,13 +66,17 @@ impl Listeners {
             return Err(NotSteered::HostAddress(address));
         }
         let destinations = destinations(range, &world.tables.borrow());
-        let (resolver, forwarder) = (steered_sockets(range)?, steered_sockets(range)?);
+        let (resolver, forwarder) =
+            (steered_sockets(RESOLVER, range, world)?, steered_sockets(FORWARDER, range, world)?);
+        let mut stored = duplicate(RESOLVER, &resolver)?;
+        stored.extend(duplicate(FORWARDER, &forwarder)?);
         let attached = spawn_blocking(move || {
             let sockets = [(Listener::Resolver, &resolver), (Listener::Forwarder, &forwarder)]
                 .map(|(listener, (tcp, udp))| Sockets { listener, tcp: tcp.as_fd(), udp: udp.as_fd() });
             Lookup::attach(&pins, range, &sockets, destinations).map(|lookup| (lookup, resolver, forwarder))
         });
         let (lookup, resolver, (connections, datagrams)) = attached.await.map_err(io::Error::other)??;
+        world.sockets.replace(stored);
         let mut tasks = server::serve(resolver, network::resolver(range), world);
         tasks.spawn(world.forward().connections(connections));
         tasks.spawn(world.forward().datagrams(datagrams));
@@ -84,8 +89,12 @@ impl Listeners {
         // A service may expose this port on all addresses of the node. The resolver's socket takes precedence.
         let is_exposed = world.tables.borrow().exposed.keys().any(|port| port.number.get() == server::PORT);
         let share = if world.is_successor || is_exposed { Share::WithOwn } else { Share::Nobody };
-        let (connections, datagrams) = socket::both((resolver, server::PORT).into(), share)?;
-        let tasks = server::serve((connections, Datagrams::new(datagrams)?), resolver, world);
+        let address = SocketAddr::from((resolver, server::PORT));
+        let inherited = world.sockets.get(RESOLVER, |own| own == address);
+        let (connections, datagrams) = inherited.map_or_else(|| socket::both(address, share), Ok)?;
+        let sockets = (connections, Datagrams::new(datagrams)?);
+        world.sockets.replace(duplicate(RESOLVER, &sockets)?);
+        let tasks = server::serve(sockets, resolver, world);
         Ok(Listeners { mode: Mode::Bound(BTreeMap::new()), _tasks: tasks })
     }
 
@@ -108,8 +117,25 @@ impl Listeners {
     }
 }
 
-fn steered_sockets(range: Ipv4Net) -> Result<(TcpListener, Datagrams), NotSteered> {
-    let (connections, datagrams) = socket::both(SocketAddr::from((network::resolver(range), 0)), Share::Nobody)?;
+/// Serves the resolver on the sockets to which the previous process's program still steers, until the result is dropped.
+/// Bound sockets are not served this early, because the services' ports are not open yet.
+pub fn serve_inherited_resolver(world: &Arc<DiscoveryState>) -> Option<JoinSet<()>> {
+    let range = world.tables.borrow().service_cidr?;
+    let (connections, datagrams) = world.sockets.get(RESOLVER, |address| is_steered_address(address, range))?;
+    let datagrams = Datagrams::steered(datagrams, range.network()).ok()?;
+    Some(server::serve((connections, datagrams), network::resolver(range), world))
+}
+
+fn is_steered_address(address: SocketAddr, range: Ipv4Net) -> bool {
+    address.ip() == network::resolver(range) && address.port() != server::PORT
+}
+
+/// The inherited sockets with this name, or new ones.
+fn steered_sockets(name: &str, range: Ipv4Net, world: &DiscoveryState) -> Result<(TcpListener, Datagrams), NotSteered> {
+    let (connections, datagrams) = match world.sockets.get(name, |address| is_steered_address(address, range)) {
+        Some(inherited) => inherited,
+        None => socket::both(SocketAddr::from((network::resolver(range), 0)), Share::Nobody)?,
+    };
     match Datagrams::steered(datagrams, range.network()) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(NotSteered::NoRawSockets),
         datagrams => Ok((connections, datagrams?)),
@@ -117,9 +143,13 @@ fn steered_sockets(range: Ipv4Net) -> Result<(TcpListener, Datagrams), NotSteere
 }
 
 fn destinations(range: Ipv4Net, tables: &Tables) -> BTreeMap<Destination, Listener> {
-    let resolver = (SocketAddrV4::new(network::resolver(range), server::PORT), Listener::Resolver);
-    let all = services(tables).map(|(at, _)| (at, Listener::Forwarder)).chain([resolver]);
-    all.map(|(at, listener)| (Destination { address: *at.ip(), port: Some(at.port()) }, listener)).collect()
+    let resolver = Destination { address: network::resolver(range), port: Some(server::PORT) };
+    let services = tables.services.values().filter_map(|upstream| {
+        // A container may listen on any port. The forwarder checks which of them a client may use.
+        let port = upstream.endpoint.port.filter(|_| upstream.module);
+        Some((Destination { address: upstream.endpoint.address?, port }, Listener::Forwarder))
+    });
+    services.chain([(resolver, Listener::Resolver)]).collect()
 }
 
 fn services(tables: &Tables) -> impl Iterator<Item = (SocketAddrV4, &ServiceName)> {

@@ -2,11 +2,10 @@
 //!
 //! Packets go directly to a local container, which sees the client's address, and forwarding continues while this
 //! process is not running. Without a local container they go to a node that has one, and the container sees this node's
-//! address. The userspace sockets stay open for the remaining traffic: connections to nodes that eBPF cannot reach, and
-//! connections that need a PROXY header.
+//! address. The userspace sockets stay open for the remaining traffic; [`Forwarding`] decides which that is.
 //!
 //! A relayed connection is neither relayed again nor limited again: limits apply on the node where the client arrives.
-//! Ports with `from` are not relayed. The kernel's counters outlive the process, so a handover does not transfer them.
+//! The kernel's counters outlive the process, so a handover does not transfer them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,20 +15,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use orca_dataplane::l4::{self, Exposed, Kernel, Protocol};
 use orca_dataplane::{InFlightGuard, Services};
-use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::network::xdp::DeviceHook;
+use orca_model::report::network::{PortPath, PortPathKind};
 use orca_model::report::port_traffic::{DropReason, PortTraffic, PortsTraffic};
-use orca_model::route;
-use orca_model::route::{Reach, Tables};
-use orca_model::spec::{ExposedPort, Transport};
+use orca_model::route::Tables;
+use orca_model::spec::{ExposedPort, PortLimits, Transport};
 use orca_wire::cause::chain;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
+use super::plan::Forwarding;
 use super::take_out;
 use crate::docker::Docker;
 use crate::host::routes;
@@ -52,6 +52,15 @@ pub struct KernelForwarder {
     others: BTreeSet<IpAddr>,
     /// A description of how the ports are served; `None` while there is nothing to serve.
     told: Option<String>,
+    /// Why eBPF is not used although a port needs it.
+    failure: Option<String>,
+    /// The devices that had a default route when the tables were last applied.
+    devices: Vec<String>,
+    /// The plan of each open port.
+    plans: BTreeMap<ExposedPort, Forwarding>,
+    failed_plans: BTreeMap<ExposedPort, FailedPlan>,
+    /// The ports in the kernel's tables, including those that it only limits.
+    paths: BTreeMap<ExposedPort, l4::PortPath>,
 }
 
 #[derive(Debug)]
@@ -61,10 +70,26 @@ struct KnownContainer {
     address: SocketAddr,
     /// The container's first process, through which its connections are found; `None` if the engine did not report it.
     process: Option<u32>,
+    weight: u16,
     /// The container is draining and receives no new connections.
     is_leaving: bool,
     /// One guard per connection while the container drains, so that it is not stopped before they close.
     in_flight: Vec<InFlightGuard>,
+}
+
+/// A weighted plan of which the kernel could not reach every replica.
+#[derive(Debug)]
+struct FailedPlan {
+    plan: Forwarding,
+    replicas: Vec<ReplicaId>,
+    cause: String,
+}
+
+impl KnownContainer {
+    /// It counts as draining until it is found in the tables.
+    fn new(service: ServiceName, address: SocketAddr, process: Option<u32>) -> KnownContainer {
+        KnownContainer { service, address, process, weight: 1, is_leaving: true, in_flight: Vec::new() }
+    }
 }
 
 impl KernelForwarder {
@@ -79,6 +104,11 @@ impl KernelForwarder {
             known: BTreeMap::new(),
             others: BTreeSet::new(),
             told: None,
+            failure: None,
+            devices: Vec::new(),
+            plans: BTreeMap::new(),
+            failed_plans: BTreeMap::new(),
+            paths: BTreeMap::new(),
         }
     }
 
@@ -97,6 +127,30 @@ impl KernelForwarder {
         self.kernel.iter().flat_map(Kernel::hooks).map(DeviceHook::from).collect()
     }
 
+    /// Whether the kernel enforces the limits of this port.
+    pub fn has_port(&self, port: ExposedPort) -> bool {
+        self.paths.contains_key(&port)
+    }
+
+    /// The path of an open port's new clients.
+    pub fn path(&self, port: ExposedPort) -> PortPath {
+        let planned = self.plans.get(&port).and_then(Forwarding::reason);
+        let Some(path) = self.paths.get(&port) else {
+            let reason = self.failure.as_deref().or(planned).map(str::to_owned);
+            return PortPath { kind: PortPathKind::Userspace, reason };
+        };
+        let reason = path.reason.as_deref();
+        let (kind, reason) = match path.kind {
+            l4::PathKind::Xdp => (PortPathKind::Xdp, reason),
+            l4::PathKind::Kernel => (PortPathKind::Kernel, reason),
+            l4::PathKind::Relay => (PortPathKind::Relay, reason),
+            l4::PathKind::Userspace => {
+                (PortPathKind::Userspace, planned.or(reason).or(Some("no node that has the port has a ready replica")))
+            }
+        };
+        PortPath { kind, reason: reason.map(str::to_owned) }
+    }
+
     /// The traffic that eBPF has handled for the ports.
     pub fn traffic(&self) -> PortsTraffic {
         let counters = self.kernel.as_ref().map(Kernel::counters);
@@ -105,95 +159,105 @@ impl KernelForwarder {
         counters
             .into_iter()
             .flatten()
-            .filter_map(|of_port| Some((exposed_port(&of_port)?, counted(&of_port))))
+            .filter_map(|of_port| Some((exposed_port(of_port.port, of_port.protocol)?, counted(&of_port))))
             .collect()
     }
 
     /// Leaves all traffic to the userspace sockets at the operator's request. Connections forwarded by eBPF are broken.
     pub async fn switch_off(&mut self) {
         self.remove().await;
-        self.told = Some("forwards connections in userspace: eBPF is switched off by `orca dataplane off`".to_owned());
+        let why = "eBPF is switched off by `orca dataplane off`";
+        self.told = Some(format!("forwards connections in userspace: {why}"));
+        self.failure = Some(why.to_owned());
     }
 
-    /// Applies new tables. Only the ports in `open` belong to Orca: another process may hold the others.
-    pub async fn apply(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>) {
+    /// Applies new tables. Only the ports in `open` belong to Orca: another process may hold the others. `proxy` are the
+    /// ports to which the HTTP connection limit applies.
+    pub async fn apply(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, proxy: &BTreeSet<ExposedPort>) {
+        self.write(tables, open, proxy).await;
+        // The forwarder cannot make up for exactly the share that the kernel misses, so it takes all new clients.
+        let before = self.failed_plans.len();
+        for (port, plan) in self.plans.iter().filter(|(_, plan)| matches!(plan, Forwarding::Weighted { .. })) {
+            if let Some(path) = self.paths.get(port).filter(|path| path.is_partial) {
+                let cause = path.reason.clone().unwrap_or_else(|| "it cannot reach every replica".to_owned());
+                let replicas = ready_replicas(tables, *port);
+                self.failed_plans.insert(*port, FailedPlan { plan: plan.clone(), replicas, cause });
+            }
+        }
+        if self.failed_plans.len() > before {
+            self.write(tables, open, proxy).await;
+        }
+    }
+
+    /// Performs the kernel's periodic work. Returns true if the host's network or a path has changed, and the tables
+    /// should be reapplied.
+    pub async fn maintain(&mut self) -> bool {
+        let Some(mut kernel) = self.kernel.take() else {
+            // Loading fails without a default route. Other causes do not depend on the network.
+            return self.failure.is_some() && routes::of_clients() != self.devices;
+        };
+        let maintained = spawn_blocking(move || {
+            let has_changed = kernel.maintain();
+            (kernel, has_changed)
+        });
+        // After a failure, applying the tables either restores the state or falls back to userspace.
+        let Ok((kernel, has_changed)) = maintained.await else { return true };
+        self.kernel = Some(kernel);
+        has_changed.unwrap_or_else(|error| {
+            debug!(error = chain(&error), "cannot check the state of eBPF forwarding");
+            true
+        })
+    }
+
+    async fn write(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, proxy: &BTreeSet<ExposedPort>) {
         let outgoing = outgoing_ports();
-        let is_ours = |port: &ExposedPort| open.contains(port) && !outgoing.contains(&port.number.get());
-        let ports: Vec<_> = tables.exposed.iter().filter(|(port, _)| is_ours(port)).collect();
-        if ports.is_empty() {
+        self.devices = routes::of_clients();
+        self.plan(tables, open, &outgoing);
+        let proxy_limits =
+            PortLimits { packets_per_second: None, connections_per_second: tables.http_connections_per_second };
+        let is_needed =
+            |port: &ExposedPort, limits: PortLimits| !outgoing.contains(&port.number.get()) || !limits.is_none();
+        let ports: Vec<_> = tables
+            .exposed
+            .iter()
+            .filter(|(port, exposed)| open.contains(*port) && is_needed(port, exposed.exposure.limits))
+            .collect();
+        let proxy: Vec<_> = proxy.difference(open).filter(|_| !proxy_limits.is_none()).collect();
+        if ports.is_empty() && proxy.is_empty() {
             return self.remove().await;
         }
         if self.kernel.is_none() && !self.begin(tables).await {
             return;
         }
-        // A PROXY header can be sent only on connections that pass through this process.
-        let direct = ports.iter().filter(|(port, _)| !tables.needs_proxy_header(**port));
-        let served: BTreeSet<&ServiceName> = direct.map(|(_, exposed)| &exposed.service).collect();
-        self.known.retain(|_, known| served.contains(&known.service));
-        let mut ready = BTreeMap::new();
-        for service in served {
-            let Some(upstream) = tables.services.get(service) else { continue };
-            for backend in &upstream.backends {
-                let Some(address) = backend.reach.address() else { continue };
-                ready.insert(backend.replica, backend.weight);
-                let is_known = |known: &KnownContainer| known.address == address && known.process.is_some_and(is_alive);
-                if !self.known.get(&backend.replica).is_some_and(is_known) {
-                    let process = self.process(backend.replica).await.ok().flatten();
-                    let known = KnownContainer {
-                        service: service.clone(),
-                        address,
-                        process,
-                        is_leaving: false,
-                        in_flight: Vec::new(),
-                    };
-                    self.known.insert(backend.replica, known);
-                }
+        self.update_containers(tables).await;
+        let mut exposed: Vec<Exposed> = proxy.into_iter().map(|port| limits_only(*port, proxy_limits)).collect();
+        for (port, target) in ports {
+            let mut entry = limits_only(*port, target.exposure.limits);
+            // A response to an outgoing connection may have this port and any source. The forwarder checks `from`.
+            if !outgoing.contains(&entry.port) {
+                entry.from = target.exposure.from.iter().copied().collect();
             }
+            let local = || self.backends(tables, &target.service, target.exposure.to.get());
+            exposed.push(match &self.plans[port] {
+                Forwarding::LocalFirst { nodes } => Exposed { backends: local(), nodes: nodes.clone(), ..entry },
+                Forwarding::LocalOnly { .. } => Exposed { backends: local(), ..entry },
+                Forwarding::Weighted { nodes } => {
+                    Exposed { backends: local(), nodes: nodes.clone(), spread: true, ..entry }
+                }
+                Forwarding::OpenConnectionsOnly { .. } => {
+                    let draining = local().into_iter().map(|backend| l4::Backend { draining: true, ..backend });
+                    Exposed { backends: draining.collect(), ..entry }
+                }
+                Forwarding::LimitsOnly { .. } => entry,
+            });
         }
-        for (replica, known) in &mut self.known {
-            known.is_leaving = !ready.contains_key(replica);
-        }
-        let backends = |service: &ServiceName, to: u16| {
-            let known_by = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
-            let of_service = self.known.iter().filter(|(_, known)| known.service == *service);
-            let backend = |(replica, known): (&ReplicaId, &KnownContainer)| l4::Backend {
-                id: replica.0,
-                // Replicas of an earlier revision may use a different port.
-                address: match known_by == Some(to) {
-                    true => known.address,
-                    false => SocketAddr::new(known.address.ip(), to),
-                },
-                weight: ready.get(replica).copied().unwrap_or(1),
-                draining: known.is_leaving,
-            };
-            of_service.map(backend).collect::<Vec<_>>()
-        };
-        // The source ports of this host's own connections could collide with those of relayed connections.
-        let may_send_on = *outgoing.start() >= l4::RELAY_PORTS.end || *outgoing.end() < l4::RELAY_PORTS.start;
-        let exposed = ports.iter().map(|(port, exposed)| Exposed {
-            port: port.number.get(),
-            protocol: protocol(port.transport),
-            from: exposed.exposure.from.iter().copied().collect(),
-            packets_per_second: exposed.exposure.limits.packets_per_second,
-            connections_per_second: exposed.exposure.limits.connections_per_second,
-            host_flows: true,
-            // The other node could not check whether the client is allowed.
-            nodes: match may_send_on && !tables.needs_proxy_header(**port) && exposed.exposure.from.is_empty() {
-                true => nodes(tables, exposed),
-                false => Vec::new(),
-            },
-            backends: match tables.needs_proxy_header(**port) {
-                true => Vec::new(),
-                false => backends(&exposed.service, exposed.exposure.to.get()),
-            },
-        });
-        let exposed: Vec<Exposed> = exposed.collect();
         // A node whose process is unreachable still relays clients.
         self.others.extend(tables.neighbours.values().map(|mesh| mesh.ip().to_canonical()));
         let neighbours = self.others.clone();
         let Some(mut kernel) = self.kernel.take() else { return };
-        let xdp = tables.xdp;
+        let (xdp, devices) = (tables.xdp, self.devices.clone());
         let applied = spawn_blocking(move || {
+            kernel.set_devices(devices);
             let mut apply = || kernel.set_xdp(xdp).and_then(|()| kernel.apply(&exposed, &neighbours));
             let applied = apply().or_else(|_| apply());
             (kernel, applied)
@@ -204,6 +268,9 @@ impl KernelForwarder {
                     debug!(id = container.id, why = container.why, "eBPF forwarding cannot reach a container");
                 }
                 self.report(kernel.summary());
+                let by_port = |path: l4::PortPath| Some((exposed_port(path.port, path.protocol)?, path));
+                self.paths = kernel.paths().into_iter().filter_map(by_port).collect();
+                self.failure = None;
                 self.kernel = Some(kernel);
             }
             // Stale tables would route clients to containers that are about to be stopped. The sockets serve all
@@ -223,6 +290,65 @@ impl KernelForwarder {
         // Count after draining containers stop receiving connections but before the tables are acknowledged, because a
         // replica without connections is then stopped.
         self.count(tables).await;
+    }
+
+    /// Plans each open port. A weighted plan that has failed is not tried again until it or its replicas change.
+    fn plan(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, outgoing: &RangeInclusive<u16>) {
+        let ports = tables.exposed.iter().filter(|(port, _)| open.contains(*port));
+        self.plans = ports.map(|(port, exposed)| (*port, Forwarding::plan(tables, *port, exposed, outgoing))).collect();
+        self.failed_plans.retain(|port, failed| {
+            self.plans.get(port) == Some(&failed.plan) && ready_replicas(tables, *port) == failed.replicas
+        });
+        for (port, failed) in &self.failed_plans {
+            self.plans.insert(*port, Forwarding::without_weights(&failed.cause));
+        }
+    }
+
+    /// Records the ready local containers that the kernel may forward to, and marks the others as draining.
+    async fn update_containers(&mut self, tables: &Tables) {
+        let forwarded = self.plans.iter().filter(|(_, plan)| !matches!(plan, Forwarding::LimitsOnly { .. }));
+        let served: BTreeSet<&ServiceName> =
+            forwarded.filter_map(|(port, _)| Some(&tables.exposed.get(port)?.service)).collect();
+        self.known.retain(|_, known| served.contains(&known.service));
+        let mut ready = BTreeMap::new();
+        for service in served {
+            let Some(upstream) = tables.services.get(service) else { continue };
+            for backend in &upstream.backends {
+                let Some(address) = backend.reach.address() else { continue };
+                ready.insert(backend.replica, backend.weight);
+                let is_known = |known: &KnownContainer| known.address == address && known.process.is_some_and(is_alive);
+                if !self.known.get(&backend.replica).is_some_and(is_known) {
+                    let process = self.process(backend.replica).await;
+                    // The container has exited since the tables were computed, and the search for its device would time out.
+                    if process == Ok(None) {
+                        self.known.remove(&backend.replica);
+                        continue;
+                    }
+                    let process = process.ok().flatten();
+                    self.known.insert(backend.replica, KnownContainer::new(service.clone(), address, process));
+                }
+            }
+        }
+        for (replica, known) in &mut self.known {
+            known.is_leaving = !ready.contains_key(replica);
+            known.weight = ready.get(replica).copied().unwrap_or(1);
+        }
+    }
+
+    /// The local containers of a service, at the port `to`.
+    fn backends(&self, tables: &Tables, service: &ServiceName, to: u16) -> Vec<l4::Backend> {
+        let known_by = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
+        let backend = |(replica, known): (&ReplicaId, &KnownContainer)| l4::Backend {
+            id: replica.0,
+            // Replicas of an earlier revision may use a different port.
+            address: match known_by == Some(to) && known.address.port() != 0 {
+                true => known.address,
+                false => SocketAddr::new(known.address.ip(), to),
+            },
+            weight: known.weight,
+            draining: known.is_leaving,
+        };
+        self.known.iter().filter(|(_, known)| known.service == *service).map(backend).collect()
     }
 
     /// Checks whether draining containers still have connections. Returns true if one is gone and the tables should be
@@ -253,7 +379,8 @@ impl KernelForwarder {
             known.process = Some(process);
             let exposed = tables.exposed.values().filter(|exposed| exposed.service == known.service);
             let ports = exposed.map(|exposed| exposed.exposure.to.get()).chain([known.address.port()]).collect();
-            let connections = connections_from_outside(process, &ports);
+            let connections =
+                connections_from_outside(process, &ports, tables.overlay.as_ref().map(|overlay| overlay.range));
             known.in_flight.truncate(connections);
             while known.in_flight.len() < connections {
                 known.in_flight.push(self.services.board(replica));
@@ -270,7 +397,7 @@ impl KernelForwarder {
 
     /// Starts eBPF forwarding, or resumes from the state that an earlier process left.
     async fn begin(&mut self, tables: &Tables) -> bool {
-        let devices = routes::of_clients();
+        let devices = self.devices.clone();
         // Other nodes recognise this node's relayed connections by these addresses.
         let addresses = self.mesh.advertised().map(|mesh| mesh.ip().to_canonical()).into_iter().collect();
         let config = l4::Config { pins: self.pins.clone(), devices, addresses, xdp: tables.xdp };
@@ -294,8 +421,7 @@ impl KernelForwarder {
         for (id, address, of, port) in kernel.containers() {
             let is_it = |exposed: &ExposedPort| (exposed.number.get(), protocol(exposed.transport)) == (port, of);
             if let Some((_, exposed)) = tables.exposed.iter().find(|(exposed, _)| is_it(exposed)) {
-                let service = exposed.service.clone();
-                let known = KnownContainer { service, address, process: None, is_leaving: true, in_flight: Vec::new() };
+                let known = KnownContainer::new(exposed.service.clone(), address, None);
                 self.known.entry(ReplicaId(id)).or_insert(known);
             }
         }
@@ -308,6 +434,7 @@ impl KernelForwarder {
         let before = self.told.take();
         self.remove().await;
         self.told = before;
+        self.failure = Some(why.to_owned());
         self.report(format!("forwards connections in userspace: {why}"));
     }
 
@@ -322,17 +449,38 @@ impl KernelForwarder {
     /// Removes all eBPF state from the kernel, including any left by an earlier process.
     async fn remove(&mut self) {
         self.known.clear();
+        self.paths.clear();
         self.told = None;
+        self.failure = None;
         take_out(self.kernel.take(), self.pins.clone(), Kernel::remove).await;
     }
 }
 
-fn exposed_port(counters: &l4::Counters) -> Option<ExposedPort> {
-    let transport = match counters.protocol {
+fn ready_replicas(tables: &Tables, port: ExposedPort) -> Vec<ReplicaId> {
+    let upstream = tables.exposed.get(&port).and_then(|exposed| tables.services.get(&exposed.service));
+    upstream.into_iter().flat_map(|upstream| &upstream.backends).map(|backend| backend.replica).collect()
+}
+
+/// A port without backends. The kernel passes the packets that are within its limits to the host.
+fn limits_only(port: ExposedPort, limits: PortLimits) -> Exposed {
+    Exposed {
+        port: port.number.get(),
+        protocol: protocol(port.transport),
+        from: Vec::new(),
+        packets_per_second: limits.packets_per_second,
+        connections_per_second: limits.connections_per_second,
+        spread: false,
+        backends: Vec::new(),
+        nodes: Vec::new(),
+    }
+}
+
+fn exposed_port(number: u16, protocol: Protocol) -> Option<ExposedPort> {
+    let transport = match protocol {
         Protocol::Tcp => Transport::Tcp,
         Protocol::Udp => Transport::Udp,
     };
-    Some(ExposedPort { number: counters.port.try_into().ok()?, transport })
+    Some(ExposedPort { number: number.try_into().ok()?, transport })
 }
 
 fn counted(counters: &l4::Counters) -> PortTraffic {
@@ -347,23 +495,6 @@ fn counted(counters: &l4::Counters) -> PortTraffic {
     PortTraffic { connections, packets, bytes, drops: drops.collect(), ..PortTraffic::default() }
 }
 
-/// The other nodes that have ready replicas, each with the total weight of those replicas.
-fn nodes(tables: &Tables, exposed: &route::Exposed) -> Vec<l4::Node> {
-    let mut weights: BTreeMap<NodeId, u16> = BTreeMap::new();
-    let upstream = tables.services.get(&exposed.service);
-    for backend in upstream.iter().flat_map(|upstream| &upstream.backends) {
-        if let Reach::Via(node) = backend.reach {
-            let weight = weights.entry(node).or_default();
-            *weight = weight.saturating_add(backend.weight);
-        }
-    }
-    let node = |(id, weight): (NodeId, u16)| {
-        let address = tables.neighbours.get(&id)?.ip().to_canonical();
-        Some(l4::Node { id: id.0, address, weight })
-    };
-    weights.into_iter().filter(|(id, _)| !exposed.closed_on.contains(id)).filter_map(node).collect()
-}
-
 fn protocol(transport: Transport) -> Protocol {
     match transport {
         Transport::Tcp => Protocol::Tcp,
@@ -375,8 +506,7 @@ fn is_alive(process: u32) -> bool {
     Path::new("/proc").join(process.to_string()).exists()
 }
 
-/// The source ports of outgoing connections from this node and its containers. A response to one looks like a client's
-/// packet, so eBPF leaves exposed ports in this range to the sockets.
+/// The source ports of outgoing connections from this node and its containers.
 fn outgoing_ports() -> RangeInclusive<u16> {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let mut ends = range.split_ascii_whitespace().map(str::parse);
@@ -387,11 +517,12 @@ fn outgoing_ports() -> RangeInclusive<u16> {
 }
 
 /// Counts the connections to these ports in a process's network namespace from outside its networks, which are those
-/// forwarded by eBPF. All others come from containers in the same network, or were opened by Orca and are counted where
-/// they are forwarded.
-fn connections_from_outside(process: u32, ports: &BTreeSet<u16>) -> usize {
+/// forwarded by eBPF. All others come from containers in the same network or in the `overlay` range, or were opened by
+/// Orca, and are counted elsewhere.
+fn connections_from_outside(process: u32, ports: &BTreeSet<u16>, overlay: Option<Ipv4Net>) -> usize {
     let read = |table: &str| fs::read_to_string(format!("/proc/{process}/net/{table}")).unwrap_or_default();
-    let near: Vec<IpNet> = routes::connected(&read("route"));
+    let mut near = routes::connected(&read("route"));
+    near.extend(overlay.map(IpNet::V4));
     let is_far = |address: IpAddr| {
         let address = address.to_canonical();
         !address.is_loopback() && !near.iter().any(|network| network.contains(&address))

@@ -6,6 +6,7 @@ use std::{fs, io};
 
 use orca_dataplane::l4::Kernel;
 use orca_dataplane::l4::direct::Direct;
+use orca_dataplane::tunnel::Tunnel;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
@@ -44,9 +45,19 @@ impl EbpfSwitch {
         pins.into()
     }
 
+    /// The pins of the tunnel between nodes.
+    pub fn pins_of_tunnel(&self) -> PathBuf {
+        let mut pins = self.pins().into_os_string();
+        pins.push("-tunnel");
+        pins.into()
+    }
+
     /// Whether this directory belongs, or belonged, to a node.
     pub fn has_node(&self) -> bool {
-        self.directory.exists() || self.pins().exists() || self.pins_of_containers().exists()
+        self.directory.exists()
+            || self.pins().exists()
+            || self.pins_of_containers().exists()
+            || self.pins_of_tunnel().exists()
     }
 
     pub fn is_off(&self) -> bool {
@@ -72,6 +83,7 @@ impl EbpfSwitch {
     /// Removes all of the node's eBPF state from the kernel, whether or not its server is running.
     pub fn clear(&self) -> io::Result<()> {
         Direct::remove(&self.pins_of_containers())?;
+        Tunnel::remove(&self.pins_of_tunnel())?;
         Kernel::remove(&self.pins())
     }
 }

@@ -1,9 +1,9 @@
-//! UDP forwarding. Datagrams from one address and port form a flow to one replica. When that replica leaves the tables,
-//! the next datagram goes to another.
+//! UDP forwarding. Datagrams with the same source and destination form a flow to one replica. The flow stays there when
+//! replicas are added. When its replica leaves the tables, the next datagram goes to another.
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -29,20 +29,20 @@ const WAITING_MAX: usize = 64;
 const DATAGRAM_MAX: usize = 65_535;
 
 type Datagram = Vec<u8>;
-/// The flows by client address, with the time of their last datagram.
-type Flows = HashMap<SocketAddr, (mpsc::Sender<Datagram>, Instant)>;
+/// The flows by source and destination, with the time of their last datagram.
+type Flows = HashMap<(SocketAddr, SocketAddr), (mpsc::Sender<Datagram>, Instant)>;
 
 impl Forwarder {
     /// Receives datagrams for as long as it is polled.
     pub async fn datagrams(self, socket: Datagrams) {
         let socket = Arc::new(socket);
-        let mut by_destination: HashMap<Option<SocketAddr>, Flows> = HashMap::new();
+        let mut by_destination: HashMap<Option<IpAddr>, Flows> = HashMap::new();
         loop {
             match socket.receive().await {
                 Ok(received) => {
                     for one in received {
                         // One socket receives for all services. The clients of one must not evict those of another.
-                        let destination = matches!(self.door, Ingress::Name(_)).then_some(one.to);
+                        let destination = matches!(self.door, Ingress::Name(_)).then_some(one.to.ip());
                         if !by_destination.contains_key(&destination) {
                             by_destination.retain(|_, known| known.values().any(|(sender, _)| !sender.is_closed()));
                         }
@@ -59,8 +59,11 @@ impl Forwarder {
 
     fn take(&self, received: Received, socket: &Arc<Datagrams>, conversations: &mut Flows) {
         let Received { datagram, from, to } = received;
+        if self.client_limits(from).is_some_and(|limits| !limits.admits_packet()) {
+            return;
+        }
         let now = Instant::now();
-        let datagram = match conversations.get_mut(&from) {
+        let datagram = match conversations.get_mut(&(from, to)) {
             Some((known, last)) => {
                 *last = now;
                 match known.try_send(datagram) {
@@ -75,14 +78,14 @@ impl Forwarder {
         }
         // Many clients send one request and never reuse the port, so the longest-idle flow is probably one of those.
         if conversations.len() >= CONVERSATIONS_MAX
-            && let Some(oldest) = conversations.iter().min_by_key(|(_, (_, last))| *last).map(|(from, _)| *from)
+            && let Some(oldest) = conversations.iter().min_by_key(|(_, (_, last))| *last).map(|(ends, _)| *ends)
         {
             conversations.remove(&oldest);
         }
         let (sender, received) = mpsc::channel(WAITING_MAX);
         // The queue is empty, so this cannot fail.
         let _ = sender.try_send(datagram);
-        conversations.insert(from, (sender, now));
+        conversations.insert((from, to), (sender, now));
         let (socket, forward) = (Arc::clone(socket), self.clone());
         tokio::spawn(async move {
             if let Some(led) = forward.admit(from, to).await {
@@ -140,15 +143,15 @@ impl Flow {
     async fn here(&mut self, address: SocketAddr, first: Datagram, passage: &SelectedReplica) -> io::Result<FlowEnd> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
         socket.connect(address).await?;
-        socket.send(&first).await?;
+        ignore_too_large(socket.send(&first).await)?;
         loop {
             tokio::select! {
                 datagram = self.received.recv() => match datagram {
                     Some(datagram) if self.has_left(passage) => return Ok(FlowEnd::Moved(datagram)),
-                    Some(datagram) => _ = socket.send(&datagram).await?,
+                    Some(datagram) => ignore_too_large(socket.send(&datagram).await)?,
                     None => return Ok(FlowEnd::Over),
                 },
-                answer = receive(&socket) => self.socket.send(&answer?, self.from, self.to).await?,
+                answer = receive(&socket) => ignore_too_large(self.socket.send(&answer?, self.from, self.to).await)?,
                 () = tokio::time::sleep(IDLE_MAX) => return Ok(FlowEnd::Over),
             }
         }
@@ -169,7 +172,7 @@ impl Flow {
                 let mut answer = vec![0; reader.read_u16().await?.into()];
                 reader.read_exact(&mut answer).await?;
                 heard.store(true, Ordering::Relaxed);
-                socket.send(&answer, from, to).await?;
+                ignore_too_large(socket.send(&answer, from, to).await)?;
             }
         };
         let questions = async {
@@ -194,6 +197,14 @@ impl Flow {
         let has_changed = self.tables.has_changed().unwrap_or_default();
         self.tables.mark_unchanged();
         has_changed && !passage.still_leads_there()
+    }
+}
+
+/// The largest IPv6 datagrams do not fit into IPv4. Such a datagram is lost, but its flow stays with the replica.
+fn ignore_too_large<T>(sent: io::Result<T>) -> io::Result<()> {
+    match sent {
+        Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => Ok(()),
+        sent => sent.map(drop),
     }
 }
 

@@ -1,7 +1,8 @@
 use orca_dataplane::mesh::{Connecting, MeshConnector};
 use orca_dataplane::{Config, DataPlane, NoModules};
-use orca_model::id::{NodeId, ReplicaId};
-use orca_model::route::{Reach, Upstream};
+use orca_model::id::{Label, NodeId, ReplicaId};
+use orca_model::network::SERVICE_CIDR;
+use orca_model::route::{Endpoint, Reach, Upstream};
 
 use super::*;
 use crate::testing::upstream;
@@ -36,13 +37,16 @@ async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_lat
     };
     dataplane.apply(tables(&[])).await;
     let forward = Forwarder {
-        door: Ingress::Port(ExposedPort { number: 5432.try_into().unwrap(), transport: Transport::Tcp }),
+        door: Ingress::Port(
+            ExposedPort { number: 5432.try_into().unwrap(), transport: Transport::Tcp },
+            Arc::default(),
+        ),
         services: dataplane.services(),
         tables: watch::channel(tables(&[])).1,
         forwarded: ForwardedConnections::default(),
         count: Arc::default(),
     };
-    let led = ForwardTarget { service: service.clone(), port: None, is_announced: false };
+    let led = ForwardTarget { service: service.clone(), port: None, is_announced: false, is_relayed: false };
     let mut reaching = Box::pin(forward.reach(&led, Channel::Stream));
     assert!(futures_util::FutureExt::now_or_never(&mut reaching).is_none(), "it is held");
     dataplane.apply(tables(&[Reach::Via(NodeId(2))])).await;
@@ -54,14 +58,84 @@ async fn a_connection_without_a_replica_is_counted() {
     let config = Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Config::default() };
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
     let forward = Forwarder {
-        door: Ingress::Port(ExposedPort { number: 5432.try_into().unwrap(), transport: Transport::Tcp }),
+        door: Ingress::Port(
+            ExposedPort { number: 5432.try_into().unwrap(), transport: Transport::Tcp },
+            Arc::default(),
+        ),
         services: dataplane.services(),
         tables: watch::channel(Arc::default()).1,
         forwarded: ForwardedConnections::default(),
         count: Arc::default(),
     };
-    let target = ForwardTarget { service: "shop/db".parse().unwrap(), port: None, is_announced: false };
+    let target =
+        ForwardTarget { service: "shop/db".parse().unwrap(), port: None, is_announced: false, is_relayed: false };
     assert!(forward.reach(&target, Channel::Stream).await.is_none());
     let failed = Observation::ConnectionByPort(target.service, ConnectResult::NoReplica);
     assert_eq!(dataplane.take_observations().count(&failed), 1);
+}
+
+/// A forwarder for service names in front of `shop/db`, which is `internal` and declares port 5432.
+async fn by_name(reach: Reach, routed: Option<SocketAddr>) -> (DataPlane, Forwarder) {
+    let config = Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Config::default() };
+    let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+    let mut db =
+        upstream(Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(5432), internal: true }, &[reach]);
+    Arc::make_mut(&mut db).backends[0].routed = routed;
+    let services = [("shop/db".parse().unwrap(), db)].into();
+    let tables = Arc::new(Tables { services, service_cidr: Some(SERVICE_CIDR), ..Tables::default() });
+    dataplane.apply(Arc::clone(&tables)).await;
+    let networks = [("shop", "172.30.0.0/24"), ("blog", "172.31.0.0/24")];
+    let networks = networks.map(|(project, network)| (Label::new(project).unwrap(), network.parse().unwrap()));
+    let forward = Forwarder {
+        door: Ingress::Name(Arc::new(Callers::of_networks(networks.into()))),
+        services: dataplane.services(),
+        tables: watch::channel(tables).1,
+        forwarded: ForwardedConnections::default(),
+        count: Arc::default(),
+    };
+    (dataplane, forward)
+}
+
+fn at_port(port: u16) -> ForwardTarget {
+    ForwardTarget { service: "shop/db".parse().unwrap(), port: Some(port), is_announced: false, is_relayed: false }
+}
+
+#[tokio::test]
+async fn only_its_own_project_reaches_the_undeclared_ports_of_a_service() {
+    let (_dataplane, forward) = by_name(Reach::Via(NodeId(2)), None).await;
+    let (shop, blog, host) = ([172, 30, 0, 2], [172, 31, 0, 2], [127, 0, 0, 1]);
+    for (from, port, expected) in [
+        (shop, 5432, Some(None)),
+        (shop, 9187, Some(Some(9187))),
+        (blog, 5432, Some(None)),
+        (blog, 9187, None),
+        (host, 5432, Some(None)),
+        (host, 9187, None),
+    ] {
+        let target = forward.admit(SocketAddr::from((from, 40_000)), SocketAddr::from(([10, 212, 0, 16], port))).await;
+        assert_eq!(target.map(|target| target.port), expected, "{from:?} to port {port}");
+    }
+}
+
+#[tokio::test]
+async fn a_routed_replica_is_reached_without_the_mesh() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (_dataplane, forward) = by_name(Reach::Via(NodeId(2)), Some(SocketAddr::new(address.ip(), 5432))).await;
+    let target = at_port(address.port());
+    assert!(matches!(forward.reach(&target, Channel::Stream).await, Some(NextHop::There(..))));
+    assert!(matches!(forward.reach(&target, Channel::Datagrams).await, Some(NextHop::Here(to, _)) if to == address));
+}
+
+#[tokio::test]
+async fn a_closed_undeclared_port_is_not_reported_as_a_failure() {
+    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let (dataplane, forward) = by_name(Reach::Here(closed), None).await;
+    let undeclared = at_port(closed.port());
+    let declared = ForwardTarget { port: None, ..at_port(0) };
+    let refused = Observation::ConnectionByName(declared.service.clone(), ConnectResult::Refused);
+    for (target, count) in [(undeclared, 0), (declared, 1)] {
+        assert!(forward.reach(&target, Channel::Stream).await.is_none());
+        assert_eq!(dataplane.take_observations().count(&refused), count);
+    }
 }

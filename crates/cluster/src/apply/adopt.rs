@@ -8,6 +8,7 @@ use orca_model::command::{Announcement, Detail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::human::count;
 use orca_model::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::network::overlay::WireguardKey;
 use orca_model::report::traffic::TrafficBaseline;
 use orca_model::route::RouteKey;
 use orca_model::state::{
@@ -84,6 +85,7 @@ impl Change<'_> {
             Step::ForgetPreview { project } => self.forget_preview(&project),
             Step::Bury { node } => self.bury(node),
             Step::Revive { node } => self.revive(node),
+            Step::SetTunnelKey { node, key } => self.set_tunnel_key(node, key),
             Step::Remove { node } => self.remove_node(node).ok().map(|_| ()),
         }
     }
@@ -440,6 +442,12 @@ impl Change<'_> {
         record.dead = false;
         let text = format!("{} is reachable again", record.name);
         self.say(EventKind::NodeAlive, None, text);
+        Some(())
+    }
+
+    fn set_tunnel_key(&mut self, node: NodeId, key: WireguardKey) -> Option<()> {
+        self.state.nodes.get(&node)?;
+        self.state.overlay.keys.insert(node, key);
         Some(())
     }
 

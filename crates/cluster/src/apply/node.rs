@@ -116,6 +116,7 @@ pub fn bootstrap_again(state: &mut State, id: NodeId, node: NewNode, now: Timest
     state.unpin_local_images();
     // A version 1 state has no volume records, without which services would start empty.
     super::version::raise_to_newest(state);
+    state.allocate_overlay();
     state.lose_volumes(now);
     // All backups are in the currently configured repository, which must exist for this node.
     let written = state.backups.written.pop_first();

@@ -12,7 +12,7 @@ use super::Change;
 /// once, on every server, and only when no node needs the old form. Like every command, it never changes once released.
 type Migration = (ClusterVersion, fn(&mut State));
 
-/// In ascending order.
+/// In ascending order. Blocks and project indexes need no entry: [`State::allocate_overlay`] follows every change.
 const MIGRATIONS: &[Migration] =
     &[(ClusterVersion::V2, super::record::adopt_homes), (ClusterVersion::V2, State::keep_deployed_previews)];
 

@@ -37,6 +37,19 @@ fn upstream(seconds: u64) -> Upstream {
     }
 }
 
+fn overlay(vni: u32) -> Overlay {
+    let block = "10.224.0.0/16".parse().unwrap();
+    Overlay {
+        kind: TunnelKind::Wireguard,
+        port: 1,
+        vni,
+        range: CONTAINER_CIDR,
+        block,
+        projects: [("app".parse().unwrap(), 1)].into(),
+        peers: [(NodeId(2), TunnelPeer { block, key: Some(WireguardKey([2; 32])) })].into(),
+    }
+}
+
 fn desired() -> impl Strategy<Value = DesiredState> {
     let name = |service: u8| -> ServiceName { format!("app/s{service}").parse().unwrap() };
     let small = || btree_map(0..5u8, 0..3u8, 0..5);
@@ -64,6 +77,9 @@ fn desired() -> impl Strategy<Value = DesiredState> {
                     .map(|(id, port)| (NodeId(u64::from(*id)), ([10, 0, 0, *id], u16::from(*port)).into()))
                     .collect(),
                 service_cidr: Ipv4Net::new([10, (tables % 3) as u8, 0, 0].into(), 16).ok(),
+                overlay: (tables % 3 > 0).then(|| Arc::new(overlay((tables % 3) as u32))),
+                aliases: secrets.iter().map(|(alias, service)| (name(*alias), name(*service))).collect(),
+                http_connections_per_second: (count % 3 > 0).then_some((count % 3) as u32),
                 xdp: XdpMode::ALL[secrets.len() % 3],
                 exposed: (secrets.iter())
                     .filter_map(|(at, value)| {
@@ -127,6 +143,7 @@ use orca_model::certificate::KeyName;
 use orca_model::desired::delta::DesiredStateDelta;
 use orca_model::desired::{DesiredReplica, DesiredState, LogDestinations};
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
+use orca_model::network::overlay::{CONTAINER_CIDR, Overlay, TunnelKind, TunnelPeer, WireguardKey};
 use orca_model::network::xdp::XdpMode;
 use orca_model::route::{Certificates, Exposed, RouteKey, Tables, Upstream};
 use orca_model::secret::Sealed;

@@ -37,7 +37,17 @@ pub(super) fn desired_state_bytes(state: &State) -> u64 {
         let replicas = replicas.remove(name).unwrap_or_default();
         service_bytes(name, deployed, replicas, held.remove(name).unwrap_or_default())
     });
-    services.sum::<u64>() + certificate_bytes(state)
+    services.sum::<u64>() + certificate_bytes(state) + overlay_bytes(state)
+}
+
+/// The maximum size of one tunnel peer, and of the overlay's fixed fields.
+const PEER_BYTES: u64 = 256;
+
+fn overlay_bytes(state: &State) -> u64 {
+    match state.overlay.blocks.len() as u64 {
+        0 => 0,
+        nodes => nodes * PEER_BYTES + json_bytes(&state.overlay.projects),
+    }
 }
 
 /// The maximum size of one host's certificate apart from its chain: line breaks (two characters each in JSON), the key,
@@ -106,7 +116,9 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
     };
     let exposed = kept.iter().flat_map(|record| &record.spec.expose);
     let exposed = exposed.map(|(port, exposure)| json_bytes(&(port, Exposed::new(name.clone(), exposure.clone()))));
-    bytes + routes.sum::<u64>() + exposed.sum::<u64>() + json_bytes(&(name, upstream))
+    let aliases = kept.iter().flat_map(|record| &record.spec.aliases);
+    let aliases = aliases.map(|alias| json_bytes(&(ServiceName::new(name.project.clone(), alias.clone()), name)));
+    bytes + aliases.sum::<u64>() + routes.sum::<u64>() + exposed.sum::<u64>() + json_bytes(&(name, upstream))
 }
 
 /// A global secret may later be overridden by a project secret, which has the longer name.
@@ -143,6 +155,8 @@ fn replica_bytes(name: &ServiceName, deployed: &Deployed, template: Revision, ke
         replica: ReplicaId(u64::MAX),
         revision: Revision(u64::MAX),
         reach: Reach::Here(SocketAddr::V6(address)),
+        // A remote replica with its routed IPv4 address is shorter than this local one.
+        routed: None,
         weight: u16::MAX,
         protocol: Protocol::H2c,
     };

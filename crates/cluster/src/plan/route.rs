@@ -25,15 +25,17 @@
 //!    until the new service is ready. A catch-all route of another project never serves a named host.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::command::step::Step;
 use orca_model::id::{NodeId, Revision, ServiceName};
+use orca_model::network::overlay;
 use orca_model::route::{
     Absence, Backend, Certificates, Endpoint, Exposed, Reach, Rewrite, RouteKey, Tables, Upstream,
 };
-use orca_model::spec::{ExposedPort, Route, Strategy};
+use orca_model::spec::{ExposedPort, Route, Service, Strategy};
 use orca_model::state::{Deployed, Direction, Placement, PlacementState, State};
 use orca_model::version::ClusterVersion;
 use orca_model::{certificate, network};
@@ -58,7 +60,35 @@ pub fn tables(view: View<'_>) -> Tables {
     let service_cidr = Some(view.state.settings.service_cidr());
     let exposed = exposed(view);
     let xdp = view.state.settings.xdp;
-    Tables { number, generation, routes, services, certificates, neighbours, service_cidr, xdp, exposed }
+    Tables {
+        number,
+        generation,
+        routes,
+        services,
+        certificates,
+        neighbours,
+        service_cidr,
+        xdp,
+        exposed,
+        overlay: None,
+        aliases: aliases(view.state),
+        http_connections_per_second: view.state.settings.connections_per_second,
+    }
+}
+
+/// The service that each alias names. A rollback can restore an alias that was taken in the meantime: the name of a
+/// service then has precedence, followed by the alias of the first service.
+fn aliases(state: &State) -> BTreeMap<ServiceName, ServiceName> {
+    let mut aliases = BTreeMap::new();
+    for (name, deployed) in state.services.iter().filter(|(_, deployed)| deployed.removal.is_none()) {
+        for alias in &deployed.spec().aliases {
+            let alias = ServiceName::new(name.project.clone(), alias.clone());
+            if !state.services.contains_key(&alias) {
+                aliases.entry(alias).or_insert_with(|| name.clone());
+            }
+        }
+    }
+    aliases
 }
 
 /// The target of each exposed port. A service being removed keeps its ports until another service claims them.
@@ -104,6 +134,7 @@ pub fn tables_of(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
             if backend.reach == Reach::Via(node) {
                 let address = view.inventory.replica(node, backend.replica).and_then(|report| report.address);
                 backend.reach = address.map_or(Reach::Module, Reach::Here);
+                backend.routed = None;
             }
         }
     }
@@ -111,6 +142,7 @@ pub fn tables_of(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
         view.state.nodes.iter().filter(|(id, other)| **id != node && (!other.dead || stays_in_mesh(view, **id)));
     let mesh = |id: NodeId| Some((id, view.inventory.observed(id)?.facts.mesh?));
     own.neighbours = others.filter_map(|(id, _)| mesh(*id)).collect();
+    own.overlay = view.state.overlay_of(node).map(Arc::new);
     own
 }
 
@@ -329,6 +361,29 @@ fn is_measured(deployed: &Deployed) -> bool {
         && deployed.settled_record().is_some_and(|settled| settled.template != deployed.template())
 }
 
+/// Whether the replicas of a service without a port are listed, with port 0, so that its name works on every node. They
+/// are not while a port is being added or removed, because routes and exposed ports could then lead to them.
+fn lists_portless(state: &State, name: &ServiceName, deployed: &Deployed) -> bool {
+    let has_port = |spec: &Service| spec.is_module() || spec.listens_on().is_some();
+    if state.version < ClusterVersion::V2 || has_port(deployed.spec()) {
+        return false;
+    }
+    let serves_port = state.placements_of(name).any(|(_, placement)| {
+        let record = deployed.revisions.get(&placement.revision);
+        placement.state == PlacementState::Serve && record.is_some_and(|record| has_port(&record.spec))
+    });
+    let has_route = deployed.settled_record().is_some_and(|record| !record.spec.routes.is_empty())
+        || state.routes.values().any(|holder| holder == name);
+    !serves_port && !has_route
+}
+
+/// Whether a container's address is in its node's subnet of its project, and therefore unique in the cluster.
+fn is_routed(state: &State, placement: &Placement, address: SocketAddr) -> bool {
+    let IpAddr::V4(ip) = address.ip() else { return false };
+    let own = state.overlay.blocks.get(&placement.node).zip(state.overlay.projects.get(&placement.service.project));
+    own.is_some_and(|(block, index)| overlay::subnet(*block, *index).contains(&ip))
+}
+
 /// A service's entry in the tables, without its replicas on the `hidden` nodes.
 fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, hidden: &[NodeId]) -> Upstream {
     let spec = deployed.spec();
@@ -339,19 +394,22 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, hidden: &[N
     let mut old = Vec::new();
     let mut new = Vec::new();
     let mut placed = false;
+    let lists_portless = lists_portless(view.state, name, deployed);
     for (replica, placement) in view.state.placements_of(name) {
         if placement.state != PlacementState::Serve {
             continue;
         }
         placed = true;
         let Some(report) = view.serving_report(replica, placement) else { continue };
-        let reachable = is_module(placement.revision) || report.address.is_some();
+        let address = if lists_portless { report.address } else { report.service_address() };
+        let reachable = is_module(placement.revision) || address.is_some();
         if !reachable || hidden.contains(&placement.node) {
             continue;
         }
         let Placement { revision, node, .. } = *placement;
         let protocol = deployed.record_for(revision).map_or(spec.edge.protocol, |record| record.spec.edge.protocol);
-        let backend = Backend { replica, revision, reach: Reach::Via(node), weight: 1, protocol };
+        let routed = address.filter(|address| is_routed(view.state, placement, *address));
+        let backend = Backend { replica, revision, reach: Reach::Via(node), routed, weight: 1, protocol };
         if placement.revision == template { new.push(backend) } else { old.push(backend) }
     }
     if let Some(rollout) = &deployed.rollout {
@@ -471,6 +529,7 @@ mod tests {
     use orca_model::command::{Applied, Command, Entry, NewNode};
     use orca_model::event::Actor;
     use orca_model::id::ReplicaId;
+    use orca_model::network::overlay::WireguardKey;
     use orca_model::report::replica::{Observed, Phase, ReplicaReport};
     use orca_model::secret::{Opaque, SealingPublicKey};
     use orca_model::spec::Protocol;
@@ -482,12 +541,14 @@ mod tests {
     use crate::inventory::Inventory;
 
     const NODE: NodeId = NodeId(1);
+    const OTHER: NodeId = NodeId(2);
     const NOW: Timestamp = Timestamp(1_000_000);
 
     #[derive(Default)]
     struct World {
         state: State,
         ready: BTreeMap<ReplicaId, Arc<ReplicaReport>>,
+        key: Option<WireguardKey>,
     }
 
     impl World {
@@ -531,11 +592,38 @@ mod tests {
         }
 
         fn tables(&self) -> Tables {
+            self.with_view(tables)
+        }
+
+        fn tables_of(&self, node: NodeId) -> Tables {
+            self.with_view(|view| tables_of(view, &tables(view), node))
+        }
+
+        fn with_view<T>(&self, read: impl FnOnce(View<'_>) -> T) -> T {
             let mut inventory = Inventory::new(NOW);
-            inventory.record(NODE, Observed { at: NOW, replicas: self.ready.clone(), ..Observed::default() }, NOW);
+            let mut report = Observed { at: NOW, replicas: self.ready.clone(), ..Observed::default() };
+            report.facts.network.key = self.key;
+            inventory.record(NODE, report, NOW);
             let (sent, recent) = Default::default();
-            let view = View { state: &self.state, inventory: &inventory, sent: &sent, recent: &recent, now: NOW };
-            tables(view)
+            read(View { state: &self.state, inventory: &inventory, sent: &sent, recent: &recent, now: NOW })
+        }
+
+        /// A cluster of version 2 with a second node, which has no replicas.
+        fn of_two() -> World {
+            let mut world = World::new();
+            world.state.version = ClusterVersion::V2;
+            world.apply(Command::Admit(NewNode::server("two", "two:1", SealingPublicKey(Opaque(vec![])))));
+            world
+        }
+
+        /// Serves `shop/web` with a new replica at this address.
+        fn serve_at(&mut self, address: &str) {
+            self.serve("shop/web");
+            Arc::make_mut(self.ready.values_mut().next_back().unwrap()).address = address.parse().ok();
+        }
+
+        fn backends(&self, node: NodeId) -> Vec<Backend> {
+            self.tables_of(node).services[&"shop/web".parse().unwrap()].backends.clone()
         }
     }
 
@@ -548,6 +636,85 @@ mod tests {
 
     fn pairs(all: &[(&str, &str)]) -> Vec<(String, String)> {
         all.iter().map(|(route, name)| ((*route).to_owned(), (*name).to_owned())).collect()
+    }
+
+    #[test]
+    fn other_nodes_get_a_replicas_address_only_if_it_is_in_its_subnet() {
+        let mut world = World::of_two();
+        world.deploy("shop", "");
+        // Its own subnet, Docker's, that of another project, and that of another node.
+        for address in ["10.224.1.2:80", "172.18.0.2:80", "10.224.2.2:80", "10.225.1.2:80"] {
+            world.serve_at(address);
+        }
+        let routed = |node| world.backends(node).iter().map(|backend| backend.routed).collect::<Vec<_>>();
+        assert_eq!(routed(OTHER), ["10.224.1.2:80".parse().ok(), None, None, None]);
+        assert_eq!(routed(NODE), [None; 4]);
+    }
+
+    #[test]
+    fn replicas_without_a_port_are_listed_unless_a_port_or_route_could_lead_to_them() {
+        let mut world = World::of_two();
+        world.apply(Command::PutServices(put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")));
+        world.serve_at("10.224.1.2:0");
+        let address = "10.224.1.2:0".parse().unwrap();
+        assert_eq!(world.backends(NODE)[0].reach, Reach::Here(address));
+        assert_eq!(world.backends(OTHER)[0].routed, Some(address));
+        let Endpoint { address, port, .. } = world.tables().services[&"shop/web".parse().unwrap()].endpoint;
+        assert_eq!((address.is_some(), port), (true, None));
+
+        world.state.version = ClusterVersion::V1;
+        assert!(world.backends(OTHER).is_empty(), "an older node would connect to port 0");
+        world.state.version = ClusterVersion::V2;
+        world.state.routes.insert(RouteKey::try_from("a.test/".to_owned()).unwrap(), "shop/web".parse().unwrap());
+        assert!(world.backends(OTHER).is_empty(), "it still holds a route");
+        world.state.routes.clear();
+        world.deploy("shop", "domain = \"a.test\"");
+        assert!(world.backends(OTHER).is_empty(), "it is getting a port");
+    }
+
+    #[test]
+    fn every_node_has_the_canary_weights_of_all_replicas_behind_an_exposed_port() {
+        const KEYS: &str =
+            "domain = \"a.test\"\nexpose = [\"9001/tcp\"]\ndeploy = { strategy = \"canary\", canary_weight = 20 }";
+        let mut world = World::of_two();
+        world.deploy("shop", KEYS);
+        world.serve("shop/web");
+        world.serve("shop/web");
+        world.deploy("shop", &format!("{KEYS}\nenv = {{ V = \"2\" }}"));
+        let name: ServiceName = "shop/web".parse().unwrap();
+        let before = world.state.services[&name].clone();
+        world.serve("shop/web");
+        // `serve` has also finished the rollout.
+        world.state.services.insert(name, before);
+        for node in [NODE, OTHER] {
+            assert_eq!(world.backends(node).iter().map(|backend| backend.weight).collect::<Vec<_>>(), [400, 400, 200]);
+        }
+    }
+
+    #[test]
+    fn aliases_apply_immediately_and_never_hide_a_service() {
+        let mut world = World::of_two();
+        world.deploy("shop", "aliases = [\"www\", \"db\"]");
+        world.apply(Command::PutServices(put("shop", "[[service]]\nname = \"db\"\nimage = \"db:1\"\n")));
+        let expected = BTreeMap::from([("shop/www".parse().unwrap(), "shop/web".parse().unwrap())]);
+        assert_eq!(world.tables_of(OTHER).aliases, expected);
+    }
+
+    #[test]
+    fn a_reported_key_reaches_the_peers_and_is_replaced_only_by_another() {
+        let mut world = World::of_two();
+        let (first, second) = (Some(WireguardKey([1; 32])), Some(WireguardKey([2; 32])));
+        for (reported, proposed, stored) in
+            [(first, 1, first), (first, 0, first), (None, 0, first), (second, 1, second)]
+        {
+            world.key = reported;
+            let plan =
+                world.with_view(|view| crate::plan::plan(view, &tables(view), crate::plan::cause::explain_by_debug));
+            assert_eq!(plan.steps.len(), proposed, "{:?}", plan.steps);
+            world.apply(Command::Adopt { parent: plan.parent, steps: plan.steps, announcements: Vec::new() });
+            let overlay = world.tables_of(OTHER).overlay.unwrap();
+            assert_eq!((overlay.peers.len(), overlay.peers[&NODE].key), (1, stored));
+        }
     }
 
     #[test]

@@ -834,7 +834,8 @@ impl Replica {
             replica: self.id,
             purpose,
             probe: Box::new(health.probe.clone()),
-            address: running.address,
+            // Port 0 means that the container has no port to probe.
+            address: running.address.filter(|address| address.port() != 0),
             desired,
             secrets,
         })

@@ -1,6 +1,7 @@
 //! Converts the process settings, container options and host privileges of a service.
 
 use orca_config::toml::Kind;
+use orca_model::id::Label;
 use orca_model::spec::container::is_special;
 
 use super::Converter;
@@ -232,14 +233,39 @@ impl Converter<'_> {
         }
     }
 
-    pub(super) fn networks(&mut self, fields: &mut Fields<'_>) {
+    pub(super) fn networks(&mut self, fields: &mut Fields<'_>, service: &str, table: &mut Table) {
         let Some(entry) = fields.take("networks") else { return };
         let key = fields.key("networks");
         let Some(networks) = entry.node.map() else { return self.report.expected(&entry.node, "a list or a mapping") };
         let why = Section::Service.key("networks").map_or("", |key| key.remark);
         self.report.note(Weight::NotNeeded, &key, entry.key_at, why);
+        let mut aliases: Vec<String> = Vec::new();
         for Entry { key: name, node, .. } in networks {
-            Fields::of(node, Section::ServiceNetwork, &format!("{key}.{name}"), self.report).finish(self.report);
+            let mut network = Fields::of(node, Section::ServiceNetwork, &format!("{key}.{name}"), self.report);
+            for (text, at) in network.texts("aliases", self.report) {
+                let text = text.flat().to_ascii_lowercase();
+                if text == service || aliases.contains(&text) {
+                    continue;
+                }
+                let is_name = |alias: &Label| self.names.iter().any(|name| Label::new(name).as_ref() == Ok(alias));
+                let reason = match Label::new(&text) {
+                    Err(error) => error.to_string(),
+                    Ok(alias) if is_name(&alias) || self.aliases.contains(&alias) => {
+                        "the name is already in use".to_owned()
+                    }
+                    Ok(alias) => {
+                        self.aliases.insert(alias);
+                        aliases.push(text);
+                        continue;
+                    }
+                };
+                let note = format!("the alias `{}` is omitted: {reason}; use `{service}` instead", printable(&text));
+                self.report.note(Weight::ToDo, &network.key("aliases"), at, note);
+            }
+            network.finish(self.report);
+        }
+        if !aliases.is_empty() {
+            table.set("aliases", Item::texts(aliases));
         }
     }
 }

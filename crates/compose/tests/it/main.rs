@@ -3,5 +3,6 @@
 mod documentation;
 mod fixtures;
 mod mistakes;
+mod networks;
 mod random;
 mod support;

@@ -11,7 +11,8 @@ use super::table::Table;
 use super::{service, timezone};
 
 /// Service keys that do not apply to a container that runs to completion.
-const NOT_OF_JOBS: [&str; 17] = [
+const NOT_OF_JOBS: [&str; 18] = [
+    "aliases",
     "basic_auth",
     "deploy",
     "domain",

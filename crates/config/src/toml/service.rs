@@ -35,6 +35,7 @@ pub(super) struct ServiceDraft {
     /// The key paths of the redirects and of the basic auth users.
     pub redirects: Vec<KeyPath>,
     pub users: Vec<KeyPath>,
+    pub aliases: BTreeMap<Label, KeyPath>,
 }
 
 /// Whether the name in a [`ServiceDraft`] is the one that was written.
@@ -92,6 +93,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         table.report.add(place, Part::Key, Kind::Conflict, message, Some(hint));
     }
     let (depends_on, conditions) = depends_on::read(table);
+    let aliases = aliases(table);
     let mut service = Service {
         name,
         source,
@@ -128,6 +130,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         response_head_max: table.get("response_head_max").and_then(|item| head_size(&item)),
         edge: edge.edge,
         internal: table.flag("internal").unwrap_or_default(),
+        aliases: aliases.keys().cloned().collect(),
         expose,
         container,
         release: release::read(table),
@@ -161,6 +164,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         files,
         redirects: edge.redirects,
         users: edge.users,
+        aliases,
     };
     for mut fault in check::service(&draft.service) {
         draft.find_written(&mut fault);
@@ -181,6 +185,9 @@ impl ServiceDraft {
                 .map(|(_, written)| written.clone()),
             [KeySegment::Key(key), KeySegment::Key(host)] if key == "domain" => {
                 self.hosts.iter().find(|(named, _)| named.to_string() == *host).map(|(_, written)| written.clone())
+            }
+            [KeySegment::Key(key), KeySegment::Key(alias)] if key == "aliases" => {
+                Label::new(alias).ok().and_then(|alias| self.aliases.get(&alias).cloned())
             }
             [KeySegment::Key(key), KeySegment::Key(port), rest @ ..] if key == "expose" => {
                 let rest: KeyPath = rest.iter().cloned().collect();
@@ -217,6 +224,19 @@ fn name(table: &mut Table<'_>) -> (Label, Name) {
         Some(name) => (name, Name::Right),
         None => (unnamed(), Name::Wrong),
     }
+}
+
+/// The aliases, each with its key path.
+fn aliases(table: &mut Table<'_>) -> BTreeMap<Label, KeyPath> {
+    let mut aliases = BTreeMap::new();
+    let Some(list) = table.get("aliases") else { return aliases };
+    for (item, text) in list.strings() {
+        let Some(alias) = item.parse(Label::new, Some("an alias has the form of a service name")) else { continue };
+        if aliases.insert(alias, item.place.clone()).is_some() {
+            item.wrong(format!("`{text}` is given twice"), Some("remove it here"));
+        }
+    }
+    aliases
 }
 
 /// Whether secrets are substituted in a string at this key path.

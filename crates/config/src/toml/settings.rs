@@ -2,6 +2,7 @@
 
 use orca_model::id::Label;
 use orca_model::network;
+use orca_model::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT, TunnelKind, overlaps};
 use orca_model::network::xdp::XdpMode;
 use orca_model::spec::gitops::GitOps;
 use orca_model::spec::{Host, Settings, Update, check, gitops};
@@ -23,33 +24,10 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
                 .string("acme_directory")
                 .filter(|url| *url != Settings::ACME_DIRECTORY)
                 .map(str::to_owned),
-            allow_host: Default::default(),
-            allow_outbound: Default::default(),
-            service_cidr: None,
-            xdp: XdpMode::Auto,
-            gitops: None,
-            ai: None,
-            update: None,
-            backup: None,
-            observability: None,
-            notify: Vec::new(),
+            ..Settings::default()
         }
     });
-    (settings.service_cidr, settings.xdp) = root.table("network", |network| {
-        if let Some(item) = network.get("node_interface")
-            && item.string().is_some()
-        {
-            item.unsupported_key(
-                "`node_interface`",
-                "remove it: nodes reach each other at the addresses they joined with",
-            );
-        }
-        let range = network.get("service_cidr").and_then(|item| item.parse(network::range, Some(network::CIDR_HINT)));
-        let xdp = network.get("xdp").and_then(|item| item.word(&XdpMode::ALL.map(XdpMode::name)));
-        let xdp = XdpMode::ALL.into_iter().find(|mode| Some(mode.name()) == xdp).unwrap_or_default();
-        // The default value is treated as unset.
-        (range.filter(|range| *range != network::SERVICE_CIDR), xdp)
-    });
+    root.table("network", |table| read_network(table, &mut settings));
     (settings.allow_host, settings.allow_outbound) = root.table("policy", |policy| {
         let entries = policy.get("allow_host");
         let hosts = entries.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned().into()).collect();
@@ -67,6 +45,36 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
     settings.observability = observability::observability(root).map(Box::new);
     settings.notify = observability::notify(root);
     settings
+}
+
+/// A default value is treated as unset, so that a cluster of an older version accepts it.
+fn read_network(table: &mut Table<'_>, settings: &mut Settings) {
+    if let Some(item) = table.get("node_interface")
+        && item.string().is_some()
+    {
+        item.unsupported_key("`node_interface`", "remove it: nodes reach each other at the addresses they joined with");
+    }
+    let range = table.get("service_cidr").and_then(|item| item.parse(network::range, Some(network::CIDR_HINT)));
+    settings.service_cidr = range.filter(|range| *range != network::SERVICE_CIDR);
+    let xdp = table.get("xdp").and_then(|item| item.word(&XdpMode::ALL.map(XdpMode::name)));
+    settings.xdp = XdpMode::ALL.into_iter().find(|mode| Some(mode.name()) == xdp).unwrap_or_default();
+    let hint = Some(network::CONTAINER_CIDR_HINT);
+    let range = table.get("container_cidr").and_then(|item| item.parse(network::container_range, hint));
+    // An overlapping default is kept, so that `check` reports it at this key.
+    let services = settings.service_cidr();
+    settings.container_cidr = range.filter(|range| *range != CONTAINER_CIDR || overlaps(*range, services));
+    let tunnel = table.get("tunnel").and_then(|item| item.word(&TunnelKind::ALL.map(TunnelKind::name)));
+    settings.tunnel = TunnelKind::ALL.into_iter().find(|kind| Some(kind.name()) == tunnel).unwrap_or_default();
+    let port = table.get("tunnel_port").and_then(|item| {
+        let number = item.count()?;
+        let port = u16::try_from(number).ok();
+        if port.is_none() {
+            item.wrong(format!("{number} is out of range: 1 to 65535"), None);
+        }
+        port
+    });
+    settings.tunnel_port = port.filter(|port| *port != DEFAULT_TUNNEL_PORT);
+    settings.connections_per_second = table.get("connections_per_second").and_then(|item| item.count());
 }
 
 fn domain(item: &Item<'_>) -> Option<String> {

@@ -370,7 +370,7 @@ impl<'r> Table<'r> {
             ("ssl", "tls"),
         ];
         /// Keys that are often misplaced in the parent table.
-        const HOMES: [(&str, &str); 30] = [
+        const HOMES: [(&str, &str); 33] = [
             ("strategy", "[service.deploy]"),
             ("max_surge", "[service.deploy]"),
             ("max_unavailable", "[service.deploy]"),
@@ -399,6 +399,9 @@ impl<'r> Table<'r> {
             ("allow_host", "[policy]"),
             ("service_cidr", "[network]"),
             ("xdp", "[network]"),
+            ("container_cidr", "[network]"),
+            ("tunnel", "[network]"),
+            ("tunnel_port", "[network]"),
             ("index", "[update]"),
             ("otlp_endpoint", "[observability]"),
         ];

@@ -168,6 +168,10 @@ fn settings_are_read() {
                 10.90.0.0/16,
             ),
             xdp: Off,
+            container_cidr: None,
+            tunnel: Wireguard,
+            tunnel_port: None,
+            connections_per_second: None,
             gitops: None,
             ai: Some(
                 Ai {

@@ -4,6 +4,7 @@ mod accepted;
 mod change;
 mod edge;
 mod mistakes;
+mod network;
 mod properties;
 
 use orca_config::toml;

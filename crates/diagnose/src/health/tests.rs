@@ -18,6 +18,7 @@ use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::{Actor, Event, EventKind};
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::replication::{ReplicationReport, ServerReplication};
+use orca_model::report::network::{PeerPath, PeerPathKind};
 use orca_model::report::peers::{LinkFailure, LinkStatus, PeerLink};
 use orca_model::report::replica::{Cause, Engine, Exit, ExitReason, Observed, Phase, ReplicaError, ReplicaReport};
 use orca_model::report::symptoms::{
@@ -204,6 +205,24 @@ fn a_healthy_cluster_passes_every_check_and_a_missing_measurement_is_unknown() {
     let doctor = present::doctor(&health);
     assert!(doctor.iter().all(|finding| finding.ok));
     assert_eq!(doctor.iter().filter(|finding| finding.unknown).count(), 6);
+}
+
+#[test]
+fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
+    let mut world = World::new();
+    let path = PeerPath { kind: PeerPathKind::Mesh, reason: Some("UDP port 6885 is blocked".to_owned()) };
+    world.report(N2).facts.network.peers = [(N1, path.clone()), (NodeId(99), path.clone())].into();
+    world.db().address = "10.225.1.2:0".parse().ok();
+    world.finds(&[]);
+
+    let mut inventory = Inventory::new(NOW);
+    inventory.record(N2, world.reports[&N2].clone(), NOW);
+    let sent = BTreeMap::new();
+    let view = View { state: &world.state, inventory: &inventory, sent: &sent, recent: &world.recent, now: NOW };
+    let status = crate::status::status(view, &BTreeMap::new());
+    assert_eq!(status.nodes[1].paths.peers, BTreeMap::from([("n1".to_owned(), path)]));
+    assert!(status.nodes[1].facts.as_ref().unwrap().network.is_empty());
+    assert_eq!(status.services[1].replicas[0].address, None, "port 0 is not an address to show");
 }
 
 #[test]

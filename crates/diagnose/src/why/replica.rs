@@ -44,7 +44,7 @@ pub fn replica(
     let mut diagnosis = match (&trouble.cause, &report.last_exit) {
         // An engine outage does not explain the failure if the container responds or is probed through the engine.
         (Cause::ProbeFailing { saw: saw @ (ProbeFailure::Refused | ProbeFailure::TimedOut), .. }, _)
-            if report.address.is_some()
+            if report.service_address().is_some()
                 && let Some(away) = engine_away(view, id) =>
         {
             let cause = format!("{}, and neither does its container, which probably stopped with Docker", away.cause);
@@ -223,7 +223,7 @@ pub fn caused(view: View<'_>, name: &ServiceName, spec: &Service, report: &Repli
                 for_ms: *for_ms,
                 listening: listening.as_deref(),
                 unready: report.phase == Phase::Unready,
-                address: report.address,
+                address: report.service_address(),
             };
             probe::failing(spec, seen)
         }

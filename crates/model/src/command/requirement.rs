@@ -87,6 +87,7 @@ fn step(value: &Step) -> Requirement {
         Step::StartMove { service: _, replica: _ } | Step::EndMove { service: _, replica: _, failure: _ } => REBALANCE,
         Step::Cut { replica: _, connections: _ } => Requirement::new(ClusterVersion::V2, "counting cut connections"),
         Step::Volume { volume: _, step: _ } => Requirement::new(ClusterVersion::V2, "volume records"),
+        Step::SetTunnelKey { node: _, key: _ } => Requirement::new(ClusterVersion::V2, "tunnel keys"),
         Step::PlaceSettled { service: _, node: _ } => {
             Requirement::new(ClusterVersion::V2, "replacing an old replica during a rollout")
         }

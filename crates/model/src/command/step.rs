@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
+use crate::network::overlay::WireguardKey;
 use crate::route::RouteKey;
 use crate::state::attempt::{AttemptPurpose, AttemptResult, Cancelled};
 use crate::state::{Baseline, Receipt, RolloutFailure, RunOutcome, Trial, Window};
@@ -220,6 +221,11 @@ pub enum Step {
     Revive {
         node: NodeId,
     },
+    /// Records the public key that the node has reported.
+    SetTunnelKey {
+        node: NodeId,
+        key: WireguardKey,
+    },
     /// Removes a leaving node that is now empty.
     Remove {
         node: NodeId,
@@ -270,6 +276,7 @@ impl Step {
             | Step::ForgetPreview { .. }
             | Step::Bury { .. }
             | Step::Revive { .. }
+            | Step::SetTunnelKey { .. }
             | Step::Remove { .. } => false,
         }
     }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{DesiredReplica, DesiredState, LogDestinations};
 use crate::certificate::KeyName;
 use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
+use crate::network::overlay::Overlay;
 use crate::network::xdp::XdpMode;
 use crate::route::{Certificates, Exposed, RouteKey, Tables, Upstream};
 use crate::secret::{Sealed, SecretName};
@@ -52,11 +53,23 @@ pub struct DesiredStateDelta {
     #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
     pub exposed: MapDelta<ExposedPort, Exposed>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overlay: Option<Replacement<Arc<Overlay>>>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub aliases: MapDelta<ServiceName, ServiceName>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http_connections_per_second: Option<Replacement<u32>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarding: Option<LogDestinations>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_outbound: Option<BTreeSet<IpNet>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<DesiredVolumes>,
+}
+
+/// The new value of an optional field. JSON cannot distinguish the two empty cases of a nested `Option`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacement<T> {
+    pub value: Option<T>,
 }
 
 /// The delta between two versions of a map.
@@ -87,6 +100,9 @@ impl DesiredStateDelta {
             service_cidr,
             xdp,
             exposed,
+            overlay,
+            aliases,
+            http_connections_per_second,
         } = tables;
         DesiredStateDelta {
             from: before.number,
@@ -104,6 +120,12 @@ impl DesiredStateDelta {
             service_cidr: service_cidr.filter(|_| before.tables.service_cidr != *service_cidr),
             xdp: (before.tables.xdp != *xdp).then_some(*xdp),
             exposed: MapDelta::between(&before.tables.exposed, exposed),
+            overlay: Replacement::between(&before.tables.overlay, overlay),
+            aliases: MapDelta::between(&before.tables.aliases, aliases),
+            http_connections_per_second: Replacement::between(
+                &before.tables.http_connections_per_second,
+                http_connections_per_second,
+            ),
             forwarding: (before.forwarding != *forwarding).then(|| forwarding.clone()),
             allow_outbound: (before.allow_outbound != *allow_outbound).then(|| allow_outbound.clone()),
             volumes: (before.volumes != *volumes).then(|| volumes.clone()),
@@ -128,6 +150,9 @@ impl DesiredStateDelta {
             service_cidr,
             xdp,
             exposed,
+            overlay,
+            aliases,
+            http_connections_per_second,
             forwarding,
             allow_outbound,
             volumes,
@@ -141,6 +166,7 @@ impl DesiredStateDelta {
         replicas.apply_to(&mut desired.replicas);
         routes.apply_to(&mut desired.tables.routes);
         exposed.apply_to(&mut desired.tables.exposed);
+        aliases.apply_to(&mut desired.tables.aliases);
         services.apply_to(&mut desired.tables.services);
         secrets.apply_to(&mut desired.secrets);
         keys.apply_to(&mut desired.keys);
@@ -162,10 +188,22 @@ impl DesiredStateDelta {
         if let Some(xdp) = xdp {
             desired.tables.xdp = xdp;
         }
+        if let Some(Replacement { value }) = overlay {
+            desired.tables.overlay = value;
+        }
+        if let Some(Replacement { value }) = http_connections_per_second {
+            desired.tables.http_connections_per_second = value;
+        }
         if service_cidr.is_some() {
             desired.tables.service_cidr = service_cidr;
         }
         true
+    }
+}
+
+impl<T: PartialEq + Clone> Replacement<T> {
+    fn between(before: &Option<T>, after: &Option<T>) -> Option<Replacement<T>> {
+        (before != after).then(|| Replacement { value: after.clone() })
     }
 }
 

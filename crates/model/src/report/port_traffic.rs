@@ -26,7 +26,7 @@ pub struct PortTraffic {
     pub bytes: u64,
     /// Connections that the Orca process forwarded since it started. The other counters exclude them.
     pub forwarded: u64,
-    /// Packets that the kernel dropped, by reason.
+    /// Packets that were dropped or delayed, by reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub drops: BTreeMap<DropReason, u64>,
     /// When a client last exceeded a limit of the service, by the node's clock.

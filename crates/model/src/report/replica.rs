@@ -15,6 +15,7 @@ use crate::id::{DesiredStateVersion, Generation, ReplicaId, Revision, ServiceNam
 use crate::network::xdp::DeviceHook;
 use crate::report::log_export::ExportStatus;
 use crate::report::module_memory::ModuleMemoryUse;
+use crate::report::network::NetworkReport;
 use crate::report::peers::{LinkStatus, PeerLink};
 use crate::report::port_traffic::PortsTraffic;
 use crate::report::symptoms::Symptoms;
@@ -102,7 +103,10 @@ impl HostFacts {
     fn is_news(&self, before: &HostFacts) -> bool {
         let HostFacts { memory_available, disk_available, ref module_memory, ref ports, ref forwarded, .. } = *before;
         let (module_memory, ports, forwarded) = (module_memory.clone(), ports.clone(), forwarded.clone());
-        HostFacts { memory_available, disk_available, module_memory, ports, forwarded, ..self.clone() } != *before
+        // Paths and routes change no plan: each node chooses its paths alone.
+        let network = NetworkReport { key: self.network.key, ..before.network.clone() };
+        HostFacts { memory_available, disk_available, module_memory, ports, forwarded, network, ..self.clone() }
+            != *before
     }
 }
 
@@ -128,6 +132,11 @@ impl ReplicaReport {
             on_trial: false,
             runs: BTreeMap::new(),
         }
+    }
+
+    /// The address of a container that has a port.
+    pub fn service_address(&self) -> Option<SocketAddr> {
+        self.address.filter(|address| address.port() != 0)
     }
 
     fn is_news(&self, before: &ReplicaReport) -> bool {
@@ -223,6 +232,10 @@ pub struct HostFacts {
     /// The export status for each log collector.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forwarded: Vec<ExportStatus>,
+    /// The tunnel key, host routes and paths. A status has the paths in its own fields, by node name.
+    #[serde(default, skip_serializing_if = "NetworkReport::is_empty")]
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    pub network: NetworkReport,
 }
 
 /// The state of the node's Docker engine.
@@ -247,7 +260,8 @@ pub struct ReplicaReport {
     pub phase: Phase,
     /// When it came into this phase.
     pub since: Timestamp,
-    /// Where it can be reached: a container's address, with the service's port. Absent for a module.
+    /// Where it can be reached: a container's address, with the service's port, or with port 0 if it has none. Absent
+    /// for a module.
     pub address: Option<SocketAddr>,
     /// Of the image it was created from.
     pub digest: Option<String>,
@@ -607,6 +621,18 @@ pub const CRASH_LOOP_AFTER: u32 = 3;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::id::NodeId;
+    use crate::network::overlay::WireguardKey;
+    use crate::report::network::{PeerPath, PeerPathKind};
+
+    #[test]
+    fn a_new_key_needs_a_decision_and_a_new_path_does_not() {
+        let (before, mut after) = (Observed::default(), Observed::default());
+        after.facts.network.peers.insert(NodeId(2), PeerPath { kind: PeerPathKind::Mesh, reason: None });
+        assert!(!after.is_news(&before));
+        after.facts.network.key = Some(WireguardKey([1; 32]));
+        assert!(after.is_news(&before));
+    }
 
     #[test]
     fn a_pull_is_told_with_its_whole_size_only_when_that_is_known() {

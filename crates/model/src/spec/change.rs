@@ -17,6 +17,7 @@ use super::{
     Placement, Probe, Registry, Release, Scheme, SecretsAs, Service, Settings, Source, Strategy, Update, Volume,
     VolumeSource,
 };
+use crate::network::overlay::{CONTAINER_CIDR, TunnelKind};
 use crate::resource::{Memory, Resources};
 
 /// The impact of a difference, ordered from least to most disruptive.
@@ -56,6 +57,10 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         allow_outbound,
         service_cidr: _,
         xdp,
+        container_cidr: _,
+        tunnel,
+        tunnel_port: _,
+        connections_per_second,
         gitops,
         ai,
         update,
@@ -125,6 +130,20 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         change.note(Effect::Remember, format!("notify {} {verb}", notify.to));
     }
     change.compare(Effect::Remember, "xdp", &old.xdp, xdp, |mode| mode.name().to_owned());
+    change.compare(Effect::Remember, "tunnel", &old.tunnel, tunnel, |kind| kind.name().to_owned());
+    if old.tunnel != *tunnel && *tunnel == TunnelKind::Vxlan {
+        change.note(Effect::Remember, "container traffic between nodes is no longer encrypted");
+    }
+    change.compare(Effect::Remember, "tunnel_port", &old.tunnel_port(), &new.tunnel_port(), u16::to_string);
+    let limit = &old.connections_per_second;
+    change.compare(Effect::Remember, "connections_per_second", limit, connections_per_second, |limit| {
+        limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string())
+    });
+    let [before, after] = [old, new].map(|settings| settings.container_cidr.unwrap_or(CONTAINER_CIDR));
+    change.compare(Effect::Remember, "container_cidr", &before, &after, ToString::to_string);
+    if !after.contains(&before) {
+        change.note(Effect::Remember, "replicas outside the new range use the mesh until they are replaced");
+    }
     let (old, new) = (old.service_cidr(), new.service_cidr());
     if old != new {
         change.compare(Effect::Remember, "service_cidr", &old, &new, ToString::to_string);
@@ -227,6 +246,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
         response_head_max: _,
         edge: new_edge,
         internal,
+        aliases,
         expose,
         container: new_container,
         release,
@@ -252,6 +272,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
     change.compare(Effect::Reroute, "response_head_max", &old_head_max, &new_head_max, Memory::to_string);
     edge::change(&mut change, &old.edge, new_edge);
     change.compare(Effect::Reroute, "internal", &old.internal, internal, bool::to_string);
+    change.compare_sets(Effect::Reroute, "alias", &old.aliases, aliases);
     change.compare_maps(Effect::Reroute, "exposed port", &old.expose, expose);
     change.compare_maps(Effect::Replace, "env", &old.env, env);
     change.compare(Effect::Replace, "secrets as", &old.secrets_as, secrets_as, |way| match way {

@@ -54,6 +54,8 @@ pub const ARGUMENTS_MAX: usize = 256;
 pub const ARGUMENT_BYTES_MAX: usize = 128 << 10;
 /// Maximum dependencies per service.
 pub const DEPENDENCIES_MAX: usize = 64;
+/// Maximum aliases per service.
+pub const ALIASES_MAX: usize = 32;
 /// Maximum exposed ports per service. Each is a socket on every node.
 pub const EXPOSED_MAX: usize = 32;
 /// Maximum volumes per service.
@@ -299,6 +301,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
         response_head_max,
         edge: _,
         internal: _,
+        aliases,
         expose: _,
         container: _,
         release,
@@ -344,6 +347,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
         faults.add("depends_on", format!("`{name}` cannot depend on itself"));
     }
     faults.at_most("depends_on", depends_on.len(), DEPENDENCIES_MAX, "dependencies");
+    faults.at_most("aliases", aliases.len(), ALIASES_MAX, "aliases");
     faults.deploy(service, deploy);
     faults.placement(placement);
     faults.volumes(volumes, *secrets_as);

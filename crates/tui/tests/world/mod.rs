@@ -106,6 +106,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         replicas: 4,
         keeps: Vec::new(),
         cluster_version: Default::default(),
+        paths: Default::default(),
         facts: Some(HostFacts {
             cpu: Cpu(8_000),
             memory: Memory(16 << 30),

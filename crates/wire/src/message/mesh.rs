@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct Connect {
     pub replica: ReplicaId,
     pub carries: Carries,
-    /// A port other than the replica's primary port.
+    /// A port other than the replica's primary port. It is required for a replica that has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
 }

@@ -121,6 +121,8 @@ fn packets(is_v4: bool, protocol: Protocol, port: u16, client_port: &mut u16) ->
     } else if is_v4 {
         packets.push(("without a checksum", packet(client, node).without_checksum().bytes()));
     }
+    // `fragments.rs` covers the fragments of UDP datagrams.
+    packets.retain(|(name, _)| is_tcp || !name.ends_with("fragment"));
     let answer = Packet::new(protocol, &format!("{node}:{port}"), &format!("{client}:1")).flags(ACK).payload(40);
     packets.push(("an answer was too long", too_long(router, &answer)));
     packets

@@ -17,6 +17,8 @@ pub struct Packet {
     has_checksum: bool,
     /// The hop limit.
     hops: u8,
+    /// The TCP option for the maximum segment size.
+    mss: Option<u16>,
     /// Written over the finished packet.
     change: Option<(usize, u8)>,
 }
@@ -24,7 +26,7 @@ pub struct Packet {
 impl Packet {
     pub fn new(protocol: Protocol, from: &str, to: &str) -> Packet {
         let (from, to) = (address(from), address(to));
-        Packet { protocol, from, to, flags: 0, payload: 0, has_checksum: true, hops: 64, change: None }
+        Packet { protocol, from, to, flags: 0, payload: 0, has_checksum: true, hops: 64, mss: None, change: None }
     }
 
     pub fn flags(self, flags: u8) -> Packet {
@@ -43,6 +45,10 @@ impl Packet {
         Packet { hops, ..self }
     }
 
+    pub fn mss(self, mss: u16) -> Packet {
+        Packet { mss: Some(mss), ..self }
+    }
+
     pub fn byte(self, at: usize, value: u8) -> Packet {
         Packet { change: Some((at, value)), ..self }
     }
@@ -54,6 +60,10 @@ impl Packet {
             Protocol::Udp => ([&ports[..], &((8 + self.payload) as u16).to_be_bytes(), &[0; 2]].concat(), 6),
         };
         let mut transport = header;
+        if let Some(mss) = self.mss {
+            transport[12] = 6 << 4;
+            transport.extend([[2, 4], mss.to_be_bytes()].concat());
+        }
         transport.extend((0..self.payload).map(|number| number as u8));
         if self.has_checksum {
             let sum =
@@ -66,6 +76,45 @@ impl Packet {
         }
         bytes
     }
+
+    /// The packet in fragments with 1,200 bytes of payload, except for the last.
+    pub fn fragments(&self, id: u16) -> Vec<Vec<u8>> {
+        const SIZE: usize = 1200;
+        let (from, to, protocol) = (self.from.0, self.to.0, self.protocol.number());
+        let whole = self.bytes();
+        let transport = &whole[ETHERNET + if from.is_ipv4() { 20 } else { 40 }..];
+        let fragment = |(number, part): (usize, &[u8])| {
+            let (offset, more) = ((number * SIZE) as u16, u16::from((number + 1) * SIZE < transport.len()));
+            if from.is_ipv6() {
+                let header = [[protocol, 0], (offset | more).to_be_bytes(), [0, 0], id.to_be_bytes()].concat();
+                return with_ip(from, to, 44, self.hops, &[&header[..], part].concat());
+            }
+            let mut bytes = with_ip(from, to, protocol, self.hops, part);
+            bytes[18..22].copy_from_slice(&[id.to_be_bytes(), ((more << 13) | (offset / 8)).to_be_bytes()].concat());
+            bytes[24..26].fill(0);
+            let sum = !sum(&[&bytes[ETHERNET..ETHERNET + 20]]);
+            bytes[24..26].copy_from_slice(&sum.to_be_bytes());
+            bytes
+        };
+        transport.chunks(SIZE).enumerate().map(fragment).collect()
+    }
+}
+
+/// Joins the fragments of a UDP datagram, which must be in order and have the same addresses.
+pub fn reassemble(fragments: &[Vec<u8>]) -> Vec<u8> {
+    let (mut addresses, mut transport) = (Vec::new(), Vec::new());
+    for fragment in fragments {
+        let ip = &fragment[ETHERNET..];
+        let v4 = |at: usize| IpAddr::from(<[u8; 4]>::try_from(&ip[at..at + 4]).unwrap());
+        let v6 = |at: usize| IpAddr::from(<[u8; 16]>::try_from(&ip[at..at + 16]).unwrap());
+        let is_v4 = ip[0] == 0x45;
+        assert!(!is_v4 || sum(&[&ip[..20]]) == 0xffff, "the checksum of the IP header");
+        addresses.push(if is_v4 { (v4(12), v4(16)) } else { (v6(8), v6(24)) });
+        transport.extend_from_slice(if is_v4 { &ip[20..] } else { &ip[48..] });
+    }
+    addresses.dedup();
+    assert_eq!(addresses.len(), 1, "{addresses:?}");
+    with_ip(addresses[0].0, addresses[0].1, Protocol::Udp.number(), 64, &transport)
 }
 
 fn with_ip(from: IpAddr, to: IpAddr, protocol: u8, hops: u8, payload: &[u8]) -> Vec<u8> {

@@ -136,11 +136,11 @@ impl Table {
         registry: &MetricsRegistry,
     ) -> Table {
         let mut services = HashMap::with_capacity(tables.services.len());
-        replicas.0.values().for_each(|replica| replica.target.set(None));
+        let before: Vec<_> = replicas.0.values().map(|replica| (Rc::clone(replica), replica.target.take())).collect();
         for (name, upstream) in &tables.services {
             let rules = rules.get(name);
             let mut backends = Vec::with_capacity(upstream.backends.len());
-            for backend in &upstream.backends {
+            for backend in upstream.backends.iter().filter(|backend| !Target::of(backend).is_portless()) {
                 let replica = replicas.replica(backend.replica, registry);
                 replica.target.set(Some(Target::of(backend)));
                 let rewrite = rules.and_then(|rules| rules.rewrite(backend.revision)).cloned().map(Rc::new);
@@ -160,6 +160,12 @@ impl Table {
                 host: None,
             };
             services.insert(name.clone(), Rc::new(service));
+        }
+        for (replica, target) in before {
+            // The replica has left the tables, or its path has changed. Its node counts open connections during a drain.
+            if replica.target.get() != target {
+                replica.disconnect();
+            }
         }
         let routes = Routes::new(tables.routes.iter().filter_map(|(key, name)| {
             let Some(service) = services.get(name) else {
@@ -305,6 +311,8 @@ impl Replica {
 
     /// Closes pooled connections that have been idle for `idle_max` milliseconds.
     pub fn sweep(&self, now: u64, idle_max: u64) {
+        // An HTTP/2 connection may have been opened after the replica left the tables.
+        let idle_max = if self.target.get().is_some() { idle_max } else { 0 };
         self.pool.borrow_mut().sweep(now, idle_max);
         self.shared.sweep(now, idle_max);
     }

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
+use super::client_limit::ConnectionLimit;
 use super::connection::Connection;
 use super::serve::{self, Scheme};
 use super::worker::{CLOSE_IDLE_AFTER, Phase, Worker, WorkerConfig};
@@ -29,6 +30,8 @@ const TICK: Duration = Duration::from_millis(100);
 const IDLE_TICK: Duration = Duration::from_secs(1);
 /// The pause after a failed accept, so that file descriptors, the most likely cause, can be freed.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// More than a listener's backlog. It ends the loop over queued connections if new ones keep arriving.
+const QUEUED_MAX: usize = 16_384;
 
 /// A command sent to a worker.
 #[derive(Debug)]
@@ -54,12 +57,13 @@ pub struct WorkerListeners {
     pub listeners: Vec<(std::net::TcpListener, Scheme)>,
     /// Held while the worker accepts connections.
     pub chooser: RequestSource,
+    pub limit: Arc<ConnectionLimit>,
 }
 
 /// The main function of a worker's thread.
 pub async fn run(parts: WorkerConfig, entrance: WorkerListeners, mut orders: mpsc::UnboundedReceiver<WorkerCommand>) {
     let worker = Rc::new(Worker::new(parts));
-    let WorkerListeners { mut listeners, chooser } = entrance;
+    let WorkerListeners { mut listeners, chooser, limit } = entrance;
     let mut accepting = Vec::with_capacity(listeners.len());
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -70,7 +74,9 @@ pub async fn run(parts: WorkerConfig, entrance: WorkerListeners, mut orders: mps
                 Some(WorkerCommand::Apply { tables, certificates, rules, done }) => {
                     worker.apply(&tables, certificates, &rules);
                     // Accept only once there are tables: waiting is better than a 404.
-                    let accept = |(listener, scheme)| spawn_local(accept(Rc::clone(&worker), listener, scheme));
+                    let accept = |(listener, scheme)| {
+                        spawn_local(accept(Rc::clone(&worker), listener, scheme, Arc::clone(&limit)))
+                    };
                     accepting.extend(listeners.drain(..).map(accept));
                     // The caller may have given up waiting.
                     let _ = done.send(());
@@ -142,7 +148,10 @@ async fn wait_for_idle(worker: Rc<Worker>, done: oneshot::Sender<()>) {
     drop(done);
 }
 
-async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Scheme) {
+async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Scheme, limit: Arc<ConnectionLimit>) {
+    // Connections that waited for a restart arrived over a longer time, and would exceed the limit all at once.
+    admit_queued(&worker, &listener, scheme);
+    let port = listener.local_addr().ok().map(|address| address.port());
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => {
@@ -157,7 +166,10 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, peer)) => admit(&worker, stream, peer, scheme),
+            Ok((stream, peer)) => match limit.admits(port, peer.ip()) {
+                true => admit(&worker, stream, peer, scheme),
+                false => reject(stream),
+            },
             Err(error) if is_of_one_connection(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection; the process may need more file \
@@ -168,22 +180,30 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
     }
     // Serve connections that have completed the TCP handshake; closing the listener would reset them.
     if let Ok(listener) = listener.into_std() {
-        while let Ok((stream, peer)) = listener.accept() {
-            let taken = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));
-            if let Ok(stream) = taken {
-                admit(&worker, stream, peer, scheme);
-            }
+        admit_queued(&worker, &listener, scheme);
+    }
+}
+
+/// Serves the connections in the backlog of a non-blocking listener.
+fn admit_queued(worker: &Rc<Worker>, listener: &std::net::TcpListener, scheme: Scheme) {
+    for (stream, peer) in std::iter::from_fn(|| listener.accept().ok()).take(QUEUED_MAX) {
+        let taken = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));
+        if let Ok(stream) = taken {
+            admit(worker, stream, peer, scheme);
         }
     }
 }
 
+/// A reset, unlike a close, leaves no state behind.
+fn reject(stream: TcpStream) {
+    // On failure the connection is closed normally.
+    let _ = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
+}
+
 fn admit(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
     worker.resume();
-    let Some(permit) = worker.admit(peer) else {
-        // A reset, unlike a close, leaves no state behind. The newest connection is dropped first.
-        let _ = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
-        return;
-    };
+    // The newest connection is dropped first.
+    let Some(permit) = worker.admit(peer) else { return reject(stream) };
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%peer, %error, "a connection closed before it was served");
         return;

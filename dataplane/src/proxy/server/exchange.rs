@@ -365,7 +365,8 @@ impl Content {
         match self {
             Content::Ours(_) | Content::Shared(_) => {}
             Content::Relayed(body, replica) => {
-                if let Some(link) = body.into_link() {
+                // An idle connection to a replica that has left the tables would delay its drain.
+                if let Some(link) = body.into_link().filter(|link| replica.target.get() == Some(link.target)) {
                     replica.pool.borrow_mut().put(link, now);
                 }
             }

@@ -31,6 +31,7 @@ use crate::proxy::tls::certificate::Certificates;
 use crate::proxy::tls::handshake::Tls;
 use crate::proxy::transport::activity::{ActivityTracker, Timeouts};
 use crate::proxy::transport::splice::{Bypass, Pipes};
+use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
 
 /// How often pooled replica connections are checked.
@@ -59,6 +60,7 @@ pub struct WorkerConfig {
     pub trusted_proxies: Vec<IpNet>,
     pub modules: Arc<dyn Modules>,
     pub neighbours: Arc<dyn MeshConnector>,
+    pub routed: RoutedReplicas,
     pub book: Arc<MetricsRegistry>,
     pub sources: Arc<ConnectionCounts>,
     pub log: Option<Log>,
@@ -73,6 +75,7 @@ pub struct Worker {
     trusted_proxies: Vec<IpNet>,
     pub modules: Arc<dyn Modules>,
     pub neighbours: Arc<dyn MeshConnector>,
+    pub routed: RoutedReplicas,
     pub log: Option<Log>,
     pub book: Arc<MetricsRegistry>,
     sources: Arc<ConnectionCounts>,
@@ -154,6 +157,7 @@ impl Worker {
             trusted_proxies: parts.trusted_proxies,
             modules: parts.modules,
             neighbours: parts.neighbours,
+            routed: parts.routed,
             log: parts.log,
             book: parts.book,
             sources: parts.sources,
@@ -547,6 +551,7 @@ mod tests {
             trusted_proxies: Vec::new(),
             modules: Arc::new(NoModules),
             neighbours: Arc::new(NoMesh),
+            routed: RoutedReplicas::default(),
             book: Arc::default(),
             sources: Arc::default(),
             log: None,

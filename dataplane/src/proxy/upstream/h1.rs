@@ -88,9 +88,9 @@ pub enum H1Error {
 
 impl H1Connection {
     pub async fn connect(to: &Destination, time_max: Duration) -> io::Result<H1Connection> {
-        let (target, lease) = (to.target, to.lease());
-        let stream = match tokio::time::timeout(time_max, to.connect()).await {
-            Ok(stream) => stream?,
+        let target = to.target;
+        let (stream, lease) = match tokio::time::timeout(time_max, to.connect()).await {
+            Ok(connected) => connected?,
             Err(_) => return Err(io::ErrorKind::TimedOut.into()),
         };
         let (from, to) = stream.into_split();

@@ -248,8 +248,8 @@ impl H2Connection {
 type Connection = client::Connection<Stream, Bytes>;
 
 async fn open(to: &Destination, head_bytes_max: usize) -> io::Result<(H2Connection, Connection)> {
-    let (target, lease) = (to.target, to.lease());
-    let stream = to.connect().await?;
+    let target = to.target;
+    let (stream, lease) = to.connect().await?;
     if let Stream::Socket(socket) = &stream {
         SockRef::from(socket).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
     }

@@ -1,5 +1,5 @@
-//! The byte stream to a replica: a TCP socket, or a mesh stream to another node. Only a socket supports splicing of
-//! large bodies.
+//! The byte stream to a replica: a local TCP socket, or a stream to another node through the tunnel or the mesh. Only a
+//! local socket supports splicing of large bodies.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -10,13 +10,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use orca_model::id::ReplicaId;
+use orca_model::id::{NodeId, ReplicaId};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::mesh::{Channel, Duplex, Lease, MeshConnector};
+use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::target::Target;
 
 /// Detects a replica's host that becomes unreachable during a long response.
@@ -28,11 +29,12 @@ pub struct Destination {
     pub replica: ReplicaId,
     pub target: Target,
     pub neighbours: Arc<dyn MeshConnector>,
+    pub routed: RoutedReplicas,
 }
 
 pub enum Stream {
     Socket(TcpStream),
-    Mesh(Box<dyn Duplex>),
+    Remote(Box<dyn Duplex>),
 }
 
 /// Used by one task, which never reads and writes concurrently.
@@ -40,38 +42,43 @@ type Shared = Rc<RefCell<Box<dyn Duplex>>>;
 
 pub enum ReadHalf {
     Socket(OwnedReadHalf),
-    Mesh(Shared),
+    Remote(Shared),
 }
 
 /// The write half of a stream. Dropping it signals the end of the stream to the replica.
 pub enum WriteHalf {
     Socket(OwnedWriteHalf),
-    Mesh(MeshWriter),
+    Remote(RemoteWriter),
 }
 
 /// Holds `None` after the halves are reunited.
-pub struct MeshWriter(Option<Shared>);
+pub struct RemoteWriter(Option<Shared>);
 
 impl Destination {
-    /// Call it before connecting: a lease taken afterwards could belong to the successor of the connected process.
-    pub fn lease(&self) -> Option<Lease> {
-        self.neighbours.lease(self.target.node()?)
-    }
-
-    pub async fn connect(&self) -> io::Result<Stream> {
+    /// Also returns the lease of a mesh stream. Other streams do not depend on the Orca process of another node.
+    pub async fn connect(&self) -> io::Result<(Stream, Option<Lease>)> {
         match self.target {
             Target::Address(address) => {
                 let stream = TcpStream::connect(address).await?;
                 stream.set_nodelay(true)?;
                 SockRef::from(&stream).set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(TCP_KEEPALIVE))?;
-                Ok(Stream::Socket(stream))
+                Ok((Stream::Socket(stream), None))
             }
-            Target::Via(node) => {
-                let stream = self.neighbours.connect(node, self.replica, Channel::Stream, None).await?;
-                Ok(Stream::Mesh(stream))
-            }
+            // Boxed, to keep the future small for other requests.
+            Target::Routed(node, address) => match Box::pin(self.routed.connect(address)).await {
+                Some(stream) => Ok((Stream::Remote(stream), None)),
+                None => self.connect_through_mesh(node).await,
+            },
+            Target::Via(node) => self.connect_through_mesh(node).await,
             Target::Module => Err(io::ErrorKind::Unsupported.into()),
         }
+    }
+
+    async fn connect_through_mesh(&self, node: NodeId) -> io::Result<(Stream, Option<Lease>)> {
+        // A lease taken after connecting could belong to the successor of the connected process.
+        let lease = self.neighbours.lease(node);
+        let stream = self.neighbours.connect(node, self.replica, Channel::Stream, None).await?;
+        Ok((Stream::Remote(stream), lease))
     }
 }
 
@@ -82,9 +89,9 @@ impl Stream {
                 let (from, to) = stream.into_split();
                 (ReadHalf::Socket(from), WriteHalf::Socket(to))
             }
-            Stream::Mesh(stream) => {
+            Stream::Remote(stream) => {
                 let shared = Rc::new(RefCell::new(stream));
-                (ReadHalf::Mesh(Rc::clone(&shared)), WriteHalf::Mesh(MeshWriter(Some(shared))))
+                (ReadHalf::Remote(Rc::clone(&shared)), WriteHalf::Remote(RemoteWriter(Some(shared))))
             }
         }
     }
@@ -95,7 +102,7 @@ impl ReadHalf {
     pub fn socket(&self) -> Option<&TcpStream> {
         match self {
             ReadHalf::Socket(from) => Some(from.as_ref()),
-            ReadHalf::Mesh(_) => None,
+            ReadHalf::Remote(_) => None,
         }
     }
 
@@ -105,7 +112,7 @@ impl ReadHalf {
             ReadHalf::Socket(from) => {
                 matches!(from.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
             }
-            ReadHalf::Mesh(_) => {
+            ReadHalf::Remote(_) => {
                 let mut context = Context::from_waker(Waker::noop());
                 Pin::new(self).poll_read(&mut context, &mut ReadBuf::new(&mut [0])).is_pending()
             }
@@ -118,7 +125,7 @@ impl WriteHalf {
     pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             WriteHalf::Socket(to) => to.try_write(bytes),
-            WriteHalf::Mesh(_) => {
+            WriteHalf::Remote(_) => {
                 let mut context = Context::from_waker(Waker::noop());
                 match Pin::new(self).poll_write(&mut context, bytes) {
                     Poll::Ready(written) => written,
@@ -129,7 +136,7 @@ impl WriteHalf {
     }
 }
 
-impl MeshWriter {
+impl RemoteWriter {
     fn with<T>(&self, act: impl FnOnce(Pin<&mut Box<dyn Duplex>>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         match &self.0 {
             Some(shared) => act(Pin::new(&mut *shared.borrow_mut())),
@@ -138,7 +145,7 @@ impl MeshWriter {
     }
 }
 
-impl Drop for MeshWriter {
+impl Drop for RemoteWriter {
     fn drop(&mut self) {
         // If the shutdown cannot complete immediately, the stream is reset when the other half is dropped.
         let _ = self.with(|stream| stream.poll_shutdown(&mut Context::from_waker(Waker::noop())));
@@ -149,7 +156,7 @@ impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Socket(stream) => Pin::new(stream).poll_read(context, buffer),
-            Stream::Mesh(stream) => Pin::new(stream).poll_read(context, buffer),
+            Stream::Remote(stream) => Pin::new(stream).poll_read(context, buffer),
         }
     }
 }
@@ -158,7 +165,7 @@ impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Stream::Socket(stream) => Pin::new(stream).poll_write(context, bytes),
-            Stream::Mesh(stream) => Pin::new(stream).poll_write(context, bytes),
+            Stream::Remote(stream) => Pin::new(stream).poll_write(context, bytes),
         }
     }
 
@@ -169,28 +176,28 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Stream::Socket(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-            Stream::Mesh(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+            Stream::Remote(stream) => Pin::new(stream).poll_write_vectored(context, slices),
         }
     }
 
     fn is_write_vectored(&self) -> bool {
         match self {
             Stream::Socket(stream) => stream.is_write_vectored(),
-            Stream::Mesh(stream) => stream.is_write_vectored(),
+            Stream::Remote(stream) => stream.is_write_vectored(),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Socket(stream) => Pin::new(stream).poll_flush(context),
-            Stream::Mesh(stream) => Pin::new(stream).poll_flush(context),
+            Stream::Remote(stream) => Pin::new(stream).poll_flush(context),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Socket(stream) => Pin::new(stream).poll_shutdown(context),
-            Stream::Mesh(stream) => Pin::new(stream).poll_shutdown(context),
+            Stream::Remote(stream) => Pin::new(stream).poll_shutdown(context),
         }
     }
 }
@@ -199,7 +206,7 @@ impl AsyncRead for ReadHalf {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             ReadHalf::Socket(from) => Pin::new(from).poll_read(context, buffer),
-            ReadHalf::Mesh(shared) => Pin::new(&mut *shared.borrow_mut()).poll_read(context, buffer),
+            ReadHalf::Remote(shared) => Pin::new(&mut *shared.borrow_mut()).poll_read(context, buffer),
         }
     }
 }
@@ -208,7 +215,7 @@ impl AsyncWrite for WriteHalf {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             WriteHalf::Socket(to) => Pin::new(to).poll_write(context, bytes),
-            WriteHalf::Mesh(to) => to.with(|stream| stream.poll_write(context, bytes)),
+            WriteHalf::Remote(to) => to.with(|stream| stream.poll_write(context, bytes)),
         }
     }
 
@@ -219,28 +226,28 @@ impl AsyncWrite for WriteHalf {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             WriteHalf::Socket(to) => Pin::new(to).poll_write_vectored(context, slices),
-            WriteHalf::Mesh(to) => to.with(|stream| stream.poll_write_vectored(context, slices)),
+            WriteHalf::Remote(to) => to.with(|stream| stream.poll_write_vectored(context, slices)),
         }
     }
 
     fn is_write_vectored(&self) -> bool {
         match self {
             WriteHalf::Socket(to) => to.is_write_vectored(),
-            WriteHalf::Mesh(to) => to.0.as_ref().is_some_and(|stream| stream.borrow().is_write_vectored()),
+            WriteHalf::Remote(to) => to.0.as_ref().is_some_and(|stream| stream.borrow().is_write_vectored()),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             WriteHalf::Socket(to) => Pin::new(to).poll_flush(context),
-            WriteHalf::Mesh(to) => to.with(|stream| stream.poll_flush(context)),
+            WriteHalf::Remote(to) => to.with(|stream| stream.poll_flush(context)),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             WriteHalf::Socket(to) => Pin::new(to).poll_shutdown(context),
-            WriteHalf::Mesh(to) => to.with(|stream| stream.poll_shutdown(context)),
+            WriteHalf::Remote(to) => to.with(|stream| stream.poll_shutdown(context)),
         }
     }
 }
@@ -251,11 +258,11 @@ pub fn reunite(from: ReadHalf, to: WriteHalf) -> io::Result<Stream> {
         (ReadHalf::Socket(from), WriteHalf::Socket(to)) => {
             from.reunite(to).map(Stream::Socket).map_err(io::Error::other)
         }
-        (ReadHalf::Mesh(from), WriteHalf::Mesh(mut to)) => {
+        (ReadHalf::Remote(from), WriteHalf::Remote(mut to)) => {
             drop(to.0.take());
             let stream =
                 Rc::try_unwrap(from).map_err(|_| io::Error::other("the other half of the stream is still in use"))?;
-            Ok(Stream::Mesh(stream.into_inner()))
+            Ok(Stream::Remote(stream.into_inner()))
         }
         _ => Err(io::Error::other("the halves belong to different streams")),
     }
@@ -265,7 +272,7 @@ impl fmt::Debug for Stream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Stream::Socket(stream) => stream.fmt(f),
-            Stream::Mesh(_) => f.write_str("Mesh"),
+            Stream::Remote(_) => f.write_str("Remote"),
         }
     }
 }
@@ -274,7 +281,7 @@ impl fmt::Debug for ReadHalf {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ReadHalf::Socket(from) => from.fmt(f),
-            ReadHalf::Mesh(_) => f.write_str("Mesh"),
+            ReadHalf::Remote(_) => f.write_str("Remote"),
         }
     }
 }
@@ -283,7 +290,7 @@ impl fmt::Debug for WriteHalf {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             WriteHalf::Socket(to) => to.fmt(f),
-            WriteHalf::Mesh(_) => f.write_str("Mesh"),
+            WriteHalf::Remote(_) => f.write_str("Remote"),
         }
     }
 }

@@ -13,8 +13,10 @@ pub enum Target {
     Address(SocketAddr),
     /// It runs in this process.
     Module,
-    /// It is on another node.
+    /// It is on another node, and is reached through the mesh.
     Via(NodeId),
+    /// It is on another node, and the tunnel leads to its address. The mesh is the fallback.
+    Routed(NodeId, SocketAddr),
 }
 
 impl Target {
@@ -22,16 +24,29 @@ impl Target {
         match backend.reach {
             Reach::Here(address) => Target::Address(address),
             Reach::Module => Target::Module,
-            Reach::Via(node) => Target::Via(node),
+            Reach::Via(node) => backend.routed.map_or(Target::Via(node), |address| Target::Routed(node, address)),
         }
     }
 
     /// The replica's node, if it is remote.
     pub fn node(self) -> Option<NodeId> {
         match self {
-            Target::Via(node) => Some(node),
+            Target::Via(node) | Target::Routed(node, _) => Some(node),
             Target::Address(_) | Target::Module => None,
         }
+    }
+
+    /// The container's address, if packets from this node reach it.
+    pub fn address(self) -> Option<SocketAddr> {
+        match self {
+            Target::Address(address) | Target::Routed(_, address) => Some(address),
+            Target::Module | Target::Via(_) => None,
+        }
+    }
+
+    /// Whether the replica is known to declare no port, so that it cannot receive HTTP requests.
+    pub fn is_portless(self) -> bool {
+        self.address().is_some_and(|address| address.port() == 0)
     }
 }
 
@@ -41,6 +56,7 @@ impl fmt::Display for Target {
             Target::Address(address) => address.fmt(f),
             Target::Module => f.write_str("this process"),
             Target::Via(_) => f.write_str("another node"),
+            Target::Routed(_, address) => write!(f, "{address} on another node"),
         }
     }
 }

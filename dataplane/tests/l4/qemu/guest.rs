@@ -20,7 +20,7 @@ const MARK: &str = "orca-step: ";
 /// For each step. The longest ones include the boot or the verifier, on an emulated processor of a busy machine.
 const STEP_TIME_MAX: Duration = Duration::from_secs(240);
 /// In the order of their dependencies, below the kernel's module directory.
-const MODULES: [&str; 14] = [
+const MODULES: [&str; 24] = [
     "drivers/virtio/virtio_ring",
     "drivers/virtio/virtio",
     "drivers/virtio/virtio_pci_legacy_dev",
@@ -35,6 +35,16 @@ const MODULES: [&str; 14] = [
     "net/bridge/bridge",
     "net/sched/sch_ingress",
     "net/sched/cls_bpf",
+    "net/ipv4/udp_tunnel",
+    "net/ipv6/ip6_udp_tunnel",
+    "drivers/net/vxlan/vxlan",
+    "lib/crypto/libchacha",
+    "arch/x86/crypto/chacha-x86_64",
+    "arch/x86/crypto/poly1305-x86_64",
+    "lib/crypto/libchacha20poly1305",
+    "lib/crypto/libcurve25519-generic",
+    "arch/x86/crypto/curve25519-x86_64",
+    "drivers/net/wireguard/wireguard",
 ];
 
 /// The host's side. Dropping it stops the machine.

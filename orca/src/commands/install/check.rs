@@ -121,7 +121,7 @@ fn firewall_findings(server: &ServerArgs, data: &std::path::Path, has_unit: bool
             Purpose::Nodes => has_peers,
             Purpose::Proxy => has_unit,
             Purpose::ServiceNames => true,
-            Purpose::Api | Purpose::ExposedPort => false,
+            Purpose::Api | Purpose::Tunnel | Purpose::ExposedPort => false,
         };
         let traffic = format!("{} ({})", need.traffic, need.purpose);
         let all = if has_unit { "; or for all rules: orca install-service --open-firewall" } else { "" };

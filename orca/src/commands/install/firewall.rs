@@ -11,6 +11,7 @@ use std::path::Path;
 
 use ipnet::Ipv4Net;
 use orca_model::network::SERVICE_CIDR;
+use orca_model::network::overlay::DEFAULT_TUNNEL_PORT;
 use orca_model::route::Tables;
 use orca_model::spec::Transport;
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,7 @@ pub enum Purpose {
     Api,
     Proxy,
     ServiceNames,
+    Tunnel,
     ExposedPort,
 }
 
@@ -119,6 +121,7 @@ impl fmt::Display for Purpose {
             Purpose::Api => "the HTTP API",
             Purpose::Proxy => "HTTP and HTTPS requests",
             Purpose::ServiceNames => "containers that call services by name",
+            Purpose::Tunnel => "the tunnel between nodes, without which containers use the slower mesh",
             Purpose::ExposedPort => "an exposed port, where eBPF does not serve it",
         })
     }
@@ -157,6 +160,7 @@ pub fn needs(server: &ServerArgs, listen: SocketAddr, tables: Option<&Tables>) -
     let http = server.http.unwrap_or(SocketAddr::new(any, PORT_PUBLIC));
     let https = server.https.or_else(|| https_beside(http));
     let range = tables.and_then(|tables| tables.service_cidr).unwrap_or(SERVICE_CIDR);
+    let tunnel = tables.and_then(|tables| tables.overlay.as_ref()).map_or(DEFAULT_TUNNEL_PORT, |overlay| overlay.port);
     let exposed = tables.into_iter().flat_map(|tables| tables.exposed.keys()).map(|port| {
         let number = port.number.get();
         match port.transport {
@@ -168,6 +172,7 @@ pub fn needs(server: &ServerArgs, listen: SocketAddr, tables: Option<&Tables>) -
         .into_iter()
         .chain([http].into_iter().chain(https).map(|at| need(Purpose::Proxy, tcp(at.port()), at.ip())))
         .chain([need(Purpose::ServiceNames, Traffic::To(range), any)])
+        .chain([need(Purpose::Tunnel, Traffic::Udp { first: tunnel, last: tunnel }, listen.ip())])
         .chain(exposed.map(|traffic| need(Purpose::ExposedPort, traffic, any)))
         .filter(|need| !need.address.to_canonical().is_loopback())
         .collect()
@@ -303,8 +308,8 @@ mod tests {
             let needs = needs(&server, listen.parse().unwrap(), None);
             needs.iter().map(|need| need.traffic.to_string()).collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(shown("", "0.0.0.0:6880"), "6880-6884/udp 6880/tcp 80/tcp 443/tcp 10.212.0.0/16");
+        assert_eq!(shown("", "0.0.0.0:6880"), "6880-6884/udp 6880/tcp 80/tcp 443/tcp 10.212.0.0/16 6885/udp");
         assert_eq!(shown("--http 0.0.0.0:8080", "127.0.0.1:6880"), "8080/tcp 8443/tcp 10.212.0.0/16");
-        assert_eq!(shown("--http 127.0.0.1:80", "10.0.0.5:7000"), "7000-7004/udp 7000/tcp 10.212.0.0/16");
+        assert_eq!(shown("--http 127.0.0.1:80", "10.0.0.5:7000"), "7000-7004/udp 7000/tcp 10.212.0.0/16 6885/udp");
     }
 }

@@ -1,5 +1,5 @@
-//! `dataplane`: shows, enables and disables eBPF forwarding of exposed ports. On the node itself it needs neither a
-//! leader nor a running server, because both may be unavailable during an incident.
+//! `dataplane`: shows the paths between nodes and of exposed ports, and enables or disables eBPF. On the node itself the
+//! latter needs neither a leader nor a running server, because both may be unavailable during an incident.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,6 +8,8 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use orca_agent::EbpfSwitch;
 use orca_model::network::xdp::DeviceHook;
+use orca_model::report::network::{PeerPath, PeerPathKind, PortPath, PortPathKind};
+use orca_model::status::NodePaths;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
@@ -21,7 +23,7 @@ use crate::session::unexpected;
 
 #[derive(Debug, Subcommand)]
 pub enum DataPlanes {
-    /// Show whether each node forwards exposed ports in the kernel or in userspace, and why
+    /// Show the path between each pair of nodes and of each exposed port, and why it is not a faster one
     Status,
     /// Disable eBPF forwarding on a node and forward exposed ports in userspace. Connections forwarded by the kernel
     /// are closed, and their clients must reconnect
@@ -48,7 +50,7 @@ pub async fn run(command: Option<DataPlanes>, global: &GlobalOptions, output: &O
     }
 }
 
-/// How a node serves exposed ports.
+/// How a node serves exposed ports and reaches its peers.
 #[derive(Debug, Serialize)]
 struct NodeForwarding<'a> {
     node: &'a str,
@@ -57,6 +59,9 @@ struct NodeForwarding<'a> {
     exposed_ports: Option<&'a str>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     hooks: &'a [DeviceHook],
+    /// `peers` and `ports`; each is absent if it is empty.
+    #[serde(flatten)]
+    paths: &'a NodePaths,
 }
 
 async fn status(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -72,18 +77,55 @@ async fn status(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fai
         node: node.name.as_str(),
         exposed_ports: node.facts.as_ref().and_then(|facts| facts.exposes.as_deref()),
         hooks: node.facts.as_ref().map(|facts| facts.hooks.as_slice()).unwrap_or_default(),
+        paths: &node.paths,
     });
     if output.json {
         output.object("dataplane", &Nodes { nodes: served.collect() });
         return done();
     }
-    let rows = served.map(|NodeForwarding { node, exposed_ports, .. }| {
+    let rows = served.clone().map(|NodeForwarding { node, exposed_ports, .. }| {
         let how = exposed_ports.map(str::to_owned);
         let how = how.map_or_else(|| Text::of(TextStyle::Dim, "has no exposed ports"), Text::plain);
         vec![Text::plain(node.to_owned()), how]
     });
     output.lines(&table(2, &[Align::Left, Align::Left], rows.collect()));
+    output.lines(&path_lines(&served.collect::<Vec<_>>()));
     done()
+}
+
+/// One section for the pairs of nodes and one for the exposed ports. Empty sections are omitted.
+fn path_lines(nodes: &[NodeForwarding<'_>]) -> Vec<Text> {
+    let row = |subject: String, kind: &str, reason: Option<&str>| {
+        vec![Text::plain(subject), Text::plain(kind.to_owned()), Text::plain(reason.unwrap_or_default().to_owned())]
+    };
+    let (mut peers, mut ports) = (Vec::new(), Vec::new());
+    for NodeForwarding { node, paths, .. } in nodes {
+        for (peer, PeerPath { kind, reason }) in &paths.peers {
+            let kind = match kind {
+                PeerPathKind::Wireguard => "WireGuard",
+                PeerPathKind::Vxlan => "VXLAN",
+                PeerPathKind::Mesh => "mesh",
+            };
+            peers.push(row(format!("{node} -> {peer}"), kind, reason.as_deref()));
+        }
+        for (port, PortPath { kind, reason }) in &paths.ports {
+            let kind = match kind {
+                PortPathKind::Xdp => "XDP",
+                PortPathKind::Kernel => "kernel",
+                PortPathKind::Relay => "kernel relay",
+                PortPathKind::Userspace => "userspace",
+            };
+            ports.push(row(format!("{node} {port}"), kind, reason.as_deref()));
+        }
+    }
+    let mut lines = Vec::new();
+    for (title, rows) in [("Between nodes", peers), ("Exposed ports", ports)] {
+        if !rows.is_empty() {
+            lines.extend([Text::new(), Text::plain(title.to_owned())]);
+            lines.extend(table(2, &[Align::Left; 3], rows));
+        }
+    }
+    lines
 }
 
 async fn turn(args: DataPlaneArgs, on: bool, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -108,7 +150,8 @@ async fn turn(args: DataPlaneArgs, on: bool, global: &GlobalOptions, output: &Ou
         }
     };
     if output.json {
-        output.object("dataplane", &NodeForwarding { node: &node, exposed_ports: how.as_deref(), hooks: &[] });
+        let paths = &NodePaths::default();
+        output.object("dataplane", &NodeForwarding { node: &node, exposed_ports: how.as_deref(), hooks: &[], paths });
         return done();
     }
     output.print(&match on {
@@ -132,5 +175,35 @@ fn not_turned(error: io::Error) -> Failure {
             failure.fix("run the command with sudo, or specify the node to send the request through the cluster")
         }
         _ => Failure::general("cannot change eBPF forwarding on this machine").why(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_pair_and_port_is_shown_with_its_path_and_reason() {
+        let reported = json!({
+            "node": "n1",
+            "peers": { "n2": { "kind": "wireguard" }, "n3": { "kind": "mesh", "reason": "allow UDP port 6885" } },
+            "ports": { "5432/tcp": { "kind": "relay", "reason": "no local replica" } },
+        });
+        let paths: NodePaths = serde_json::from_value(reported.clone()).unwrap();
+        let node = NodeForwarding { node: "n1", exposed_ports: None, hooks: &[], paths: &paths };
+        assert_eq!(serde_json::to_value(&node).unwrap(), reported);
+        let lines: Vec<String> = path_lines(&[node]).iter().map(|line| line.render(false)).collect();
+        let expected = [
+            "",
+            "Between nodes",
+            "  n1 -> n2  WireGuard",
+            "  n1 -> n3  mesh       allow UDP port 6885",
+            "",
+            "Exposed ports",
+            "  n1 5432/tcp  kernel relay  no local replica",
+        ];
+        assert_eq!(lines, expected);
     }
 }

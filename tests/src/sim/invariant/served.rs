@@ -65,7 +65,7 @@ fn can_serve(world: &World, service: &ServiceName) -> bool {
                 && leader
                     .inventory()
                     .replica(placement.node, id)
-                    .is_some_and(|report| report.phase == Phase::Ready && report.address.is_some())
+                    .is_some_and(|report| report.phase == Phase::Ready && report.service_address().is_some())
         })
 }
 

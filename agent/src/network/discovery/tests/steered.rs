@@ -10,13 +10,20 @@ const CACHE: &str = "10.212.0.17:6379";
 struct Process {
     names: Discovery,
     _tasks: JoinSet<()>,
-    _dataplane: DataPlane,
-    _runtime: Runtime,
+    dataplane: DataPlane,
+    runtime: Runtime,
 }
 
 impl Process {
     /// Serves `cache.shop` with a replica that prefixes its responses with `says`.
     fn start(directory: &Directory, says: &'static str, is_successor: bool) -> Process {
+        let process =
+            Process::without_tables(directory, PreviousProcess { is_serving: is_successor, ..Default::default() });
+        process.apply(says);
+        process
+    }
+
+    fn without_tables(directory: &Directory, previous: PreviousProcess) -> Process {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (names, tasks, dataplane) = runtime.block_on(async {
             let config =
@@ -25,15 +32,24 @@ impl Process {
             let mut tasks = JoinSet::new();
             let (callers, carriers) = (Callers::of_networks(Vec::new()), (dataplane.services(), Default::default()));
             let (direct, switch) = (Direct::default(), directory.switch());
-            let names = Discovery::start_for(callers, direct, switch, no_engine(), carriers, is_successor, &mut tasks);
-            let tables = Arc::new(tables([("shop/cache", upstream(endpoint(17, false), &[replica(says)]))]));
-            dataplane.apply(Arc::clone(&tables)).await;
-            names.apply(tables).await;
-            names.opened().await;
+            let names = Discovery::start_for(callers, direct, switch, no_engine(), carriers, previous, &mut tasks);
             (names, tasks, dataplane)
         });
-        Process { names, _tasks: tasks, _dataplane: dataplane, _runtime: runtime }
+        Process { names, _tasks: tasks, dataplane, runtime }
     }
+
+    fn apply(&self, says: &'static str) {
+        let tables = Arc::new(cache(says));
+        self.runtime.block_on(async {
+            self.dataplane.apply(Arc::clone(&tables)).await;
+            self.names.apply(tables).await;
+            self.names.opened().await;
+        });
+    }
+}
+
+fn cache(says: &'static str) -> Tables {
+    tables([("shop/cache", upstream(endpoint(17, false), &[replica(says)]))])
 }
 
 fn on_a_host(test: impl FnOnce(&Directory) + Send + 'static) {
@@ -117,10 +133,16 @@ fn host_processes_and_services_use_the_same_ports_in_either_start_order() {
 #[test]
 fn a_virtual_address_never_reaches_a_host_process() {
     on_a_host(|directory| {
-        let _host = (wildcard(6379), wildcard(53), wildcard(22));
+        let (_host, resolver, ssh) = (wildcard(6379), wildcard(53), wildcard(22));
         let orca = Process::start(directory, "first", false);
-        for no_service in ["10.212.0.17:22", "10.212.0.1:22", "10.212.0.17:53", "10.212.255.254:6379"] {
+        for no_service in ["10.212.0.1:22", "10.212.255.254:6379"] {
             assert_refused(no_service);
+        }
+        // The forwarder accepts connections to every port of a service, and resets those that it does not allow.
+        for (undeclared, (listener, _)) in [("10.212.0.17:53", &resolver), ("10.212.0.17:22", &ssh)] {
+            assert!(tcp(undeclared).is_err());
+            listener.set_nonblocking(true).unwrap();
+            assert_eq!(listener.accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
         }
         drop(orca);
         assert_refused(CACHE);
@@ -192,4 +214,44 @@ fn a_host_address_in_the_range_stays_reachable() {
         assert!(orca.names.connects().unwrap().contains("10.212.7.7, an address of this host"));
         TcpStream::connect("10.212.7.7:22").unwrap();
     });
+}
+
+#[test]
+fn a_query_sent_while_no_process_runs_is_answered_from_the_stored_sockets() {
+    for is_steered in [true, false] {
+        on_a_host(move |directory| {
+            directory.switch().turn(is_steered).unwrap();
+            let (sockets, mut updates) = SocketStore::new(Vec::new());
+            let first = Process::without_tables(directory, PreviousProcess { sockets, ..Default::default() });
+            first.apply("first");
+            let stored = updates.try_recv().unwrap();
+            drop(first);
+
+            let client = UdpSocket::bind("0.0.0.0:0").unwrap();
+            client.set_read_timeout(Some(TIMEOUT)).unwrap();
+            client.connect("10.212.0.1:53").unwrap();
+            client.send(&query("cache.shop.", RecordType::A)).unwrap();
+            let waiting = is_steered.then(|| TcpStream::connect(CACHE).unwrap());
+
+            let passed = stored.iter().map(|(name, socket)| (name.clone(), socket.try_clone().unwrap())).collect();
+            let (sockets, mut updates) = SocketStore::new(passed);
+            let previous = PreviousProcess { is_serving: false, sockets, tables: cache("first") };
+            let second = Process::without_tables(directory, previous);
+            if !is_steered {
+                second.apply("second");
+            }
+            let mut response = [0; 512];
+            let length = client.recv(&mut response).unwrap();
+            assert_eq!(words(&response[..length]), "NoError 10.212.0.17 1s");
+            if let Some(waiting) = waiting {
+                second.apply("second");
+                waiting.set_read_timeout(Some(TIMEOUT)).unwrap();
+                waiting.shutdown(std::net::Shutdown::Write).unwrap();
+                assert_eq!(io::read_to_string(&waiting).unwrap(), "second ");
+            }
+            assert_eq!(second.names.fault(), None);
+            assert_served("second");
+            assert_eq!(updates.try_recv().unwrap().len(), stored.len(), "they are stored again");
+        });
+    }
 }

@@ -29,6 +29,8 @@ pub fn of_settings(settings: &Settings) -> Vec<String> {
     let mut warnings = Warnings::default();
     let is_unused = settings.acme_directory.is_some() && settings.acme_email.is_none();
     warnings.ignored(is_unused, "acme_directory", "no certificate is ordered without `acme_email`");
+    let reason = "`service_cidr` overlaps the default `container_cidr`; change one of the two ranges";
+    warnings.ignored(settings.container_cidr().is_none(), "[network] tunnel", reason);
     for network in &settings.allow_outbound {
         let ends = [network.network(), network.broadcast()];
         // The ends of `0.0.0.0/0` or `::/0` are refused, but it opens the addresses between them.

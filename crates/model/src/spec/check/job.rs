@@ -26,6 +26,7 @@ impl SpecValidator {
                 .advise("to schedule a module, define it as a `[[service]]` with the trigger \"cron:…\"");
         }
         let has_no = [
+            ("aliases", !service.aliases.is_empty()),
             ("port", service.port.is_some()),
             ("routes", !service.routes.is_empty()),
             ("expose", !service.expose.is_empty()),

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{DEPENDENCIES_MAX, EXPOSED_MAX, KeyPath, ROUTES_MAX, SERVICES_MAX, ValidationError, job, service};
+use super::{
+    ALIASES_MAX, DEPENDENCIES_MAX, EXPOSED_MAX, KeyPath, ROUTES_MAX, SERVICES_MAX, ValidationError, job, service,
+};
 use crate::id::Label;
 use crate::spec::suggest::suggestion;
 use crate::spec::{Exposure, Project, Service, VolumeSource};
@@ -101,7 +103,30 @@ pub fn together(services: &[&Service]) -> Vec<(usize, ValidationError)> {
             }
         }
     }
+    faults.extend(aliases(services));
     faults.extend(cycles(services));
+    faults
+}
+
+/// Finds the aliases that are also the name of a service or job, or an alias of an earlier service.
+fn aliases(services: &[&Service]) -> Vec<(usize, ValidationError)> {
+    let names: BTreeSet<&Label> = services.iter().map(|service| &service.name).collect();
+    let mut owners = BTreeMap::new();
+    let mut faults = Vec::new();
+    for (at, service) in services.iter().enumerate() {
+        for alias in service.aliases.iter().take(ALIASES_MAX) {
+            let owner = *owners.entry(alias).or_insert(&service.name);
+            let message = if names.contains(alias) {
+                format!("`{alias}` is already the name of a service or job")
+            } else if *owner != service.name {
+                format!("`{alias}` is already an alias of `{owner}`")
+            } else {
+                continue;
+            };
+            let place = KeyPath::of("aliases").key(alias.to_string());
+            faults.push((at, ValidationError::conflict(place, message, "remove this alias, or choose another")));
+        }
+    }
     faults
 }
 

@@ -1,5 +1,6 @@
 //! Validation of the cluster settings in `cluster.toml`.
 
+use super::edge::RATE_MAX;
 use super::syntax::{authority, is_address};
 use super::{KeyPath, Kind, LABELS_MAX, SpecValidator, ValidationError, observability};
 use crate::network;
@@ -26,6 +27,10 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
         acme_directory,
         service_cidr,
         xdp: _,
+        container_cidr,
+        tunnel: _,
+        tunnel_port,
+        connections_per_second,
         gitops,
         ai,
         update,
@@ -55,6 +60,20 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     }
     if let Some(problem) = service_cidr.and_then(network::problem) {
         faults.add("network.service_cidr", problem).advise(network::CIDR_HINT);
+    }
+    if let Some(problem) = container_cidr.and_then(network::container_problem) {
+        faults.add("network.container_cidr", problem).advise(network::CONTAINER_CIDR_HINT);
+    } else if container_cidr.is_some() && settings.container_cidr().is_none() {
+        faults
+            .add("network.container_cidr", format!("this range overlaps `service_cidr` ({})", settings.service_cidr()))
+            .advise("change one of the two ranges")
+            .given(&["network.service_cidr"]);
+    }
+    if *tunnel_port == Some(0) {
+        faults.push("network.tunnel_port", "0 is out of range: 1 to 65535".to_owned());
+    }
+    if let Some(limit) = connections_per_second.filter(|limit| !(1..=RATE_MAX).contains(limit)) {
+        faults.push("network.connections_per_second", format!("{limit} is out of range: 1 to {RATE_MAX}"));
     }
     if let Some(gitops) = gitops {
         check_gitops(gitops, &mut faults);

@@ -64,10 +64,10 @@ impl ProxyRequest<'_> {
         let target = backend.target;
         match target {
             Target::Module => return self.call(service, backend, outgoing, when_busy).await,
-            Target::Address(_) | Target::Via(_) if backend.protocol == Protocol::H2c => {
+            Target::Address(_) | Target::Via(_) | Target::Routed(..) if backend.protocol == Protocol::H2c => {
                 return self.share(service, backend, outgoing).await;
             }
-            Target::Address(_) | Target::Via(_) => {}
+            Target::Address(_) | Target::Via(_) | Target::Routed(..) => {}
         }
         let replica = &backend.replica;
         let worker = self.turn.worker();
@@ -127,8 +127,9 @@ impl ProxyRequest<'_> {
     }
 
     fn destination(&self, backend: &Backend) -> Destination {
-        let neighbours = Arc::clone(&self.turn.worker().neighbours);
-        Destination { replica: backend.replica.id, target: backend.target, neighbours }
+        let worker = self.turn.worker();
+        let (neighbours, routed) = (Arc::clone(&worker.neighbours), worker.routed.clone());
+        Destination { replica: backend.replica.id, target: backend.target, neighbours, routed }
     }
 
     /// Sends the request over a shared HTTP/2 connection.

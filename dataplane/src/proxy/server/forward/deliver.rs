@@ -143,7 +143,7 @@ impl Service {
     /// How many replicas of this kind a round tries. Requesting a slot from a module is free.
     fn tries_max(&self, target: Target) -> usize {
         match target {
-            Target::Address(_) | Target::Via(_) => Attempts::CONNECTS_MAX.min(self.backends.len()),
+            Target::Address(_) | Target::Via(_) | Target::Routed(..) => Attempts::CONNECTS_MAX.min(self.backends.len()),
             Target::Module => self.backends.len(),
         }
     }

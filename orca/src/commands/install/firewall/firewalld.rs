@@ -165,7 +165,7 @@ internal (active)
   interfaces: eth1 eth2
   sources:
   services: ssh
-  ports: 6880/udp 6881-6884/udp
+  ports: 6880/udp 6881-6885/udp
   rich rules:
 \trule family=\"ipv4\" source address=\"10.0.0.0/24\" port port=\"6880\" protocol=\"tcp\" accept
 \trule family=\"ipv4\" port port=\"80\" protocol=\"tcp\" drop
@@ -191,7 +191,7 @@ trusted
         }
     }
 
-    /// The verdicts for nodes, API, HTTP, HTTPS and service names.
+    /// The verdicts for nodes, API, HTTP, HTTPS, service names and the tunnel.
     fn verdicts(text: &str, zone: &str) -> String {
         let zones = zones(text);
         default_needs().iter().map(|need| format!("{:?}", zones.judge(zone, need.traffic)).remove(0)).collect()
@@ -199,8 +199,8 @@ trusted
 
     #[test]
     fn ports_services_rich_rules_and_targets_are_evaluated() {
-        assert_eq!(["internal", "public", "trusted"].map(|zone| verdicts(ZONES, zone)), ["AABBA", "BBABB", "AAAAA"]);
-        assert_eq!(verdicts(&format!("{} 10.0.0.0/24\n", ZONES.trim_end()), "public"), "UUAUB");
+        assert_eq!(["internal", "public", "trusted"].map(|zone| verdicts(ZONES, zone)), ["AABBAA", "BBABBB", "AAAAAA"]);
+        assert_eq!(verdicts(&format!("{} 10.0.0.0/24\n", ZONES.trim_end()), "public"), "UUAUBU");
         let zones = zones(ZONES);
         assert_eq!(
             [Some("eth2"), Some("eth0"), None].map(|name| zones.zone_of(name)),
@@ -212,7 +212,7 @@ trusted
     fn other_zones_do_not_change_what_a_zone_allows() {
         for noise in random_texts(ZONES) {
             let text = format!("{noise}\n{ZONES}");
-            assert_eq!(verdicts(&text, "internal").replace('U', "B"), "AABBA", "{noise}");
+            assert_eq!(verdicts(&text, "internal").replace('U', "B"), "AABBAA", "{noise}");
         }
     }
 }

@@ -3,14 +3,15 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
+use orca_model::network::overlay::CONTAINER_CIDR;
 
 use super::{Change, Need, Traffic, Verdict, includes, network};
 use crate::commands::install::system;
 use crate::exit::Failure;
 
 const ANYWHERE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 0);
-/// The first network that Docker gives to a project by default.
-const CONTAINERS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 18, 0, 0), 16);
+/// The default `container_cidr`, and the first network that Docker gives to a project without a subnet of that range.
+const CONTAINERS: [Ipv4Net; 2] = [CONTAINER_CIDR, Ipv4Net::new_assert(Ipv4Addr::new(172, 18, 0, 0), 16)];
 
 #[derive(Debug)]
 pub struct Status {
@@ -62,15 +63,19 @@ impl Status {
     }
 
     pub fn verdict(&self, need: &Need) -> Verdict {
-        let Some((protocol, first, last)) = need.traffic.ports() else { return self.first_match(need, None) };
-        (first..=last).map(|port| self.first_match(need, Some((protocol, port)))).min().unwrap_or(Verdict::Allowed)
+        let worst = match need.traffic.ports() {
+            Some((protocol, first, last)) => {
+                (first..=last).map(|port| self.first_match(need, ANYWHERE, Some((protocol, port)))).min()
+            }
+            None => CONTAINERS.into_iter().map(|sources| self.first_match(need, sources, None)).min(),
+        };
+        worst.unwrap_or(Verdict::Allowed)
     }
 
-    fn first_match(&self, need: &Need, port: Option<(&str, u16)>) -> Verdict {
+    fn first_match(&self, need: &Need, sources: Ipv4Net, port: Option<(&str, u16)>) -> Verdict {
         let mut verdict = if self.allows_by_default { Verdict::Allowed } else { Verdict::Blocked };
         // From the last rule to the first, because an earlier rule takes precedence.
         for Entry { allows, to, from } in self.entries.iter().rev().filter(|entry| entry.to.matches(need, port)) {
-            let sources = if port.is_some() { ANYWHERE } else { CONTAINERS };
             let is_general = from.network.contains(&sources) && from.ports.is_none() && !to.has_interface;
             let is_specific = if port.is_some() { to.ports.is_some() } else { to.network != ANYWHERE };
             verdict = match (*allows, is_general) {
@@ -137,11 +142,12 @@ mod tests {
     const RULES: &str = "\
 80,443/tcp (Nginx Full)    ALLOW IN    Anywhere
 6880:6884/udp              ALLOW IN    10.0.0.0/24                # nodes
+6885/udp                   ALLOW IN    Anywhere
 6880/tcp                   LIMIT IN    Anywhere
 10.212.0.0/16              ALLOW IN    Anywhere
 ";
 
-    /// The verdicts for nodes, API, HTTP, HTTPS and service names.
+    /// The verdicts for nodes, API, HTTP, HTTPS, service names and the tunnel.
     fn verdicts(policy: &str, rules: &str) -> String {
         let text = format!("Status: active\nDefault: {policy} (incoming), allow (outgoing), deny (routed)\n\n{rules}");
         let status = Status::parse(&text).unwrap();
@@ -151,19 +157,20 @@ mod tests {
     #[test]
     fn rules_are_evaluated_in_order() {
         assert!(Status::parse("Status: inactive\n").is_none());
-        assert_eq!(verdicts("allow", ""), "AAAAA");
-        assert_eq!(verdicts("deny", RULES), "AAAAA");
+        assert_eq!(verdicts("allow", ""), "AAAAAA");
+        assert_eq!(verdicts("deny", RULES), "AAAAAA");
         for (rules, expected) in [
-            ("22/tcp  ALLOW IN  Anywhere", "BBBBB"),
-            ("6880  ALLOW IN  Anywhere", "BABBB"),
-            ("80/tcp (v6)  ALLOW IN  Anywhere (v6)\n443/tcp  ALLOW IN  2001:db8::/32", "BBBBB"),
-            ("80/tcp  ALLOW OUT  Anywhere\n443/tcp  ALLOW FWD  Anywhere", "BBBBB"),
-            ("10.212.0.0/16  ALLOW IN  Anywhere", "BBBBA"),
-            ("10.212.0.1 53  ALLOW IN  Anywhere\n10.212.0.0/16/tcp  ALLOW IN  Anywhere/tcp", "BBBBB"),
-            ("Anywhere  ALLOW IN  203.0.113.7", "UUUUB"),
-            ("Anywhere on wg0  ALLOW IN  Anywhere", "UUUUB"),
-            ("Anywhere  ALLOW IN  172.16.0.0/12", "UUUUA"),
-            ("80  DENY IN  Anywhere\n443  DENY IN  203.0.113.7\n80,443/tcp  ALLOW IN  Anywhere", "BBBAB"),
+            ("22/tcp  ALLOW IN  Anywhere", "BBBBBB"),
+            ("6880  ALLOW IN  Anywhere", "BABBBB"),
+            ("80/tcp (v6)  ALLOW IN  Anywhere (v6)\n443/tcp  ALLOW IN  2001:db8::/32", "BBBBBB"),
+            ("80/tcp  ALLOW OUT  Anywhere\n443/tcp  ALLOW FWD  Anywhere", "BBBBBB"),
+            ("10.212.0.0/16  ALLOW IN  Anywhere", "BBBBAB"),
+            ("10.212.0.1 53  ALLOW IN  Anywhere\n10.212.0.0/16/tcp  ALLOW IN  Anywhere/tcp", "BBBBBB"),
+            ("Anywhere  ALLOW IN  203.0.113.7", "UUUUBU"),
+            ("Anywhere on wg0  ALLOW IN  Anywhere", "UUUUBU"),
+            ("Anywhere  ALLOW IN  172.16.0.0/12", "UUUUBU"),
+            ("Anywhere  ALLOW IN  172.16.0.0/12\nAnywhere  ALLOW IN  10.0.0.0/8", "UUUUAU"),
+            ("80  DENY IN  Anywhere\n443  DENY IN  203.0.113.7\n80,443/tcp  ALLOW IN  Anywhere", "BBBABB"),
         ] {
             assert_eq!(verdicts("deny", rules), expected, "{rules}");
         }
@@ -172,7 +179,7 @@ mod tests {
     #[test]
     fn no_later_line_changes_what_earlier_rules_allow() {
         for noise in random_texts(&format!("{RULES} DENY IN on (v6) 0:65535 ::/0 é ")) {
-            assert_eq!(verdicts("deny", &format!("{RULES}{noise}")), "AAAAA", "{noise}");
+            assert_eq!(verdicts("deny", &format!("{RULES}{noise}")), "AAAAAA", "{noise}");
         }
     }
 }

@@ -1,0 +1,210 @@
+//! Decides how much of a port's traffic the kernel may forward. A client that it does not forward reaches the userspace
+//! forwarder.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use orca_dataplane::l4;
+use orca_model::id::NodeId;
+use orca_model::route::{Backend, Exposed, Reach, Tables};
+use orca_model::spec::ExposedPort;
+
+/// The kernel's part in serving a port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Forwarding {
+    /// New clients go to local replicas, or to `nodes` while there is none.
+    LocalFirst { nodes: Vec<l4::Node> },
+    /// New clients go to local replicas, or to the forwarder while there is none.
+    LocalOnly { reason: String },
+    /// A canary runs. New clients are divided among local replicas and `nodes` by weight.
+    Weighted { nodes: Vec<l4::Node> },
+    /// A canary runs whose weights the kernel cannot keep. Open connections continue, and new clients go to the forwarder.
+    OpenConnectionsOnly { reason: String },
+    /// All clients go to the forwarder. The kernel only drops packets.
+    LimitsOnly { reason: String },
+}
+
+impl Forwarding {
+    /// `outgoing` are the source ports of the host's own connections.
+    pub fn plan(tables: &Tables, port: ExposedPort, exposed: &Exposed, outgoing: &RangeInclusive<u16>) -> Forwarding {
+        // A response to an outgoing connection would look like a client's packet.
+        if outgoing.contains(&port.number.get()) {
+            let reason = format!(
+                "the port is in net.ipv4.ip_local_port_range ({}-{}); expose a port outside that range",
+                outgoing.start(),
+                outgoing.end()
+            );
+            return Forwarding::LimitsOnly { reason };
+        }
+        if tables.needs_proxy_header(port) {
+            return Forwarding::LimitsOnly { reason: "the kernel cannot send a PROXY header".to_owned() };
+        }
+        let backends = tables.services.get(&exposed.service).map_or(&[][..], |upstream| &upstream.backends);
+        let weights = node_weights(backends);
+        let node = |(id, weight): (&NodeId, &u16)| {
+            let address = tables.neighbours.get(id).filter(|_| !exposed.closed_on.contains(id))?.ip().to_canonical();
+            Some(l4::Node { id: id.0, address, weight: *weight })
+        };
+        let nodes: Vec<l4::Node> = weights.iter().filter_map(node).collect();
+        let obstacle = relay_obstacle(exposed, outgoing);
+        // Outside a canary all weights are 1.
+        if backends.iter().all(|backend| backend.weight <= 1) {
+            return match obstacle {
+                Some(reason) => Forwarding::LocalOnly { reason },
+                None => Forwarding::LocalFirst { nodes },
+            };
+        }
+        match obstacle.filter(|_| !weights.is_empty()) {
+            Some(reason) => Forwarding::without_weights(&reason),
+            None if nodes.len() < weights.len() => {
+                Forwarding::without_weights("another node with a replica has not opened the port")
+            }
+            // Containers have IPv4 addresses, and the kernel does not translate between IP versions.
+            None if nodes.iter().any(|node| node.address.is_ipv6()) => {
+                Forwarding::without_weights("another node with a replica has an IPv6 address")
+            }
+            None => Forwarding::Weighted { nodes },
+        }
+    }
+
+    /// The plan for a canary of which the kernel cannot reach every replica.
+    pub fn without_weights(cause: &str) -> Forwarding {
+        let reason = format!("the kernel cannot keep the weights of the running canary: {cause}");
+        Forwarding::OpenConnectionsOnly { reason }
+    }
+
+    /// Why clients reach the forwarder, if that follows from this plan.
+    pub fn reason(&self) -> Option<&str> {
+        match self {
+            Forwarding::LocalFirst { .. } | Forwarding::Weighted { .. } => None,
+            Forwarding::LocalOnly { reason }
+            | Forwarding::OpenConnectionsOnly { reason }
+            | Forwarding::LimitsOnly { reason } => Some(reason),
+        }
+    }
+}
+
+/// The total weight of the ready replicas on each other node.
+fn node_weights(backends: &[Backend]) -> BTreeMap<NodeId, u16> {
+    let mut weights: BTreeMap<NodeId, u16> = BTreeMap::new();
+    for backend in backends {
+        if let Reach::Via(node) = backend.reach {
+            let weight = weights.entry(node).or_default();
+            *weight = weight.saturating_add(backend.weight);
+        }
+    }
+    weights
+}
+
+/// Why the kernel may not relay the port's clients to other nodes.
+fn relay_obstacle(exposed: &Exposed, outgoing: &RangeInclusive<u16>) -> Option<String> {
+    // The other node could not check whether the client is allowed.
+    if !exposed.exposure.from.is_empty() {
+        return Some("a port with `from` is not relayed to other nodes".to_owned());
+    }
+    let relay = l4::RELAY_PORTS;
+    (*outgoing.start() < relay.end && *outgoing.end() >= relay.start).then(|| {
+        format!(
+            "net.ipv4.ip_local_port_range overlaps the source ports of relayed connections; start it at {} or higher",
+            relay.end
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+    use std::sync::Arc;
+
+    use orca_model::id::ServiceName;
+    use orca_model::spec::{Exposure, Transport};
+
+    use super::*;
+    use crate::testing::upstream;
+
+    const OUTGOING: RangeInclusive<u16> = 32768..=60999;
+
+    /// Replicas with their weights. Node 1 is this node.
+    fn tables(replicas: &[(u8, u16)]) -> Tables {
+        let reach = |(node, _): &(u8, u16)| match node {
+            1 => Reach::Here(([172, 18, 0, 2], 80).into()),
+            _ => Reach::Via(NodeId(u64::from(*node))),
+        };
+        let mut upstream = upstream(Default::default(), &replicas.iter().map(reach).collect::<Vec<_>>());
+        for (backend, (_, weight)) in Arc::make_mut(&mut upstream).backends.iter_mut().zip(replicas) {
+            backend.weight = *weight;
+        }
+        let service: ServiceName = "shop/db".parse().unwrap();
+        let port = ExposedPort { number: 5432.try_into().unwrap(), transport: Transport::Tcp };
+        let exposure =
+            Exposure { to: port.number, from: Default::default(), proxy_protocol: false, limits: Default::default() };
+        Tables {
+            services: [(service.clone(), upstream)].into(),
+            exposed: [(port, Exposed::new(service, exposure))].into(),
+            neighbours: [2, 3].map(|id: u8| (NodeId(id.into()), SocketAddr::from(([10, 0, 0, id], 6882)))).into(),
+            ..Tables::default()
+        }
+    }
+
+    fn exposed(tables: &mut Tables) -> &mut Exposed {
+        tables.exposed.values_mut().next().unwrap()
+    }
+
+    fn plan(tables: &Tables, outgoing: RangeInclusive<u16>) -> Forwarding {
+        let (port, exposed) = tables.exposed.first_key_value().unwrap();
+        Forwarding::plan(tables, *port, exposed, &outgoing)
+    }
+
+    fn node(id: u8, weight: u16) -> l4::Node {
+        l4::Node { id: id.into(), address: [10, 0, 0, id].into(), weight }
+    }
+
+    #[test]
+    fn other_nodes_get_their_share_only_during_a_canary() {
+        let plan = |replicas: &[(u8, u16)]| plan(&tables(replicas), OUTGOING);
+        assert_eq!(plan(&[(1, 1), (2, 1), (2, 1)]), Forwarding::LocalFirst { nodes: vec![node(2, 2)] });
+        assert_eq!(
+            plan(&[(1, 400), (2, 400), (2, 100), (3, 100)]),
+            Forwarding::Weighted { nodes: vec![node(2, 500), node(3, 100)] }
+        );
+        // A canary of 50 % can have equal weights.
+        assert_eq!(plan(&[(1, 500), (2, 500)]), Forwarding::Weighted { nodes: vec![node(2, 500)] });
+    }
+
+    #[test]
+    fn a_canary_that_the_kernel_cannot_reach_moves_new_clients_to_the_forwarder() {
+        let canary = || tables(&[(1, 800), (2, 200)]);
+        let (mut restricted, mut closed, mut ipv6) = (canary(), canary(), canary());
+        exposed(&mut restricted).exposure.from.insert("10.0.0.0/8".parse().unwrap());
+        exposed(&mut closed).closed_on.insert(NodeId(2));
+        ipv6.neighbours.insert(NodeId(2), "[2001:db8::2]:6882".parse().unwrap());
+        for (tables, outgoing, cause) in [
+            (restricted, OUTGOING, "`from`"),
+            (closed, OUTGOING, "has not opened the port"),
+            (ipv6, OUTGOING, "IPv6"),
+            (canary(), 10_000..=60_999, "start it at 32768"),
+        ] {
+            let Forwarding::OpenConnectionsOnly { reason } = plan(&tables, outgoing) else { panic!("{cause}") };
+            assert!(reason.contains("canary") && reason.contains(cause), "{reason}");
+        }
+    }
+
+    #[test]
+    fn a_port_with_from_stays_in_the_kernel_while_it_needs_no_other_node() {
+        let restricted = |replicas: &[(u8, u16)]| {
+            let mut tables = tables(replicas);
+            exposed(&mut tables).exposure.from.insert("10.0.0.0/8".parse().unwrap());
+            plan(&tables, OUTGOING)
+        };
+        assert!(matches!(restricted(&[(1, 1), (2, 1)]), Forwarding::LocalOnly { .. }));
+        assert_eq!(restricted(&[(1, 800), (1, 200)]), Forwarding::Weighted { nodes: Vec::new() });
+    }
+
+    #[test]
+    fn the_kernel_only_limits_ephemeral_ports_and_ports_with_a_proxy_header() {
+        let mut tables = tables(&[(1, 1)]);
+        assert!(matches!(plan(&tables, 1024..=60_999), Forwarding::LimitsOnly { .. }));
+        exposed(&mut tables).exposure.proxy_protocol = true;
+        assert!(matches!(plan(&tables, OUTGOING), Forwarding::LimitsOnly { .. }));
+    }
+}

@@ -1,0 +1,202 @@
+//! The tunnel that carries container traffic to other nodes in the kernel, and the choice between it and the mesh.
+//!
+//! Each node decides alone: it uses the tunnel to a peer while its own [probes](probe) of that peer pass. For all other
+//! peers, [`TunnelHandle::filter`] clears `Backend::routed` before the tables are applied, which selects the mesh.
+//! Applying tables never waits for the tunnel.
+//!
+//! The device, the routes and the programs outlive the process. The next process adopts them, and starts from the
+//! [stored](store) results of the probes, so a restart moves no traffic.
+
+mod containers;
+mod path;
+mod plan;
+mod probe;
+mod store;
+mod task;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use orca_model::desired::DesiredState;
+use orca_model::id::{DesiredStateVersion, Label, NodeId, ReplicaId};
+use orca_model::report::network::NetworkReport;
+use orca_model::route::{Backend, Reach, Tables};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use self::plan::DesiredTunnel;
+use self::task::TunnelTask;
+use crate::docker::{Docker, RunningContainer, StartedContainer};
+use crate::network::expose::EbpfSwitch;
+use crate::network::namespace::Namespace;
+
+/// A handle that is cheap to clone. The default one has no tunnel.
+#[derive(Debug, Clone, Default)]
+pub struct TunnelHandle {
+    channels: Arc<Channels>,
+    requests: Option<mpsc::Sender<StartedContainer>>,
+}
+
+/// The inputs and outputs of the task.
+#[derive(Debug, Default)]
+struct Channels {
+    /// `None` until the node has a desired state.
+    desired: watch::Sender<Option<Arc<DesiredTunnel>>>,
+    scan_requested: Notify,
+    /// The replicas that the next scan attaches again.
+    reconnected: Mutex<BTreeSet<ReplicaId>>,
+    routing: watch::Sender<Routing>,
+    attached: watch::Sender<AttachedContainers>,
+    report: watch::Sender<NetworkReport>,
+}
+
+/// The state of the tunnel that routing tables depend on. They must be applied again when it changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Routing {
+    /// The tunnel is open, and the containers with routed addresses are attached to it.
+    is_open: bool,
+    /// The peers whose probes pass.
+    reachable: BTreeSet<NodeId>,
+}
+
+pub(crate) type AttachedContainers = BTreeMap<Ipv4Addr, AttachedContainer>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct AttachedContainer {
+    pub replica: ReplicaId,
+    pub project: Label,
+    pub namespace: Namespace,
+}
+
+impl TunnelHandle {
+    /// `directory` is the agent's own. `left` is cancelled when another process takes over the kernel's state.
+    pub fn start(
+        directory: &Path,
+        switch: EbpfSwitch,
+        docker: Docker,
+        left: CancellationToken,
+        tasks: &mut JoinSet<()>,
+    ) -> TunnelHandle {
+        let channels = Arc::<Channels>::default();
+        let (requests, requested) = mpsc::channel(1);
+        let started = docker.started_containers();
+        let task = TunnelTask::new(directory, switch, docker, Arc::clone(&channels));
+        tasks.spawn(async move {
+            left.run_until_cancelled(Box::pin(task.run(started, requested))).await;
+        });
+        TunnelHandle { channels, requests: Some(requests) }
+    }
+
+    /// Passes a desired state to the task.
+    pub fn configure(&self, desired: &DesiredState) {
+        // A node without a checkpoint has no desired state yet, and leaves the kernel as it is.
+        if desired.number != DesiredStateVersion::default() {
+            publish(&self.channels.desired, Some(Arc::new(DesiredTunnel::of(desired))));
+        }
+    }
+
+    /// Clears `routed` for the replicas on peers that the tunnel does not reach.
+    pub fn filter(&self, tables: &mut Arc<Tables>) {
+        self.channels.routing.borrow().filter(tables);
+    }
+
+    pub fn routing(&self) -> watch::Receiver<Routing> {
+        self.channels.routing.subscribe()
+    }
+
+    /// Attaches the running containers that Orca has not started. `reconnected` may have a new veth device in the same
+    /// namespace, so it is attached again in any case.
+    pub fn request_scan(&self, reconnected: Option<ReplicaId>) {
+        self.channels.reconnected.lock().unwrap_or_else(PoisonError::into_inner).extend(reconnected);
+        self.channels.scan_requested.notify_one();
+    }
+
+    /// The node's report, without the exposed ports.
+    pub fn report(&self) -> NetworkReport {
+        self.channels.report.borrow().clone()
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.channels.routing.borrow().is_open
+    }
+
+    pub(crate) fn attached(&self) -> watch::Receiver<AttachedContainers> {
+        self.channels.attached.subscribe()
+    }
+
+    /// Attaches a container if the tunnel is open and its address is routed. The result is in
+    /// [`attached`](TunnelHandle::attached).
+    pub(crate) async fn attach(&self, container: RunningContainer) {
+        let Some(requests) = &self.requests else { return };
+        let (done, is_done) = oneshot::channel();
+        if requests.send(StartedContainer { container, done }).await.is_ok() {
+            // An error means that the task has exited.
+            let _ = is_done.await;
+        }
+    }
+}
+
+impl Routing {
+    fn filter(&self, tables: &mut Arc<Tables>) {
+        let is_unreachable = |backend: &Backend| {
+            backend.routed.is_some() && !matches!(backend.reach, Reach::Via(node) if self.reachable.contains(&node))
+        };
+        // Tables and services that need no change stay shared.
+        if !tables.services.values().any(|upstream| upstream.backends.iter().any(is_unreachable)) {
+            return;
+        }
+        for upstream in Arc::make_mut(tables).services.values_mut() {
+            if upstream.backends.iter().any(is_unreachable) {
+                for backend in &mut Arc::make_mut(upstream).backends {
+                    if is_unreachable(backend) {
+                        backend.routed = None;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Notifies the receivers only if the value has changed.
+fn publish<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
+    channel.send_if_modified(|current| {
+        let has_changed = *current != value;
+        *current = value;
+        has_changed
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::route::Endpoint;
+
+    use super::*;
+    use crate::testing::upstream;
+
+    #[test]
+    fn only_reachable_peers_keep_their_routed_addresses() {
+        let mut db = upstream(Endpoint::default(), &[Reach::Via(NodeId(2)), Reach::Via(NodeId(3))]);
+        for backend in &mut Arc::make_mut(&mut db).backends {
+            backend.routed = Some("10.225.1.2:5432".parse().unwrap());
+        }
+        let number = DesiredStateVersion { term: 1, count: 7 };
+        let tables =
+            Arc::new(Tables { number, services: [("shop/db".parse().unwrap(), db)].into(), ..Tables::default() });
+        let filtered = |reachable: &[u64]| {
+            let mut tables = Arc::clone(&tables);
+            Routing { is_open: true, reachable: reachable.iter().copied().map(NodeId).collect() }.filter(&mut tables);
+            tables
+        };
+        let routed = |tables: Arc<Tables>| {
+            assert_eq!(tables.number, number);
+            let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
+            backends.map(|backend| backend.routed.is_some()).collect::<Vec<_>>()
+        };
+        assert_eq!(routed(filtered(&[])), [false, false]);
+        assert_eq!(routed(filtered(&[3])), [false, true]);
+        assert!(Arc::ptr_eq(&filtered(&[2, 3]), &tables));
+    }
+}

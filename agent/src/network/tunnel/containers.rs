@@ -1,0 +1,95 @@
+//! Attaches containers to an open tunnel, and keeps its list of internal endpoints. All calls block.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use orca_dataplane::tunnel::{Container, Tunnel};
+use orca_model::id::ReplicaId;
+use orca_model::network::overlay::Overlay;
+
+use super::{AttachedContainer, AttachedContainers};
+use crate::docker::RunningContainer;
+use crate::network::namespace::Namespace;
+
+/// The tunnel, and the containers that this process has attached to it.
+#[derive(Debug)]
+pub struct Attachments {
+    pub tunnel: Tunnel,
+    pub containers: AttachedContainers,
+    /// Whether all running containers have been attached. Until then, the entries of the previous process must stay.
+    is_complete: bool,
+    /// The addresses and endpoints that were last written.
+    written: Option<(BTreeSet<Ipv4Addr>, BTreeSet<SocketAddrV4>)>,
+}
+
+impl Attachments {
+    pub fn new(tunnel: Tunnel) -> Attachments {
+        Attachments { tunnel, containers: BTreeMap::new(), is_complete: false, written: None }
+    }
+
+    /// Attaches all running containers, except those that are attached already and have not been reconnected.
+    pub fn attach_all(
+        &mut self,
+        overlay: &Overlay,
+        mut running: Vec<RunningContainer>,
+        reconnected: &BTreeSet<ReplicaId>,
+    ) -> io::Result<()> {
+        running.retain(|container| {
+            let known = self.containers.get(&container.address);
+            reconnected.contains(&container.replica) || known.is_none_or(|known| known.namespace.pid != container.pid)
+        });
+        self.attach(overlay, running)?;
+        self.is_complete = true;
+        Ok(())
+    }
+
+    /// Attaches those of the containers that have routed addresses, and returns the last failure.
+    pub fn attach(&mut self, overlay: &Overlay, running: Vec<RunningContainer>) -> io::Result<()> {
+        let mut result = Ok(());
+        for container in running {
+            let (replica, is_routed) = (container.replica, overlay.is_routed(&container.project, container.address));
+            if is_routed && let Err(error) = self.attach_one(container) {
+                result = Err(io::Error::other(format!("cannot attach replica {replica} to the tunnel: {error}")));
+            }
+        }
+        result
+    }
+
+    /// A container that exits in the meantime is not a failure.
+    fn attach_one(&mut self, RunningContainer { replica, project, address, pid }: RunningContainer) -> io::Result<()> {
+        let (namespace, file) = match Namespace::open(pid) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            opened => opened?,
+        };
+        match self.tunnel.attach(Container { address, namespace: file }) {
+            Ok(()) => {
+                self.containers.insert(address, AttachedContainer { replica, project, namespace });
+                Ok(())
+            }
+            Err(error) if namespace.is_alive() => Err(error),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Removes the containers that have exited, and updates the internal endpoints. Docker's list cannot decide the
+    /// former, because a container may have started after it was read.
+    pub fn update(&mut self, overlay: &Overlay, internal_ports: &BTreeMap<ReplicaId, u16>) -> io::Result<()> {
+        self.containers
+            .retain(|address, known| overlay.is_routed(&known.project, *address) && known.namespace.is_alive());
+        if !self.is_complete {
+            return Ok(());
+        }
+        let endpoint = |(address, known): (&Ipv4Addr, &AttachedContainer)| {
+            Some(SocketAddrV4::new(*address, *internal_ports.get(&known.replica)?))
+        };
+        let addresses: BTreeSet<Ipv4Addr> = self.containers.keys().copied().collect();
+        let desired = (addresses, self.containers.iter().filter_map(endpoint).collect::<BTreeSet<_>>());
+        if self.written.take().as_ref() != Some(&desired) {
+            self.tunnel.set_internal(&desired.1)?;
+            self.tunnel.retain(&desired.0)?;
+        }
+        self.written = Some(desired);
+        Ok(())
+    }
+}

@@ -1,0 +1,163 @@
+//! Selects the peers of the tunnel, and explains the path to each node. This module performs no I/O.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use orca_dataplane::tunnel::Peer;
+use orca_model::desired::{DesiredPhase, DesiredState};
+use orca_model::id::{NodeId, ReplicaId};
+use orca_model::network::overlay::{Overlay, TunnelKind};
+use orca_model::report::network::{PeerPath, PeerPathKind};
+
+use super::path::PathState;
+use super::store::KnownPeers;
+
+const NO_OWN_BLOCK: &str = "this node has no block of container addresses; upgrade all nodes, and check that \
+                            `container_cidr` in cluster.toml has a /16 for each";
+const NO_PEER_BLOCK: &str = "the peer has no block of container addresses; check that `container_cidr` in cluster.toml \
+                             has a /16 for each node";
+const NO_PEER_KEY: &str = "the peer has not reported a tunnel key; run `orca dataplane` for its reason, or upgrade it";
+const SAME_MACHINE: &str = "the peer runs on the same machine";
+
+/// The part of a desired state that concerns the tunnel.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DesiredTunnel {
+    pub overlay: Option<Arc<Overlay>>,
+    pub addresses: BTreeMap<NodeId, IpAddr>,
+    /// The port of each local replica that other projects may call. Starting replicas are included, because another node
+    /// may receive its tables first. Draining replicas are included, because they still have connections.
+    pub internal_ports: BTreeMap<ReplicaId, u16>,
+    /// Whether other nodes would send traffic to a local replica through the tunnel.
+    pub has_routed_replicas: bool,
+}
+
+/// The other nodes, divided by whether the tunnel could reach them.
+#[derive(Debug, Default)]
+pub struct PeerPlan {
+    pub eligible: BTreeMap<NodeId, Peer>,
+    /// With the reason.
+    pub excluded: BTreeMap<NodeId, &'static str>,
+}
+
+impl DesiredTunnel {
+    pub fn of(desired: &DesiredState) -> DesiredTunnel {
+        let tables = &desired.tables;
+        let addresses = tables.neighbours.iter().map(|(node, mesh)| (*node, mesh.ip().to_canonical())).collect();
+        let Some(overlay) = &tables.overlay else { return DesiredTunnel { addresses, ..DesiredTunnel::default() } };
+        let internal_ports = desired.replicas.iter().filter_map(|(id, replica)| {
+            let is_internal = tables.services.get(&replica.service)?.endpoint.internal;
+            (is_internal && replica.duty != DesiredPhase::Once).then_some((*id, replica.port?))
+        });
+        let mut backends = tables.services.values().flat_map(|upstream| &upstream.backends);
+        let has_routed_replicas = backends.any(
+            |backend| matches!(backend.reach.address(), Some(SocketAddr::V4(at)) if overlay.block.contains(at.ip())),
+        );
+        let overlay = Some(Arc::clone(overlay));
+        DesiredTunnel { overlay, addresses, internal_ports: internal_ports.collect(), has_routed_replicas }
+    }
+
+    /// `is_local` tests whether an address belongs to this machine.
+    pub fn peers(&self, known: &KnownPeers, is_local: impl Fn(IpAddr) -> bool) -> PeerPlan {
+        let reason = if self.overlay.is_some() { NO_PEER_BLOCK } else { NO_OWN_BLOCK };
+        let excluded = self.addresses.keys().map(|node| (*node, reason)).collect();
+        let mut plan = PeerPlan { eligible: BTreeMap::new(), excluded };
+        for (node, peer) in self.overlay.iter().flat_map(|overlay| &overlay.peers) {
+            let underlay = self.addresses.get(node).or_else(|| known.get(node).map(|known| &known.underlay));
+            let Some(&underlay) = underlay else { continue };
+            match peer.key {
+                _ if is_local(underlay) => plan.excluded.insert(*node, SAME_MACHINE),
+                None => plan.excluded.insert(*node, NO_PEER_KEY),
+                Some(key) => {
+                    plan.eligible.insert(*node, Peer { block: peer.block, underlay, key: Some(key.0) });
+                    plan.excluded.remove(node)
+                }
+            };
+        }
+        plan
+    }
+}
+
+pub fn mesh(reason: impl Into<String>) -> PeerPath {
+    PeerPath { kind: PeerPathKind::Mesh, reason: Some(reason.into()) }
+}
+
+/// The path to a peer of an open tunnel.
+pub fn probed_path(overlay: &Overlay, mtu: u32, underlay: IpAddr, state: PathState) -> PeerPath {
+    let (kind, port) = (overlay.kind, overlay.port);
+    match (state, kind) {
+        (PathState::Working, TunnelKind::Wireguard) => PeerPath { kind: PeerPathKind::Wireguard, reason: None },
+        (PathState::Working, TunnelKind::Vxlan) => PeerPath { kind: PeerPathKind::Vxlan, reason: None },
+        (PathState::Undecided, _) => mesh(format!("the {kind} tunnel is being probed")),
+        (PathState::Blocked, _) => mesh(format!(
+            "{underlay} does not respond through the {kind} tunnel; allow UDP port {port} between the nodes (`orca \
+             install-service --open-firewall`), and check that the peer has opened its tunnel"
+        )),
+        (PathState::MtuExceeded, _) => mesh(format!(
+            "the {kind} tunnel to {underlay} drops packets of {mtu} bytes, although small ones pass; set the MTU of both \
+             nodes' network interfaces to that of the network between them"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ipnet::Ipv4Net;
+    use orca_model::network::overlay::{CONTAINER_CIDR, TunnelPeer, WireguardKey};
+
+    use super::super::store::KnownPeer;
+    use super::*;
+
+    fn block(node: u8) -> Ipv4Net {
+        format!("10.{}.0.0/16", 223 + node).parse().unwrap()
+    }
+
+    fn address(node: u8) -> IpAddr {
+        [192, 0, 2, node].into()
+    }
+
+    /// Nodes 2 to 6 have a block, and all but node 3 have a key.
+    fn overlay() -> Overlay {
+        let peer = |node: u8| {
+            (
+                NodeId(node.into()),
+                TunnelPeer { block: block(node), key: (node != 3).then_some(WireguardKey([node; 32])) },
+            )
+        };
+        Overlay {
+            kind: TunnelKind::Wireguard,
+            port: 6885,
+            vni: 1,
+            range: CONTAINER_CIDR,
+            block: block(1),
+            projects: BTreeMap::new(),
+            peers: (2..=6).map(peer).collect(),
+        }
+    }
+
+    #[test]
+    fn the_tunnel_has_only_peers_with_a_block_and_a_key_on_other_machines() {
+        let addresses = [2, 3, 4, 7].map(|node: u8| (NodeId(node.into()), address(node))).into();
+        let desired = DesiredTunnel { overlay: Some(Arc::new(overlay())), addresses, ..DesiredTunnel::default() };
+        // Orca is down on nodes 5 and 6, and node 2 has a new address.
+        let known = [2, 5].map(|node| (NodeId(node), KnownPeer { underlay: address(5), is_reachable: true })).into();
+        let PeerPlan { eligible, excluded } = desired.peers(&known, |underlay| underlay == address(4));
+        let eligible: Vec<_> = eligible.into_iter().map(|(node, peer)| (node.0, peer.underlay)).collect();
+        assert_eq!(eligible, [(2, address(2)), (5, address(5))]);
+        let expected = [(NodeId(3), NO_PEER_KEY), (NodeId(4), SAME_MACHINE), (NodeId(7), NO_PEER_BLOCK)];
+        assert_eq!(excluded, BTreeMap::from(expected));
+
+        let plan = DesiredTunnel { overlay: None, ..desired }.peers(&known, |_| false);
+        assert_eq!((plan.eligible.len(), plan.excluded[&NodeId(2)]), (0, NO_OWN_BLOCK));
+    }
+
+    #[test]
+    fn a_failed_probe_is_reported_with_the_next_step() {
+        let path = |state| probed_path(&overlay(), 1420, address(2), state);
+        assert_eq!(path(PathState::Working), PeerPath { kind: PeerPathKind::Wireguard, reason: None });
+        for (state, step) in [(PathState::Blocked, "allow UDP port 6885"), (PathState::MtuExceeded, "set the MTU")] {
+            assert_eq!(path(state).kind, PeerPathKind::Mesh);
+            assert!(path(state).reason.unwrap().contains(step));
+        }
+    }
+}

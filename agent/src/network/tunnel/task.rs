@@ -1,0 +1,518 @@
+//! The task that opens, updates, probes and removes the tunnel.
+//!
+//! A peer that reaches this node assumes that all of its routed containers are attached. The tunnel therefore has peers,
+//! and responds to their probes, only while that is true.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use std::{fs, io};
+
+use orca_dataplane::tunnel::{Config, Kind, Peer, Tunnel, public_key};
+use orca_model::id::{NodeId, ReplicaId};
+use orca_model::network::overlay::{Overlay, TunnelKind, WireguardKey, node_address};
+use orca_model::report::network::{HostRoute, PeerPath, ROUTES_MAX};
+use orca_model::time::Timestamp;
+use orca_wire::cause::chain;
+use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::timeout;
+use tracing::{debug, info, warn};
+
+use super::containers::Attachments;
+use super::path::{PathMonitor, PathState};
+use super::plan::{self, DesiredTunnel, PeerPlan};
+use super::probe::{self, Prober};
+use super::store::{self, KnownPeer, KnownPeers, PrivateKey};
+use super::{Channels, Routing, publish};
+use crate::clock::{steady, until};
+use crate::docker::{Docker, RunningContainer, StartedContainer};
+use crate::host::{mtu, routes};
+use crate::network::expose::{EbpfSwitch, take_out};
+
+/// How often the host's routes and MTUs are read, and exited containers are removed.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(30);
+/// How often the setting of `orca dataplane off` and the device are checked, while there are peers.
+const CHECK_INTERVAL_MILLIS: u64 = 1000;
+/// The delay before a tunnel that failed is opened again with the same configuration.
+const OPEN_RETRY: Duration = Duration::from_secs(60);
+const SCAN_RETRY: Duration = Duration::from_secs(2);
+/// After a restart, Docker inspects every container.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The consecutive scans that fail to attach a container before all traffic moves to the mesh.
+const ATTACH_FAILURES_MAX: u8 = 3;
+/// The MTU that a socket reports for a route over the loopback device.
+const LOOPBACK_MTU: u32 = 65_535;
+
+const DISABLED: &str = "eBPF is disabled on this node; enable it with `orca dataplane on`";
+const NOT_SCANNED: &str = "waiting for Docker to list this node's containers";
+
+pub struct TunnelTask {
+    directory: PathBuf,
+    switch: EbpfSwitch,
+    pins: PathBuf,
+    docker: Docker,
+    channels: Arc<Channels>,
+    key: Result<PrivateKey, String>,
+    known: watch::Sender<KnownPeers>,
+    desired: Option<Arc<DesiredTunnel>>,
+    peers: PeerPlan,
+    was_off: bool,
+    /// The tunnel, or why it is closed.
+    tunnel: Result<OpenTunnel, String>,
+    /// The configuration that failed, and the time of the next attempt.
+    failed: Option<(Config, Timestamp)>,
+    review_at: Timestamp,
+}
+
+struct OpenTunnel {
+    config: Config,
+    overlay: Arc<Overlay>,
+    attachments: Arc<Mutex<Attachments>>,
+    prober: Prober,
+    device: Option<u32>,
+    /// Why the tunnel has no peers.
+    suspended: Option<String>,
+    /// The peers that were last written.
+    written: Option<Vec<Peer>>,
+    paths: BTreeMap<NodeId, PathMonitor>,
+    /// At most one. Its result is `None` if Docker did not respond.
+    scans: JoinSet<Option<Vec<RunningContainer>>>,
+    scan_at: Option<Timestamp>,
+    /// The replicas that the next scan attaches again.
+    reconnected: BTreeSet<ReplicaId>,
+    attach_failures: u8,
+}
+
+impl TunnelTask {
+    /// Publishes the state that the previous process left, which the first tables and the first report use.
+    pub fn new(directory: &Path, switch: EbpfSwitch, docker: Docker, channels: Arc<Channels>) -> TunnelTask {
+        let mut task = TunnelTask {
+            directory: directory.to_owned(),
+            pins: switch.pins_of_tunnel(),
+            was_off: switch.is_off(),
+            switch,
+            docker,
+            channels,
+            key: load_key(directory),
+            known: watch::Sender::new(store::known_peers(directory)),
+            desired: None,
+            peers: PeerPlan::default(),
+            tunnel: Err(String::new()),
+            failed: None,
+            review_at: steady(),
+        };
+        if !task.was_off && task.is_in_kernel() {
+            let known = task.known.borrow();
+            let reachable = known.iter().filter(|(_, peer)| peer.is_reachable).map(|(node, _)| *node).collect();
+            publish(&task.channels.routing, Routing { is_open: true, reachable });
+        }
+        task.review_host();
+        task
+    }
+
+    /// Runs until it is dropped, which leaves the kernel as it is.
+    pub async fn run(mut self, started: mpsc::Receiver<StartedContainer>, requested: mpsc::Receiver<StartedContainer>) {
+        let saving = store::save_peers(self.directory.clone(), self.known.subscribe());
+        tokio::join!(saving, self.handle_events(started, requested));
+    }
+
+    async fn handle_events(
+        &mut self,
+        mut started: mpsc::Receiver<StartedContainer>,
+        mut requested: mpsc::Receiver<StartedContainer>,
+    ) {
+        let channels = Arc::clone(&self.channels);
+        let mut desired = channels.desired.subscribe();
+        desired.mark_changed();
+        loop {
+            let wake = self.next_timeout(steady());
+            tokio::select! {
+                // The desired state precedes the containers that it starts.
+                biased;
+                Ok(()) = desired.changed() => {
+                    self.desired = desired.borrow_and_update().clone();
+                    self.review().await;
+                }
+                Some(request) = started.recv() => self.handle_started(request).await,
+                Some(request) = requested.recv() => self.handle_started(request).await,
+                running = scan_result(&mut self.tunnel) => self.handle_scan(running).await,
+                () = channels.scan_requested.notified() => self.handle_scan_request(),
+                () = until(Some(wake)) => self.handle_timeout().await,
+            }
+            self.publish_paths();
+        }
+    }
+
+    fn next_timeout(&self, now: Timestamp) -> Timestamp {
+        let mut wake = self.review_at;
+        if !self.peers.eligible.is_empty() {
+            // Probes are due at the same instants.
+            wake = wake.min(Timestamp((now.0 / CHECK_INTERVAL_MILLIS + 1) * CHECK_INTERVAL_MILLIS));
+        }
+        let Ok(open) = &self.tunnel else { return wake };
+        let scan_at = open.scan_at.filter(|_| open.scans.is_empty());
+        open.paths.values().map(PathMonitor::poll_timeout).chain(scan_at).fold(wake, Timestamp::min)
+    }
+
+    async fn handle_timeout(&mut self) {
+        // `orca dataplane off` on the node itself removes the device without notifying this process.
+        let is_removed = self.tunnel.as_ref().is_ok_and(|open| open.prober.device() != open.device);
+        if is_removed {
+            self.close(DISABLED.to_owned()).await;
+        }
+        if is_removed || steady() >= self.review_at || self.switch.is_off() != self.was_off {
+            self.review().await;
+        }
+        let (Ok(open), now) = (&mut self.tunnel, steady()) else { return };
+        if open.scans.is_empty() && open.scan_at.take_if(|at| *at <= now).is_some() {
+            let docker = self.docker.clone();
+            open.scans.spawn(async move { timeout(SCAN_TIMEOUT, docker.running_containers()).await.ok()?.ok() });
+        }
+        let responses = open.prober.responses();
+        for (node, path) in &mut open.paths {
+            let Some(peer) = self.peers.eligible.get(node).map(|peer| node_address(peer.block)) else { continue };
+            responses.iter().filter(|(from, _)| *from == peer).for_each(|(_, size)| path.handle_response(*size));
+            path.poll_probes(now).iter().for_each(|size| open.prober.send(peer, *size));
+        }
+    }
+
+    async fn handle_started(&mut self, StartedContainer { container, done }: StartedContainer) {
+        if let Ok(open) = &mut self.tunnel
+            && open.overlay.is_routed(&container.project, container.address)
+        {
+            let overlay = Arc::clone(&open.overlay);
+            let attached = blocking(&open.attachments, move |it| it.attach(&overlay, vec![container])).await;
+            if let Err(error) = attached {
+                debug!(%error, "retrying with the next scan");
+                open.scan_at.get_or_insert(steady() + SCAN_RETRY);
+            }
+            self.update().await;
+        }
+        // The caller may have stopped waiting.
+        let _ = done.send(());
+    }
+
+    fn handle_scan_request(&mut self) {
+        let reconnected =
+            std::mem::take(&mut *self.channels.reconnected.lock().unwrap_or_else(PoisonError::into_inner));
+        if let Ok(open) = &mut self.tunnel {
+            open.reconnected.extend(reconnected);
+            open.scan_at = Some(steady());
+        }
+    }
+
+    async fn handle_scan(&mut self, running: Option<Vec<RunningContainer>>) {
+        let (Ok(open), Some(desired)) = (&mut self.tunnel, &self.desired) else { return };
+        let Some(running) = running else {
+            // A node without Docker still sends to its peers.
+            match desired.has_routed_replicas {
+                true => open.scan_at = Some(steady() + SCAN_RETRY),
+                false => (open.scan_at, open.suspended) = (Some(steady() + REVIEW_INTERVAL), None),
+            }
+            return self.update().await;
+        };
+        let (overlay, reconnected) = (Arc::clone(&open.overlay), open.reconnected.clone());
+        let attached = blocking(&open.attachments, move |it| it.attach_all(&overlay, running, &reconnected));
+        match attached.await {
+            Ok(()) => {
+                open.reconnected.clear();
+                (open.attach_failures, open.suspended) = (0, None);
+            }
+            Err(error) => {
+                open.attach_failures = open.attach_failures.saturating_add(1);
+                let has_failed = open.attach_failures >= ATTACH_FAILURES_MAX;
+                if has_failed {
+                    open.suspended = Some(format!("{error}; restart that replica"));
+                }
+                open.scan_at = Some(steady() + if has_failed { REVIEW_INTERVAL } else { SCAN_RETRY });
+            }
+        }
+        self.update().await;
+    }
+
+    /// Opens, reconfigures or removes the tunnel, as the desired state and the host require.
+    async fn review(&mut self) {
+        self.review_host();
+        let Some(desired) = self.desired.clone() else { return };
+        self.peers = desired.peers(&self.known.borrow(), is_local);
+        let (config, overlay) = match self.config(&desired) {
+            Ok(found) => found,
+            Err(reason) => {
+                self.failed = None;
+                return self.close(reason).await;
+            }
+        };
+        match &mut self.tunnel {
+            Ok(open) if open.config == config => open.overlay = overlay,
+            // Opening adopts the device and changes its MTU.
+            Ok(open) if Config { mtu: config.mtu, ..open.config.clone() } == config => self.open(config, overlay).await,
+            Ok(_) => {
+                self.close("the tunnel's settings have changed".to_owned()).await;
+                self.open(config, overlay).await;
+            }
+            Err(_) if self.failed.as_ref().is_some_and(|(failed, at)| *failed == config && steady() < *at) => {}
+            Err(_) => self.open(config, overlay).await,
+        }
+        self.update().await;
+    }
+
+    fn review_host(&mut self) {
+        self.review_at = steady() + REVIEW_INTERVAL;
+        self.was_off = self.switch.is_off();
+        if self.key.is_err() {
+            self.key = load_key(&self.directory);
+        }
+        self.channels.report.send_modify(|report| {
+            report.key = self.key.as_ref().ok().map(|key| WireguardKey(public_key(key)));
+            report.routes = routes::foreign();
+            report.routes.truncate(ROUTES_MAX);
+        });
+    }
+
+    /// The configuration of the tunnel, or why there must be none.
+    fn config(&self, desired: &DesiredTunnel) -> Result<(Config, Arc<Overlay>), String> {
+        let overlay = desired.overlay.clone().filter(|_| !self.peers.eligible.is_empty());
+        let overlay = overlay.ok_or("there is no peer on another machine")?;
+        if self.was_off {
+            return Err(DISABLED.to_owned());
+        }
+        let (port, vni, range, block) = (overlay.port, overlay.vni, overlay.range, overlay.block);
+        // A route that appears later does not close the tunnel, which would break its connections.
+        let keeps_range = match &self.tunnel {
+            Ok(open) => open.config.range == range,
+            Err(_) => self.is_in_kernel(),
+        };
+        if !keeps_range && let Some(HostRoute { network, device }) = routes::overlapping(range) {
+            return Err(format!(
+                "`container_cidr` {range} overlaps this node's route to {network} on {device}; set another range under \
+                 [network] in cluster.toml"
+            ));
+        }
+        let kind = match overlay.kind {
+            TunnelKind::Wireguard => Kind::Wireguard,
+            TunnelKind::Vxlan => Kind::Vxlan,
+        };
+        let (private_key, mtu) = (**self.key.as_ref().map_err(String::clone)?, self.mtu(&overlay));
+        Ok((Config { kind, port, vni, range, block, mtu, private_key }, overlay))
+    }
+
+    /// A Docker network keeps its MTU when that of the underlay shrinks. The tunnel and its probes then keep the larger
+    /// size too; otherwise the probes would pass while the containers' packets are dropped.
+    fn mtu(&self, overlay: &Overlay) -> u32 {
+        let addresses: Vec<IpAddr> = self.peers.eligible.values().map(|peer| peer.underlay).collect();
+        let text = routes::read();
+        let bridges =
+            routes::of(&text).filter(|(device, route)| device.starts_with("br-") && overlay.block.contains(route));
+        let device_mtu = |device: &str| -> Option<u32> {
+            fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok()?.trim().parse().ok()
+        };
+        bridges.filter_map(|(device, _)| device_mtu(device)).fold(mtu::container_mtu(&addresses), u32::max)
+    }
+
+    /// Whether this process or an earlier one has left a tunnel.
+    fn is_in_kernel(&self) -> bool {
+        self.pins.exists() && probe::has_device()
+    }
+
+    async fn open(&mut self, config: Config, overlay: Arc<Overlay>) {
+        // The previous process may have stopped before it had attached the containers.
+        let is_serving = self.is_in_kernel() && self.known.borrow().values().any(|peer| peer.is_reachable);
+        self.tunnel = Err(String::new());
+        let (pins, requested) = (self.pins.clone(), config.clone());
+        let opened = spawn_blocking(move || -> Result<(Tunnel, Prober), String> {
+            let (address, mtu) = (node_address(requested.block), requested.mtu);
+            let tunnel = Tunnel::open(&pins, requested).map_err(|error| chain(&error))?;
+            let prober =
+                Prober::open(address, mtu).map_err(|error| format!("cannot open the probe socket: {error}"))?;
+            Ok((tunnel, prober))
+        });
+        let (tunnel, prober) = match opened.await.unwrap_or_else(|panicked| Err(panicked.to_string())) {
+            Ok(opened) => opened,
+            Err(reason) => return self.fail(config, reason).await,
+        };
+        info!(kind = %config.kind, port = config.port, mtu = config.mtu, "opened the tunnel between nodes");
+        self.failed = None;
+        self.tunnel = Ok(OpenTunnel {
+            config,
+            overlay,
+            attachments: Arc::new(Mutex::new(Attachments::new(tunnel))),
+            device: prober.device(),
+            prober,
+            suspended: (!is_serving).then(|| NOT_SCANNED.to_owned()),
+            written: None,
+            paths: BTreeMap::new(),
+            scans: JoinSet::new(),
+            scan_at: Some(steady()),
+            reconnected: BTreeSet::new(),
+            attach_failures: 0,
+        });
+    }
+
+    /// Writes the peers, the containers and the internal endpoints to the kernel.
+    async fn update(&mut self) {
+        let (Ok(open), Some(desired)) = (&mut self.tunnel, self.desired.clone()) else { return };
+        let none = BTreeMap::new();
+        let eligible = if open.suspended.is_some() { &none } else { &self.peers.eligible };
+        open.paths.retain(|node, _| eligible.contains_key(node));
+        for node in eligible.keys() {
+            let was_working = self.known.borrow().get(node).is_some_and(|peer| peer.is_reachable);
+            open.paths.entry(*node).or_insert_with(|| PathMonitor::new(was_working));
+        }
+        let peers: Vec<Peer> = eligible.values().cloned().collect();
+        let changed_peers = (open.written.as_ref() != Some(&peers)).then(|| peers.clone());
+        let overlay = Arc::clone(&open.overlay);
+        let updated = blocking(&open.attachments, move |attachments| {
+            let write = |attachments: &mut Attachments| -> io::Result<()> {
+                attachments.update(&overlay, &desired.internal_ports)?;
+                changed_peers.as_ref().map_or(Ok(()), |peers| attachments.tunnel.set_peers(peers))
+            };
+            write(attachments).or_else(|_| write(attachments))?;
+            Ok(attachments.containers.clone())
+        });
+        match updated.await {
+            Ok(containers) => {
+                open.written = Some(peers);
+                publish(&self.channels.attached, containers);
+            }
+            // Outdated maps would drop the traffic of new replicas while the probes pass.
+            Err(error) => {
+                let config = open.config.clone();
+                warn!(%error, "cannot update the tunnel; traffic between nodes uses the mesh");
+                self.fail(config, format!("cannot update the tunnel: {error}")).await;
+            }
+        }
+    }
+
+    async fn fail(&mut self, config: Config, reason: String) {
+        self.failed = Some((config, steady() + OPEN_RETRY));
+        self.close(reason).await;
+    }
+
+    /// Removes the tunnel from the kernel, including one that an earlier process left.
+    async fn close(&mut self, reason: String) {
+        let open = std::mem::replace(&mut self.tunnel, Err(reason)).ok();
+        self.publish_paths();
+        publish(&self.channels.attached, BTreeMap::new());
+        take_out(open.map(|open| open.attachments), self.pins.clone(), Tunnel::remove).await;
+    }
+
+    fn publish_paths(&self) {
+        // Until there is a desired state, the paths are those of the previous process.
+        if self.desired.is_none() {
+            return;
+        }
+        let open = self.tunnel.as_ref().ok();
+        let state = |node: &NodeId| Some(open?.paths.get(node)?.state());
+        let is_reachable = |node: &NodeId| state(node) == Some(PathState::Working);
+        let eligible = &self.peers.eligible;
+        let is_open = open.is_some_and(|open| open.suspended.is_none());
+        publish(
+            &self.channels.routing,
+            Routing { is_open, reachable: eligible.keys().copied().filter(is_reachable).collect() },
+        );
+        let known = |(node, peer): (&NodeId, &Peer)| {
+            (*node, KnownPeer { underlay: peer.underlay, is_reachable: is_reachable(node) })
+        };
+        publish(&self.known, eligible.iter().map(known).collect());
+
+        let path = |node: &NodeId, peer: &Peer| match &self.tunnel {
+            Err(reason) | Ok(OpenTunnel { suspended: Some(reason), .. }) => plan::mesh(reason.as_str()),
+            Ok(open) => {
+                let state = state(node).unwrap_or(PathState::Undecided);
+                plan::probed_path(&open.overlay, open.config.mtu, peer.underlay, state)
+            }
+        };
+        let excluded = self.peers.excluded.iter().map(|(node, reason)| (*node, plan::mesh(*reason)));
+        let paths: BTreeMap<NodeId, PeerPath> =
+            eligible.iter().map(|(node, peer)| (*node, path(node, peer))).chain(excluded).collect();
+        self.channels.report.send_modify(|report| {
+            for (node, path) in &paths {
+                if eligible.contains_key(node) && report.peers.get(node) != Some(path) {
+                    info!(%node, kind = ?path.kind, reason = path.reason.as_deref(), "the path to a peer has changed");
+                }
+            }
+            report.peers = paths;
+        });
+    }
+}
+
+fn load_key(directory: &Path) -> Result<PrivateKey, String> {
+    store::private_key(directory).map_err(|error| format!("the tunnel key cannot be used: {}", chain(&error)))
+}
+
+/// Waits for the current scan, or forever if there is none.
+async fn scan_result(tunnel: &mut Result<OpenTunnel, String>) -> Option<Vec<RunningContainer>> {
+    if let Ok(open) = tunnel
+        && let Some(result) = open.scans.join_next().await
+    {
+        return result.ok().flatten();
+    }
+    std::future::pending().await
+}
+
+fn blocking<T: Send + 'static, F: FnOnce(&mut Attachments) -> io::Result<T> + Send + 'static>(
+    attachments: &Arc<Mutex<Attachments>>,
+    work: F,
+) -> impl Future<Output = io::Result<T>> + use<T, F> {
+    let attachments = Arc::clone(attachments);
+    let running = spawn_blocking(move || work(&mut attachments.lock().unwrap_or_else(PoisonError::into_inner)));
+    async move { running.await.map_err(io::Error::other)? }
+}
+
+/// Whether the route to an address stays on this machine. Connecting a UDP socket looks it up and sends nothing. Binding
+/// is no test, because `ip_nonlocal_bind` allows every address.
+fn is_local(address: IpAddr) -> bool {
+    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let look_up = || -> io::Result<bool> {
+        let socket = UdpSocket::bind((any, 0))?;
+        socket.connect((address, 9))?;
+        let mtu = if address.is_ipv4() { ip_mtu(&socket) } else { ipv6_mtu(&socket) }?;
+        Ok(socket.local_addr()?.ip() == address || mtu >= LOOPBACK_MTU)
+    };
+    address.is_loopback() || address.is_unspecified() || look_up().unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::desired::DesiredState;
+    use orca_model::id::DesiredStateVersion;
+    use orca_model::network::overlay::{CONTAINER_CIDR, TunnelPeer};
+    use orca_model::route::Tables;
+    use tokio_util::sync::CancellationToken;
+
+    use super::super::TunnelHandle;
+    use super::*;
+    use crate::testing::no_engine;
+
+    #[tokio::test]
+    async fn nodes_on_one_machine_report_a_key_and_open_no_tunnel() {
+        let directory = tempfile::tempdir().unwrap();
+        let (switch, mut tasks) = (EbpfSwitch::of(directory.path().to_owned()), JoinSet::new());
+        let handle =
+            TunnelHandle::start(directory.path(), switch.clone(), no_engine(), CancellationToken::new(), &mut tasks);
+        let key = handle.report().key;
+        assert!(key.is_some());
+        let overlay = Overlay {
+            kind: TunnelKind::Vxlan,
+            port: 6885,
+            vni: 1,
+            range: CONTAINER_CIDR,
+            block: "10.224.0.0/16".parse().unwrap(),
+            projects: BTreeMap::new(),
+            peers: [(NodeId(2), TunnelPeer { block: "10.225.0.0/16".parse().unwrap(), key })].into(),
+        };
+        let neighbours = [(NodeId(2), "127.0.0.2:6881".parse().unwrap())].into();
+        let tables = Tables { overlay: Some(Arc::new(overlay)), neighbours, ..Tables::default() };
+        let number = DesiredStateVersion { term: 1, count: 1 };
+        handle.configure(&DesiredState { number, tables, ..DesiredState::default() });
+        let mut reports = handle.channels.report.subscribe();
+        let reported = reports.wait_for(|report| !report.peers.is_empty());
+        timeout(Duration::from_secs(20), reported).await.unwrap().unwrap();
+        assert_eq!(handle.report().peers[&NodeId(2)], plan::mesh("the peer runs on the same machine"));
+        assert!(!handle.is_open() && !switch.pins_of_tunnel().exists());
+    }
+}

@@ -1,0 +1,100 @@
+//! Project networks with the subnets of the overlay: address assignment, migration, and the fallback to Docker's subnets.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use ipnet::Ipv4Net;
+use orca_agent::docker::{DnsMode, Docker, StartedContainer};
+use orca_cluster::reconciler::ActionResult;
+use orca_model::id::ReplicaId;
+use orca_model::network::overlay::{self, DEFAULT_TUNNEL_PORT, Overlay, TunnelKind};
+use orca_model::route::Tables;
+
+use super::bed::{Bed, WAIT_TIMEOUT, eventually, get, run};
+
+/// Reserved for benchmarks, so that it overlaps neither the routes of the host nor the clusters of other tests.
+const BLOCK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 19, 0, 0), 16);
+const RESOLVER: DnsMode = DnsMode::Resolver(Ipv4Addr::LOCALHOST);
+
+fn enable_overlay(bed: &Bed, index: u8) -> Ipv4Net {
+    let overlay = Overlay {
+        kind: TunnelKind::Vxlan,
+        port: DEFAULT_TUNNEL_PORT,
+        vni: 1,
+        range: BLOCK,
+        block: BLOCK,
+        projects: [(bed.project.clone(), index)].into(),
+        peers: Default::default(),
+    };
+    bed.docker.set_naming(RESOLVER);
+    bed.docker.set_overlay(&Tables { overlay: Some(Arc::new(overlay)), ..Tables::default() });
+    overlay::subnet(BLOCK, index)
+}
+
+fn is_in(subnet: Ipv4Net, address: SocketAddr) -> bool {
+    matches!(address.ip(), IpAddr::V4(ip) if subnet.contains(&ip))
+}
+
+#[tokio::test]
+async fn addresses_are_assigned_round_robin_and_survive_restarts() {
+    requires_docker!();
+    let mut bed = Bed::new("round-robin");
+    let desired = bed.desired();
+    enable_overlay(&bed, 201);
+    let at = |octet: u8| SocketAddr::from(([198, 19, 201, octet], 8080));
+    let (first, second) = tokio::join!(bed.up(ReplicaId(1), &desired), bed.up(ReplicaId(2), &desired));
+    assert_eq!((first.min(second), first.max(second)), (at(2), at(3)));
+    let options = run("docker", &["network", "inspect", "--format", "{{.Options}}", &desired.network()]).unwrap();
+    assert!(options.contains(&format!("mtu:{}", bed.docker.container_mtu())), "{options}");
+
+    assert_eq!(bed.docker.remove(ReplicaId(1), &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.up(ReplicaId(3), &desired).await, at(4));
+    assert_eq!(bed.docker.remove(ReplicaId(2), &desired, false).await, ActionResult::Removed);
+
+    // A new agent process respects the address of a stopped container, even if its network was pruned.
+    assert_eq!(bed.docker.stop(ReplicaId(3), WAIT_TIMEOUT).await, ActionResult::Stopped);
+    run("docker", &["network", "rm", &desired.network()]).unwrap();
+    bed.docker = Docker::new(bed.config.clone());
+    enable_overlay(&bed, 201);
+    assert_eq!(bed.up(ReplicaId(4), &desired).await, at(5));
+    assert_eq!(bed.up(ReplicaId(3), &desired).await, at(4));
+}
+
+#[tokio::test]
+async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
+    requires_docker!();
+    let bed = Bed::new("migration");
+    let (desired, portless) = (bed.desired(), bed.desired_with(|desired, _| desired.port = None));
+    bed.docker.set_naming(RESOLVER);
+    let old = bed.up(ReplicaId(1), &desired).await;
+    let subnet = enable_overlay(&bed, 202);
+
+    let mut started = bed.docker.started_containers();
+    let acknowledge = async {
+        let StartedContainer { container, done: _ } = started.recv().await.unwrap();
+        container
+    };
+    let (new, announced) = tokio::join!(bed.up(ReplicaId(2), &portless), acknowledge);
+    assert!(!is_in(subnet, old) && is_in(subnet, new), "{old}, {new}");
+    assert_eq!(new, SocketAddr::from((announced.address, 0)));
+    let running = bed.docker.running_containers().await.unwrap();
+    assert!(running.len() == 2 && running.contains(&announced), "{running:?}");
+    assert_eq!(bed.docker.projects().await.unwrap().len(), 2);
+    assert_eq!(eventually(async || get(old, "/version").await).await, "1\n");
+
+    assert_eq!(bed.docker.remove(ReplicaId(1), &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.projects().await.unwrap(), [(bed.project.clone(), subnet)]);
+    assert_eq!(bed.docker.remove(ReplicaId(2), &portless, false).await, ActionResult::Removed);
+    assert!(bed.docker.projects().await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn docker_chooses_the_subnet_if_another_cluster_has_taken_it() {
+    requires_docker!();
+    let (owner, other) = (Bed::new("owner"), Bed::new("taken"));
+    let subnet = enable_overlay(&owner, 203);
+    enable_overlay(&other, 203);
+    assert_eq!(owner.create(ReplicaId(1), &owner.desired()).await, ActionResult::Created);
+    assert!(!is_in(subnet, other.up(ReplicaId(1), &other.desired()).await));
+    assert!(other.network_exists());
+}

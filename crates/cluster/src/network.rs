@@ -1,0 +1,235 @@
+//! Checks of network settings and aliases against the cluster. They run before a command is proposed, and not when it is
+//! applied, because they depend on reports and on rules that may change.
+
+use std::collections::BTreeMap;
+
+use orca_model::command::put::PutServices;
+use orca_model::id::Label;
+use orca_model::network::overlay::{CONTAINER_CIDR, overlaps};
+use orca_model::spec::{Service, Settings, Transport};
+use orca_model::state::State;
+use orca_model::version::ClusterVersion;
+
+use crate::inventory::Inventory;
+
+/// Shorter prefixes act as default routes; VPN clients add `0.0.0.0/1`, for example.
+const ROUTE_PREFIX_MIN: u8 = 8;
+const OTHER_RANGE: &str = "set `[network] container_cidr` to a private range that is unused on your network";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Conflict {
+    pub message: String,
+    pub hint: &'static str,
+}
+
+/// Checks the values that `new` changes. Values in effect are never refused, so that an unrelated change can be deployed.
+pub fn check_settings(state: &State, inventory: &Inventory, new: &Settings) -> Result<(), Conflict> {
+    // An older cluster has no overlay, and cannot follow the hints.
+    if state.version < ClusterVersion::V2 {
+        return Ok(());
+    }
+    if new.container_cidr() != state.settings.container_cidr() {
+        check_range(state, inventory, new)?;
+    }
+    if new.tunnel_port() != state.settings.tunnel_port() {
+        check_port(state, inventory, new.tunnel_port())?;
+    }
+    Ok(())
+}
+
+fn check_range(state: &State, inventory: &Inventory, new: &Settings) -> Result<(), Conflict> {
+    let Some(range) = new.container_cidr() else {
+        let (services, containers) = (new.service_cidr(), new.container_cidr.unwrap_or(CONTAINER_CIDR));
+        let message = format!("service_cidr {services} overlaps container_cidr {containers}");
+        return Err(Conflict { message, hint: OTHER_RANGE });
+    };
+    let workers = state.workers();
+    for node in &workers {
+        let mut routes = inventory.observed(*node).into_iter().flat_map(|seen| &seen.facts.network.routes);
+        if let Some(route) =
+            routes.find(|route| route.network.prefix_len() >= ROUTE_PREFIX_MIN && overlaps(route.network, range))
+        {
+            let (name, network, device) = (state.node_name(*node), route.network, &route.device);
+            let message = format!("container_cidr {range} overlaps the route {network} dev {device} on node {name}");
+            return Err(Conflict { message, hint: OTHER_RANGE });
+        }
+    }
+    let mut tried = state.overlay.clone();
+    tried.allocate_blocks(Some(range), &workers);
+    if tried.blocks.len() < workers.len() {
+        let (blocks, nodes) = (tried.blocks.len(), workers.len());
+        let message = format!("container_cidr {range} has a /16 block for only {blocks} of the {nodes} nodes");
+        return Err(Conflict { message, hint: "use a shorter prefix: a /11 has room for 32 nodes" });
+    }
+    Ok(())
+}
+
+fn check_port(state: &State, inventory: &Inventory, port: u16) -> Result<(), Conflict> {
+    let hint = "set `[network] tunnel_port` to a UDP port that is free on every node";
+    for (id, node) in &state.nodes {
+        let mesh = inventory.observed(*id).and_then(|seen| seen.facts.mesh);
+        if mesh.is_some_and(|mesh| mesh.port() == port) || node.address.ends_with(&format!(":{port}")) {
+            let message = format!("tunnel_port {port} is already used by Orca on node {}", node.name);
+            return Err(Conflict { message, hint });
+        }
+    }
+    for (name, deployed) in &state.services {
+        let mut exposed = deployed.spec().expose.keys();
+        if exposed.any(|exposed| exposed.transport == Transport::Udp && exposed.number.get() == port) {
+            return Err(Conflict { message: format!("tunnel_port {port} is already exposed by {name}"), hint });
+        }
+    }
+    Ok(())
+}
+
+/// Checks that names and aliases are unique among the put's services and the project's other services. Conflicts
+/// within one file are found when it is read.
+pub fn check_aliases(state: &State, put: &PutServices) -> Result<(), Conflict> {
+    let others = state.services.iter().filter(|(name, deployed)| {
+        let is_unlisted = name.project == put.project && !put.services.contains_key(&name.service);
+        is_unlisted && !put.prune && deployed.removal.is_none()
+    });
+    let mut owners: BTreeMap<&Label, &Label> = BTreeMap::new();
+    for (name, deployed) in others {
+        owners.extend(names(deployed.spec()).map(|taken| (taken, &name.service)));
+    }
+    for service in put.services.values() {
+        if let Some((name, owner)) = names(service).find_map(|name| Some((name, *owners.get(name)?))) {
+            let (project, service) = (&put.project, &service.name);
+            let message =
+                format!("{project}/{service} cannot use the name `{name}`, which refers to {project}/{owner}");
+            return Err(Conflict {
+                message,
+                hint: "names and aliases must be unique in a project; change one of them",
+            });
+        }
+    }
+    Ok(())
+}
+
+fn names(service: &Service) -> impl Iterator<Item = &Label> {
+    std::iter::once(&service.name).chain(&service.aliases)
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_config::toml::{self, SourceFile};
+    use orca_model::command::{Applied, Command, Entry, NewNode};
+    use orca_model::event::Actor;
+    use orca_model::id::NodeId;
+    use orca_model::report::network::HostRoute;
+    use orca_model::report::replica::Observed;
+    use orca_model::secret::{Opaque, SealingPublicKey};
+    use orca_model::time::Timestamp;
+
+    use super::*;
+    use crate::apply::Apply as _;
+    use crate::apply::node::bootstrap_again;
+    use crate::apply::put::tests::put;
+
+    const NOW: Timestamp = Timestamp(1_000);
+    const DB: &str = "[[service]]\nname = \"db\"\nimage = \"a\"\naliases = [\"sql\"]\nexpose = [\"5353/udp\"]\n";
+
+    fn apply(state: &mut State, command: Command) {
+        let entry = Entry { at: NOW, actor: Actor::Orca, source: None, command };
+        let applied = state.apply(state.generation.0 + 1, entry);
+        assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+    }
+
+    fn node(name: &str) -> NewNode {
+        NewNode::server(name, format!("{name}:6880"), SealingPublicKey(Opaque(vec![])))
+    }
+
+    fn cluster(version: ClusterVersion) -> State {
+        let mut state = State { version, ..State::default() };
+        apply(&mut state, Command::Admit(node("one")));
+        apply(&mut state, Command::Admit(node("two")));
+        apply(&mut state, Command::Admit(NewNode { witness: true, ..node("witness") }));
+        apply(&mut state, Command::PutServices(put("shop", DB)));
+        state
+    }
+
+    fn settings(keys: &str) -> Settings {
+        toml::settings(&SourceFile { name: "cluster.toml".to_owned(), text: format!("[network]\n{keys}") }).unwrap()
+    }
+
+    fn blocks(state: &State) -> Vec<String> {
+        state.overlay.blocks.values().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn an_existing_cluster_gets_blocks_and_indexes_when_its_version_is_raised() {
+        let mut state = cluster(ClusterVersion::V1);
+        assert_eq!(serde_json::to_value(&state).unwrap().get("overlay"), None);
+        let raise = Command::RaiseVersion { parent: state.generation, to: ClusterVersion::V2 };
+        apply(&mut state, raise);
+        assert_eq!(blocks(&state), ["10.224.0.0/16", "10.225.0.0/16"]);
+        let subnet = state.overlay_of(NodeId(2)).unwrap().subnet(&"shop".parse().unwrap());
+        assert_eq!(subnet.unwrap().to_string(), "10.225.1.0/24");
+        assert_eq!(state.overlay_of(NodeId(3)), None, "a witness runs no containers");
+        let stored = serde_json::to_string(&state).unwrap();
+        assert_eq!(serde_json::from_str::<State>(&stored).unwrap(), state);
+    }
+
+    #[test]
+    fn blocks_follow_the_range_the_nodes_and_a_restore() {
+        let mut state = cluster(ClusterVersion::V2);
+        apply(&mut state, Command::SetSettings(Box::new(settings("container_cidr = \"10.64.0.0/12\""))));
+        assert_eq!(blocks(&state), ["10.64.0.0/16", "10.65.0.0/16"]);
+        apply(&mut state, Command::RemoveNode { node: NodeId(1) });
+        assert_eq!(blocks(&state), ["10.65.0.0/16"]);
+        bootstrap_again(&mut state, NodeId(9), node("new"), NOW);
+        assert_eq!(state.overlay_of(NodeId(9)).unwrap().block.to_string(), "10.66.0.0/16");
+    }
+
+    #[test]
+    fn a_cluster_whose_services_use_the_default_container_range_has_no_overlay_and_stays_valid() {
+        let mut state = cluster(ClusterVersion::V2);
+        let overlapping = settings("service_cidr = \"10.230.0.0/16\"");
+        apply(&mut state, Command::SetSettings(Box::new(overlapping.clone())));
+        assert_eq!(state.overlay_of(NodeId(1)), None);
+        assert_eq!(check_settings(&state, &Inventory::new(NOW), &overlapping), Ok(()));
+    }
+
+    #[test]
+    fn settings_that_conflict_with_the_cluster_are_refused_with_the_cause() {
+        let state = cluster(ClusterVersion::V2);
+        let mut report = Observed { at: NOW, ..Observed::default() };
+        let route = |network: &str| HostRoute { network: network.parse().unwrap(), device: "eth1".to_owned() };
+        report.facts.network.routes = ["0.0.0.0/1", "10.70.3.0/24", "10.230.0.0/24"].map(route).into();
+        let mut inventory = Inventory::new(NOW);
+        inventory.record(NodeId(2), report, NOW);
+        let check = |keys: &str| check_settings(&state, &inventory, &settings(keys)).map_err(|it| it.message);
+        for (keys, message) in [
+            (
+                "container_cidr = \"10.64.0.0/12\"",
+                "container_cidr 10.64.0.0/12 overlaps the route 10.70.3.0/24 dev eth1 on node two",
+            ),
+            (
+                "container_cidr = \"10.8.0.0/16\"",
+                "container_cidr 10.8.0.0/16 has a /16 block for only 1 of the 2 nodes",
+            ),
+            ("service_cidr = \"10.230.0.0/16\"", "service_cidr 10.230.0.0/16 overlaps container_cidr 10.224.0.0/11"),
+            ("tunnel_port = 6880", "tunnel_port 6880 is already used by Orca on node one"),
+            ("tunnel_port = 5353", "tunnel_port 5353 is already exposed by shop/db"),
+        ] {
+            assert_eq!(check(keys), Err(message.to_owned()));
+        }
+        assert_eq!(check("container_cidr = \"10.8.0.0/15\"\ntunnel_port = 4789"), Ok(()));
+        assert_eq!(check("tunnel = \"vxlan\""), Ok(()), "the range in effect is not checked again");
+    }
+
+    #[test]
+    fn a_name_or_alias_of_a_service_that_stays_is_refused() {
+        let state = cluster(ClusterVersion::V2);
+        let service = |keys: &str| format!("[[service]]\nimage = \"a\"\n{keys}\n");
+        for (keys, taken) in [("name = \"sql\"", "sql"), ("name = \"web\"\naliases = [\"db\"]", "db")] {
+            let conflicting = put("shop", &service(keys));
+            let message = check_aliases(&state, &conflicting).unwrap_err().message;
+            assert!(message.ends_with(&format!("the name `{taken}`, which refers to shop/db")), "{message}");
+            assert_eq!(check_aliases(&state, &PutServices { prune: true, ..conflicting }), Ok(()));
+            assert_eq!(check_aliases(&state, &put("blog", &service(keys))), Ok(()));
+        }
+        assert_eq!(check_aliases(&state, &put("shop", DB)), Ok(()));
+    }
+}

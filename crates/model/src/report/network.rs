@@ -1,0 +1,81 @@
+//! A node's tunnel key, its host routes, and the path that its traffic takes to each peer and on each exposed port.
+
+use std::collections::BTreeMap;
+
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+
+use crate::id::NodeId;
+use crate::network::overlay::WireguardKey;
+use crate::spec::ExposedPort;
+
+/// The maximum number of host routes in a report. A host with a full routing table would otherwise exceed a frame.
+pub const ROUTES_MAX: usize = 64;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NetworkReport {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<WireguardKey>,
+    /// The IPv4 routes of the host, without default routes and Orca's own; at most [`ROUTES_MAX`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<HostRoute>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub peers: BTreeMap<NodeId, PeerPath>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub ports: BTreeMap<ExposedPort, PortPath>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostRoute {
+    pub network: Ipv4Net,
+    pub device: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PeerPathKind {
+    Wireguard,
+    Vxlan,
+    /// The userspace forwarder and the QUIC mesh.
+    Mesh,
+}
+
+/// The path of container traffic to one peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct PeerPath {
+    /// `wireguard`, `vxlan` or `mesh`.
+    pub kind: PeerPathKind,
+    /// Why no faster path is used, with the next step.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PortPathKind {
+    Xdp,
+    /// In tc, to a local replica.
+    Kernel,
+    /// In the kernel, to another node.
+    Relay,
+    Userspace,
+}
+
+/// The path of the traffic on one exposed port.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct PortPath {
+    /// `xdp`, `kernel`, `relay` or `userspace`.
+    pub kind: PortPathKind,
+    /// Why no faster path is used, with the next step.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+impl NetworkReport {
+    pub fn is_empty(&self) -> bool {
+        *self == NetworkReport::default()
+    }
+}

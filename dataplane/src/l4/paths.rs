@@ -1,0 +1,140 @@
+//! Explains which path the clients of an exposed port take, and why it is not a faster one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::plan::NextHop;
+use super::{Exposed, Hook, Node, Protocol, UnreachableBackend};
+
+/// How new clients of a port are served.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PortPath {
+    pub port: u16,
+    pub protocol: Protocol,
+    pub kind: PathKind,
+    /// Why the path is not a faster one. `None` if there is none, or if the port has neither backends nor nodes.
+    pub reason: Option<String>,
+    /// Whether the kernel cannot reach a container or a node that should receive clients.
+    pub is_partial: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PathKind {
+    /// Relayed to another node in the network driver.
+    Xdp,
+    /// Delivered to a local container in tc.
+    Kernel,
+    /// Relayed to another node in tc.
+    Relay,
+    /// Passed to the host.
+    Userspace,
+}
+
+/// A node behind a port: the protocol, the port number and the node's address.
+pub type RelayTarget = (Protocol, u16, IpAddr);
+
+/// The state that determines the paths.
+#[derive(Debug)]
+pub struct Reachability<'a> {
+    pub unreached: &'a [UnreachableBackend],
+    pub next_hops: &'a BTreeMap<IpAddr, NextHop>,
+    /// The nodes in the maps, and those among them that did not respond.
+    pub relayed: &'a BTreeSet<RelayTarget>,
+    pub silent: &'a BTreeSet<RelayTarget>,
+    /// The primary external device.
+    pub primary: Option<(u32, &'a Hook)>,
+}
+
+impl Reachability<'_> {
+    pub fn path(&self, exposed: &Exposed) -> PortPath {
+        let (mut has_local, mut problem) = (false, None);
+        for backend in exposed.backends.iter().filter(|backend| !backend.draining && backend.weight > 0) {
+            match self.unreached.iter().find(|unreached| unreached.address == backend.address) {
+                Some(unreached) => problem = Some(unreached.why.clone()),
+                None => has_local = true,
+            }
+        }
+        let mut devices = BTreeSet::new();
+        for node in exposed.nodes.iter().filter(|node| node.weight > 0 && (exposed.spread || !has_local)) {
+            match self.relay_device(exposed, node) {
+                Ok(device) => drop(devices.insert(device)),
+                Err(reason) => problem = problem.or(Some(reason)),
+            }
+        }
+        let (kind, reason) = match self.primary {
+            _ if has_local => (PathKind::Kernel, None),
+            _ if devices.is_empty() => (PathKind::Userspace, None),
+            Some((_, hook)) if !hook.is_xdp => (PathKind::Relay, Some(hook.reason.clone())),
+            Some((primary, _)) if devices.iter().all(|device| *device == primary) => (PathKind::Xdp, None),
+            _ => (PathKind::Relay, Some("XDP cannot relay between two network interfaces".to_owned())),
+        };
+        let is_partial = problem.is_some();
+        PortPath { port: exposed.port, protocol: exposed.protocol, kind, reason: problem.or(reason), is_partial }
+    }
+
+    /// The device through which clients are relayed to a node, or the reason why they are not.
+    fn relay_device(&self, exposed: &Exposed, node: &Node) -> Result<u32, String> {
+        let (address, target) = (node.address, (exposed.protocol, exposed.port, node.address));
+        match self.next_hops.get(&address) {
+            None => Err(format!("the route to node {address} does not use this node's advertised address")),
+            Some(hop) if !hop.carries(exposed.protocol) => Err(format!(
+                "the MTU toward node {address} is {} but {} toward clients; relaying UDP requires equal MTUs",
+                hop.mtu, hop.client_mtu
+            )),
+            Some(_) if !self.relayed.contains(&target) => {
+                Err(format!("the eBPF maps have no room for node {address}; expose fewer ports"))
+            }
+            Some(_) if self.silent.contains(&target) => Err(format!(
+                "node {address} does not respond on port {}/{}; allow that port between the nodes",
+                exposed.port, exposed.protocol
+            )),
+            Some(hop) => Ok(hop.device),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::l4::{Backend, TcAttachment};
+
+    #[test]
+    fn each_path_names_its_obstacle() {
+        let address = IpAddr::from([192, 0, 2, 8]);
+        let next_hops = BTreeMap::from([(address, NextHop { device: 2, from: address, mtu: 1450, client_mtu: 1500 })]);
+        let (relayed, none) = (BTreeSet::from([(Protocol::Tcp, 443, address)]), BTreeSet::new());
+        let hook = Hook { device: "eth0".to_owned(), is_xdp: true, tc: TcAttachment::Tcx, reason: String::new() };
+        let state = Reachability {
+            unreached: &[],
+            next_hops: &next_hops,
+            relayed: &relayed,
+            silent: &none,
+            primary: Some((2, &hook)),
+        };
+        let remote = Exposed {
+            port: 443,
+            protocol: Protocol::Tcp,
+            from: Vec::new(),
+            packets_per_second: None,
+            connections_per_second: None,
+            spread: false,
+            backends: Vec::new(),
+            nodes: vec![Node { id: 2, address, weight: 1 }],
+        };
+        let backend = Backend { id: 1, address: "10.9.0.2:80".parse().unwrap(), weight: 1, draining: false };
+        let local = Exposed { backends: vec![backend], ..remote.clone() };
+        let check = |path: PortPath, kind: PathKind, is_partial: bool, reason: &str| {
+            assert_eq!((path.kind, path.is_partial, path.reason.is_none()), (kind, is_partial, reason.is_empty()));
+            assert!(path.reason.unwrap_or_default().contains(reason), "{reason}");
+        };
+        check(state.path(&remote), PathKind::Xdp, false, "");
+        check(state.path(&Exposed { nodes: Vec::new(), ..remote.clone() }), PathKind::Userspace, false, "");
+        check(state.path(&Exposed { protocol: Protocol::Udp, ..remote.clone() }), PathKind::Userspace, true, "1450");
+        let state = Reachability { primary: Some((3, &hook)), ..state };
+        check(state.path(&remote), PathKind::Relay, false, "two network interfaces");
+        let state = Reachability { silent: &relayed, ..state };
+        check(state.path(&remote), PathKind::Userspace, true, "does not respond on port 443/tcp");
+        check(state.path(&local), PathKind::Kernel, false, "");
+        check(state.path(&Exposed { spread: true, ..local }), PathKind::Kernel, true, "does not respond");
+    }
+}

@@ -1,0 +1,153 @@
+//! How the programs assign clients to frontends, containers and nodes while the ports change.
+
+use std::net::{IpAddr, SocketAddr};
+
+use aya::maps::HashMap;
+use aya::programs::TestRunOptions;
+use orca_ebpf::{Flow, Service, UdpFlow, relay};
+
+use super::packet::Packet;
+use super::{
+    ACK, Backend, Bench, Exposed, LOOPBACK, Node, Protocol, SYN, addresses, bench, bench_with, exposed, tcp, udp,
+};
+use crate::l4::host_flows::HostFlows;
+use crate::l4::tables::Raw;
+
+const CLIENT: &str = "198.51.100.7:1234";
+const FRONT: &str = "192.0.2.1:443";
+const NODE: [u8; 4] = [192, 0, 2, 8];
+
+fn container(id: u8, weight: u16) -> Backend {
+    Backend { id: id.into(), address: SocketAddr::from(([10, 9, 0, id], 8080)), weight, draining: false }
+}
+
+fn port(protocol: Protocol, backends: Vec<Backend>, node_weight: Option<u16>) -> Exposed {
+    let nodes = node_weight.map(|weight| Node { id: 2, address: NODE.into(), weight });
+    Exposed { backends, nodes: nodes.into_iter().collect(), ..exposed(443, protocol) }
+}
+
+/// Where the first packet of each of 400 clients goes; `None` stands for the host.
+fn destinations(bench: &mut Bench, protocol: Protocol, source: &str) -> Vec<Option<IpAddr>> {
+    let packet = |port: u16| Packet::new(protocol, &format!("{source}:{port}"), FRONT).flags(SYN);
+    (20_000..20_400).map(|port| bench.forward("enter", &packet(port)).map(|[_, to]| to.ip())).collect()
+}
+
+fn udp_destinations(bench: &mut Bench) -> Vec<Option<IpAddr>> {
+    destinations(bench, Protocol::Udp, "198.51.100.7")
+}
+
+fn count(destinations: &[Option<IpAddr>], address: [u8; 4]) -> usize {
+    destinations.iter().filter(|to| **to == Some(IpAddr::from(address))).count()
+}
+
+#[test]
+fn a_client_port_can_be_reused_with_another_frontend() {
+    let Some(mut bench) = bench_with(LOOPBACK, &[443, 444, 445].map(|port| exposed(port, Protocol::Tcp))) else {
+        return;
+    };
+    for front in ["192.0.2.4:443", FRONT, "192.0.2.1:444", "192.0.2.1:445", FRONT] {
+        bench.forward("enter", &tcp(CLIENT, front, SYN)).unwrap();
+        let [source, _] = bench.forward("leave", &tcp("10.9.0.2:8080", CLIENT, SYN | ACK)).unwrap();
+        assert_eq!(source.to_string(), front);
+    }
+}
+
+#[test]
+fn udp_flows_survive_scaling_until_they_are_idle_or_their_container_leaves() {
+    let with = |backends: Vec<Backend>| [port(Protocol::Udp, backends, None)];
+    let Some(mut bench) = bench_with(LOOPBACK, &with(vec![container(2, 1)])) else { return };
+    assert_eq!(count(&udp_destinations(&mut bench), [10, 9, 0, 2]), 400);
+    bench.apply(&with(vec![container(2, 1), container(3, 1)]));
+    assert_eq!(count(&udp_destinations(&mut bench), [10, 9, 0, 2]), 400);
+
+    let flows = bench.programs.map_mut("UDP_FLOWS").unwrap();
+    let mut flows: HashMap<_, Raw<Flow>, Raw<UdpFlow>> = flows.try_into().unwrap();
+    let entries: Vec<_> = flows.iter().map(Result::unwrap).collect();
+    for (flow, Raw(entry)) in entries {
+        flows.insert(flow, Raw(UdpFlow { seen: entry.seen.wrapping_sub(2 * relay::IDLE), ..entry }), 0).unwrap();
+    }
+    let moved = count(&udp_destinations(&mut bench), [10, 9, 0, 3]);
+    assert!((150..250).contains(&moved), "{moved} of 400");
+
+    bench.apply(&with(vec![Backend { draining: true, ..container(2, 1) }, container(3, 1)]));
+    assert_eq!(count(&udp_destinations(&mut bench), [10, 9, 0, 3]), 400);
+    bench.apply(&with(vec![container(4, 1)]));
+    assert_eq!(count(&udp_destinations(&mut bench), [10, 9, 0, 4]), 400);
+}
+
+#[test]
+fn relayed_udp_flows_stay_with_their_node_until_it_leaves() {
+    let Some(mut bench) = bench_with(LOOPBACK, &[port(Protocol::Udp, Vec::new(), Some(1))]) else { return };
+    assert_eq!(count(&udp_destinations(&mut bench), NODE), 400);
+    bench.apply(&[port(Protocol::Udp, vec![container(2, 1)], Some(1))]);
+    assert_eq!(count(&udp_destinations(&mut bench), NODE), 400);
+    let [_, to] = bench.forward("enter", &udp(CLIENT, FRONT)).unwrap();
+    assert_eq!(to, container(2, 1).address);
+    bench.apply(&[port(Protocol::Udp, vec![container(2, 1)], None)]);
+    assert_eq!(count(&udp_destinations(&mut bench), [10, 9, 0, 2]), 400);
+}
+
+#[test]
+fn weights_span_nodes_and_relayed_clients_are_not_divided_again() {
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let mut canary = Exposed { spread: true, ..port(protocol, vec![container(2, 20), container(3, 30)], Some(30)) };
+        // There is no next hop to this node.
+        canary.nodes.push(Node { id: 3, address: [192, 0, 2, 99].into(), weight: 20 });
+        let Some(mut bench) = bench_with(LOOPBACK, &[canary]) else { return };
+        let shares = |all: &[Option<IpAddr>]| {
+            let host = all.iter().filter(|to| to.is_none()).count();
+            [count(all, [10, 9, 0, 2]), count(all, [10, 9, 0, 3]), count(all, NODE), host]
+        };
+        for (source, expected) in [("198.51.100.7", [80, 120, 120, 80]), ("192.0.2.8", [160, 240, 0, 0])] {
+            let found = shares(&destinations(&mut bench, protocol, source));
+            // Four standard deviations.
+            let is_close = |(found, expected): (usize, usize)| found.abs_diff(expected) <= expected.min(40);
+            assert!(found.into_iter().zip(expected).all(is_close), "{protocol} from {source}: {found:?}");
+        }
+    }
+}
+
+#[test]
+fn the_mss_of_a_relayed_connection_is_clamped_in_both_directions() {
+    let Some(mut bench) = bench_with(LOOPBACK, &[]) else { return };
+    bench.node_mtu = 1450;
+    bench.apply(&[port(Protocol::Tcp, Vec::new(), Some(1))]);
+    let mss = |packet: &[u8]| u16::from_be_bytes([packet[56], packet[57]]);
+    let (_, syn) = bench.verdict("enter", &tcp(CLIENT, FRONT, SYN).mss(1460).bytes());
+    let [source, node] = addresses(&syn).map(|address| address.to_string());
+    let (_, reply) = bench.verdict("enter", &tcp(&node, &source, SYN | ACK).mss(1460).bytes());
+    assert_eq!(addresses(&reply)[1].to_string(), CLIENT);
+    assert_eq!([mss(&syn), mss(&reply)], [1410, 1410]);
+}
+
+#[test]
+fn merged_packets_count_individually_toward_the_limit() {
+    // The offsets of `gso_segs` and `gso_size` in `struct __sk_buff`, and a value that means about 100 packets.
+    for (offset, value) in [(164, 100_u32), (176, 10)] {
+        let Some(mut bench) = bench(|exposed| exposed.packets_per_second = Some(2)) else { return };
+        let packet = tcp(CLIENT, FRONT, ACK).payload(1000).bytes();
+        let mut context = [0_u8; 180];
+        context[offset..offset + 4].copy_from_slice(&value.to_ne_bytes());
+        let options = TestRunOptions { data_in: Some(&packet), ctx_in: Some(&context), ..TestRunOptions::new() };
+        assert_eq!(bench.test_run("guard_and_enter", options).return_value, 7, "it is redirected");
+        assert_eq!(bench.verdict("guard_and_enter", &packet).0, "dropped");
+    }
+}
+
+#[test]
+fn the_socket_lookup_stops_when_unused_and_resumes_after_a_syn_passes_to_the_host() {
+    let Some(mut bench) = bench_with(LOOPBACK, &[exposed(443, Protocol::Tcp)]) else { return };
+    let looks_up = |bench: &Bench| {
+        let service = bench.tables.read().unwrap().services.into_values().next().unwrap().service;
+        service.flags & Service::HOST_FLOWS != 0 || bench.tables.has_passed_syn(&service).unwrap()
+    };
+    let mut host_flows = HostFlows::default();
+    for _ in 0..3 {
+        assert!(looks_up(&bench));
+        host_flows.check(&mut bench.tables, &mut bench.held).unwrap();
+    }
+    bench.forward("enter", &tcp(CLIENT, FRONT, SYN)).unwrap();
+    assert!(!looks_up(&bench));
+    assert_eq!(bench.forward("enter", &tcp("10.9.0.9:1234", FRONT, SYN)), None);
+    assert!(looks_up(&bench));
+}

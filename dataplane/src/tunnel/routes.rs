@@ -1,0 +1,83 @@
+//! The host's routes to the containers of other nodes.
+//!
+//! Each peer's block is routed to the tunnel device. The rest of the range is unreachable, by a route that does not depend on
+//! the device. Without it, packets would follow the default route unencrypted while a peer or the device is missing.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::Ipv4Addr;
+
+use ipnet::Ipv4Net;
+use netlink_packet_core::{Emitable as _, NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use super::Config;
+use crate::netlink;
+
+/// Identifies the tunnel's routes. It is not assigned in iproute2's `rt_protos`.
+const ROUTE_PROTOCOL: u8 = 85;
+/// The metric of the unreachable route. It is high, so that the route replaces no other route for the same range.
+const UNREACHABLE_METRIC: u32 = 6_885_000;
+
+/// Makes the range unreachable, except for more specific routes.
+pub fn reserve(range: Ipv4Net) -> io::Result<()> {
+    let mut route = message(range, RouteType::Unreachable);
+    route.attributes.push(RouteAttribute::Priority(UNREACHABLE_METRIC));
+    netlink::execute(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)?;
+    retain(RouteType::Unreachable, |network| network == range.trunc())
+}
+
+/// Removes the unreachable route. The others are removed with the device.
+pub fn release() -> io::Result<()> {
+    retain(RouteType::Unreachable, |_| false)
+}
+
+/// Routes exactly these blocks to the device.
+pub fn set_blocks(device: u32, config: &Config, blocks: &BTreeSet<Ipv4Net>) -> io::Result<()> {
+    for block in blocks {
+        let mut route = message(*block, RouteType::Unicast);
+        route.header.scope = RouteScope::Link;
+        route
+            .attributes
+            .extend([RouteAttribute::Oif(device), RouteAttribute::PrefSource(config.node_address().into())]);
+        netlink::execute(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)?;
+    }
+    retain(RouteType::Unicast, |network| blocks.contains(&network))
+}
+
+/// Deletes the tunnel's routes of one type, unless `keep` returns true.
+fn retain(kind: RouteType, keep: impl Fn(Ipv4Net) -> bool) -> io::Result<()> {
+    let mut request = RouteMessage::default();
+    request.header.address_family = AddressFamily::Inet;
+    let payloads = netlink::dump(RouteNetlinkMessage::GetRoute(request))?;
+    for network in payloads.iter().filter_map(|payload| destination(payload, kind)).filter(|network| !keep(*network)) {
+        let mut route = message(network, kind);
+        // This matches any scope.
+        route.header.scope = RouteScope::NoWhere;
+        netlink::execute(RouteNetlinkMessage::DelRoute(route), 0)?;
+    }
+    Ok(())
+}
+
+/// Returns `None` for a route of another type or owner.
+fn destination(payload: &[u8], kind: RouteType) -> Option<Ipv4Net> {
+    let header = RouteHeader::parse(payload).ok()?;
+    if u8::from(header.protocol) != ROUTE_PROTOCOL || header.table != libc::RT_TABLE_MAIN || header.kind != kind {
+        return None;
+    }
+    let address = netlink::attributes(payload, header.buffer_len()).find(|found| found.kind() == libc::RTA_DST)?;
+    let address = Ipv4Addr::from(<[u8; 4]>::try_from(address.value()).ok()?);
+    Ipv4Net::new(address, header.destination_prefix_length).ok()
+}
+
+fn message(network: Ipv4Net, kind: RouteType) -> RouteMessage {
+    let mut route = RouteMessage::default();
+    route.header.address_family = AddressFamily::Inet;
+    route.header.destination_prefix_length = network.prefix_len();
+    route.header.table = libc::RT_TABLE_MAIN;
+    route.header.protocol = ROUTE_PROTOCOL.into();
+    route.header.kind = kind;
+    route.attributes.push(RouteAttribute::Destination(network.network().into()));
+    route
+}

@@ -1,0 +1,68 @@
+//! Finds the host's end of a container's veth pair. The search uses only the host's configuration, which a container cannot
+//! change: the device leads into the container's namespace, and its bridge has an address in the container's subnet.
+
+use std::fs::File;
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::fd::AsRawFd as _;
+
+use netlink_packet_core::{Emitable as _, Parseable as _};
+use netlink_packet_route::address::{AddressHeader, AddressMessage};
+use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use orca_ebpf::tunnel::Container;
+
+use super::device::Link;
+use super::words;
+use crate::netlink;
+
+/// Returns the map entry of a container, and the name of its device.
+pub fn find(address: Ipv4Addr, namespace: &File) -> io::Result<(Container, String)> {
+    let missing = || {
+        let message = format!("no veth device connects the container {address} to a bridge with its subnet");
+        io::Error::new(io::ErrorKind::NotFound, message)
+    };
+    // Listing the devices also assigns IDs to the namespaces that they lead to.
+    let links = Link::all()?;
+    let id = namespace_id(namespace)?.ok_or_else(missing)?;
+    let gateways = devices_in_subnet(address)?;
+    let gateway = |link: &Link| link.bridge.unwrap_or(link.index);
+    let is_match = |link: &&Link| link.is_veth && link.peer_namespace == Some(id) && gateways.contains(&gateway(link));
+    let outer = links.iter().find(is_match).ok_or_else(missing)?;
+    let inner = Link::in_namespace(id, outer.peer.ok_or_else(missing)?)?.ok_or_else(missing)?;
+    let bridge = links.iter().find(|link| link.index == gateway(outer)).ok_or_else(missing)?;
+    let ethernet: [u8; 12] =
+        [inner.hardware.as_slice(), &bridge.hardware].concat().try_into().map_err(|_| missing())?;
+    Ok((Container { device: outer.index, namespace: id, ethernet: words(&ethernet) }, outer.name.clone()))
+}
+
+/// Whether a device exists and has its other end in this namespace.
+pub fn leads_to(device: u32, namespace: &File) -> io::Result<bool> {
+    let Some(id) = Link::by_index(device)?.and_then(|link| link.peer_namespace) else { return Ok(false) };
+    Ok(namespace_id(namespace)? == Some(id))
+}
+
+/// The ID of a namespace relative to this thread's, if it has one.
+fn namespace_id(namespace: &File) -> io::Result<Option<u32>> {
+    let mut request = NsidMessage::default();
+    request.attributes.push(NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned()));
+    let header_length = request.header.buffer_len();
+    let payload = netlink::get(RouteNetlinkMessage::GetNsId(request))?;
+    Ok(netlink::attributes(&payload, header_length).find_map(|attribute| match NsidAttribute::parse(&attribute) {
+        Ok(NsidAttribute::Id(id)) => u32::try_from(id).ok(),
+        _ => None,
+    }))
+}
+
+/// The devices that have an address in the same /24.
+fn devices_in_subnet(address: Ipv4Addr) -> io::Result<Vec<u32>> {
+    let mut request = AddressMessage::default();
+    request.header.family = AddressFamily::Inet;
+    let device = |payload: &Vec<u8>| {
+        let header = AddressHeader::parse(payload.as_slice()).ok()?;
+        netlink::attributes(payload, header.buffer_len())
+            .any(|found| found.kind() == libc::IFA_LOCAL && found.value().starts_with(&address.octets()[..3]))
+            .then_some(header.index)
+    };
+    Ok(netlink::dump(RouteNetlinkMessage::GetAddress(request))?.iter().filter_map(device).collect())
+}

@@ -1,0 +1,35 @@
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use orca_model::network::overlay::subnet;
+use orca_model::route::Reach;
+use orca_model::state::overlay::OverlayState;
+
+use crate::sim::World;
+
+/// (28) Blocks and project indexes are unique, and a routed address is in the subnet of its replica's node and project.
+pub fn check(world: &World) {
+    let OverlayState { blocks, projects, .. } = &world.state.overlay;
+    if blocks.values().collect::<BTreeSet<_>>().len() < blocks.len() {
+        world.broken(&format!("two nodes have the same block: {blocks:?}"));
+    }
+    if projects.values().filter(|index| **index > 0).collect::<BTreeSet<_>>().len() < projects.len() {
+        world.broken(&format!("project indexes are zero or not unique: {projects:?}"));
+    }
+    // Decisions based on an older state are corrected when the leader receives the newer one.
+    let leader = world.leader.as_ref().filter(|leader| leader.state().generation == world.state.generation);
+    for (node, desired) in leader.into_iter().flat_map(|leader| leader.desired_states()) {
+        for backend in desired.tables.services.values().flat_map(|upstream| &upstream.backends) {
+            let (replica, Some(address)) = (backend.replica, backend.routed) else { continue };
+            // A missing placement violates invariant 5.
+            let Some(placement) = world.state.placements.get(&replica) else { continue };
+            let own = blocks.get(&placement.node).zip(projects.get(&placement.service.project));
+            let is_own = own.is_some_and(
+                |(block, index)| matches!(address.ip(), IpAddr::V4(ip) if subnet(*block, *index).contains(&ip)),
+            );
+            if !is_own || backend.reach != Reach::Via(placement.node) {
+                world.broken(&format!("tables of {node} route {replica} to {address}, which is not in its subnet"));
+            }
+        }
+    }
+}
