@@ -51,7 +51,7 @@ pub struct Callers {
     looking: tokio::sync::Mutex<()>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct KnownNetworks {
     networks: Vec<(Label, Ipv4Net)>,
     /// The time of the last refresh, and the network change count at that time.
@@ -59,8 +59,9 @@ struct KnownNetworks {
 }
 
 impl Callers {
-    pub fn of_engine(docker: Docker) -> Callers {
-        Callers { engine: Some(docker), known: RwLock::default(), looking: tokio::sync::Mutex::default() }
+    /// `networks` is used until the engine has listed its own.
+    pub fn of_engine(docker: Docker, networks: Vec<(Label, Ipv4Net)>) -> Callers {
+        Callers { engine: Some(docker), ..Callers::of_networks(networks) }
     }
 
     /// Creates a mapping for a fixed set of networks.
@@ -114,5 +115,20 @@ impl Callers {
             Err(_) => tracing::debug!("timed out listing Docker networks"),
         }
         known.looked = Some((Instant::now(), changes));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::no_engine;
+
+    #[tokio::test]
+    async fn containers_are_identified_after_a_restart_although_docker_does_not_respond() {
+        let (project, network) = (Label::new("shop").unwrap(), "10.224.1.0/24".parse().unwrap());
+        let callers = Callers::of_engine(no_engine(), vec![(project.clone(), network)]);
+        let range = "10.212.0.0/16".parse().unwrap();
+        assert_eq!(callers.who([10, 224, 1, 5].into(), range).await, Caller::Project { project, network });
+        assert_eq!(callers.who([10, 224, 2, 5].into(), range).await, Caller::Stranger);
     }
 }

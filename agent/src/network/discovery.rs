@@ -149,7 +149,9 @@ impl Discovery {
         previous: PreviousProcess,
         tasks: &mut JoinSet<()>,
     ) -> Discovery {
-        let callers = Callers::of_engine(docker.clone());
+        let networks = local_replicas::routed_networks(&previous.tables);
+        let callers =
+            Callers::of_engine(docker.clone(), networks.into_iter().map(|(net, project)| (project, net)).collect());
         let names = Discovery::start_for(callers, direct, switch, docker.clone(), carriers, previous, tasks);
         tasks.spawn(check::run(docker, names.tables.subscribe(), names.checks.clone()));
         names

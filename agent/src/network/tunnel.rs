@@ -8,6 +8,7 @@
 //! [stored](store) results of the probes, so a restart moves no traffic.
 
 mod containers;
+mod failures;
 mod path;
 mod plan;
 mod probe;

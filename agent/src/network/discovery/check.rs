@@ -10,7 +10,7 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use orca_model::id::{Label, ServiceName};
@@ -25,6 +25,8 @@ use super::server::PORT;
 use crate::docker::{DnsMode, Docker, NetworkMember};
 use crate::host::resolv_conf::SEARCH_DOMAIN;
 
+/// Each check inspects a container and starts a thread, and a node may have hundreds of projects.
+const CONCURRENT_CHECKS: usize = 8;
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// One lost datagram is not a fault.
 const ATTEMPTS: usize = 3;
@@ -55,7 +57,7 @@ async fn check_projects(docker: &Docker, tables: &watch::Receiver<Arc<Tables>>) 
     for member in by_project.into_values() {
         checks.push(check_project(docker, member, resolver));
     }
-    Some(join_all(checks).await.into_iter().collect())
+    Some(stream::iter(checks).buffer_unordered(CONCURRENT_CHECKS).collect().await)
 }
 
 async fn check_project(docker: &Docker, member: NetworkMember, resolver: Ipv4Addr) -> (Label, ResolverCheck) {

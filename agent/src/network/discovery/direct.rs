@@ -238,6 +238,7 @@ impl Follower {
 
     /// Resumes from the state that an earlier process left.
     async fn resume(&mut self) {
+        self.networks = local_replicas::routed_networks(&self.tables);
         let Ok(Ok(networks)) = timeout(DOCKER_TIMEOUT, self.docker.projects()).await else { return };
         self.networks = networks.into_iter().map(|(project, network)| (network, project)).collect();
         // Any replica that is missing from the tables may be draining.

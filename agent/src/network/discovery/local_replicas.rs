@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
 use orca_dataplane::l4::direct::Service;
@@ -12,6 +13,16 @@ use orca_model::route::{Backend, Tables, Upstream};
 
 /// The project of each Docker network. A project has two while its replicas move to routed addresses.
 pub type Networks = BTreeMap<Ipv4Net, Label>;
+
+/// The routed networks in which the tables list a local replica. They stand in for Docker's list while Docker does not
+/// respond, so that a restart does not depend on it.
+pub fn routed_networks(tables: &Tables) -> Networks {
+    let network = |(name, upstream): (&ServiceName, &Arc<Upstream>)| {
+        let subnet = tables.overlay.as_ref()?.subnet(&name.project)?;
+        replicas(upstream, subnet).next().map(|_| (subnet, name.project.clone()))
+    };
+    tables.services.iter().filter_map(network).collect()
+}
 
 /// The ready replicas of a service in a network.
 pub fn replicas(upstream: &Upstream, network: Ipv4Net) -> impl Iterator<Item = (&Backend, SocketAddrV4)> {
@@ -117,8 +128,6 @@ pub fn is_from_container(remote: IpAddr, near: &[IpNet], host: &[IpAddr], range:
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use orca_model::id::NodeId;
     use orca_model::network::overlay::{CONTAINER_CIDR, TunnelKind};
     use orca_model::route::{Endpoint, Reach};
@@ -178,6 +187,19 @@ mod tests {
 
     fn routed_entries(db: Upstream) -> String {
         entries(db, &[ROUTED], Some(&overlay()))
+    }
+
+    #[test]
+    fn the_tables_name_the_routed_networks_that_have_a_local_replica() {
+        let networks = |replica: &str| {
+            let tables = Tables { overlay: Some(Arc::new(overlay())), ..tables(db(&[replica])) };
+            let networks = routed_networks(&tables).into_iter();
+            networks.map(|(network, project)| format!("{project} {network}")).collect::<Vec<_>>()
+        };
+        assert_eq!(networks("here 10.224.1.5:80"), [format!("shop {ROUTED}")]);
+        // Another Docker network may have taken the project's subnet.
+        assert!(networks("here 172.18.0.5:80").is_empty());
+        assert!(networks("tunnel 10.225.1.5:80").is_empty());
     }
 
     #[test]

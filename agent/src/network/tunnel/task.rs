@@ -23,6 +23,7 @@ use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use super::containers::Attachments;
+use super::failures::Failures;
 use super::path::{PathMonitor, PathState};
 use super::plan::{self, DesiredTunnel, PeerPlan};
 use super::probe::{self, Prober};
@@ -42,8 +43,6 @@ const OPEN_RETRY: Duration = Duration::from_secs(60);
 const SCAN_RETRY: Duration = Duration::from_secs(2);
 /// After a restart, Docker inspects every container.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The consecutive scans that fail to attach a container before all traffic moves to the mesh.
-const ATTACH_FAILURES_MAX: u8 = 3;
 /// The MTU that a socket reports for a route over the loopback device.
 const LOOPBACK_MTU: u32 = 65_535;
 
@@ -65,6 +64,7 @@ pub struct TunnelTask {
     tunnel: Result<OpenTunnel, String>,
     /// The configuration that failed, and the time of the next attempt.
     failed: Option<(Config, Timestamp)>,
+    adoption_failures: Failures,
     review_at: Timestamp,
 }
 
@@ -84,7 +84,7 @@ struct OpenTunnel {
     scan_at: Option<Timestamp>,
     /// The replicas that the next scan attaches again.
     reconnected: BTreeSet<ReplicaId>,
-    attach_failures: u8,
+    attach_failures: Failures,
 }
 
 impl TunnelTask {
@@ -103,6 +103,7 @@ impl TunnelTask {
             peers: PeerPlan::default(),
             tunnel: Err(String::new()),
             failed: None,
+            adoption_failures: Failures::default(),
             review_at: steady(),
         };
         if !task.was_off && task.is_in_kernel() {
@@ -220,11 +221,10 @@ impl TunnelTask {
         match attached.await {
             Ok(()) => {
                 open.reconnected.clear();
-                (open.attach_failures, open.suspended) = (0, None);
+                (open.attach_failures, open.suspended) = (Failures::default(), None);
             }
             Err(error) => {
-                open.attach_failures = open.attach_failures.saturating_add(1);
-                let has_failed = open.attach_failures >= ATTACH_FAILURES_MAX;
+                let has_failed = open.attach_failures.persist(steady());
                 if has_failed {
                     open.suspended = Some(format!("{error}; restart that replica"));
                 }
@@ -332,8 +332,14 @@ impl TunnelTask {
         });
         let (tunnel, prober) = match opened.await.unwrap_or_else(|panicked| Err(panicked.to_string())) {
             Ok(opened) => opened,
+            // The previous process's tunnel still carries connections.
+            Err(reason) if self.is_in_kernel() && !self.adoption_failures.persist(steady()) => {
+                (self.tunnel, self.review_at) = (Err(reason), steady() + SCAN_RETRY);
+                return;
+            }
             Err(reason) => return self.fail(config, reason).await,
         };
+        self.adoption_failures = Failures::default();
         info!(kind = %config.kind, port = config.port, mtu = config.mtu, "opened the tunnel between nodes");
         self.failed = None;
         self.tunnel = Ok(OpenTunnel {
@@ -348,7 +354,7 @@ impl TunnelTask {
             scans: JoinSet::new(),
             scan_at: Some(steady()),
             reconnected: BTreeSet::new(),
-            attach_failures: 0,
+            attach_failures: Failures::default(),
         });
     }
 

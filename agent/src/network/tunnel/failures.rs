@@ -1,0 +1,34 @@
+//! Tells a transient failure from a persistent one. Giving up moves all traffic to the mesh and breaks the connections
+//! in the tunnel, so it depends on time and not on the number of attempts, which container events can inflate.
+
+use std::time::Duration;
+
+use orca_model::time::Timestamp;
+
+const TOLERATED_FOR: Duration = Duration::from_secs(5);
+
+/// Consecutive failures of one operation.
+#[derive(Debug, Default)]
+pub struct Failures {
+    since: Option<Timestamp>,
+}
+
+impl Failures {
+    /// Records a failure, and returns whether the operation has been failing for too long.
+    pub fn persist(&mut self, now: Timestamp) -> bool {
+        now.since(*self.since.get_or_insert(now)) >= TOLERATED_FOR
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_of_failures_is_tolerated_and_a_lasting_failure_is_not() {
+        let mut failures = Failures::default();
+        assert!((1_000..1_010).all(|now| !failures.persist(Timestamp(now))));
+        assert!(!failures.persist(Timestamp(5_999)));
+        assert!(failures.persist(Timestamp(6_000)));
+    }
+}
