@@ -38,6 +38,7 @@ mod simulation;
 mod spread;
 mod support;
 mod tui;
+mod tunnel;
 mod volume_move;
 mod volumes;
 mod waiting;

@@ -2,59 +2,16 @@
 //! sockets of all its processes.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::process::{Child, ChildStdout, Stdio};
 
 use orca_test_bed::{Init, Part};
 
-use crate::support::{Cluster, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
-
-/// A process in a container that keeps one connection open.
-struct Talk {
-    child: Child,
-    answers: BufReader<ChildStdout>,
-}
-
-impl Talk {
-    fn start(machine: &Cluster, container: &str, to: &str) -> Talk {
-        let mut command = machine.machine(1).command("docker").unwrap();
-        command.args(["exec", "-i", container, "/orca-test-app", "talk", to]);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let answers = BufReader::new(child.stdout.take().unwrap());
-        Talk { child, answers }
-    }
-
-    fn hear(&mut self) -> String {
-        let mut line = String::new();
-        self.answers.read_line(&mut line).unwrap();
-        line.trim().to_owned()
-    }
-
-    fn ask(&mut self, path: &str) -> String {
-        writeln!(self.child.stdin.as_mut().unwrap(), "{path}").unwrap();
-        self.hear()
-    }
-}
-
-impl Drop for Talk {
-    /// The process exits when its input closes, also inside the container.
-    fn drop(&mut self) {
-        drop(self.child.stdin.take());
-        drop(self.child.wait());
-    }
-}
+use crate::support::{Cluster, Dialog, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
 
 fn service(name: &str, version: &str) -> String {
     format!(
         "[[service]]\nname = \"{name}\"\nimage = \"orca-test/app:{version}\"\nport = 8080\nhealth = \"/healthz\"\n\
          deploy.drain_timeout_secs = 600\n"
     )
-}
-
-/// The only container of a service.
-fn container(machine: &Cluster, service: &str) -> String {
-    let filter = format!("label=orca.service={service}");
-    machine.run(1, &["docker", "ps", "--quiet", "--filter", &filter]).succeeded().stdout.trim().to_owned()
 }
 
 #[test]
@@ -66,14 +23,13 @@ fn containers_are_connected_by_the_kernel_also_while_orca_is_dead() {
     let other = machine.machine(1).directory().join("orca/other.toml");
     fs::write(other, format!("project = \"other\"\n{}", service("web", "1"))).unwrap();
     machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).succeeded();
-    let (web, stranger) = (container(&machine, "it/web"), container(&machine, "other/web"));
-    let of = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
-    let address = machine.run(1, &["docker", "inspect", "--format", of, &web]).succeeded().stdout.trim().to_owned();
+    let (web, stranger) = (machine.container(1, "it/web"), machine.container(1, "other/web"));
+    let address = machine.container_address(1, &web).to_string();
 
     // A busy engine may not identify the first caller in time.
     let ((mut old, db), _) = wait_for("the kernel to connect them", WAIT_TIMEOUT, || {
-        let mut talk = Talk::start(&machine, &web, "db:8080");
-        let peer = talk.hear();
+        let mut talk = Dialog::connect(&machine, 1, &web, "db:8080");
+        let peer = talk.receive();
         peer.starts_with("10.212.").then_some((talk, peer))
     });
     assert_eq!((old.ask("/version"), old.ask("/peer")), ("1".to_owned(), address.clone()));
@@ -94,8 +50,8 @@ fn containers_are_connected_by_the_kernel_also_while_orca_is_dead() {
         deployed.join().unwrap().succeeded();
     });
 
-    let mut kept = Talk::start(&machine, &web, &db);
-    assert_eq!(kept.hear(), db);
+    let mut kept = Dialog::connect(&machine, 1, &web, &db);
+    assert_eq!(kept.receive(), db);
     machine.machine(1).kill(Part::Orca).unwrap();
     assert_eq!((kept.ask("/version"), fetch(&web, "/peer").stdout.trim().to_owned()), ("2".to_owned(), address));
     machine.machine(1).restart().unwrap();
@@ -120,8 +76,8 @@ fn a_service_and_a_host_process_use_the_same_port() {
     let other = machine.machine(1).directory().join("orca/other.toml");
     fs::write(other, format!("project = \"other\"\n{}", service("web", "1"))).unwrap();
     machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).succeeded();
-    let web = container(&machine, "other/web");
-    let api = Talk::start(&machine, &web, "api.it:8080").hear();
+    let web = machine.container(1, "other/web");
+    let api = Dialog::connect(&machine, 1, &web, "api.it:8080").receive();
     assert!(api.starts_with("10.212."), "{api}");
     assert_eq!(version(&machine, &web, &api), "1");
 
@@ -170,7 +126,7 @@ fn aliases_and_services_without_a_port_are_reached_from_another_node() {
     let worker = "[[service]]\nname = \"worker\"\nimage = \"orca-test/app:2\"\naliases = [\"queue\"]\n\
                   placement.node = \"n2\"\n";
     machines.deploy(1, &(web + worker)).succeeded();
-    let web = container(&machines, "it/web");
+    let web = machines.container(1, "it/web");
     for address in ["worker:8080", "queue:8080"] {
         wait_until(address, WAIT_TIMEOUT, || version(&machines, &web, address) == "2");
     }
@@ -186,7 +142,7 @@ fn a_lookup_waits_for_orca_after_a_reload_and_a_crash() {
     let other = machine.machine(1).directory().join("orca/other.toml");
     fs::write(other, format!("project = \"other\"\n{}", service("web", "1"))).unwrap();
     machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).succeeded();
-    let web = container(&machine, "other/web");
+    let web = machine.container(1, "other/web");
     for command in ["systemctl reload orca", "systemctl kill --signal=KILL orca"] {
         machine.run(1, &["sh", "-c", command]).succeeded();
         assert_eq!(version(&machine, &web, "api.it:8080"), "1", "after `{command}`");

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::sys;
+use crate::{reach, sys};
 
 /// How long [`size`] waits for the terminal to change.
 const RESIZE_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -43,10 +43,11 @@ pub fn run(name: &str, arguments: &[String]) -> ExitCode {
         "size" => size(),
         "fetch" => return fetch(arguments),
         "talk" => return talk(arguments),
+        "reach" => reach::run(arguments),
         other => {
             sys::print(
                 format!(
-                    "no command `{other}`: echo, complain, cat, env, exit, quit, sleep, bytes, write, step, raise, spin, size, fetch, talk\n"
+                    "no command `{other}`: echo, complain, cat, env, exit, quit, sleep, bytes, write, step, raise, spin, size, fetch, talk, reach\n"
                 )
                 .as_bytes(),
             );

@@ -6,13 +6,14 @@
 
 mod command;
 mod http;
+mod reach;
 mod sha1;
 mod sys;
 mod websocket;
 
 use std::collections::HashMap;
 use std::io::{self, Write as _};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream, UdpSocket};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -28,6 +29,7 @@ const PATHS: &str = "\
 /env?NAME       that variable, or 404
 /file?PATH      that file, or 404
 /peer           the address that the request came from
+/source         $VERSION and that address
 /headers        the request as it arrived
 /echo           the request's body
 /slow?MS        answers after so long
@@ -49,11 +51,12 @@ const PATHS: &str = "\
 const DRAIN_MAX: Duration = Duration::from_secs(120);
 
 /// Settings from the environment, read once. `EXIT_AT_START=CODE` logs one line and exits; `START_DELAY_MS` delays
-/// listening; `IGNORE_SIGTERM=1` ignores SIGTERM.
+/// listening; `IGNORE_SIGTERM=1` ignores SIGTERM; `EXTRA_PORT` serves HTTP on a second port, and UDP on both.
 struct Variables {
     version: String,
     bind: String,
     port: u16,
+    extra_port: Option<u16>,
     start_delay: Duration,
     exit_at_start: Option<u8>,
     ignore_sigterm: bool,
@@ -106,6 +109,7 @@ impl Variables {
             version: text("VERSION").unwrap_or_else(|| "0".to_owned()),
             bind: text("BIND").unwrap_or_else(|| "0.0.0.0".to_owned()),
             port: number("PORT").and_then(|n| u16::try_from(n).ok()).unwrap_or(8080),
+            extra_port: number("EXTRA_PORT").and_then(|n| u16::try_from(n).ok()),
             start_delay: Duration::from_millis(number("START_DELAY_MS").unwrap_or(0)),
             exit_at_start: number("EXIT_AT_START").and_then(|n| u8::try_from(n).ok()),
             ignore_sigterm: text("IGNORE_SIGTERM").is_some_and(|v| v != "0"),
@@ -135,6 +139,14 @@ fn serve(variables: &Variables) -> io::Result<ExitCode> {
     let accepting = Arc::clone(&server);
     let address = listener.local_addr()?;
     thread::spawn(move || accept(&accepting, listener));
+    if let Some(extra_port) = variables.extra_port {
+        let (accepting, listener) = (Arc::clone(&server), TcpListener::bind((address.ip(), extra_port))?);
+        thread::spawn(move || accept(&accepting, listener));
+        for port in [address.port(), extra_port] {
+            let (socket, version) = (UdpSocket::bind((address.ip(), port))?, variables.version.clone());
+            thread::spawn(move || reach::serve_datagrams(&socket, &version));
+        }
+    }
 
     for signal in signals {
         log(&format!("got signal {signal}"));
@@ -194,6 +206,7 @@ impl Server {
             let last = request.wants_close;
             let response = match request.path.as_str() {
                 "/peer" => Response::text(200, format!("{}\n", stream.peer_addr()?.ip())),
+                "/source" => Response::text(200, format!("{} {}\n", self.version, stream.peer_addr()?.ip())),
                 _ => self.answer(&request),
             };
             let close = last || self.draining.load(Ordering::SeqCst);

@@ -188,6 +188,15 @@ impl Bed {
         ))
     }
 
+    /// Drops the UDP packets between machines that are sent to this port; `None` drops none.
+    pub fn block_udp(&self, port: Option<u16>) -> Result<()> {
+        let rule = port.map(|port| format!("add rule bridge part ports udp dport {port} counter drop"));
+        self.filter(&format!(
+            "add chain bridge part ports {{ type filter hook forward priority 2; }}\nflush chain bridge part ports\n{}",
+            rule.unwrap_or_default()
+        ))
+    }
+
     /// Applies these commands atomically to the switch's packet filter.
     fn filter(&self, commands: &str) -> Result<()> {
         let mut nft = Command::new("nsenter");

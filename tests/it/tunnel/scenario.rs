@@ -1,0 +1,310 @@
+//! Two nodes with an underlay MTU of 1450, first with the default tunnel and then with VXLAN.
+//!
+//! The source address that a replica sees identifies the path: it is the caller's own address through the tunnel, and the
+//! gateway of the replica's network through the mesh.
+
+use std::net::Ipv4Addr;
+use std::time::Instant;
+
+use orca_model::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT};
+
+use crate::support::{Cluster, Dialog, WAIT_TIMEOUT, request, wait_until};
+
+const NODES: [u8; 2] = [1, 2];
+const UNDERLAY_MTU: &str = "1450";
+const UNREACHABLE: &str = "unreachable";
+const TRANSFER_KIB: usize = 8192;
+
+/// Every replica also listens on TCP and UDP port 9000, which no service declares.
+const OWN_PROJECT: &str = r#"
+[[service]]
+name = "web"
+image = "orca-test/app:1"
+port = 8080
+env = { VERSION = "web", EXTRA_PORT = "9000" }
+placement.node = "n1"
+
+[[service]]
+name = "db"
+image = "orca-test/app:1"
+port = 8080
+aliases = ["store"]
+internal = true
+domain = "db.test"
+tls = "off"
+env = { VERSION = "db", EXTRA_PORT = "9000" }
+placement.node = "n2"
+
+[[service]]
+name = "worker"
+image = "orca-test/app:1"
+aliases = ["queue"]
+env = { VERSION = "worker", EXTRA_PORT = "9000" }
+placement.node = "n2"
+"#;
+
+const OTHER_PROJECT: &str = r#"
+project = "other"
+
+[[service]]
+name = "one"
+image = "orca-test/app:1"
+port = 8080
+placement.node = "n1"
+
+[[service]]
+name = "two"
+image = "orca-test/app:1"
+port = 8080
+placement.node = "n2"
+"#;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Path {
+    Tunnel,
+    Mesh,
+}
+
+struct Replica {
+    /// The service's name, which the replica reports as its version.
+    name: &'static str,
+    node: u8,
+    container: String,
+    address: Ipv4Addr,
+}
+
+struct Scenario<'a> {
+    machines: &'a Cluster,
+    web: Replica,
+    db: Replica,
+    worker: Replica,
+    /// The replicas of the other project, one on each node.
+    others: [Replica; 2],
+}
+
+/// Installs a cluster on two systemd machines, and checks all traffic between them.
+pub fn run(machines: &Cluster) {
+    let begun = Instant::now();
+    let log = |step: &str| eprintln!("{:>6.1?} {step}", begun.elapsed());
+    let scenario = Scenario::install(machines);
+    log("deployed");
+    scenario.check_default_tunnel();
+    log("the default tunnel");
+    scenario.select_vxlan();
+    scenario.wait_for_all_ports(Path::Tunnel);
+    scenario.check_large_transfers();
+    scenario.wait_for_proxy(Path::Tunnel);
+    log("VXLAN");
+    scenario.check_isolation();
+    log("isolation");
+    scenario.check_restarts();
+    log("restarts");
+    scenario.check_blocked_port();
+    log("a blocked port");
+}
+
+impl<'a> Scenario<'a> {
+    fn install(machines: &'a Cluster) -> Scenario<'a> {
+        for node in NODES {
+            machines.run(node, &["ip", "link", "set", "eth0", "mtu", UNDERLAY_MTU]).succeeded();
+            // Queries for unknown names fail immediately, and stay on the machine.
+            machines.write(node, "/etc/resolv.conf", "nameserver 127.0.0.1\n");
+        }
+        machines.machine(1).found().unwrap();
+        machines.machine(2).join(&machines.machine(1), "--agent").unwrap();
+        wait_until("both nodes to be alive", WAIT_TIMEOUT, || {
+            let listed = machines.orca(1, &["nodes", "--json"]).succeeded().json();
+            listed["nodes"].as_array().unwrap().iter().filter(|node| node["condition"] == "alive").count() == 2
+        });
+        machines.write(1, "/root/apps/services/it/service.toml", format!("project = \"it\"\n{OWN_PROJECT}"));
+        machines.write(1, "/root/apps/services/other/service.toml", OTHER_PROJECT);
+        machines.orca(1, &["deploy", "-y", "-f", "/root/apps"]).succeeded();
+
+        let find = |project: &str, name: &'static str, node: u8| {
+            let container = machines.container(node, &format!("{project}/{name}"));
+            let address = machines.container_address(node, &container);
+            assert!(CONTAINER_CIDR.contains(&address), "{name} has the address {address}");
+            Replica { name, node, container, address }
+        };
+        let others = [find("other", "one", 1), find("other", "two", 2)];
+        Scenario {
+            machines,
+            web: find("it", "web", 1),
+            db: find("it", "db", 2),
+            worker: find("it", "worker", 2),
+            others,
+        }
+    }
+
+    /// The default is WireGuard. A kernel without it uses the mesh, and never an unencrypted tunnel.
+    fn check_default_tunnel(&self) {
+        let has_wireguard =
+            self.machines.run(1, &["unshare", "--net", "ip", "link", "add", "type", "wireguard"]).code == 0;
+        let (kind, reason, path) =
+            if has_wireguard { ("wireguard", "", Path::Tunnel) } else { ("mesh", "WireGuard", Path::Mesh) };
+        self.machines.wait_for_paths(kind, reason);
+        self.wait_for_all_ports(path);
+        self.wait_for_proxy(path);
+        for node in NODES {
+            let devices = self.machines.run(node, &["ip", "link", "show", "type", "vxlan"]).succeeded();
+            assert_eq!(devices.stdout.trim(), "");
+        }
+    }
+
+    fn select_vxlan(&self) {
+        self.machines.write(1, "/root/cluster.toml", "[network]\ntunnel = \"vxlan\"\n");
+        self.machines.orca(1, &["deploy", "-y", "-f", "/root/cluster.toml"]).succeeded();
+        self.machines.wait_for_paths("vxlan", "");
+        self.machines.orca(1, &["dataplane"]).succeeded().prints(&["n1 -> n2  VXLAN", "n2 -> n1  VXLAN"]);
+    }
+
+    /// Names and aliases reach declared and undeclared ports in both directions.
+    fn wait_for_all_ports(&self, path: Path) {
+        let kinds: &[&str] = if path == Path::Tunnel { &["tcp", "udp", "large-udp"] } else { &["tcp", "udp"] };
+        let cases = |caller: &Replica, names: &[(&str, &Replica)]| {
+            let mut cases = Vec::new();
+            for (name, replica) in names {
+                let source = if path == Path::Tunnel { caller.address } else { gateway(replica.address) };
+                for (kind, port) in kinds.iter().flat_map(|kind| [(kind, 8080), (kind, 9000)]) {
+                    cases.push((format!("{kind}:{name}:{port}"), format!("{} {source}", replica.name)));
+                }
+            }
+            cases
+        };
+        let remote = [("db", &self.db), ("store", &self.db), ("worker", &self.worker), ("queue", &self.worker)];
+        self.wait_for_results(&self.web, &cases(&self.web, &remote));
+        self.wait_for_results(&self.worker, &cases(&self.worker, &[("web", &self.web)]));
+    }
+
+    fn check_large_transfers(&self) {
+        for (caller, host) in [(&self.web, "db:8080"), (&self.db, "web:8080")] {
+            let body = self.exec(caller, &["fetch", host, &format!("/big?{TRANSFER_KIB}")]);
+            assert_eq!(body.bytes().filter(|byte| *byte == b'x').count(), TRANSFER_KIB << 10, "from {host}");
+        }
+    }
+
+    /// The proxy of the first node reaches `db` on the second.
+    fn wait_for_proxy(&self, path: Path) {
+        let [first, second, ..] = self.web.address.octets();
+        let source = if path == Path::Tunnel { Ipv4Addr::new(first, second, 0, 1) } else { gateway(self.db.address) };
+        let target = self.machines.target(1, "db");
+        wait_until(&format!("a request from the proxy with the source {source}"), WAIT_TIMEOUT, || {
+            let response = request(target.address, "GET", "/peer", &[("host", &target.host)], b"");
+            response.is_ok_and(|response| response.body.trim() == source.to_string())
+        });
+    }
+
+    /// Another project reaches only the declared port of the `internal` service, from the same node and from the other.
+    fn check_isolation(&self) {
+        let (db, web, worker) = (self.db.address, self.web.address, self.worker.address);
+        let closed = [
+            "db.it:9000".to_owned(),
+            "web.it:8080".to_owned(),
+            "worker.it:8080".to_owned(),
+            format!("{db}:9000"),
+            format!("{web}:8080"),
+            format!("{worker}:8080"),
+        ];
+        let closed: Vec<_> = closed
+            .iter()
+            .flat_map(|host| ["tcp", "udp"].map(|kind| (format!("{kind}:{host}"), UNREACHABLE.to_owned())))
+            .collect();
+        // The same addresses are reachable within the project.
+        let direct = |replica: &Replica, port: u16| {
+            (format!("tcp:{}:{port}", replica.address), format!("{} {web}", replica.name))
+        };
+        self.wait_for_results(&self.web, &[direct(&self.db, 9000), direct(&self.worker, 8080)]);
+        for caller in &self.others {
+            let open = |kind: &str| (format!("{kind}:db.it:8080"), format!("db {}", caller.address));
+            self.wait_for_results(caller, &["tcp", "udp", "large-udp"].map(open));
+            assert_eq!(self.mismatches(caller, &closed), "", "from {}", caller.name);
+        }
+    }
+
+    /// Connections within a project and between projects survive, and new ones still use the tunnel.
+    fn check_restarts(&self) {
+        let mut held = [(&self.web, "db:8080"), (&self.db, "web:9000"), (&self.others[0], "db.it:8080")]
+            .map(|(caller, host)| (self.connect(caller, host), caller.address.to_string()));
+        let mut check_held = |step: &str| {
+            for (connection, source) in &mut held {
+                assert_eq!(connection.ask("/peer"), *source, "{step}");
+            }
+        };
+        check_held("before the restarts");
+        for command in ["systemctl restart orca", "systemctl kill --signal=KILL orca"] {
+            for node in NODES {
+                let step = format!("`{command}` on n{node}");
+                self.machines.interrupt_orca(node, command, || check_held(&step));
+                check_held(&format!("after {step}"));
+                let new = [("tcp:db:8080".to_owned(), format!("db {}", self.web.address))];
+                assert_eq!(self.mismatches(&self.web, &new), "", "a new connection after {step}");
+            }
+        }
+        self.machines.wait_for_paths("vxlan", "");
+        check_held("after the restarts");
+    }
+
+    /// New connections use the mesh while the port is blocked, and an idle connection outlasts the fault.
+    fn check_blocked_port(&self) {
+        let mut idle = self.connect(&self.web, "db:8080");
+        self.machines.bed().block_udp(Some(DEFAULT_TUNNEL_PORT)).unwrap();
+        let reason = format!("allow UDP port {DEFAULT_TUNNEL_PORT}");
+        self.machines.wait_for_paths("mesh", &reason);
+        self.machines.orca(1, &["dataplane"]).succeeded().prints(&["n1 -> n2  mesh", &reason]);
+        self.wait_for_all_ports(Path::Mesh);
+        self.wait_for_proxy(Path::Mesh);
+
+        self.machines.bed().block_udp(None).unwrap();
+        self.machines.wait_for_paths("vxlan", "");
+        self.wait_for_all_ports(Path::Tunnel);
+        self.wait_for_proxy(Path::Tunnel);
+        assert_eq!(idle.ask("/peer"), self.web.address.to_string());
+    }
+
+    fn connect(&self, caller: &Replica, host: &str) -> Dialog {
+        let mut connection = Dialog::connect(self.machines, caller.node, &caller.container, host);
+        let peer = connection.receive();
+        assert!(peer.starts_with("10.212."), "{peer}");
+        connection
+    }
+
+    #[track_caller]
+    fn wait_for_results(&self, caller: &Replica, cases: &[(String, String)]) {
+        let mut previous = String::new();
+        wait_until(&format!("the expected responses to {}", caller.name), WAIT_TIMEOUT, || {
+            let mismatches = self.mismatches(caller, cases);
+            if mismatches != previous {
+                eprint!("{mismatches}");
+            }
+            previous = mismatches;
+            previous.is_empty()
+        });
+    }
+
+    /// Each case is a target of the test application's `reach` command and its expected result. Returns a line for each
+    /// case with another result.
+    fn mismatches(&self, caller: &Replica, cases: &[(String, String)]) -> String {
+        let targets = cases.iter().map(|(target, _)| target.as_str());
+        let output = self.exec(caller, &["reach"].into_iter().chain(targets).collect::<Vec<_>>());
+        assert_eq!(output.lines().count(), cases.len(), "{output}");
+        let mut mismatches = String::new();
+        for ((target, expected), result) in cases.iter().zip(output.lines()) {
+            // An error follows the colon.
+            if result.split(':').next() != Some(expected.as_str()) {
+                mismatches.push_str(&format!("{} to {target}: expected `{expected}`, got `{result}`\n", caller.name));
+            }
+        }
+        mismatches
+    }
+
+    #[track_caller]
+    fn exec(&self, replica: &Replica, arguments: &[&str]) -> String {
+        let exec = ["docker", "exec", replica.container.as_str(), "/orca-test-app"];
+        self.machines.run(replica.node, &[exec.as_slice(), arguments].concat()).succeeded().stdout
+    }
+}
+
+fn gateway(container: Ipv4Addr) -> Ipv4Addr {
+    let [first, second, third, _] = container.octets();
+    Ipv4Addr::new(first, second, third, 1)
+}
