@@ -2,10 +2,12 @@
 //!
 //! The application is PostgreSQL, three replicas of a gunicorn application with a connection pool and migrations
 //! (`tests/acceptance/orders.py`), a Wasm service and a rate-limited exposed port. Clients write over HTTPS and read over
-//! HTTP through every node during all operations. No acknowledged row may be lost and no request may fail.
+//! HTTP through every node during all operations. No acknowledged row may be lost and no request may fail. The
+//! nodes are connected by VXLAN, so no restart or crash of Orca may close a database connection.
 
 mod canary;
 pub mod clients;
+mod pool;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpStream};
@@ -106,7 +108,7 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
     shop.orca(&["-y", "restart", "shop/db"]).succeeded();
     check("the replacement of the database");
 
-    let replicas = shop.replicas();
+    let (replicas, connections) = (shop.replicas(), shop.pooled_connections());
     for operation in ["reload", "restart"] {
         for node in NODES {
             let before = shop.main_process(node);
@@ -117,6 +119,7 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
         }
     }
     assert_eq!(shop.replicas(), replicas, "a planned restart replaces no replica");
+    shop.check_connections_kept(&connections, "a reload or restart");
 
     let acknowledged = writers.stop().acknowledged;
     let stored = shop.rows();
@@ -139,6 +142,7 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
     let events = shop.orca(&["events", "--json", "--last", "5000"]).succeeded().stdout;
     assert!(events.contains("node_admitted") && !events.contains("node_dead"), "{events}");
 
+    shop.check_connections_survive_crashes(&write);
     shop.check_canary_survives_node_loss();
 }
 
@@ -168,7 +172,7 @@ impl Shop {
     fn deploy_first(&self) {
         let settings = format!(
             "[cluster]\nacme_email = \"ops@example.test\"\nacme_directory = \"{}\"\n\n\
-             [backup]\nrepository = \"/var/backups/orca\"\n",
+             [backup]\nrepository = \"/var/backups/orca\"\n\n[network]\ntunnel = \"vxlan\"\n",
             self.pebble.directory()
         );
         self.machines.write(1, &format!("{PROJECT}/cluster.toml"), settings);
@@ -177,6 +181,7 @@ impl Shop {
         set.args(["secrets", "set", "DB_PASSWORD", "--project", "shop"]);
         Running::start(set, b"acceptance-password").end().succeeded();
         self.deploy(1);
+        self.machines.wait_for_paths("vxlan", "");
 
         for node in self.addresses() {
             wait_until("a trusted certificate", WAIT_TIMEOUT, || {

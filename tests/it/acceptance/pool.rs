@@ -1,0 +1,69 @@
+//! The application's pooled database connections survive restarts and crashes of Orca on every node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use super::clients::{Clients, Request};
+use super::{NODES, Shop};
+use crate::support::{WAIT_TIMEOUT, wait_for};
+
+/// Probes and `psql` connect locally.
+const BACKENDS: &str = "SELECT pid, host(client_addr) FROM pg_stat_activity WHERE client_addr <> '127.0.0.1'";
+/// Larger than any order number that one set of clients uses.
+const ORDERS_PER_CRASH: u64 = 2_000_000;
+
+/// The client address of each PostgreSQL backend, by process id.
+pub(super) type Backends = BTreeMap<u32, Ipv4Addr>;
+
+impl Shop {
+    /// Waits until every replica of the application has a direct connection to the database.
+    pub(super) fn pooled_connections(&self) -> Backends {
+        let connected = || {
+            let backends = self.backends();
+            // A connection that Orca's process forwards comes from the network's gateway.
+            let clients: BTreeSet<_> = backends.values().copied().filter(|client| client.octets()[3] != 1).collect();
+            (clients.len() == NODES.len()).then_some(backends)
+        };
+        wait_for("a direct database connection from every replica", WAIT_TIMEOUT, connected).0
+    }
+
+    /// A pool may have grown, but it must not have lost a connection.
+    #[track_caller]
+    pub(super) fn check_connections_kept(&self, before: &Backends, step: &str) {
+        let after = self.backends();
+        let is_kept = before.iter().all(|(pid, client)| after.get(pid) == Some(client));
+        assert!(is_kept, "database connections were closed by {step}: {before:?} became {after:?}");
+    }
+
+    /// Kills Orca on each node in turn. Requests to that node's proxy would fail, so clients write through the others.
+    pub(super) fn check_connections_survive_crashes(&self, write: &Arc<Request>) {
+        let mut acknowledged = BTreeSet::new();
+        for node in NODES {
+            let (step, first) = (format!("a crash of n{node}"), u64::from(node) * ORDERS_PER_CRASH);
+            let crashing = self.machines.machine(node).address();
+            let others: Vec<Ipv4Addr> = self.addresses().into_iter().filter(|other| *other != crashing).collect();
+            let write = Arc::clone(write);
+            let write: Arc<Request> = Arc::new(move |address, order| write(address, first + order));
+            let writers = Clients::start(&others, &write);
+            let before = self.pooled_connections();
+            self.machines.interrupt_orca(node, "systemctl kill --signal=KILL orca", || drop(writers.check(&step)));
+            self.machines.wait_for_voters(node, NODES.len());
+            writers.check(&step);
+            acknowledged.extend(writers.stop().acknowledged.into_iter().map(|order| first + order));
+            self.check_connections_kept(&before, &step);
+            self.log(&format!("{step}: {} database connections kept", before.len()));
+        }
+        let stored = self.rows();
+        assert!(stored.is_superset(&acknowledged), "lost rows: {:?}", acknowledged.difference(&stored));
+    }
+
+    fn backends(&self) -> Backends {
+        let select = || self.orca(&["exec", "shop/db", "--", "psql", "-At", "-c", BACKENDS]);
+        // The command fails during an election, and until the database's node has reconnected.
+        let (selected, _) =
+            wait_for("the database's connections", WAIT_TIMEOUT, || Some(select()).filter(|ran| ran.code == 0));
+        let rows = selected.stdout.lines().map(|row| row.split_once('|').unwrap());
+        rows.map(|(pid, client)| (pid.parse().unwrap(), client.parse().unwrap())).collect()
+    }
+}
