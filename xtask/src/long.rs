@@ -2,6 +2,7 @@
 //! `test = false`, which the suite neither builds nor lists, or a longer form of a test in the suite.
 
 mod ai;
+mod network;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ const RELEASE: &str = "2177392";
 /// The path of an `orca` built from that commit, to use instead of building one.
 const RELEASED_ORCA: &str = "ORCA_TEST_RELEASED_BINARY";
 
-#[derive(Debug, Clone, Copy, Subcommand)]
+#[derive(Debug, Clone, Subcommand)]
 pub enum Task {
     /// Upgrade a cluster from the last release, node by node. Builds that release unless ORCA_TEST_RELEASED_BINARY is set
     Upgrade,
@@ -40,6 +41,13 @@ pub enum Task {
     Workflows,
     /// Test `[ai]` against a llama.cpp server. Downloads the server with micromamba, and a small model
     Ai,
+    /// Test the tunnel with Docker 28 and behind ufw, lookups by musl and Go during restarts, and 250 projects on one
+    /// node. Tests the `orca` in ORCA_TEST_BINARY if it is set
+    Network {
+        /// Run only the tests whose name contains this: docker_28, ufw, lookups or projects
+        #[arg(long, default_value = "", value_name = "NAME")]
+        only: String,
+    },
 }
 
 pub fn run_task(root: &Path, task: Task) -> Result<()> {
@@ -49,6 +57,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Data { seed, operations } => data(root, seed, operations),
         Task::Init => init(root),
         Task::Ai => ai::test(root),
+        Task::Network { only } => network::test(root, &only),
         Task::Workflows => workflows::check(root),
     }
 }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::{reach, sys};
+use crate::{reach, resolver, sys};
 
 /// How long [`size`] waits for the terminal to change.
 const RESIZE_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -44,10 +44,17 @@ pub fn run(name: &str, arguments: &[String]) -> ExitCode {
         "fetch" => return fetch(arguments),
         "talk" => return talk(arguments),
         "reach" => reach::run(arguments),
+        "resolver" => {
+            let [address] = arguments else { return ExitCode::from(2) };
+            if let Err(error) = resolver::serve(address) {
+                eprintln!("cannot serve DNS on {address}: {error}");
+                return ExitCode::FAILURE;
+            }
+        }
         other => {
             sys::print(
                 format!(
-                    "no command `{other}`: echo, complain, cat, env, exit, quit, sleep, bytes, write, step, raise, spin, size, fetch, talk, reach\n"
+                    "no command `{other}`: echo, complain, cat, env, exit, quit, sleep, bytes, write, step, raise, spin, size, fetch, talk, reach, resolver\n"
                 )
                 .as_bytes(),
             );

@@ -7,6 +7,7 @@
 mod command;
 mod http;
 mod reach;
+mod resolver;
 mod sha1;
 mod sys;
 mod websocket;

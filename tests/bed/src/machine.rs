@@ -145,6 +145,18 @@ impl<'a> Machine<'a> {
         Ok(())
     }
 
+    /// Replaces a file of a machine that is off. `place` is relative to its root directory.
+    pub fn replace_file(&self, place: &str, from: &Path) -> Result<()> {
+        ensure!(!self.is_on(), "{} is on", self.name());
+        let to = self.directory().join("root/merged").join(place);
+        // It may be a link to a file of the host.
+        if to.is_symlink() || to.exists() {
+            fs::remove_file(&to).with_context(|| format!("cannot remove {}", to.display()))?;
+        }
+        fs::copy(from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
+        Ok(())
+    }
+
     /// Boots the machine, and waits until its engine responds.
     pub fn boot(&self) -> Result<()> {
         ensure!(self.init().is_none(), "{} runs already", self.name());

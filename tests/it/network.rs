@@ -1,0 +1,15 @@
+//! Container networking on other hosts and at scale. `cargo xtask long network` runs these tests.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
+
+#[expect(dead_code, unused_imports, unused_macros, reason = "it is shared with the normal suite, which uses all of it")]
+mod support;
+
+#[path = "tunnel/scenario.rs"]
+mod scenario;
+
+mod network {
+    mod hosts;
+    mod lookups;
+    mod projects;
+}

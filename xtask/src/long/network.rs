@@ -1,0 +1,67 @@
+//! Runs the tests in `tests/it/network`. A recent Docker is cached in the target directory.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+
+use crate::cargo::{cargo, run};
+use crate::test::{ORCA, target};
+use crate::{docker, image};
+
+/// Debian's stable releases have no Docker 28.
+const UNSTABLE: &str =
+    "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian sid main\n";
+
+pub fn test(root: &Path, filter: &str) -> Result<()> {
+    let output = std::path::absolute(root.join(target(root)))?;
+    docker::ensure_bed_programs()?;
+    docker::ensure_engine()?;
+    docker::build_app(root)?;
+    image::build_lookup(root)?;
+    let engine = unpack_docker(&output.join("long-network"))?;
+    let orca = match std::env::var_os(ORCA) {
+        Some(path) => std::path::absolute(path)?,
+        None => {
+            run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "network"]))?;
+            output.join("debug/orca")
+        }
+    };
+    let mut test = cargo(root, &["test", "--workspace", "--test", "network", "--", "--nocapture", "--test-threads=1"]);
+    run(test.arg(filter).env(ORCA, orca).env("ORCA_TEST_DOCKER_ROOT", engine))
+}
+
+/// Unpacks Docker and containerd from Debian unstable, without changing the host's package lists. They run with the C
+/// library and the runc of Debian 12.
+fn unpack_docker(cache: &Path) -> Result<PathBuf> {
+    let (unpacked, work) = (cache.join("docker"), cache.join("download"));
+    if unpacked.is_dir() {
+        return Ok(unpacked);
+    }
+    docker::renew(&work)?;
+    fs::create_dir_all(work.join("lists/partial"))?;
+    fs::write(work.join("sources.list"), UNSTABLE)?;
+    let apt = |arguments: &[&str]| {
+        let mut apt = Command::new("apt-get");
+        apt.current_dir(&work).args(["-o", "Dir::Etc::sourceparts=-", "-o", "Acquire::Languages=none"]);
+        for (option, name) in
+            [("Dir::Etc::sourcelist", "sources.list"), ("Dir::State::lists", "lists"), ("Dir::Cache", "")]
+        {
+            apt.arg("-o").arg(format!("{option}={}", work.join(name).display()));
+        }
+        docker::run(apt.args(arguments)).context("cannot download Docker from Debian unstable")
+    };
+    apt(&["update"])?;
+    apt(&["download", "docker.io", "containerd"])?;
+    let files = work.join("files");
+    for package in fs::read_dir(&work)? {
+        let package = package?.path();
+        if package.extension().is_some_and(|extension| extension == "deb") {
+            docker::run(Command::new("dpkg").arg("--extract").args([&package, &files]))?;
+        }
+    }
+    fs::rename(&files, &unpacked).with_context(|| format!("cannot create {}", unpacked.display()))?;
+    fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))?;
+    Ok(unpacked)
+}
