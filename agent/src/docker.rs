@@ -30,7 +30,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary, EndpointSettings};
@@ -105,6 +105,8 @@ struct Inner {
     /// creation and joining, and no address is assigned twice.
     networks: tokio::sync::Mutex<network::Allocations>,
     network_settings: watch::Sender<network::NetworkSettings>,
+    /// See [`Docker::postpone_migration`].
+    is_migration_postponed: AtomicBool,
     /// The number of networks created or removed.
     network_changes: AtomicU64,
     naming: watch::Sender<DnsMode>,
@@ -123,6 +125,7 @@ impl Docker {
             config,
             networks: tokio::sync::Mutex::default(),
             network_settings: watch::Sender::default(),
+            is_migration_postponed: AtomicBool::new(false),
             network_changes: AtomicU64::new(0),
             naming: watch::Sender::new(DnsMode::Aliases),
             pulls_moved: tokio::time::Instant::now().into(),

@@ -52,6 +52,8 @@ pub(super) struct NetworkSettings {
     peers: Vec<IpAddr>,
     /// Whether Orca's resolver serves each container service that has no port.
     portless: BTreeMap<ServiceName, bool>,
+    /// The service that each alias names.
+    aliases: BTreeMap<ServiceName, ServiceName>,
 }
 
 /// The state of subnet and address allocation. It is only an optimization, and is lost in a restart.
@@ -80,8 +82,15 @@ impl Docker {
         self.inner.network_settings.send_replace(NetworkSettings {
             overlay: tables.overlay.clone().filter(is_usable),
             peers: tables.neighbours.values().map(|address| address.ip()).collect(),
+            aliases: tables.aliases.clone(),
             portless: portless.map(|(name, it)| (name.clone(), has_overlay && it.endpoint.address.is_some())).collect(),
         });
+    }
+
+    /// Sets whether projects stay in networks whose subnet Docker chose. Traffic between two networks of a project depends
+    /// on this process, so a migration is worthwhile only while the tunnel reaches a peer.
+    pub fn postpone_migration(&self, is_postponed: bool) {
+        self.inner.is_migration_postponed.store(is_postponed, Ordering::Relaxed);
     }
 
     /// The MTU of networks that are created with a subnet of the overlay.
@@ -108,6 +117,9 @@ impl Docker {
             return Ok(network.clone());
         }
         let of_docker = existing.iter().find(|network| network.subnet.is_none());
+        if let Some(network) = of_docker.filter(|_| self.inner.is_migration_postponed.load(Ordering::Relaxed)) {
+            return Ok(network.clone());
+        }
         match of_docker.or(existing.first()) {
             Some(network) if self.needs_one_network(project, naming).await? => return Ok(network.clone()),
             Some(_) => {}
@@ -162,10 +174,12 @@ impl Docker {
         Ok(own.collect())
     }
 
-    /// The project's subnet of the overlay, unless the overlay would hide a route of the host.
+    /// The project's subnet of the overlay, unless the overlay would hide a route, a node or a DNS server.
     fn usable_subnet(&self, project: &Label) -> Option<Ipv4Net> {
         let overlay = self.inner.network_settings.borrow().overlay.clone()?;
-        overlay.subnet(project).filter(|_| routes::overlapping(overlay.range).is_none())
+        let peers = self.inner.network_settings.borrow().peers.clone();
+        let hides_address = routes::hidden_address(overlay.range, peers).is_some();
+        overlay.subnet(project).filter(|_| !hides_address && routes::overlapping(overlay.range).is_none())
     }
 
     /// Whether some of the project's containers find each other only through Docker's DNS, which serves one network.
@@ -327,12 +341,15 @@ impl Docker {
         let ServiceName { project, service } = &desired.service;
         let (name, full) = (service.to_string(), format!("{service}.{project}"));
         let mut aliases = match self.naming().await {
-            DnsMode::Pending | DnsMode::Aliases => vec![name],
+            DnsMode::Pending | DnsMode::Aliases => {
+                let settings = self.inner.network_settings.borrow();
+                let own = settings.aliases.iter().filter(|(_, target)| **target == desired.service);
+                own.map(|(alias, _)| alias.service.to_string()).chain([name]).collect::<Vec<String>>()
+            }
             DnsMode::Resolver(resolver) => {
                 let mut aliases = vec![format!("{name}.{SEARCH_DOMAIN}"), format!("{full}.{SEARCH_DOMAIN}")];
-                let is_served = self.inner.network_settings.borrow().portless.get(&desired.service) == Some(&true);
-                if desired.port.is_none() && !is_served {
-                    // The tables will not contain this container's address, so only Docker can resolve it.
+                if desired.port.is_none() {
+                    // The tables list at most the ready replicas, but this one may call itself by name to become ready.
                     aliases.extend([name, full]);
                 } else if self.has_callers_of_before(project, resolver).await? {
                     aliases.push(name);

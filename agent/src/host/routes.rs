@@ -8,6 +8,8 @@ use orca_dataplane::tunnel;
 use orca_model::network::overlay::overlaps;
 use orca_model::report::network::HostRoute;
 
+use super::resolv_conf;
+
 /// Reads the table of this process's network namespace.
 pub fn read() -> String {
     fs::read_to_string("/proc/net/route").unwrap_or_default()
@@ -33,6 +35,13 @@ pub fn foreign() -> Vec<HostRoute> {
 /// The first route that prevents the use of this range for containers.
 pub fn overlapping(range: Ipv4Net) -> Option<HostRoute> {
     foreign().into_iter().find(|route| overlaps(route.network, range))
+}
+
+/// The first of these nodes, or of the host's DNS servers, that the use of this range for containers would make
+/// unreachable. It may have no other route than the default one.
+pub fn hidden_address(range: Ipv4Net, nodes: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
+    let mut addresses = nodes.into_iter().chain(resolv_conf::Config::of_containers().servers);
+    addresses.find(|address| matches!(address.to_canonical(), IpAddr::V4(ip) if range.contains(&ip)))
 }
 
 fn foreign_in(text: &str) -> Vec<HostRoute> {
@@ -77,6 +86,14 @@ pub fn of(text: &str) -> impl Iterator<Item = (&str, Ipv4Net)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_inside_the_range_is_found_without_a_route() {
+        let range: Ipv4Net = "198.51.100.0/24".parse().unwrap();
+        let [outside, inside] = ["192.0.2.1", "::ffff:198.51.100.7"].map(|text| text.parse::<IpAddr>().unwrap());
+        assert_eq!(hidden_address(range, [outside, inside]), Some(inside));
+        assert_eq!(hidden_address(range, [outside]), None);
+    }
 
     #[test]
     fn default_routes_docker_networks_and_the_tunnel_are_not_foreign() {

@@ -2,13 +2,14 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use orca_agent::docker::{DnsMode, Docker, StartedContainer};
 use orca_cluster::reconciler::ActionResult;
-use orca_model::id::ReplicaId;
+use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::network::overlay::{self, DEFAULT_TUNNEL_PORT, Overlay, TunnelKind};
-use orca_model::route::Tables;
+use orca_model::route::{Absence, Endpoint, Tables, Upstream};
 
 use super::bed::{Bed, WAIT_TIMEOUT, eventually, get, run};
 
@@ -16,7 +17,23 @@ use super::bed::{Bed, WAIT_TIMEOUT, eventually, get, run};
 const BLOCK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 19, 0, 0), 16);
 const RESOLVER: DnsMode = DnsMode::Resolver(Ipv4Addr::LOCALHOST);
 
+/// The tables have the test service, without a port and without ready replicas.
 fn enable_overlay(bed: &Bed, index: u8) -> Ipv4Net {
+    let upstream = Upstream {
+        backends: Vec::new(),
+        absence: Absence::Failing,
+        response_timeout: Duration::from_secs(5),
+        response_head_max: None,
+        module: false,
+        hold: None,
+        leaving: Default::default(),
+        edge: Default::default(),
+        rewrites: Default::default(),
+        secrets: Default::default(),
+        endpoint: Endpoint { address: Some(Ipv4Addr::new(10, 212, 0, 16)), port: None, internal: false },
+        measured: false,
+    };
+    let services = [(bed.desired().service, Arc::new(upstream))].into();
     let overlay = Overlay {
         kind: TunnelKind::Vxlan,
         port: DEFAULT_TUNNEL_PORT,
@@ -27,7 +44,7 @@ fn enable_overlay(bed: &Bed, index: u8) -> Ipv4Net {
         peers: Default::default(),
     };
     bed.docker.set_naming(RESOLVER);
-    bed.docker.set_overlay(&Tables { overlay: Some(Arc::new(overlay)), ..Tables::default() });
+    bed.docker.set_overlay(&Tables { overlay: Some(Arc::new(overlay)), services, ..Tables::default() });
     overlay::subnet(BLOCK, index)
 }
 
@@ -86,6 +103,41 @@ async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
     assert_eq!(bed.docker.projects().await.unwrap(), [(bed.project.clone(), subnet)]);
     assert_eq!(bed.docker.remove(ReplicaId(2), &portless, false).await, ActionResult::Removed);
     assert!(bed.docker.projects().await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn a_project_stays_in_one_network_while_the_tunnel_reaches_no_peer() {
+    requires_docker!();
+    let bed = Bed::new("postponed");
+    let desired = bed.desired();
+    bed.docker.set_naming(RESOLVER);
+    bed.up(ReplicaId(1), &desired).await;
+    let subnet = enable_overlay(&bed, 204);
+    bed.docker.postpone_migration(true);
+    assert!(!is_in(subnet, bed.up(ReplicaId(2), &desired).await));
+    assert_eq!(bed.docker.projects().await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn docker_resolves_a_service_without_a_port_before_it_is_ready() {
+    requires_docker!();
+    let bed = Bed::new("portless");
+    enable_overlay(&bed, 205);
+    bed.up(ReplicaId(1), &bed.desired_with(|desired, _| desired.port = None)).await;
+    let inspected = bed.inspect(ReplicaId(1));
+    assert!(inspected.contains("\"web\""), "{inspected}");
+}
+
+#[tokio::test]
+async fn docker_resolves_aliases_if_there_is_no_resolver() {
+    requires_docker!();
+    let bed = Bed::new("aliases");
+    let desired = bed.desired();
+    let alias = ServiceName::new(bed.project.clone(), Label::new("www").unwrap());
+    bed.docker.set_overlay(&Tables { aliases: [(alias, desired.service.clone())].into(), ..Tables::default() });
+    bed.up(ReplicaId(1), &desired).await;
+    let inspected = bed.inspect(ReplicaId(1));
+    assert!(inspected.contains("\"www\""), "{inspected}");
 }
 
 #[tokio::test]

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use orca_dataplane::tunnel::Peer;
 use orca_model::desired::{DesiredPhase, DesiredState};
-use orca_model::id::{NodeId, ReplicaId};
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::network::overlay::{Overlay, TunnelKind};
 use orca_model::report::network::{PeerPath, PeerPathKind};
+use orca_model::spec::Transport;
 
 use super::path::PathState;
 use super::store::KnownPeers;
@@ -30,6 +31,8 @@ pub struct DesiredTunnel {
     pub internal_ports: BTreeMap<ReplicaId, u16>,
     /// Whether other nodes would send traffic to a local replica through the tunnel.
     pub has_routed_replicas: bool,
+    /// The service that exposes the tunnel's port. It takes precedence, because the mesh can replace the tunnel.
+    pub port_owner: Option<ServiceName>,
 }
 
 /// The other nodes, divided by whether the tunnel could reach them.
@@ -53,8 +56,11 @@ impl DesiredTunnel {
         let has_routed_replicas = backends.any(
             |backend| matches!(backend.reach.address(), Some(SocketAddr::V4(at)) if overlay.block.contains(at.ip())),
         );
+        let mut udp_ports = tables.exposed.iter().filter(|(port, _)| port.transport == Transport::Udp);
+        let port_owner = udp_ports.find(|(port, _)| port.number.get() == overlay.port);
+        let port_owner = port_owner.map(|(_, exposed)| exposed.service.clone());
         let overlay = Some(Arc::clone(overlay));
-        DesiredTunnel { overlay, addresses, internal_ports: internal_ports.collect(), has_routed_replicas }
+        DesiredTunnel { overlay, addresses, internal_ports: internal_ports.collect(), has_routed_replicas, port_owner }
     }
 
     /// `is_local` tests whether an address belongs to this machine.
@@ -104,6 +110,8 @@ pub fn probed_path(overlay: &Overlay, mtu: u32, underlay: IpAddr, state: PathSta
 mod tests {
     use ipnet::Ipv4Net;
     use orca_model::network::overlay::{CONTAINER_CIDR, TunnelPeer, WireguardKey};
+    use orca_model::route::{Exposed, Tables};
+    use orca_model::spec::{ExposedPort, Exposure};
 
     use super::super::store::KnownPeer;
     use super::*;
@@ -149,6 +157,21 @@ mod tests {
 
         let plan = DesiredTunnel { overlay: None, ..desired }.peers(&known, |_| false);
         assert_eq!((plan.eligible.len(), plan.excluded[&NodeId(2)]), (0, NO_OWN_BLOCK));
+    }
+
+    #[test]
+    fn a_service_that_exposes_the_port_of_the_tunnel_keeps_it() {
+        let service: ServiceName = "media/torrent".parse().unwrap();
+        let owner = |transport: Transport, number: u16| {
+            let port = ExposedPort { number: number.try_into().unwrap(), transport };
+            let (from, limits) = Default::default();
+            let exposure = Exposure { to: port.number, from, proxy_protocol: false, limits };
+            let exposed = [(port, Exposed::new(service.clone(), exposure))].into();
+            let tables = Tables { overlay: Some(Arc::new(overlay())), exposed, ..Tables::default() };
+            DesiredTunnel::of(&DesiredState { tables, ..DesiredState::default() }).port_owner
+        };
+        assert_eq!(owner(Transport::Udp, 6885), Some(service.clone()));
+        assert_eq!((owner(Transport::Tcp, 6885), owner(Transport::Udp, 6886)), (None, None));
     }
 
     #[test]

@@ -111,6 +111,7 @@ impl TunnelTask {
             let reachable = known.iter().filter(|(_, peer)| peer.is_reachable).map(|(node, _)| *node).collect();
             publish(&task.channels.routing, Routing { is_open: true, reachable });
         }
+        task.docker.postpone_migration(task.channels.routing.borrow().reachable.is_empty());
         task.review_host();
         task
     }
@@ -281,6 +282,13 @@ impl TunnelTask {
             return Err(DISABLED.to_owned());
         }
         let (port, vni, range, block) = (overlay.port, overlay.vni, overlay.range, overlay.block);
+        let nodes = desired.addresses.values().copied().chain(self.peers.eligible.values().map(|peer| peer.underlay));
+        if let Some(address) = routes::hidden_address(range, nodes) {
+            return Err(format!(
+                "`container_cidr` {range} contains {address}, the address of a node or DNS server; set another range \
+                 under [network] in cluster.toml"
+            ));
+        }
         // A route that appears later does not close the tunnel, which would break its connections.
         let keeps_range = match &self.tunnel {
             Ok(open) => open.config.range == range,
@@ -291,6 +299,9 @@ impl TunnelTask {
                 "`container_cidr` {range} overlaps this node's route to {network} on {device}; set another range under \
                  [network] in cluster.toml"
             ));
+        }
+        if let Some(service) = &desired.port_owner {
+            return Err(format!("{service} exposes UDP port {port}; change `[network] tunnel_port` in cluster.toml"));
         }
         let kind = match overlay.kind {
             TunnelKind::Wireguard => Kind::Wireguard,
@@ -420,6 +431,7 @@ impl TunnelTask {
             &self.channels.routing,
             Routing { is_open, reachable: eligible.keys().copied().filter(is_reachable).collect() },
         );
+        self.docker.postpone_migration(self.channels.routing.borrow().reachable.is_empty());
         let known = |(node, peer): (&NodeId, &Peer)| {
             (*node, KnownPeer { underlay: peer.underlay, is_reachable: is_reachable(node) })
         };

@@ -209,8 +209,8 @@ pub fn caused(view: View<'_>, name: &ServiceName, spec: &Service, report: &Repli
             Code::Disconnected,
             format!("its container was disconnected from its network {network}, so nothing can reach it"),
             format!(
-                "run on its node: docker network connect --alias {} {network} {container}; or create new replicas: \
-                 orca restart {name}",
+                "run on its node: docker network connect --alias {} {network} {container} (or to {network}.2, if the \
+                 project has moved there); or create new replicas: orca restart {name}",
                 name.service
             ),
         ),

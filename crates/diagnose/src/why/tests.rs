@@ -589,7 +589,7 @@ fn what_keeps_it_from_starting() {
         Cause::Disconnected { network, container },
         &expect![[r#"
         disconnected: its container was disconnected from its network orca-shop, so nothing can reach it
-          fix: run on its node: docker network connect --alias api orca-shop orca-shop-api-r1; or create new replicas: orca restart shop/api
+          fix: run on its node: docker network connect --alias api orca-shop orca-shop-api-r1 (or to orca-shop.2, if the project has moved there); or create new replicas: orca restart shop/api
     "#]],
     );
 }
