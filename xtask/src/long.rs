@@ -2,6 +2,7 @@
 //! `test = false`, which the suite neither builds nor lists, or a longer form of a test in the suite.
 
 mod ai;
+mod fuzz;
 mod network;
 
 use std::fs;
@@ -41,6 +42,15 @@ pub enum Task {
     Workflows,
     /// Test `[ai]` against a llama.cpp server. Downloads the server with micromamba, and a small model
     Ai,
+    /// Fuzz the packet parser, HTTP/1 framing and wire frames. Needs the Debian packages libfuzzer-14-dev and g++
+    Fuzz {
+        /// Run only this target
+        #[arg(value_parser = fuzz::TARGETS)]
+        target: Option<String>,
+        /// Duration for each target
+        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
+        seconds: u32,
+    },
     /// Test the tunnel with Docker 28 and behind ufw, lookups by musl and Go during restarts, and 250 projects on one
     /// node. Tests the `orca` in ORCA_TEST_BINARY if it is set
     Network {
@@ -57,6 +67,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Data { seed, operations } => data(root, seed, operations),
         Task::Init => init(root),
         Task::Ai => ai::test(root),
+        Task::Fuzz { target, seconds } => fuzz::test(root, target.as_deref(), seconds),
         Task::Network { only } => network::test(root, &only),
         Task::Workflows => workflows::check(root),
     }

@@ -23,6 +23,7 @@ use ipnet::Ipv4Net;
 use orca_model::desired::{DesiredPhase, DesiredReplica, network_name};
 use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::network::overlay::{Overlay, overlaps};
+use orca_model::report::network::HostRoute;
 use orca_model::report::replica::Cause;
 use orca_model::route::Tables;
 use tokio::time::timeout;
@@ -182,6 +183,12 @@ impl Docker {
         overlay.subnet(project).filter(|_| !hides_address && routes::overlapping(overlay.range).is_none())
     }
 
+    /// The range of the overlay and the host's route that it would hide, if there is one.
+    fn overlap(&self) -> Option<(Ipv4Net, HostRoute)> {
+        let range = self.inner.network_settings.borrow().overlay.as_ref()?.range;
+        Some((range, routes::overlapping(range)?))
+    }
+
     /// Whether some of the project's containers find each other only through Docker's DNS, which serves one network.
     async fn needs_one_network(&self, project: &Label, naming: DnsMode) -> Result<bool, Cause> {
         let Some(resolver) = naming.resolver() else { return Ok(true) };
@@ -234,12 +241,9 @@ impl Docker {
             Ok(_) => Ok(network),
             // Another client of this cluster created the network first.
             Err(error) if subnet.is_none() && error::status(&error) == Some(409) => Ok(network),
-            Err(error) if is_pool_exhausted(&error::message(&error)) => Err(Cause::Refused {
-                reason: format!(
-                    "no addresses are left for the network {name}; remove unused networks (docker network prune) or \
-                     extend default-address-pools in /etc/docker/daemon.json"
-                ),
-            }),
+            Err(error) if is_pool_exhausted(&error::message(&error)) => {
+                Err(Cause::Refused { reason: pool_exhausted_reason(name, self.overlap()) })
+            }
             Err(error) => Err(self.cause(error)),
         }
     }
@@ -500,4 +504,32 @@ fn static_address(endpoint: &EndpointSettings) -> Option<Ipv4Addr> {
 /// The messages of Docker 20.10 and 28.
 fn is_pool_exhausted(message: &str) -> bool {
     message.contains("non-overlapping IPv4 address pool") || message.contains("have been fully subnetted")
+}
+
+fn pool_exhausted_reason(name: &str, overlap: Option<(Ipv4Net, HostRoute)>) -> String {
+    match overlap {
+        Some((range, HostRoute { network, device })) => format!(
+            "no addresses are left for the network {name}: `container_cidr` {range} overlaps this node's route to \
+             {network} on {device}; set another range under [network] in cluster.toml"
+        ),
+        None => format!(
+            "no addresses are left for the network {name}; remove unused networks (docker network prune) or extend \
+             default-address-pools in /etc/docker/daemon.json"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::network::overlay::CONTAINER_CIDR;
+
+    use super::*;
+
+    #[test]
+    fn an_exhausted_pool_names_the_route_that_overlaps_the_container_range() {
+        let route = HostRoute { network: "10.0.0.0/8".parse().unwrap(), device: "eth1".to_owned() };
+        let reason = pool_exhausted_reason("orca-shop", Some((CONTAINER_CIDR, route)));
+        assert!(reason.contains("10.224.0.0/11 overlaps this node's route to 10.0.0.0/8 on eth1"), "{reason}");
+        assert!(pool_exhausted_reason("orca-shop", None).contains("default-address-pools"));
+    }
 }

@@ -10,6 +10,11 @@ use orca_model::report::network::HostRoute;
 
 use super::resolv_conf;
 
+/// Shorter prefixes act as default routes; VPN clients add `0.0.0.0/1` or `8.0.0.0/5`, for example.
+const FOREIGN_PREFIX_MIN: u8 = 8;
+/// The prefix length of a project's subnet.
+const PROJECT_PREFIX: u8 = 24;
+
 /// Reads the table of this process's network namespace.
 pub fn read() -> String {
     fs::read_to_string("/proc/net/route").unwrap_or_default()
@@ -45,15 +50,18 @@ pub fn hidden_address(range: Ipv4Net, nodes: impl IntoIterator<Item = IpAddr>) -
 }
 
 fn foreign_in(text: &str) -> Vec<HostRoute> {
-    // VPN clients replace the default route with two /1 routes.
-    let routes = of(text).filter(|(device, network)| network.prefix_len() > 1 && !carries_containers(device));
+    // Docker itself refuses a project's subnet that is taken. A network of another size may hide a whole block.
+    let is_own = |device: &str, network: &Ipv4Net| {
+        device == tunnel::DEVICE || (carries_containers(device) && network.prefix_len() == PROJECT_PREFIX)
+    };
+    let routes = of(text).filter(|(_, network)| network.prefix_len() >= FOREIGN_PREFIX_MIN);
+    let routes = routes.filter(|(device, network)| !is_own(device, network));
     // Unreachable routes have no device. The tunnel adds one for the whole range.
     let routes = routes.filter(|(device, _)| *device != "*");
     routes.map(|(device, network)| HostRoute { network, device: device.to_owned() }).collect()
 }
 
-/// Whether this is the tunnel or the bridge of a user-defined Docker network, whose name has 12 digits of its ID. Docker
-/// itself refuses a subnet that overlaps one of those.
+/// Whether this is the tunnel or the bridge of a user-defined Docker network, whose name has 12 digits of its ID.
 pub fn carries_containers(device: &str) -> bool {
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     device == tunnel::DEVICE || device.strip_prefix("br-").is_some_and(is_id)
@@ -96,11 +104,13 @@ mod tests {
     }
 
     #[test]
-    fn default_routes_docker_networks_and_the_tunnel_are_not_foreign() {
+    fn default_routes_project_subnets_and_the_tunnel_are_not_foreign() {
         let mut text = "Iface\n".to_owned();
         for (device, network) in [
             ("eth0", "0.0.0.0/0"),
             ("tun0", "0.0.0.0/1"),
+            ("tun0", "8.0.0.0/5"),
+            ("br-ba9876543210", "10.226.0.0/16"),
             ("br-0123456789ab", "10.224.1.0/24"),
             (tunnel::DEVICE, "10.225.0.0/16"),
             ("*", "10.224.0.0/11"),
@@ -110,8 +120,9 @@ mod tests {
             let [address, mask] = [network.addr(), network.netmask()].map(|ip| u32::from_ne_bytes(ip.octets()));
             text.push_str(&format!("{device} {address:08X} 00000000 0001 0 0 0 {mask:08X}\n"));
         }
-        let expected = HostRoute { network: "10.0.0.0/8".parse().unwrap(), device: "br-lan".to_owned() };
-        assert_eq!(foreign_in(&text), [expected]);
+        let expected = [("10.226.0.0/16", "br-ba9876543210"), ("10.0.0.0/8", "br-lan")]
+            .map(|(network, device)| HostRoute { network: network.parse().unwrap(), device: device.to_owned() });
+        assert_eq!(foreign_in(&text), expected);
     }
 
     #[test]

@@ -167,13 +167,6 @@ pub fn convert(
         .or_else(|| exposed.first().map(|port| port.container));
     if let Some(port) = port {
         table.set("port", Item::Integer(port.into()));
-        if let Some(called) = around.called_at.filter(|called| *called != port) {
-            let text = format!(
-                "other services connect to port {called}, but only `port` ({port}) is reachable \
-                     from other nodes: keep them on one node with `[service.placement]`"
-            );
-            report.note(Weight::ToDo, &key, SourceSpan::default(), text);
-        }
     }
     match (&around.domains[..], web.first()) {
         ([], None) => {}
@@ -247,7 +240,7 @@ fn inner(fields: &mut Fields<'_>, report: &mut Report) -> Vec<u16> {
             None => not_a_port(&text, at, report),
         }
         if ports.len() == 2 {
-            let text = "only the first port is imported: a service has one `port` that is reachable from every node";
+            let text = "a service has one `port`; the other services of its project reach all of its ports by name";
             report.note(Weight::Changed, &key, at, text);
         }
     }

@@ -275,7 +275,7 @@ const SERVICE: &[Key] = &[
     differs(
         "expose",
         "port",
-        "the single port that other services connect to; Orca's `expose` key opens node ports instead",
+        "one `port` is declared, but services of the project reach every port; Orca's `expose` key opens node ports instead",
     ),
     renamed("extends", "", "the keys of the extended service are copied")
         .with_hint("copy the keys of the other service into this one"),

@@ -17,7 +17,7 @@ struct Edges {
     in_tests: &'static [&'static str],
 }
 
-const EDGES: [Edges; 21] = [
+const EDGES: [Edges; 22] = [
     Edges { of: "orca-model", to: &[], in_tests: &[] },
     Edges { of: "orca-config", to: &["orca-model"], in_tests: &[] },
     Edges { of: "orca-cluster", to: &["orca-model"], in_tests: &["orca-config"] },
@@ -80,6 +80,7 @@ const EDGES: [Edges; 21] = [
             "orca-wasm",
         ],
     },
+    Edges { of: "orca-fuzz", to: &["orca-dataplane", "orca-ebpf", "orca-wire"], in_tests: &[] },
     Edges { of: "orca-test-app", to: &[], in_tests: &[] },
     Edges { of: "orca-test-bed", to: &[], in_tests: &[] },
     Edges { of: "xtask", to: &["orca-test-bed"], in_tests: &[] },

@@ -1,0 +1,38 @@
+//! The proxy must find the same request boundaries however the network divides the bytes. The first byte of an input is
+//! the size of the pieces.
+
+use orca_dataplane::fuzzed::{Framing, HeadLimits};
+
+/// Small, so that short inputs reach them.
+const LIMITS: HeadLimits = HeadLimits { head_bytes_max: 256, fields_max: 8 };
+
+#[derive(Debug, PartialEq, Eq)]
+struct Position {
+    requests: (u64, u64),
+    is_in_head: bool,
+    is_in_body: bool,
+}
+
+/// Returns whether the input has a request and no violation.
+pub fn check(input: &[u8]) -> bool {
+    let Some((size, bytes)) = input.split_first() else { return false };
+    let whole = read(bytes, usize::MAX);
+    assert_eq!(read(bytes, usize::from(*size).max(1)), whole);
+    whole.is_some_and(|position| position.requests.0 > 0)
+}
+
+/// `None` after a violation. Which of several violations is found first may depend on the pieces.
+fn read(bytes: &[u8], size: usize) -> Option<Position> {
+    let mut framing = Framing::new(LIMITS);
+    for mut piece in bytes.chunks(size) {
+        while !piece.is_empty() {
+            let consumed = framing.feed(piece).ok()?;
+            assert!(consumed == piece.len() || framing.is_paused());
+            // The proxy overwrites these ranges of its input.
+            assert!(framing.odd().places.drain(..).all(|range| range.end <= consumed));
+            framing.resume();
+            piece = &piece[consumed..];
+        }
+    }
+    Some(Position { requests: framing.arrived(), is_in_head: framing.is_in_head(), is_in_body: framing.is_in_body() })
+}

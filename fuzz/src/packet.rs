@@ -1,0 +1,65 @@
+//! The packet parser of the eBPF programs, compiled for the host. Its result must not depend on memory after the end of a
+//! frame, and must agree with the frame's bytes. An input is two frames, so that the second can continue a fragmented
+//! datagram; its first byte is the length of the first frame.
+
+#[allow(dead_code, reason = "only the parser is used, not the functions that modify packets")]
+#[path = "../../ebpf/src/kernel/packet.rs"]
+mod parser;
+
+use orca_ebpf::fragment::Part;
+use orca_ebpf::packet::Packet;
+use orca_ebpf::{Family, Protocol};
+
+use self::parser::{IPV4, IPV6, Raw};
+use crate::tables::FRAGMENTS;
+
+/// Longer than all headers.
+const FRAME_LENGTH_MAX: usize = 128;
+/// As in the kernel, the IP header is aligned.
+const FRAME_START: usize = 2;
+
+#[repr(align(8))]
+struct Buffer([u8; 2 * FRAME_LENGTH_MAX]);
+
+/// Returns whether the second frame was recognized.
+pub fn check(input: &[u8]) -> bool {
+    let Some((length, frames)) = input.split_first() else { return false };
+    let (first, second) = frames.split_at(usize::from(*length).min(frames.len()));
+    let parse_both = |padding| {
+        FRAGMENTS.clear();
+        [first, second].map(|frame| parse(frame, padding))
+    };
+    let parsed = parse_both(0);
+    assert_eq!(parse_both(0xff), parsed);
+    if let [Some((before, _)), Some((packet, true))] = parsed {
+        let ports = |packet: Packet| (packet.source_port, packet.port.port);
+        assert_eq!(ports(packet), ports(before), "a later fragment has the ports of the first one");
+    }
+    parsed[1].is_some()
+}
+
+/// The packet, and whether it is a later fragment. `padding` fills the memory around the frame.
+fn parse(frame: &[u8], padding: u8) -> Option<(Packet, bool)> {
+    let frame = &frame[..frame.len().min(FRAME_LENGTH_MAX)];
+    let mut buffer = Buffer([padding; 2 * FRAME_LENGTH_MAX]);
+    buffer.0[FRAME_START..][..frame.len()].copy_from_slice(frame);
+    let start = buffer.0.as_ptr().expose_provenance() + FRAME_START;
+    let raw = Raw { start, end: start + frame.len(), device: 1 };
+    let family = match raw.ether_type() {
+        IPV4 => Family::V4,
+        IPV6 => Family::V6,
+        _ => return None,
+    };
+    let (packet, header) = raw.parse(family)?;
+    assert!(packet.port.protocol == Protocol::Udp.number() || packet.is_tcp() && header.part == Part::Whole);
+    if header.part == Part::Later {
+        return Some((packet, true));
+    }
+    let at = match family {
+        Family::V4 => 14 + usize::from(frame[14] & 0x0f) * 4,
+        Family::V6 if header.part == Part::First => 14 + 40 + 8,
+        Family::V6 => 14 + 40,
+    };
+    assert_eq!([packet.source_port, packet.port.port].map(u16::to_ne_bytes).as_flattened(), &frame[at..at + 4]);
+    Some((packet, false))
+}

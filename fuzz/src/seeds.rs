@@ -1,0 +1,38 @@
+//! Runs a fuzz target's check in the normal test suite, on its seeds and on fixed mutations of them.
+
+use std::fs;
+use std::path::Path;
+
+const MUTATIONS_PER_SEED: usize = 150;
+
+/// `check` must accept every seed in the directory, and reject some of the mutations.
+pub fn run(directory: &Path, check: fn(&[u8]) -> bool) {
+    let mut rejected = 0;
+    for entry in fs::read_dir(directory).expect("the target has seeds") {
+        let path = entry.expect("the directory is readable").path();
+        let seed = fs::read(&path).expect("the seed is readable");
+        assert!(check(&seed), "{} is no longer valid input", path.display());
+        let mut state = seed.len() as u64;
+        rejected += (0..MUTATIONS_PER_SEED).filter(|_| !check(&mutate(&seed, &mut state))).count();
+    }
+    assert!(rejected > 0, "no input in {} was rejected", directory.display());
+}
+
+fn mutate(seed: &[u8], state: &mut u64) -> Vec<u8> {
+    // A linear congruential generator, so that every run has the same inputs.
+    let mut below = |bound: usize| {
+        *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (*state >> 33) as usize % bound
+    };
+    let mut input = seed.to_vec();
+    for _ in 0..=below(3) {
+        let at = below(input.len());
+        match below(4) {
+            0 => input[at] ^= 1 << below(8),
+            1 => input[at] = below(256) as u8,
+            2 => input.insert(at, seed[below(seed.len())]),
+            _ => input.truncate(at + 1),
+        }
+    }
+    input
+}
