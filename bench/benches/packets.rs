@@ -2,26 +2,25 @@
 //! among 500; and the kernel memory of the maps. It needs root: `cargo bench -p orca-bench --bench packets`.
 //!
 //! Orca's loader fills and maintains the maps as it does for the agent. The kernel repeats a program on the packet that the
-//! previous run rewrote, so the container's and the relay's addresses are then replaced with those that the packet already
-//! has. The figures therefore apply to a port that is not renumbered, which otherwise costs one more helper call.
+//! previous run rewrote, so two ports are then made to translate into each other: every run changes an address and a port.
+//! A relayed packet is translated into itself.
 
 #![expect(clippy::print_stdout, reason = "the figures are the result")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use aya::maps::{Array, HashMap, MapData};
+use aya::maps::{Array, HashMap};
 use aya::programs::{Program, TestRun as _, TestRunOptions};
 use aya::{Ebpf, EbpfLoader};
 use criterion::{Criterion, Throughput};
 use orca_dataplane::l4::{Backend, CALLS_TO_SETTLE, Config, Exposed, Kernel, Node, Protocol, XdpMode};
-use orca_ebpf::{Address, BACKENDS_MAX, Endpoint, Ends, Family, Plain, Port, Relay, Usual};
+use orca_ebpf::{Address, BACKENDS_MAX, Ends, Family, Plain, Port, Relay, Service, Usual};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -29,6 +28,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../dataplane/src/l4/kernel.o");
 /// Runs in one measurement; a relayed packet loses a hop in each.
 const REPEAT: u32 = 250;
+const ROUNDS: usize = 300;
 const SERVICES: u16 = 500;
 /// The external device, and its hardware address.
 const DEVICE: u32 = 9;
@@ -40,6 +40,8 @@ const ADDRESSES: [[&str; 4]; 2] = [
 ];
 const CLIENT_PORT: u16 = 1234;
 const LOCAL_PORT: u16 = 443;
+/// The port that [`LOCAL_PORT`] is translated into, and back.
+const INNER_PORT: u16 = 8080;
 const RELAYED_PORT: u16 = 444;
 const SYN: u8 = 2;
 const ACK: u8 = 16;
@@ -121,22 +123,15 @@ fn create_network() -> Result<()> {
 fn measure_packets(criterion: &mut Criterion, pins: &Path) -> Result<()> {
     let addresses = ADDRESSES.map(|row| row.map(|address| address.parse::<IpAddr>().expect("it is an address")));
     let mut programs = load(pins, &addresses)?;
-    let mut group = criterion.benchmark_group("packets");
-    group.throughput(Throughput::Elements(REPEAT.into()));
-    let mut measure =
-        |programs: &mut Ebpf, program: &str, name: &str, packet: &[u8], is_forwarded: bool| -> Result<()> {
-            let loaded = programs.program_mut(program).ok_or("no such program")?;
-            if run(loaded, packet)?.1 != is_forwarded {
-                return Err(format!("`{program}` takes the wrong path for {name}").into());
-            }
-            group.bench_function(format!("{program}/{name}"), |bencher| {
-                bencher.iter_custom(|rounds| (0..rounds).map(|_| run(loaded, packet).expect("it ran before").0).sum());
-            });
-            Ok(())
-        };
-    for program in ["empty_xdp", "empty_tc"] {
-        let [client, node, ..] = addresses[0];
-        measure(&mut programs, program, "baseline", &tcp((client, CLIENT_PORT), (node, 80), ACK), false)?;
+    let [client, node, ..] = addresses[0];
+    let unrelated = tcp((client, CLIENT_PORT), (node, 80), ACK);
+    let mut cases = Vec::new();
+    let mut add = |program, name: &str, packet: &[u8], is_forwarded| {
+        cases.push(Case { program, name: name.to_owned(), packet: packet.to_vec(), is_forwarded });
+    };
+    for program in ["empty_tc", "empty_xdp"] {
+        add(program, "baseline", &unrelated, false);
+        add(program, "baseline again (A/A control)", &unrelated, false);
     }
     for [client, node, _, other] in addresses {
         // The route to this node's own address is local, so the relayed packet is addressed to the other node from the start
@@ -159,13 +154,62 @@ fn measure_packets(criterion: &mut Criterion, pins: &Path) -> Result<()> {
             ("relayed data", tcp((other, RELAYED_PORT), (client, relay_port), ACK), [true, true]),
         ] {
             for (program, is_forwarded) in ["guard", "guard_and_enter"].into_iter().zip(verdicts) {
-                measure(&mut programs, program, &format!("IPv{} {name}", family.version()), &packet, is_forwarded)?;
+                add(program, &format!("IPv{} {name}", family.version()), &packet, is_forwarded);
             }
         }
         let reply = tcp((node, LOCAL_PORT), (client, CLIENT_PORT), ACK);
-        measure(&mut programs, "leave", &format!("IPv{} reply", family.version()), &reply, true)?;
+        add("leave", &format!("IPv{} reply", family.version()), &reply, true);
+    }
+    print_overheads(&mut programs, &cases)?;
+    let mut group = criterion.benchmark_group("packets");
+    group.throughput(Throughput::Elements(REPEAT.into()));
+    for case in &cases {
+        group.bench_function(format!("{}/{}", case.program, case.name), |bencher| {
+            bencher.iter_custom(|rounds| (0..rounds).map(|_| case.run(&mut programs).expect("it ran before")).sum());
+        });
     }
     group.finish();
+    Ok(())
+}
+
+/// A packet for a program, and whether the program must forward it.
+struct Case {
+    program: &'static str,
+    name: String,
+    packet: Vec<u8>,
+    is_forwarded: bool,
+}
+
+impl Case {
+    fn run(&self, programs: &mut Ebpf) -> Result<Duration> {
+        let (time, is_forwarded) = run(programs.program_mut(self.program).ok_or("no such program")?, &self.packet)?;
+        if is_forwarded != self.is_forwarded {
+            return Err(format!("`{}` takes the wrong path for {}", self.program, self.name).into());
+        }
+        Ok(time)
+    }
+
+    fn is_xdp(&self) -> bool {
+        matches!(self.program, "guard" | "empty_xdp")
+    }
+}
+
+/// Prints each case's time over that of the first case of its kind, which is an empty program. The rounds are interleaved, so
+/// that a change in the machine's load affects all cases alike.
+fn print_overheads(programs: &mut Ebpf, cases: &[Case]) -> Result<()> {
+    let mut times = vec![Vec::new(); cases.len()];
+    for _ in 0..ROUNDS {
+        for (case, times) in cases.iter().zip(&mut times) {
+            times.push((case.run(programs)? / REPEAT).as_nanos() as i64);
+        }
+    }
+    times.iter_mut().for_each(|times| times.sort_unstable());
+    println!("ns over an empty program, best and median of {ROUNDS} rounds:");
+    for (case, own) in cases.iter().zip(&times) {
+        let empty = &times[cases.iter().position(|other| other.is_xdp() == case.is_xdp()).ok_or("no baseline")?];
+        let [best, median] = [0, ROUNDS / 2].map(|rank| own[rank] - empty[rank]);
+        println!("{best:5} {median:5}  {}/{}", case.program, case.name);
+    }
     Ok(())
 }
 
@@ -190,7 +234,7 @@ fn measure_changes(criterion: &mut Criterion, pins: &Path) -> Result<()> {
     if let Some(unreached) = kernel.apply(&ports, &nodes)?.pop() {
         return Err(unreached.why.into());
     }
-    println!("maps at {SERVICES} services: {:.1} MiB", map_memory(pins)? as f64 / f64::from(1_u32 << 20));
+    println!("maps and programs at {SERVICES} services: {:.1} MiB", kernel_memory()? as f64 / f64::from(1_u32 << 20));
 
     let mut group = criterion.benchmark_group("apply");
     group.sample_size(10);
@@ -211,21 +255,18 @@ fn measure_changes(criterion: &mut Criterion, pins: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The bytes that the kernel accounts to the pinned maps. Before Linux 6.4 that is only an estimate.
-fn map_memory(pins: &Path) -> Result<u64> {
-    let mut total = 0;
-    for entry in fs::read_dir(pin_directory(pins)?)? {
-        let entry = entry?;
-        // The names of links contain a hyphen.
-        if entry.file_name().to_string_lossy().contains('-') {
-            continue;
+/// The bytes that the kernel accounts to the maps and programs that this process has open. Before Linux 6.4 that is only an
+/// estimate.
+fn kernel_memory() -> Result<u64> {
+    let mut objects = BTreeMap::new();
+    for entry in fs::read_dir("/proc/self/fdinfo")? {
+        let info = fs::read_to_string(entry?.path())?;
+        let id = info.lines().find(|line| line.starts_with("map_id:") || line.starts_with("prog_id:"));
+        if let Some((id, bytes)) = id.zip(info.lines().find_map(|line| line.strip_prefix("memlock:"))) {
+            objects.insert(id.to_owned(), bytes.trim().parse::<u64>()?);
         }
-        let map = MapData::from_pin(entry.path())?;
-        let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", map.fd().as_fd().as_raw_fd()))?;
-        let bytes = info.lines().find_map(|line| line.strip_prefix("memlock:")).ok_or("a map reports no size")?;
-        total += bytes.trim().parse::<u64>()?;
     }
-    Ok(total)
+    Ok(objects.values().sum())
 }
 
 /// A second copy of the programs, which shares the loader's maps.
@@ -233,9 +274,12 @@ fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
     let [_, own, containers, others] = [0, 1, 2, 3].map(|column| addresses.map(|row| row[column]));
     let config =
         Config { pins: pins.to_owned(), devices: vec!["eth0".to_owned()], addresses: own.into(), xdp: XdpMode::Off };
-    let backend = |address| Backend { id: 1, address: SocketAddr::new(address, 8080), weight: 1, draining: false };
+    let backends = |port| {
+        containers.map(|address| Backend { id: 1, address: SocketAddr::new(address, port), weight: 1, draining: false })
+    };
     let ports = [
-        exposed(LOCAL_PORT, containers.map(backend).into(), Vec::new()),
+        exposed(LOCAL_PORT, backends(INNER_PORT).into(), Vec::new()),
+        exposed(INNER_PORT, backends(LOCAL_PORT).into(), Vec::new()),
         exposed(RELAYED_PORT, Vec::new(), others.map(|address| Node { id: 2, address, weight: 1 }).into()),
     ];
     let mut kernel = Kernel::open(&config)?;
@@ -258,22 +302,32 @@ fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
             _ => {}
         }
     }
+    reverse_inner_port(&mut programs)?;
+    Ok(programs)
+}
+
+/// Exchanges the node's and the container's address for [`INNER_PORT`], so that it undoes the translation of [`LOCAL_PORT`].
+fn reverse_inner_port(programs: &mut Ebpf) -> Result<()> {
     let mut backends: Array<_, Raw<orca_ebpf::Backend>> =
         programs.map_mut("BACKENDS").ok_or("no such map")?.try_into()?;
-    let mut fronts = Vec::new();
+    let mut reversed = Vec::new();
     for index in 1..BACKENDS_MAX {
-        let Raw(backend) = backends.get(&index, 0)?;
-        if backend.device != 0 && !backend.is_node() {
-            let endpoint = Endpoint { address: backend.front.address, port: backend.front.port };
-            backends.set(index, Raw(orca_ebpf::Backend { endpoint, ..backend }), 0)?;
-            fronts.push((endpoint, Usual { front: backend.front, has_others: 0 }));
+        let Raw(mut backend) = backends.get(&index, 0)?;
+        if backend.front.port.port == INNER_PORT.to_be() {
+            std::mem::swap(&mut backend.endpoint.address, &mut backend.front.address);
+            backends.set(index, Raw(backend), 0)?;
+            reversed.push(backend);
         }
     }
-    let mut map: HashMap<_, Raw<Endpoint>, Raw<Usual>> = programs.map_mut("FRONTS").ok_or("no such map")?.try_into()?;
-    for (endpoint, usual) in fronts {
-        map.insert(Raw(endpoint), Raw(usual), 0)?;
+    for orca_ebpf::Backend { endpoint, front, .. } in reversed {
+        let mut fronts = HashMap::try_from(programs.map_mut("FRONTS").ok_or("no such map")?)?;
+        fronts.insert(Raw(endpoint), Raw(Usual { front, has_others: 0 }), 0)?;
+        let mut services: HashMap<_, Raw<Port>, Raw<Service>> =
+            programs.map_mut("SERVICES").ok_or("no such map")?.try_into()?;
+        let Raw(service) = services.get(&Raw(front.port), 0)?;
+        services.insert(Raw(front.port), Raw(Service { address: front.address, ..service }), 0)?;
     }
-    Ok(programs)
+    Ok(())
 }
 
 /// The time of [`REPEAT`] runs, and whether the program forwarded the packet.

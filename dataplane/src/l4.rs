@@ -42,7 +42,7 @@ use aya::{Ebpf, EbpfLoader};
 use ipnet::IpNet;
 use orca_ebpf::maglev::Index;
 pub use orca_ebpf::relay::PORTS as RELAY_PORTS;
-use orca_ebpf::{BACKENDS_MAX, Counts, Endpoint, Port, Service};
+use orca_ebpf::{BACKENDS_MAX, Counts, Endpoint, Port, RELAYED_MAX, Service};
 pub use orca_ebpf::{Protocol, Reason};
 pub use orca_model::network::xdp::XdpMode;
 
@@ -63,6 +63,9 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!("l4/kernel.o");
 const RESTART_TIME_MAX: Duration = Duration::from_secs(8);
 /// The slower tasks of [`Kernel::maintain`] run once in this many calls.
 const CHECK_PERIOD: u32 = 5;
+/// Relayed connections are evicted once in this many calls, down to this many entries.
+const EVICTION_PERIOD: u32 = 12 * CHECK_PERIOD;
+const RELAYED_KEPT: u32 = RELAYED_MAX / 16 * 15;
 /// After this many calls of [`Kernel::maintain`] without a change, the programs skip the socket lookup on every port that
 /// has no connection on the host.
 pub const CALLS_TO_SETTLE: u32 = 3 * CHECK_PERIOD;
@@ -105,7 +108,8 @@ pub struct Kernel {
     needs_cleanup: bool,
     host_flows: HostFlows,
     silent: BTreeSet<RelayTarget>,
-    calls_since_check: u32,
+    /// The number of calls of [`Kernel::maintain`], modulo [`EVICTION_PERIOD`].
+    calls: u32,
 }
 
 /// The input and the result of the last [`Kernel::apply`].
@@ -240,7 +244,7 @@ impl Kernel {
             needs_cleanup: true,
             host_flows: HostFlows::default(),
             silent: BTreeSet::new(),
-            calls_since_check: 0,
+            calls: 0,
         };
         kernel.assume_host_flows().map_err(refused)?;
         let external = kernel.present(&network);
@@ -331,9 +335,11 @@ impl Kernel {
     pub fn maintain(&mut self) -> Result<bool, ApplyError> {
         self.poll_changes()?;
         let mut has_changed = false;
-        self.calls_since_check += 1;
-        if self.calls_since_check >= CHECK_PERIOD {
-            self.calls_since_check = 0;
+        self.calls = (self.calls + 1) % EVICTION_PERIOD;
+        if self.calls == 0 {
+            self.tables.evict_relayed(RELAYED_KEPT as usize)?;
+        }
+        if self.calls.is_multiple_of(CHECK_PERIOD) {
             self.clean_up()?;
             self.host_flows.check(&mut self.tables, &mut self.held)?;
             let mut silent = BTreeSet::new();

@@ -243,6 +243,13 @@ fn a_port_of_the_host_is_limited_on_new_addresses_and_other_interfaces() {
     }
 }
 
+/// Creates a table for relayed connections as [`COMPATIBLE_LAYOUT`] has them.
+fn pin_released_relay_table(path: &std::path::Path) {
+    let object = aya::include_bytes_aligned!("../src/l4/kernel.o");
+    let mut loader = aya::EbpfLoader::new();
+    loader.map_max_entries("FLEETING", 131_072).map_pin_path("FLEETING", path).load(object).unwrap();
+}
+
 #[test]
 fn connections_survive_an_upgrade_from_the_compatible_layout() {
     let Some(world) = World::new() else { return };
@@ -260,8 +267,13 @@ fn connections_survive_an_upgrade_from_the_compatible_layout() {
     let namespace = current.file_name().unwrap().to_str().unwrap().strip_prefix(&format!("{LAYOUT}-")).unwrap();
     let earlier = current.with_file_name(format!("{COMPATIBLE_LAYOUT}-{namespace}"));
     fs::rename(&current, &earlier).unwrap();
-    for added in ["DISTANT", "DRAINING", "SHARES", "PASSED_SYNS", "UDP_FLOWS", "FRAGMENTS"] {
+    for added in ["LOCAL_PORTS", "DISTANT", "DRAINING", "SHARES", "PASSED_SYNS", "UDP_FLOWS", "FRAGMENTS"] {
         fs::remove_file(earlier.join(added)).unwrap();
+    }
+    // That layout has preallocated tables for relayed connections, and one of them is larger.
+    for name in ["RELAYED", "FLEETING"] {
+        fs::remove_file(earlier.join(name)).unwrap();
+        pin_released_relay_table(&earlier.join(name));
     }
     let mut kernel = world.kernel();
     open.iter_mut().for_each(Connection::echo);

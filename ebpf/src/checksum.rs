@@ -3,12 +3,25 @@
 /// The checksum after a word was replaced. All are in network order.
 #[inline(always)]
 pub const fn replace(checksum: u16, from: u32, to: u32) -> u16 {
-    let sum = !checksum as u64 + !from as u64 + to as u64;
-    // Ends with the carries of at most three additions folded in.
-    let sum = (sum >> 32) + (sum & 0xffff_ffff);
+    // A carry flag would become a branch, and Linux 6.1 verifies every combination of such branches.
+    let sum = !from as u64 + to as u64;
+    add(checksum, ((sum >> 32) + sum) as u32)
+}
+
+/// The checksum after the data has gained a [`difference`].
+#[inline(always)]
+pub const fn add(checksum: u16, difference: u32) -> u16 {
+    let sum = !checksum as u32 + (difference >> 16) + (difference & 0xffff);
     let sum = (sum >> 16) + (sum & 0xffff);
-    let sum = (sum >> 16) + (sum & 0xffff);
-    !((sum >> 16) + (sum & 0xffff)) as u16
+    !((sum >> 16) + sum) as u16
+}
+
+/// Whether a TCP checksum is complete, given its values before and after the kernel applied the [`difference`] of the addresses.
+/// An incomplete one is not inverted, so it changes in the opposite direction. `None` if the difference is zero.
+#[inline(always)]
+pub const fn is_complete(before: u16, difference: u32, after: u16) -> Option<bool> {
+    let folded = (difference >> 16) + (difference & 0xffff);
+    if folded == 0 || folded == 0xffff || folded == 2 * 0xffff { None } else { Some(after == add(before, difference)) }
 }
 
 /// What a sum of words gains when these are replaced by others, as the kernel takes it.
@@ -26,7 +39,7 @@ pub fn difference<const N: usize>(from: [u32; N], to: [u32; N]) -> u32 {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{difference, replace};
+    use super::{add, difference, is_complete, replace};
 
     fn whole(words: &[u16]) -> u16 {
         let sum: u32 = words.iter().map(|word| u32::from(*word)).sum();
@@ -43,6 +56,15 @@ mod tests {
             let mut changed = words;
             (changed[8], changed[9]) = (to as u16, (to >> 16) as u16);
             prop_assert_eq!(replace(whole(&words), from, to), whole(&changed));
+        }
+
+        #[test]
+        fn the_direction_of_a_change_shows_whether_a_checksum_is_complete(before: u16, difference: u32) {
+            let is_clear = !difference.is_multiple_of(0xffff);
+            let (complete, incomplete) = (add(before, difference), !add(!before, difference));
+            prop_assert_eq!(is_complete(before, difference, complete), is_clear.then_some(true));
+            prop_assert_eq!(is_complete(before, difference, incomplete), is_clear.then_some(false));
+            prop_assert_eq!(is_complete(before, (difference & 0xffff) * 0xffff, before), None);
         }
 
         #[test]

@@ -217,7 +217,7 @@ pub fn enter<'a, T: Tables>(
 }
 
 #[inline(always)]
-fn slot(tables: &impl Tables, service: &Service, packet: &Packet) -> Slot {
+pub(crate) fn slot(tables: &impl Tables, service: &Service, packet: &Packet) -> Slot {
     tables.slot(service.ring, hash::flow(&packet.flow()) as u32 % SLOTS as u32)
 }
 
@@ -271,7 +271,7 @@ fn choose(tables: &impl Tables, service: &Service, packet: &Packet, now: impl Fn
 
 /// Whether a packet was sent to this frontend.
 #[inline(always)]
-fn is_front(front: &Front, packet: &Packet) -> bool {
+pub(crate) fn is_front(front: &Front, packet: &Packet) -> bool {
     front.address.is(&packet.destination) && front.port.port == packet.port.port && front.device == packet.device
 }
 

@@ -25,6 +25,12 @@ pub fn address(address: &Address, with: u64) -> u64 {
     mix(sum)
 }
 
+/// A cheap hash for the index of a cache. `buckets` is a power of two, at least 2.
+#[inline(always)]
+pub const fn bucket(word: u32, buckets: u32) -> u32 {
+    ((word as u64).wrapping_mul(FACTORS[0]) >> (64 - buckets.ilog2())) as u32
+}
+
 /// Spreads what differs in any bit over all of them.
 #[inline(always)]
 pub fn mix(number: u64) -> u64 {

@@ -18,6 +18,7 @@ pub mod maglev;
 pub mod packet;
 pub mod relay;
 pub mod spread;
+pub mod steady;
 pub mod tunnel;
 
 use core::fmt;
@@ -40,8 +41,11 @@ pub const RINGS_MAX: u32 = 1 + LOCAL_MAX + 16;
 pub const BACKENDS_MAX: u32 = 8192;
 /// Connections in moving slots that are remembered; the kernel forgets the least recently used one first.
 pub const TRACKED_MAX: u32 = 65_536;
-/// Connections with other nodes count twice, once for each direction.
+/// Established connections with other nodes, which count twice: once for each direction. Entries are allocated on demand, and
+/// the loader evicts them. The map of [`COMPATIBLE_LAYOUT`] is preallocated and evicts by itself; the programs work with both.
 pub const RELAYED_MAX: u32 = 131_072;
+/// The same for the [fleeting](relay::List::Fleeting) list, whose least recently used entry the kernel evicts first.
+pub const FLEETING_MAX: u32 = 65_536;
 /// Prefixes from which clients may come, for all exposed ports together.
 pub const ALLOWED_MAX: u32 = 16_384;
 /// Addresses and networks of the node itself, and addresses of the others.

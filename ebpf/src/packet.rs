@@ -39,6 +39,12 @@ impl Packet {
         self.is_tcp() && self.tcp & (SYN | ACK) == SYN
     }
 
+    /// Whether it is a well-formed TCP segment that neither opens nor closes its connection.
+    #[inline(always)]
+    pub fn is_steady(&self) -> bool {
+        self.tcp & (FIN | SYN | RST | ACK) == ACK && self.tcp >= HEADER_MIN && self.source_port != 0
+    }
+
     /// Whether it is a SYN or a SYN-ACK with TCP options.
     #[inline(always)]
     pub fn may_have_mss(&self) -> bool {

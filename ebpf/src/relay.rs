@@ -5,7 +5,8 @@
 //! Each connection is remembered for both directions, and stays with its node whatever the tables say later. There are two
 //! lists, which forget the least recently used first. An established TCP connection is in the *lasting* one. UDP, TCP whose
 //! client has not yet shown that it hears the answer, and TCP that has ended are in the *fleeting* one, so that a flood of
-//! invented clients pushes out nothing that lasts.
+//! invented clients pushes out nothing that lasts. The loader evicts from the lasting list; while that is full, established
+//! connections stay in the fleeting one.
 //!
 //! Not every node can be reached in this way: a firewall may be between them, or the port may be closed there. So a node
 //! that does not answer gets nothing new for a while ([`SILENCE`]), and the host, which has other ways, takes its clients.
@@ -29,7 +30,7 @@ const PATIENCE: u32 = 500;
 const SILENCE: u32 = 60_000;
 /// For which the port of a connection that has ended is not used again: the other end remembers it for a minute.
 const REST: u32 = 61_000;
-/// Between two notes that a UDP flow is alive.
+/// Between two notes that a flow is alive.
 pub const PULSE: u32 = 1_000;
 /// A UDP flow that is idle for this long is balanced again.
 pub const IDLE: u32 = 60_000;
@@ -42,7 +43,7 @@ const ENDED: u32 = Relay::ANSWERED | Relay::FINISHED;
 /// What is remembered of such connections.
 pub trait Relays {
     fn relay(&self, list: List, ends: &Ends) -> Option<&Relay>;
-    /// False if `is_new` and it is known already.
+    /// False if there is no room, or if `is_new` and it is known already.
     fn set_relay(&self, list: List, ends: &Ends, relay: &Relay, is_new: bool) -> bool;
     /// Writes [`Relay::seen`] and [`Relay::flags`] of one that is known.
     fn note(&self, list: List, ends: &Ends, seen: u32, flags: u32);
@@ -89,7 +90,7 @@ pub const fn is_ours(port: u16) -> bool {
 pub fn answer<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
     let ends = packet.ends();
     if let Some(relay) = relays.relay(List::Lasting, &ends) {
-        return if packet.closes() { close(relays, &ends, relay, packet, now()) } else { Some(relay) };
+        return proceed(relays, &ends, relay, packet, now());
     }
     let relay = relays.relay(List::Fleeting, &ends)?;
     if relay.flags & Relay::ANSWERED == 0 {
@@ -110,7 +111,7 @@ pub fn answer<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u
 pub fn within<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
     let ends = packet.ends();
     if let Some(relay) = relays.relay(List::Lasting, &ends) {
-        return if packet.closes() { close(relays, &ends, relay, packet, now()) } else { Some(relay) };
+        return proceed(relays, &ends, relay, packet, now());
     }
     let relay = relays.relay(List::Fleeting, &ends)?;
     if relay.flags != Relay::ANSWERED || packet.closes() {
@@ -234,26 +235,50 @@ fn note(relays: &impl Relays, ends: &Ends, relay: &Relay, now: u32, flags: u32) 
     relays.note(List::Fleeting, ends, now, flags);
 }
 
-/// Moves both directions of a connection from one list to the other.
+/// Moves both directions of a connection from one list to the other. If that has no room, the connection stays where it is.
 #[inline(always)]
 fn shift<'a, R: Relays>(
     relays: &'a R,
     [from, to]: [List; 2],
     ends: &Ends,
-    relay: &Relay,
+    relay: &'a Relay,
     now: u32,
     flags: u32,
 ) -> Option<&'a Relay> {
     let other = relay.ends.reversed();
-    if let Some(back) = relays.relay(from, &other) {
-        relays.set_relay(to, &other, back, false);
-        relays.note(to, &other, now, flags);
+    let has_room = match relays.relay(from, &other) {
+        Some(back) => relays.set_relay(to, &other, back, false),
+        None => true,
+    };
+    if !has_room || !relays.set_relay(to, ends, relay, false) {
+        relays.remove_relay(to, &other);
+        relays.note(from, &other, now, flags);
+        relays.note(from, ends, now, flags);
+        return Some(relay);
     }
-    relays.set_relay(to, ends, relay, false);
+    relays.note(to, &other, now, flags);
     relays.note(to, ends, now, flags);
     relays.remove_relay(from, &other);
     relays.remove_relay(from, ends);
     relays.relay(to, ends)
+}
+
+/// Continues a lasting connection, and records that it is in use.
+#[inline(always)]
+fn proceed<'a, R: Relays>(
+    relays: &'a R,
+    ends: &Ends,
+    relay: &'a Relay,
+    packet: &Packet,
+    now: u32,
+) -> Option<&'a Relay> {
+    if packet.closes() {
+        return close(relays, ends, relay, packet, now);
+    }
+    if is_older(relay.seen, PULSE, now) {
+        relays.note(List::Lasting, ends, now, relay.flags);
+    }
+    Some(relay)
 }
 
 /// One side ends the connection. When both have, or one has at once, it need not last; what still comes finds its way.
@@ -288,7 +313,7 @@ const _: () = assert!((PORTS.end - PORTS.start).is_power_of_two());
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
+    use std::cell::{Cell, RefCell};
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
@@ -303,6 +328,7 @@ mod tests {
         lasting: RefCell<BTreeMap<Ends, &'static Relay>>,
         fleeting: RefCell<BTreeMap<Ends, &'static Relay>>,
         silent: RefCell<BTreeMap<Index, u32>>,
+        lasting_max: Cell<Option<usize>>,
     }
 
     impl Lists {
@@ -319,8 +345,9 @@ mod tests {
             self.list(list).borrow().get(ends).copied()
         }
         fn set_relay(&self, list: List, ends: &Ends, relay: &Relay, is_new: bool) -> bool {
+            let is_full = list == List::Lasting && self.lasting_max.get() == Some(self.lasting.borrow().len());
             let mut list = self.list(list).borrow_mut();
-            if is_new && list.contains_key(ends) {
+            if is_full || is_new && list.contains_key(ends) {
                 return false;
             }
             // As in the kernel, one that was replaced can be read until its reader is done.
@@ -445,6 +472,31 @@ mod tests {
         assert!(!ask(1, 20 + PATIENCE) && !ask(2, 1000));
         assert!(ask(3, 1000 + SILENCE));
         connect(&lists, 4, 1, 1000 + SILENCE);
+    }
+
+    #[test]
+    fn a_connection_works_while_the_lasting_list_is_full_and_moves_there_later() {
+        for room in [0, 1] {
+            let lists = Lists { lasting_max: Cell::new(Some(room)), ..Lists::default() };
+            let relay = connect(&lists, 1, 1, 1);
+            for (lasting_max, entries) in [(Some(room), 0), (None, 2)] {
+                lists.lasting_max.set(lasting_max);
+                assert_eq!(within(&lists, &packet(1, ACK), || 2).unwrap().ends, relay.ends);
+                assert!(answer(&lists, &reply(&relay, ACK), || 2).is_some());
+                assert_eq!(lists.lasting.borrow().len(), entries);
+            }
+        }
+    }
+
+    #[test]
+    fn traffic_marks_an_established_connection_as_used() {
+        let lists = Lists::default();
+        let relay = connect(&lists, 1, 1, 1);
+        for now in [1, IDLE] {
+            within(&lists, &packet(1, ACK), || now).unwrap();
+            answer(&lists, &reply(&relay, ACK), || now).unwrap();
+            assert_eq!(lists.lasting.borrow().values().map(|relay| relay.seen).collect::<Vec<_>>(), [now; 2]);
+        }
     }
 
     fn datagram(client: u16) -> Packet {

@@ -308,9 +308,12 @@ fn to_container<'a>(environment: &'a impl Environment, packet: &Packet) -> Verdi
 /// A datagram from the probe port is never reflected, or two nodes could exchange it indefinitely.
 #[inline(always)]
 fn is_probe(environment: &impl Environment, packet: &Packet) -> bool {
-    packet.protocol == Packet::UDP
-        && !packet.is_fragment()
-        && environment.ports().is_some_and(|ports| ports.destination == PROBE_PORT && ports.source != PROBE_PORT)
+    if packet.protocol != Packet::UDP || packet.is_fragment() {
+        return false;
+    }
+    // With `is_some_and`, the compiler tests for `None` twice, and Linux 6.1 then sees a read of an unset register.
+    let Some(ports) = environment.ports() else { return false };
+    ports.destination == PROBE_PORT && ports.source != PROBE_PORT
 }
 
 /// Whether a packet of another project is for an internal endpoint or is a reply. Without a container, the node receives it.

@@ -13,10 +13,11 @@ use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuValue
 use aya::sys::SyscallError;
 use orca_ebpf::maglev::{Index, SLOTS, Slot};
 use orca_ebpf::spread::Shares;
+use orca_ebpf::steady::{self, LocalPort};
 use orca_ebpf::{
-    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, Counts, DISTANT_WORDS, EXPOSED_WORDS, Endpoint, Ends, Flow,
-    Front, Inner, PLACES_MAX, Plain, Port, RELAYED_MAX, RINGS_MAX, Relay, SERVICES_MAX, Service, TRACKED_MAX,
-    UDP_FLOWS_MAX, UdpFlow, Usual, fragment, gcra, hash, relay,
+    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, Counts, DISTANT_WORDS, EXPOSED_WORDS, Endpoint, Ends,
+    FLEETING_MAX, Family, Flow, Front, Inner, PLACES_MAX, Plain, Port, Protocol, RELAYED_MAX, RINGS_MAX, Relay,
+    SERVICES_MAX, Service, TRACKED_MAX, UDP_FLOWS_MAX, UdpFlow, Usual, fragment, gcra, hash, relay,
 };
 use rustix::thread::{MembarrierCommand, membarrier};
 
@@ -36,13 +37,14 @@ unsafe impl<T: Plain> aya::Pod for Raw<T> {}
 pub struct Tables {
     services: HashMap<MapData, Raw<Port>, Raw<Service>>,
     exposed: Array<MapData, u64>,
+    local_ports: Array<MapData, Raw<LocalPort>>,
     rings: Array<MapData, Raw<[Slot; SLOTS]>>,
     backends: Array<MapData, Raw<Backend>>,
     fronts: HashMap<MapData, Raw<Endpoint>, Raw<Usual>>,
     places: LpmTrie<MapData, Raw<Address>, u32>,
     allowed: LpmTrie<MapData, Raw<Allowed>, u32>,
     tracked: HashMap<MapData, Raw<Flow>, u32>,
-    relayed: HashMap<MapData, Raw<Ends>, Raw<Relay>>,
+    pub(super) relayed: HashMap<MapData, Raw<Ends>, Raw<Relay>>,
     counts: PerCpuArray<MapData, Raw<Counts>>,
     silent: Array<MapData, u32>,
     distant: Array<MapData, u64>,
@@ -62,9 +64,10 @@ impl fmt::Debug for Tables {
 /// The name, key size, value size and capacity of a pinned map. aya does not check them when it reuses a pin.
 pub type Layout = (&'static str, usize, usize, u32);
 
-pub const LAYOUTS: [Layout; 20] = [
+pub const LAYOUTS: [Layout; 21] = [
     ("SERVICES", size_of::<Port>(), size_of::<Service>(), SERVICES_MAX),
     ("EXPOSED", 4, 8, EXPOSED_WORDS),
+    ("LOCAL_PORTS", 4, size_of::<LocalPort>(), steady::PORTS_MAX),
     ("RINGS", 4, size_of::<[Slot; SLOTS]>(), RINGS_MAX),
     ("BACKENDS", 4, size_of::<Backend>(), BACKENDS_MAX),
     ("FRONTS", size_of::<Endpoint>(), size_of::<Usual>(), BACKENDS_MAX),
@@ -73,7 +76,7 @@ pub const LAYOUTS: [Layout; 20] = [
     ("TRACKED", size_of::<Flow>(), 4, TRACKED_MAX),
     ("OTHER_FRONTS", size_of::<Inner>(), size_of::<Front>(), TRACKED_MAX),
     ("RELAYED", size_of::<Ends>(), size_of::<Relay>(), RELAYED_MAX),
-    ("FLEETING", size_of::<Ends>(), size_of::<Relay>(), RELAYED_MAX),
+    ("FLEETING", size_of::<Ends>(), size_of::<Relay>(), FLEETING_MAX),
     ("SILENT", 4, 4, BACKENDS_MAX),
     ("CELLS", 4, 8, gcra::CELLS * gcra::ROWS),
     ("COUNTS", 4, size_of::<Counts>(), SERVICES_MAX),
@@ -90,7 +93,10 @@ pub fn fit(programs: &Ebpf, layouts: &[Layout]) -> Result<bool, MapError> {
     for &(name, key, value, entries) in layouts {
         let Some(map) = programs.map(name) else { return Ok(false) };
         let info = data(map).info()?;
-        if (info.key_size() as usize, info.value_size() as usize, info.max_entries()) != (key, value, entries) {
+        // Replacing a larger connection table of an earlier release would reset its connections.
+        let has_room =
+            info.max_entries() == entries || matches!(map, Map::LruHashMap(_)) && info.max_entries() > entries;
+        if (info.key_size() as usize, info.value_size() as usize) != (key, value) || !has_room {
             return Ok(false);
         }
     }
@@ -102,7 +108,20 @@ pub fn stop(directory: &Path) -> Result<(), MapError> {
     let map = Map::from_map_data(MapData::from_pin(directory.join("SERVICES"))?)?;
     let mut services: HashMap<MapData, Raw<Port>, Raw<Service>> = map.try_into()?;
     let ports = services.keys().collect::<Result<Vec<_>, _>>()?;
+    // Earlier layouts do not have this map.
+    if let Ok(map) = MapData::from_pin(directory.join("LOCAL_PORTS")) {
+        let mut local_ports = Map::from_map_data(map)?.try_into()?;
+        ports.iter().try_for_each(|Raw(port)| set_local_port(&mut local_ports, *port, LocalPort::default()))?;
+    }
     ports.iter().try_for_each(|port| services.remove(port))
+}
+
+/// The array has only IPv4 TCP ports.
+fn set_local_port(array: &mut Array<MapData, Raw<LocalPort>>, port: Port, entry: LocalPort) -> Result<(), MapError> {
+    if (port.protocol, port.version) != (Protocol::Tcp.number(), Family::V4.version()) {
+        return Ok(());
+    }
+    array.set(port.port.into(), Raw(entry), 0)
 }
 
 impl Tables {
@@ -112,6 +131,7 @@ impl Tables {
         Ok(Tables {
             services: map("SERVICES").try_into()?,
             exposed: map("EXPOSED").try_into()?,
+            local_ports: map("LOCAL_PORTS").try_into()?,
             rings: map("RINGS").try_into()?,
             backends: map("BACKENDS").try_into()?,
             fronts: map("FRONTS").try_into()?,
@@ -186,6 +206,33 @@ impl Tables {
         ends.map(|ends| Ok(ends?.0.port)).collect()
     }
 
+    /// Evicts the longest idle relayed connections until at most `keep` entries remain. A connection that ends without FIN
+    /// or RST is removed in no other way.
+    pub fn evict_relayed(&mut self, keep: usize) -> Result<(), MapError> {
+        if self.relayed.keys().take(keep + 1).count() <= keep {
+            return Ok(());
+        }
+        let mut entries = BTreeMap::new();
+        for entry in self.relayed.iter().take(2 * RELAYED_MAX as usize) {
+            let (Raw(ends), Raw(relay)) = entry?;
+            entries.insert(ends, relay);
+        }
+        // Read after the scan, so that no entry is newer.
+        let now = now();
+        let mut by_age: Vec<_> = entries.iter().map(|(ends, relay)| (now.wrapping_sub(relay.seen), *ends)).collect();
+        by_age.sort_unstable();
+        while entries.len() > keep
+            && let Some((_, ends)) = by_age.pop()
+        {
+            let Some(relay) = entries.remove(&ends) else { continue };
+            entries.remove(&relay.ends.reversed());
+            for ends in [ends, relay.ends.reversed()] {
+                absent_is_fine(self.relayed.remove(&Raw(ends)))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Whether the programs currently relay no new clients to this node, because it did not respond.
     pub fn is_silent(&self, node: Index) -> Result<bool, MapError> {
         let since = self.silent.get(&u32::from(node), 0)?;
@@ -205,10 +252,18 @@ impl Tables {
     pub fn set_host_flows(&mut self, port: Port, service: &mut Service, is_set: bool) -> Result<(), MapError> {
         let flags = if is_set { service.flags | Service::HOST_FLOWS } else { service.flags & !Service::HOST_FLOWS };
         if flags != service.flags {
-            self.services.insert(Raw(port), Raw(Service { flags, ..*service }), 0)?;
+            self.set_service(port, Some(Service { flags, ..*service }))?;
             service.flags = flags;
         }
         Ok(())
+    }
+
+    /// Replaces or removes a service. Its entry among the local ports is empty meanwhile, so the two never disagree.
+    fn set_service(&mut self, port: Port, service: Option<Service>) -> Result<(), MapError> {
+        set_local_port(&mut self.local_ports, port, LocalPort::default())?;
+        let Some(service) = service else { return self.services.remove(&Raw(port)) };
+        self.services.insert(Raw(port), Raw(service), 0)?;
+        set_local_port(&mut self.local_ports, port, LocalPort::entry(&service))
     }
 
     /// Packets that arrive after it returns see only the new state. It does not wait for running programs, so the rings and
@@ -238,7 +293,7 @@ impl Tables {
             self.fronts.insert(Raw(*endpoint), Raw(Usual { front: *front, has_others }), 0)?;
         }
         for (port, balanced) in old.services.iter().filter(|(port, _)| !new.services.contains_key(*port)) {
-            self.services.remove(&Raw(*port))?;
+            self.set_service(*port, None)?;
             self.retired_rings.insert(balanced.service.ring);
         }
         self.write_services(old, new)?;
@@ -307,7 +362,7 @@ impl Tables {
                 // Until now the host received all connections to this port.
                 self.set_passed_syn(&balanced.service, true)?;
             }
-            self.services.insert(Raw(*port), Raw(balanced.service), 0)?;
+            self.set_service(*port, Some(balanced.service))?;
             let replaced = before.map(|before| before.service.ring).filter(|ring| *ring != balanced.service.ring);
             self.retired_rings.extend(replaced);
         }

@@ -19,9 +19,9 @@ use crate::tables::now;
 
 /// Indexed by a hash of the destination. It is not pinned.
 #[map]
-static NEXT_HOPS: PerCpuArray<NextHop> = PerCpuArray::with_max_entries(NEXT_HOPS_MAX, 0);
+static NEXT_HOPS: PerCpuArray<NextHop> = PerCpuArray::with_max_entries(2 * NEXT_HOPS_PER_FAMILY, 0);
 
-const NEXT_HOPS_MAX: u32 = 256;
+const NEXT_HOPS_PER_FAMILY: u32 = 256;
 /// A changed route or neighbour takes effect after this time, in the unit of [`relay`].
 const NEXT_HOP_LIFETIME: u32 = 100;
 /// Of linux/socket.h.
@@ -49,23 +49,55 @@ pub fn from_driver(context: &XdpContext, raw: &Raw, header: Header, packet: &Pac
     if relay.device != raw.device || header.part != Part::Whole {
         return false;
     }
-    let Address([_, network, _, host]) = relay.ends.destination.load();
-    let Some(hop) = NEXT_HOPS.get_ptr_mut(hash::mix(u64::from(network ^ host)) as u32 % NEXT_HOPS_MAX) else {
-        return false;
-    };
-    // SAFETY: the element belongs to this processor and lives as long as the program.
-    let hop = unsafe { &mut *hop };
+    let Some(hop) = next_hop(header.family, relay) else { return false };
     let now = now();
-    let is_cached = hop.device == raw.device
-        && hop.destination.is(&relay.ends.destination)
-        && hop.source.is(&relay.ends.source)
-        && !relay::is_older(hop.seen, NEXT_HOP_LIFETIME, now);
-    if !is_cached {
+    if !hop.is_for(header.family, relay, now) {
         if !look_up(context, header.family, relay, hop) {
             return false;
         }
         hop.seen = now;
     }
+    transmit(raw, header, packet, relay, hop)
+}
+
+/// The same for a packet that [`Raw::parse_steady`] has accepted, but only if its next hop is cached.
+#[inline(always)]
+pub fn by_cached_hop(raw: &Raw, packet: &Packet, relay: &Relay, now: u32) -> bool {
+    let Some(hop) = next_hop(Family::V4, relay) else { return false };
+    relay.device == raw.device
+        && hop.is_for(Family::V4, relay, now)
+        && transmit(raw, Header::of_steady(raw), packet, relay, hop)
+}
+
+/// The cache entry for the relay's destination, which may hold another destination.
+#[inline(always)]
+fn next_hop(family: Family, relay: &Relay) -> Option<&'static mut NextHop> {
+    let Address([_, network, _, host]) = &relay.ends.destination;
+    // Each family has its own half, so that the last word identifies an IPv4 address.
+    let place = match family {
+        Family::V4 => hash::bucket(*host, NEXT_HOPS_PER_FAMILY),
+        Family::V6 => hash::bucket(network ^ host, NEXT_HOPS_PER_FAMILY) + NEXT_HOPS_PER_FAMILY,
+    };
+    // SAFETY: the element belongs to this processor and lives as long as the program.
+    NEXT_HOPS.get_ptr_mut(place).map(|hop| unsafe { &mut *hop })
+}
+
+impl NextHop {
+    #[inline(always)]
+    fn is_for(&self, family: Family, relay: &Relay, now: u32) -> bool {
+        let is_same = |one: &Address, other: &Address| match family {
+            Family::V4 => one.0[3] == other.0[3],
+            Family::V6 => one.is(other),
+        };
+        self.device == relay.device
+            && is_same(&self.destination, &relay.ends.destination)
+            && is_same(&self.source, &relay.ends.source)
+            && !relay::is_older(self.seen, NEXT_HOP_LIFETIME, now)
+    }
+}
+
+#[inline(always)]
+fn transmit(raw: &Raw, header: Header, packet: &Packet, relay: &Relay, hop: &NextHop) -> bool {
     if !replace_in_driver(raw, header, packet, &relay.ends) {
         return false;
     }

@@ -5,20 +5,22 @@
 //! of `memset` and `memmove` that the compiler inserts.
 //!
 //! Each program contains separate code for IPv4, IPv6 and ICMP. In the IPv4 code, three of an address's four words are
-//! constants, which the compiler removes.
+//! constants, which the compiler removes. Established IPv4 TCP traffic takes a shorter path before all of them (`fast`).
 
 #![no_std]
 #![no_main]
 
 mod error;
+mod fast;
 mod forward;
 mod packet;
+mod redirect;
 mod rewrite;
+mod senders;
 mod tables;
 
-use aya_ebpf::EbpfContext as _;
-use aya_ebpf::bindings::{__sk_buff, TC_ACT_SHOT, TC_ACT_UNSPEC, xdp_action};
-use aya_ebpf::helpers::{bpf_ktime_get_coarse_ns, bpf_redirect_neigh, bpf_redirect_peer};
+use aya_ebpf::bindings::{TC_ACT_SHOT, TC_ACT_UNSPEC, xdp_action};
+use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use orca_ebpf::decide::{self, Packet, Tables as _};
@@ -26,6 +28,7 @@ use orca_ebpf::maglev::Index;
 use orca_ebpf::{Family, Port, Relay, Service, relay};
 
 use packet::{HEADERS_MAX, Header, ICMP, ICMP_V6, IPV4, IPV6, Raw};
+use redirect::{deliver, redirect};
 use rewrite::{clamp_mss, hop, rewrite};
 use tables::{Maps, now};
 
@@ -37,9 +40,10 @@ const PACKET_HOST: u32 = 0;
 #[xdp(frags)]
 #[inline(always)]
 pub fn guard(context: XdpContext) -> u32 {
-    // SAFETY: the kernel gives the program a valid context.
-    let device = unsafe { (*context.ctx).ingress_ifindex };
-    let raw = Raw { start: context.data(), end: context.data_end(), device };
+    if let Some(verdict) = fast::guard(&context) {
+        return verdict;
+    }
+    let raw = Raw::of_frame(&context);
     match raw.ether_type() {
         IPV4 => guard_family::<false>(&context, &raw),
         IPV6 => guard_family::<true>(&context, &raw),
@@ -80,6 +84,9 @@ pub fn limit(context: TcContext) -> i32 {
 #[classifier]
 #[inline(always)]
 pub fn leave(context: TcContext) -> i32 {
+    if let Some(verdict) = fast::leave(&context) {
+        return verdict;
+    }
     let Some(raw) = raw(&context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
     match raw.ether_type() {
         IPV4 => leave_family::<false>(&context, &raw),
@@ -166,20 +173,6 @@ fn leave_family<const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
     redirect(device)
 }
 
-/// Transmits the packet to its next hop on a device.
-#[inline(always)]
-fn redirect(device: u32) -> i32 {
-    // SAFETY: the helper takes no parameters here, and the kernel looks up the device by its number.
-    unsafe { bpf_redirect_neigh(device, core::ptr::null_mut(), 0, 0) as i32 }
-}
-
-/// Delivers the packet to the container at the other end of a veth pair.
-#[inline(always)]
-fn deliver(device: u32) -> i32 {
-    // SAFETY: the kernel looks up the device by its number.
-    unsafe { bpf_redirect_peer(device, 0) as i32 }
-}
-
 #[inline(always)]
 fn is_refused(maps: &Maps, service: &Service, packet: &Packet) -> bool {
     // SAFETY: the helper only reads a clock.
@@ -191,6 +184,9 @@ fn is_refused(maps: &Maps, service: &Service, packet: &Packet) -> bool {
 fn ingress<const LIMITS: bool>(context: &TcContext) -> i32 {
     if !is_ours(context) {
         return TC_ACT_UNSPEC;
+    }
+    if let Some(verdict) = fast::ingress(context, LIMITS) {
+        return verdict;
     }
     let Some(raw) = raw(context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
     match raw.ether_type() {
@@ -272,22 +268,16 @@ fn is_ours(context: &TcContext) -> bool {
     unsafe { (*context.skb.skb).pkt_type == PACKET_HOST }
 }
 
-/// A packet without a VLAN tag: one with a tag belongs to another device. So many of its bytes can be read, if it has them.
+/// A packet without a VLAN tag. Its first `length` bytes can be read, if it has that many.
 #[inline(always)]
 fn raw(context: &TcContext, length: usize) -> Option<Raw> {
-    let skb: *mut __sk_buff = context.as_ptr().cast();
-    // SAFETY: the kernel gives the program a valid context.
-    let (is_tagged, device) = unsafe { ((*skb).vlan_present != 0, (*skb).ifindex) };
-    if is_tagged {
-        return None;
-    }
-    let raw = Raw { start: context.data(), end: context.data_end(), device };
+    let raw = Raw::untagged(context)?;
     if raw.has(length) || raw.end - raw.start == context.len() as usize {
         return Some(raw);
     }
     // Part of the headers is still where the device put it.
     context.pull_data(context.len().min(length as u32)).ok()?;
-    Some(Raw { start: context.data(), end: context.data_end(), device })
+    Some(Raw { start: context.data(), end: context.data_end(), ..raw })
 }
 
 #[cfg(target_arch = "bpf")]

@@ -2,6 +2,7 @@
 //! left to the host.
 
 use aya_ebpf::bindings::__sk_buff;
+use aya_ebpf::programs::{TcContext, XdpContext};
 use orca_ebpf::decide::Packet;
 use orca_ebpf::fragment::{self, Datagram, Part, Ports};
 use orca_ebpf::{Address, Family, Port, Protocol, relay};
@@ -33,6 +34,12 @@ pub struct Header {
 }
 
 impl Header {
+    /// The header of a packet that [`Raw::parse_steady`] has accepted.
+    #[inline(always)]
+    pub fn of_steady(raw: &Raw) -> Header {
+        Header { family: Family::V4, part: Part::Whole, id: 0, checksum: raw.at(24), hops: raw.at(22) }
+    }
+
     /// Whether a router would pass it on.
     #[inline(always)]
     pub fn may_go_on(&self) -> bool {
@@ -85,6 +92,37 @@ pub struct Raw {
 }
 
 impl Raw {
+    /// The reads are volatile, so that the compiler does not keep the results of the short path for the general one.
+    #[inline(always)]
+    pub fn of_frame(context: &XdpContext) -> Raw {
+        let frame = context.ctx;
+        // SAFETY: the kernel gives the program a valid context.
+        unsafe {
+            Raw {
+                start: (&raw const (*frame).data).read_volatile() as usize,
+                end: (&raw const (*frame).data_end).read_volatile() as usize,
+                device: (&raw const (*frame).ingress_ifindex).read_volatile(),
+            }
+        }
+    }
+
+    /// The same in tc. `None` for a packet with a VLAN tag, which belongs to another device.
+    #[inline(always)]
+    pub fn untagged(context: &TcContext) -> Option<Raw> {
+        let skb = context.skb.skb;
+        // SAFETY: the kernel gives the program a valid context.
+        unsafe {
+            if (*skb).vlan_present != 0 {
+                return None;
+            }
+            Some(Raw {
+                start: (&raw const (*skb).data).read_volatile() as usize,
+                end: (&raw const (*skb).data_end).read_volatile() as usize,
+                device: (*skb).ifindex,
+            })
+        }
+    }
+
     #[inline(always)]
     pub fn has(&self, length: usize) -> bool {
         self.start + length <= self.end
@@ -118,6 +156,37 @@ impl Raw {
             Family::V4 => self.at(23),
             Family::V6 => self.at(20),
         }
+    }
+
+    /// Parses a packet for [`orca_ebpf::steady`]: well-formed, routable IPv4 TCP that neither opens nor closes a connection.
+    #[inline(always)]
+    pub fn parse_steady(&self) -> Option<Packet> {
+        let at = payload(Family::V4);
+        if !self.has(at + 20)
+            || self.at::<u16>(12) != IPV4.to_be()
+            || self.protocol(Family::V4) != Protocol::Tcp.number()
+            || self.at::<u8>(14) != 0x45
+            || self.at::<u16>(20) & 0x3fff_u16.to_be() != 0
+            || self.at::<u8>(22) <= 1
+        {
+            return None;
+        }
+        let packet = Packet {
+            source: Address::v4(self.at(26)),
+            destination: Address::v4(self.at(30)),
+            source_port: self.at(at),
+            port: Port { port: self.at(at + 2), protocol: Protocol::Tcp.number(), version: Family::V4.version() },
+            tcp: self.steady_tcp(),
+            device: self.device,
+        };
+        // With constant flags, the compiler removes all later tests of them.
+        if packet.is_steady() { Some(Packet { tcp: Packet::ANSWER, ..packet }) } else { None }
+    }
+
+    /// The actual [`Packet::tcp`] of such a packet.
+    #[inline(always)]
+    pub fn steady_tcp(&self) -> u16 {
+        u16::from_be(self.at(payload(Family::V4) + 12))
     }
 
     /// The family must match [`Raw::ether_type`].

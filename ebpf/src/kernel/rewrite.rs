@@ -37,7 +37,7 @@ pub fn rewrite(context: &TcContext, header: Header, old: &Packet, new: &Ends) ->
     let difference = match header.family {
         Family::V4 => {
             let difference = checksum::difference([old_source, old_destination], [source, destination]);
-            raw.put(transport - 10, checksum::replace(header.checksum, 0, difference));
+            raw.put(transport - 10, checksum::add(header.checksum, difference));
             raw.put(transport - 8, source);
             raw.put(transport - 4, destination);
             difference
@@ -72,6 +72,44 @@ pub fn rewrite(context: &TcContext, header: Header, old: &Packet, new: &Ends) ->
         return Ok(());
     }
     context.l4_csum_replace(at, old_ports.into(), new_ports.into(), flags | 4).map_err(torn)
+}
+
+/// The same for a packet that [`Raw::parse_steady`] has accepted, with only one helper call. `is_hop` also decrements the TTL.
+///
+/// A checksum that the device has yet to complete covers only the addresses, and the helper moves it in the opposite direction.
+/// Its result therefore shows whether the ports count too, unless the addresses add up to the same sum as before.
+#[inline(always)]
+pub fn rewrite_steady(context: &TcContext, raw: &Raw, old: &Packet, new: &Ends, is_hop: bool) -> Result<(), Torn> {
+    const TRANSPORT: usize = payload(Family::V4);
+    const CHECKSUM: usize = TRANSPORT + 16;
+    let (mut header, old_ports) = (Header::of_steady(raw), raw.at(TRANSPORT));
+    let ports = u32::from(new.source_port as u16) | u32::from(new.port.port) << 16;
+    let (source, destination) = (new.source.0[3], new.destination.0[3]);
+    let difference = checksum::difference([old.source.0[3], old.destination.0[3]], [source, destination]);
+    if is_hop {
+        header.checksum = checksum::replace(header.checksum, header.hops.into(), header.hops_after().into());
+        raw.put(TRANSPORT - 12, header.hops_after());
+    }
+    raw.put(TRANSPORT - 10, checksum::add(header.checksum, difference));
+    raw.put(TRANSPORT - 8, source);
+    raw.put(TRANSPORT - 4, destination);
+    raw.put(TRANSPORT, ports);
+    let before: u16 = raw.at(CHECKSUM);
+    context.l4_csum_replace(CHECKSUM, 0, difference.into(), BPF_F_PSEUDO_HDR.into()).map_err(|_| Torn)?;
+    if ports == old_ports {
+        return Ok(());
+    }
+    let raw = Raw { start: context.data(), end: context.data_end(), device: 0 };
+    if !raw.has(CHECKSUM + 2) {
+        return Err(Torn);
+    }
+    let after = raw.at(CHECKSUM);
+    match checksum::is_complete(before, difference, after) {
+        Some(true) => raw.put(CHECKSUM, checksum::replace(after, old_ports, ports)),
+        Some(false) => {}
+        None => context.l4_csum_replace(CHECKSUM, old_ports.into(), ports.into(), 4).map_err(|_| Torn)?,
+    }
+    Ok(())
 }
 
 /// Lowers the maximum segment size in a SYN or SYN-ACK that has options, so that segments fit into `mtu`.
@@ -117,35 +155,33 @@ pub fn replace_in_driver(raw: &Raw, header: Header, old: &Packet, new: &Ends) ->
     }
     let before: u16 = raw.at(at);
     let ports = u32::from(new.source_port as u16) | u32::from(new.port.port) << 16;
-    let mut sum = checksum::replace(before, raw.at(transport), ports);
-    let change = |sum: u16, at: usize, to: u32| {
-        let sum = checksum::replace(sum, raw.at(at), to);
-        raw.put(at, to);
-        sum
-    };
+    let (old_ports, hops) = (raw.at(transport), header.hops_after());
     let (Address([a, b, c, source]), Address([d, e, f, destination])) = (new.source, new.destination);
-    match header.family {
+    let (Address([g, h, i, old_source]), Address([j, k, l, old_destination])) = (old.source, old.destination);
+    let difference = match header.family {
         Family::V4 => {
-            let header_sum = checksum::replace(header.checksum, old.source.0[3], source);
-            let header_sum = checksum::replace(header_sum, old.destination.0[3], destination);
-            let header_sum = checksum::replace(header_sum, header.hops.into(), header.hops_after().into());
-            raw.put(transport - 12, header.hops_after());
-            raw.put(transport - 10, header_sum);
-            sum = change(sum, transport - 8, source);
-            sum = change(sum, transport - 4, destination);
+            let in_header = checksum::difference(
+                [old_source, old_destination, header.hops.into()],
+                [source, destination, hops.into()],
+            );
+            raw.put(transport - 12, hops);
+            raw.put(transport - 10, checksum::add(header.checksum, in_header));
+            raw.put(transport - 8, source);
+            raw.put(transport - 4, destination);
+            checksum::difference([old_source, old_destination, old_ports], [source, destination, ports])
         }
         Family::V6 => {
-            raw.put(transport - 34, header.hops_after());
-            sum = change(sum, transport - 32, a);
-            sum = change(sum, transport - 28, b);
-            sum = change(sum, transport - 24, c);
-            sum = change(sum, transport - 20, source);
-            sum = change(sum, transport - 16, d);
-            sum = change(sum, transport - 12, e);
-            sum = change(sum, transport - 8, f);
-            sum = change(sum, transport - 4, destination);
+            raw.put(transport - 34, hops);
+            for (word, value) in [a, b, c, source, d, e, f, destination].into_iter().enumerate() {
+                raw.put(transport - 32 + 4 * word, value);
+            }
+            checksum::difference(
+                [g, h, i, old_source, j, k, l, old_destination, old_ports],
+                [a, b, c, source, d, e, f, destination, ports],
+            )
         }
-    }
+    };
+    let sum = checksum::add(before, difference);
     raw.put(transport, ports);
     // UDP may have no checksum, which is written as 0; one that is 0 is written in its other form.
     if old.is_tcp() {

@@ -1,8 +1,10 @@
 //! The tables, as [`orca_ebpf::decide`] asks for them. The loader finds them by their names.
 
+use core::mem::MaybeUninit;
+
 use aya_ebpf::EbpfContext as _;
-use aya_ebpf::bindings::{__sk_buff, BPF_NOEXIST, bpf_sock_tuple, bpf_sock_tuple__bindgen_ty_1};
-use aya_ebpf::helpers::{bpf_ktime_get_coarse_ns, bpf_sk_release, bpf_skc_lookup_tcp};
+use aya_ebpf::bindings::{__sk_buff, BPF_F_NO_PREALLOC, BPF_NOEXIST, bpf_sock_tuple, bpf_sock_tuple__bindgen_ty_1};
+use aya_ebpf::helpers::{bpf_jiffies64, bpf_ktime_get_coarse_ns, bpf_sk_release, bpf_skc_lookup_tcp};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::{Key, LpmTrie};
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray};
@@ -13,17 +15,22 @@ use orca_ebpf::gcra::{self, Cells};
 use orca_ebpf::maglev::{Index, SLOTS, Slot};
 use orca_ebpf::relay::{self, List, Relays};
 use orca_ebpf::spread::{self, Shares};
+use orca_ebpf::steady::{self, LocalPort, Shortcuts};
 use orca_ebpf::{
-    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, Counts, DISTANT_WORDS, EXPOSED_WORDS, Endpoint, Ends, Flow,
-    Front, Inner, PLACES_MAX, Place, Port, RELAYED_MAX, RINGS_MAX, Reason, Relay, SERVICES_MAX, Service, TRACKED_MAX,
-    UDP_FLOWS_MAX, UdpFlow, Usual,
+    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, Counts, DISTANT_WORDS, EXPOSED_WORDS, Endpoint, Ends,
+    FLEETING_MAX, Flow, Front, Inner, PLACES_MAX, Place, Plain, Port, RELAYED_MAX, RINGS_MAX, Reason, Relay,
+    SERVICES_MAX, Service, TRACKED_MAX, UDP_FLOWS_MAX, UdpFlow, Usual,
 };
+
+use crate::senders;
 
 #[map]
 static SERVICES: HashMap<Port, Service> = HashMap::with_max_entries(SERVICES_MAX, 0);
 /// Most packets are for none of them, which a bit tells sooner.
 #[map]
 static EXPOSED: Array<u64> = Array::with_max_entries(EXPOSED_WORDS, 0);
+#[map]
+static LOCAL_PORTS: Array<LocalPort> = Array::with_max_entries(steady::PORTS_MAX, 0);
 #[map]
 static RINGS: Array<[Slot; SLOTS]> = Array::with_max_entries(RINGS_MAX, 0);
 #[map]
@@ -39,9 +46,9 @@ static TRACKED: LruHashMap<Flow, u32> = LruHashMap::with_max_entries(TRACKED_MAX
 #[map]
 static OTHER_FRONTS: LruHashMap<Inner, Front> = LruHashMap::with_max_entries(TRACKED_MAX, 0);
 #[map]
-static RELAYED: LruHashMap<Ends, Relay> = LruHashMap::with_max_entries(RELAYED_MAX, 0);
+static RELAYED: HashMap<Ends, Relay> = HashMap::with_max_entries(RELAYED_MAX, BPF_F_NO_PREALLOC);
 #[map]
-static FLEETING: LruHashMap<Ends, Relay> = LruHashMap::with_max_entries(RELAYED_MAX, 0);
+static FLEETING: LruHashMap<Ends, Relay> = LruHashMap::with_max_entries(FLEETING_MAX, 0);
 /// Since when other nodes do not answer, by their places in the table of backends.
 #[map]
 static SILENT: Array<u32> = Array::with_max_entries(BACKENDS_MAX, 0);
@@ -63,6 +70,9 @@ static PASSED_SYNS: Array<u32> = Array::with_max_entries(SERVICES_MAX, 0);
 static UDP_FLOWS: LruHashMap<Flow, UdpFlow> = LruHashMap::with_max_entries(UDP_FLOWS_MAX, 0);
 #[map]
 pub static FRAGMENTS: LruHashMap<Datagram, Ports> = LruHashMap::with_max_entries(DATAGRAMS_MAX, 0);
+/// The last timer tick at which this processor read the clock, and the result. It is not pinned.
+#[map]
+static CLOCK: PerCpuArray<[u64; 2]> = PerCpuArray::with_max_entries(1, 0);
 
 /// Of a socket that waits for connections.
 const LISTEN: u32 = 10;
@@ -72,6 +82,18 @@ const LISTEN: u32 = 10;
 pub fn now() -> u32 {
     // SAFETY: the helper only reads a clock.
     relay::time(unsafe { bpf_ktime_get_coarse_ns() })
+}
+
+/// The same, but it calls the helper only once in each tick. The verifier inlines the read of the tick counter.
+#[inline(always)]
+pub fn cached_now() -> u32 {
+    let Some(clock) = CLOCK.get_ptr_mut(0) else { return now() };
+    // SAFETY: the element belongs to this processor and lives as long as the program. The helper only reads a counter.
+    let ([last_tick, time], tick) = unsafe { (&mut *clock, bpf_jiffies64()) };
+    if *last_tick != tick {
+        (*last_tick, *time) = (tick, now().into());
+    }
+    *time as u32
 }
 
 /// The tables, and what is asked of the kernel about a packet.
@@ -96,6 +118,12 @@ impl Maps {
         // SAFETY: as above.
         let size = unsafe { (*context).gso_size };
         Maps { context, length, count: length.checked_div(size).unwrap_or(1).max(1) }
+    }
+
+    /// For lookups only.
+    #[inline(always)]
+    pub fn without_packet() -> Maps {
+        Maps::of_frame(0)
     }
 
     /// For one that is still with the driver.
@@ -127,17 +155,21 @@ impl Relays for Maps {
     fn relay(&self, list: List, ends: &Ends) -> Option<&Relay> {
         // SAFETY: elements are replaced whole. One that is forgotten may be reused at once; then this packet goes to where that
         // one's belong, which refuse it.
-        unsafe { relays(list).get(ends) }
+        relay_entry(list, ends).map(|relay| unsafe { &*relay })
     }
 
     #[inline(always)]
     fn set_relay(&self, list: List, ends: &Ends, relay: &Relay, is_new: bool) -> bool {
-        relays(list).insert(ends, relay, if is_new { BPF_NOEXIST.into() } else { 0 }).is_ok()
+        let flags = if is_new { BPF_NOEXIST.into() } else { 0 };
+        match list {
+            List::Lasting => RELAYED.insert(ends, relay, flags).is_ok(),
+            List::Fleeting => FLEETING.insert(ends, relay, flags).is_ok(),
+        }
     }
 
     #[inline(always)]
     fn note(&self, list: List, ends: &Ends, seen: u32, flags: u32) {
-        if let Some(relay) = relays(list).get_ptr_mut(ends) {
+        if let Some(relay) = relay_entry(list, ends) {
             // SAFETY: the element is not freed while the program runs, and its numbers are written whole.
             unsafe {
                 (&raw mut (*relay).seen).write_volatile(seen);
@@ -149,7 +181,10 @@ impl Relays for Maps {
     #[inline(always)]
     fn remove_relay(&self, list: List, ends: &Ends) {
         // It may be forgotten already.
-        let _ = relays(list).remove(ends);
+        let _ = match list {
+            List::Lasting => RELAYED.remove(ends),
+            List::Fleeting => FLEETING.remove(ends),
+        };
     }
 
     #[inline(always)]
@@ -168,10 +203,38 @@ impl Relays for Maps {
 }
 
 #[inline(always)]
-fn relays(list: List) -> &'static LruHashMap<Ends, Relay> {
+fn relay_entry(list: List, ends: &Ends) -> Option<*mut Relay> {
     match list {
-        List::Lasting => &RELAYED,
-        List::Fleeting => &FLEETING,
+        List::Lasting => RELAYED.get_ptr_mut(ends),
+        List::Fleeting => FLEETING.get_ptr_mut(ends),
+    }
+}
+
+/// Writes a key with one store for each word `W`. The kernel reads keys in words, and the processor stalls on a load that spans
+/// several recent stores.
+#[inline(always)]
+fn whole<K: Plain, W: Copy, const N: usize>(key: K, place: &mut MaybeUninit<[W; N]>) -> &K {
+    const { assert!(size_of::<K>() == size_of::<[W; N]>() && align_of::<K>() <= align_of::<W>()) };
+    // SAFETY: the sizes and the alignment fit, a key has no padding, and `W` is an integer. The loop writes all of `place`.
+    unsafe {
+        for word in 0..N {
+            let value = (&raw const key).cast::<W>().add(word).read_unaligned();
+            place.as_mut_ptr().cast::<W>().add(word).write_volatile(value);
+        }
+        &*place.as_ptr().cast()
+    }
+}
+
+impl Shortcuts for Maps {
+    #[inline(always)]
+    fn local_port(&self, port: u16) -> LocalPort {
+        LOCAL_PORTS.get(port.into()).copied().unwrap_or_default()
+    }
+
+    #[inline(always)]
+    fn established(&self, ends: Ends) -> Option<&Relay> {
+        // SAFETY: as in `relay`.
+        unsafe { RELAYED.get(whole::<Ends, u64, 5>(ends, &mut MaybeUninit::uninit())) }
     }
 }
 
@@ -189,7 +252,7 @@ impl Tables for Maps {
         }
         // SAFETY: the loader replaces elements whole and never writes into one; the kernel frees an old one only when no
         // program uses it any more.
-        unsafe { SERVICES.get(port) }
+        unsafe { SERVICES.get(whole::<Port, u32, 1>(*port, &mut MaybeUninit::uninit())) }
     }
 
     #[inline(always)]
@@ -275,6 +338,7 @@ impl Tables for Maps {
     fn set_other_front(&self, flow: &Inner, front: &Front) {
         // If it fails, the next packet tries again.
         let _ = OTHER_FRONTS.insert(flow, front, 0);
+        senders::exclude(&flow.backend.address, flow.backend.port.port);
         if let Some(usual) = FRONTS.get_ptr_mut(flow.backend) {
             // SAFETY: the element is not freed while the program runs, and this field is only ever set.
             unsafe { (&raw mut (*usual).has_others).write_volatile(1) }
@@ -290,7 +354,11 @@ impl Tables for Maps {
     #[inline(always)]
     fn usual(&self, endpoint: &Endpoint) -> Option<&Usual> {
         // SAFETY: as for services.
-        unsafe { FRONTS.get(endpoint) }
+        let usual = unsafe { FRONTS.get(*endpoint) }?;
+        if usual.has_others != 0 {
+            senders::exclude(&endpoint.address, endpoint.port.port);
+        }
+        Some(usual)
     }
 
     #[inline(always)]

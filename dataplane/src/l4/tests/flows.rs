@@ -53,6 +53,60 @@ fn a_client_port_can_be_reused_with_another_frontend() {
 }
 
 #[test]
+fn cached_senders_follow_other_frontends_and_removed_containers() {
+    let Some(mut bench) = bench_with(LOOPBACK, &[exposed(443, Protocol::Tcp)]) else { return };
+    // The first reply fills the cache and the second uses it.
+    let reply = |bench: &mut Bench, to: &str| {
+        let mut source = || bench.forward("leave", &tcp("10.9.0.2:8080", to, ACK)).map(|[from, _]| from.to_string());
+        let first = source();
+        assert_eq!(source(), first);
+        first
+    };
+    assert_eq!(reply(&mut bench, CLIENT).unwrap(), FRONT);
+    assert_eq!(reply(&mut bench, "10.9.0.3:1234"), None);
+    bench.apply(&[]);
+    assert_eq!(reply(&mut bench, CLIENT), None);
+    bench.apply(&[exposed(444, Protocol::Tcp)]);
+    assert_eq!(reply(&mut bench, CLIENT).unwrap(), "192.0.2.1:444");
+    bench.forward("enter", &tcp(CLIENT, "192.0.2.4:444", ACK)).unwrap();
+    assert_eq!(reply(&mut bench, CLIENT).unwrap(), "192.0.2.4:444");
+    assert_eq!(reply(&mut bench, "198.51.100.7:1235").unwrap(), "192.0.2.1:444");
+}
+
+#[test]
+fn established_connections_reach_the_container_of_their_syn_on_the_short_path() {
+    let ports = [port(Protocol::Tcp, vec![container(2, 1), container(3, 1)], None)];
+    let Some(mut bench) = bench_with(LOOPBACK, &ports) else { return };
+    // While the host may have connections, every packet takes the general path.
+    for balanced in bench.held.services.values() {
+        bench.tables.set_passed_syn(&balanced.service, false).unwrap();
+    }
+    for client in (1000..1064).map(|port| format!("198.51.100.7:{port}")) {
+        let [opened, continued] = [SYN, ACK].map(|flags| bench.forward("guard_and_enter", &tcp(&client, FRONT, flags)));
+        assert!(opened.is_some() && opened == continued, "{opened:?} {continued:?}");
+    }
+    assert_eq!(bench.counts().iter().map(|counts| counts.packets).sum::<u64>(), 2 * 64);
+
+    let data = tcp(CLIENT, FRONT, ACK);
+    bench.apply(&[Exposed { from: vec!["203.0.113.0/24".parse().unwrap()], ..ports[0].clone() }]);
+    assert_eq!(bench.verdict("guard_and_enter", &data.bytes()).0, "dropped");
+    bench.apply(&ports);
+    assert!(bench.forward("guard_and_enter", &data).is_some());
+    assert_eq!(bench.forward("guard_and_enter", &tcp(CLIENT, "192.0.2.9:443", ACK)), None);
+    bench.apply(&[]);
+    assert_eq!(bench.forward("guard_and_enter", &data), None);
+}
+
+#[test]
+fn the_checksum_is_valid_if_the_new_address_has_the_same_sum_as_the_old() {
+    // 0x0201 + 0xc000 is the sum of both addresses.
+    let backend = Backend { address: "2.1.192.0:8080".parse().unwrap(), ..container(2, 1) };
+    let Some(mut bench) = bench_with(LOOPBACK, &[port(Protocol::Tcp, vec![backend], None)]) else { return };
+    let [source, _] = bench.forward("leave", &tcp("2.1.192.0:8080", CLIENT, ACK)).unwrap();
+    assert_eq!(source.to_string(), FRONT);
+}
+
+#[test]
 fn udp_flows_survive_scaling_until_they_are_idle_or_their_container_leaves() {
     let with = |backends: Vec<Backend>| [port(Protocol::Udp, backends, None)];
     let Some(mut bench) = bench_with(LOOPBACK, &with(vec![container(2, 1)])) else { return };

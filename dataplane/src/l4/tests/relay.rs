@@ -4,10 +4,12 @@ use std::fs;
 use std::process::Command;
 
 use expect_test::expect;
+use orca_ebpf::{Relay, relay};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use super::packet::{Packet, read, too_long};
 use super::{ACK, Bench, Protocol, SYN, bench_with, exposed_elsewhere, tcp};
+use crate::l4::tables::Raw;
 
 /// The ingress device of these tests.
 const DEVICE: u32 = 9;
@@ -113,6 +115,29 @@ fn both_ends_hear_that_their_packets_are_too_long() {
         the other node: redirected: 2001:db8::1 tells 2001:db8::8 of [2001:db8::8]:443 -> [2001:db8::1]:PORT
     "#]]
     .assert_eq(&text);
+}
+
+#[test]
+fn eviction_removes_both_directions_of_the_longest_idle_connection() {
+    let Some(mut bench) = bench() else { return };
+    let (node, other) = ("192.0.2.1:443", "192.0.2.8:443");
+    let connections = ["198.51.100.7:1234", "198.51.100.7:1235"].map(|client| {
+        let [here, _] = bench.forward("enter", &tcp(client, node, SYN)).unwrap();
+        bench.forward("enter", &tcp(other, &here.to_string(), SYN | ACK)).unwrap();
+        bench.forward("enter", &tcp(client, node, ACK)).unwrap();
+        [tcp(client, node, ACK), tcp(other, &here.to_string(), ACK)]
+    });
+    let are_relayed = |bench: &mut Bench, connection: usize| {
+        connections[connection].each_ref().map(|packet| bench.forward("enter", packet).is_some())
+    };
+    let relayed = &mut bench.tables.relayed;
+    for (ends, Raw(entry)) in relayed.iter().collect::<Result<Vec<_>, _>>().unwrap() {
+        relayed.insert(ends, Raw(Relay { seen: entry.seen.wrapping_sub(relay::IDLE), ..entry }), 0).unwrap();
+    }
+    bench.tables.evict_relayed(4).unwrap();
+    assert_eq!(are_relayed(&mut bench, 0), [true; 2]);
+    bench.tables.evict_relayed(3).unwrap();
+    assert_eq!([0, 1].map(|connection| are_relayed(&mut bench, connection)), [[true; 2], [false; 2]]);
 }
 
 #[test]
