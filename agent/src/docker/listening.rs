@@ -96,6 +96,16 @@ pub fn connections(table: &str) -> impl Iterator<Item = (SocketAddr, SocketAddr)
     })
 }
 
+/// The remote address and the inode of each socket in a TCP or UDP table that has a remote address.
+pub fn connected(table: &str) -> impl Iterator<Item = (SocketAddr, u64)> {
+    table.lines().skip(1).filter_map(|line| {
+        let mut words = line.split_ascii_whitespace();
+        let (remote, inode) = (socket(words.nth(2)?)?, words.nth(6)?.parse().ok()?);
+        // A socket that its process has closed has no inode.
+        (remote.port() != 0 && inode != 0).then_some((remote, inode))
+    })
+}
+
 /// The local addresses of the sockets in LISTEN in `/proc/net/tcp` or `/proc/net/tcp6`.
 pub fn listening(table: &str) -> impl Iterator<Item = SocketAddr> {
     table.lines().skip(1).filter_map(|line| {

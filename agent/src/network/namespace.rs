@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 
 /// A process and the inode of its network namespace. Either can be reused, but not both together.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Namespace {
     pub pid: u32,
     inode: u64,
@@ -20,5 +20,12 @@ impl Namespace {
     /// Whether the process still runs in this namespace.
     pub fn is_alive(self) -> bool {
         fs::metadata(format!("/proc/{}/ns/net", self.pid)).is_ok_and(|found| found.ino() == self.inode)
+    }
+
+    /// All processes in this namespace.
+    pub fn processes(self) -> impl Iterator<Item = u32> {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        pids.filter(move |&pid| Namespace { pid, ..self }.is_alive())
     }
 }

@@ -124,6 +124,11 @@ impl TunnelHandle {
         self.channels.routing.borrow().is_open
     }
 
+    /// Whether the probes of a peer pass.
+    pub(crate) fn reaches(&self, node: NodeId) -> bool {
+        self.channels.routing.borrow().reachable.contains(&node)
+    }
+
     pub(crate) fn attached(&self) -> watch::Receiver<AttachedContainers> {
         self.channels.attached.subscribe()
     }

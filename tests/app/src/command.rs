@@ -44,6 +44,13 @@ pub fn run(name: &str, arguments: &[String]) -> ExitCode {
         "fetch" => return fetch(arguments),
         "talk" => return talk(arguments),
         "reach" => reach::run(arguments),
+        "datagrams" => {
+            let [host] = arguments else { return ExitCode::from(2) };
+            if let Err(error) = reach::exchange_repeatedly(host) {
+                eprintln!("{host}: {error}");
+                return ExitCode::FAILURE;
+            }
+        }
         "resolver" => {
             let [address] = arguments else { return ExitCode::from(2) };
             if let Err(error) = resolver::serve(address) {
@@ -54,7 +61,7 @@ pub fn run(name: &str, arguments: &[String]) -> ExitCode {
         other => {
             sys::print(
                 format!(
-                    "no command `{other}`: echo, complain, cat, env, exit, quit, sleep, bytes, write, step, raise, spin, size, fetch, talk, reach, resolver\n"
+                    "no command `{other}`: echo, complain, cat, env, exit, quit, sleep, bytes, write, step, raise, spin, size, fetch, talk, reach, datagrams, resolver\n"
                 )
                 .as_bytes(),
             );

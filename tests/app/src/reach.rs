@@ -36,11 +36,23 @@ pub fn run(targets: &[String]) {
     });
 }
 
+/// `datagrams HOST:PORT`: connects one UDP socket and prints its peer. Then sends a datagram for each line on standard input,
+/// and prints the result as `reach` does.
+pub fn exchange_repeatedly(host: &str) -> io::Result<()> {
+    let socket = connect(host)?;
+    sys::print(format!("{}\n", socket.peer_addr()?).as_bytes());
+    for _ in io::stdin().lines() {
+        let line = exchange(&socket, SMALL_DATAGRAM).unwrap_or_else(|error| format!("unreachable: {error}"));
+        sys::print(format!("{line}\n").as_bytes());
+    }
+    Ok(())
+}
+
 fn reach(target: &str) -> io::Result<String> {
     match target.split_once(':') {
         Some(("tcp", host)) => request(host),
-        Some(("udp", host)) => exchange(host, SMALL_DATAGRAM),
-        Some(("large-udp", host)) => exchange(host, LARGE_DATAGRAM),
+        Some(("udp", host)) => exchange(&connect(host)?, SMALL_DATAGRAM),
+        Some(("large-udp", host)) => exchange(&connect(host)?, LARGE_DATAGRAM),
         _ => Err(io::Error::other("a target starts with tcp:, udp: or large-udp:")),
     }
 }
@@ -56,10 +68,14 @@ fn request(host: &str) -> io::Result<String> {
     Ok(body.trim().to_owned())
 }
 
-fn exchange(host: &str, length: usize) -> io::Result<String> {
+fn connect(host: &str) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     socket.connect(host)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
+    Ok(socket)
+}
+
+fn exchange(socket: &UdpSocket, length: usize) -> io::Result<String> {
     let mut buffer = vec![0; length];
     socket.send(&buffer)?;
     let received = socket.recv(&mut buffer)?;

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use orca_model::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT};
+use orca_test_bed::Part;
 
 use crate::support::{Cluster, Dialog, WAIT_TIMEOUT, request, wait_until};
 
@@ -101,6 +102,10 @@ pub fn run(machines: &Cluster) {
     log("restarts");
     scenario.check_blocked_port();
     log("a blocked port");
+    scenario.check_replaced_replica();
+    log("a replaced replica");
+    scenario.check_lost_node();
+    log("a lost node");
 }
 
 impl<'a> Scenario<'a> {
@@ -259,6 +264,27 @@ impl<'a> Scenario<'a> {
         self.wait_for_all_ports(Path::Tunnel);
         self.wait_for_proxy(Path::Tunnel);
         assert_eq!(idle.ask("/peer"), self.web.address.to_string());
+    }
+
+    /// A UDP client that connects only once follows its service to the next replica, and still uses the tunnel.
+    fn check_replaced_replica(&self) {
+        let command = ["/orca-test-app", "datagrams", "worker:9000"];
+        let mut socket = Dialog::start(self.machines, self.web.node, &self.web.container, &command);
+        assert!(socket.receive().starts_with("10.212."));
+        assert_eq!(socket.ask(""), format!("worker {}", self.web.address));
+        let project = OWN_PROJECT.replace("VERSION = \"worker\"", "VERSION = \"next\"");
+        self.machines.write(1, "/root/apps/services/it/service.toml", format!("project = \"it\"\n{project}"));
+        self.machines.orca(1, &["deploy", "-y", "-f", "/root/apps"]).succeeded();
+        let expected = format!("next {}", self.web.address);
+        wait_until("a response from the new replica", WAIT_TIMEOUT, || socket.ask("") == expected);
+    }
+
+    /// A request to a node that has lost power fails, instead of waiting until TCP gives up.
+    fn check_lost_node(&self) {
+        let mut connection = self.connect(&self.web, "db:8080");
+        self.machines.machine(self.db.node).kill(Part::Machine).unwrap();
+        let response = connection.ask("/peer");
+        assert!(response.starts_with("db:8080: "), "{response}");
     }
 
     fn connect(&self, caller: &Replica, host: &str) -> Dialog {

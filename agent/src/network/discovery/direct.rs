@@ -6,9 +6,11 @@
 //! receives the virtual address, which is stable for the lifetime of the service; other containers receive the addresses
 //! of local replicas.
 //!
-//! Before new tables are acknowledged, the connections of draining replicas are [counted](drain).
+//! Before new tables are acknowledged, the connections of draining replicas are [counted](drain). Sockets
+//! whose replica is gone are [repaired](stale) afterwards.
 
 mod drain;
+mod stale;
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -30,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use self::drain::{COUNT_INTERVAL, Drains};
+use self::stale::Destinations;
 use super::local_replicas::{self, Networks};
 use crate::docker::{Docker, NetworkMember, RunningContainer};
 use crate::network::callers::Caller;
@@ -95,6 +98,8 @@ impl Direct {
     ) -> Direct {
         let (requests, received) = mpsc::channel(64);
         let status = Arc::<RwLock<DirectStatus>>::default();
+        let (destinations, changes) = watch::channel(Destinations::default());
+        tasks.spawn(stale::run(changes));
         let follower = Follower {
             pins: switch.pins_of_containers(),
             was_off: switch.is_off(),
@@ -110,6 +115,7 @@ impl Direct {
             tables: Arc::default(),
             networks: Networks::new(),
             drains: Drains::default(),
+            destinations,
         };
         tasks.spawn(async move {
             left.run_until_cancelled(Box::pin(follower.run(received))).await;
@@ -180,6 +186,7 @@ struct Follower {
     /// The networks that have callers.
     networks: Networks,
     drains: Drains,
+    destinations: watch::Sender<Destinations>,
 }
 
 impl Follower {
@@ -267,6 +274,7 @@ impl Follower {
 
         let entries = local_replicas::services(&tables, &self.networks, overlay);
         let mut remote = local_replicas::remote(&tables, &entries);
+        let replicas = entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address.ip()).collect();
         if self.networks.is_empty() {
             self.remove().await;
         } else {
@@ -288,6 +296,21 @@ impl Follower {
             candidates.into_iter().map(|(candidate, _)| candidate).collect()
         };
         self.admit(new).await;
+        self.publish_destinations(replicas);
+    }
+
+    fn publish_destinations(&self, replicas: BTreeSet<Ipv4Addr>) {
+        let status = self.status.read().unwrap_or_else(PoisonError::into_inner);
+        let callers = status.callers.values().filter_map(|admission| match admission {
+            Admission::Admitted { namespace, .. } => Some(*namespace),
+            Admission::Failed { .. } => None,
+        });
+        let networks = self.networks.keys().copied().chain(self.tables.overlay.iter().map(|overlay| overlay.range));
+        // Without a tunnel, the blocks may be the addresses of other hosts.
+        let is_open = self.tunnel.is_open();
+        let lost = stale::lost_blocks(&self.tables, |node| !is_open || self.tunnel.reaches(node));
+        let (callers, networks) = (callers.collect(), networks.collect());
+        self.destinations.send_replace(Destinations { callers, networks, replicas, lost });
     }
 
     /// Loads the programs, if the kernel supports them.

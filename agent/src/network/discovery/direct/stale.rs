@@ -1,0 +1,213 @@
+//! Repairs the sockets of containers whose replica is gone. The connect hooks select a replica only once for each socket,
+//! and nothing is between the two containers to notice its loss.
+//!
+//! - A connected UDP socket is connected again to the address that the application requested, so that it follows the
+//!   service. Clients such as StatsD's connect once and would never see an error.
+//! - A TCP connection to a lost node is reset. It would otherwise hang for minutes, or indefinitely if it is idle.
+//!
+//! Both act on a duplicate of the application's descriptor, so they need no kernel option.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr};
+use std::os::fd::{OwnedFd, RawFd};
+use std::{fs, io};
+
+use ipnet::Ipv4Net;
+use orca_model::id::NodeId;
+use orca_model::route::{Reach, Tables};
+use orca_model::spec::Transport;
+use rustix::net::connect_unspec;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use socket2::Socket;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tracing::{debug, info};
+
+use crate::docker::listening::connected;
+use crate::network::namespace::Namespace;
+
+/// The containers to examine, and the state of their possible destinations.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Destinations {
+    pub callers: BTreeSet<Namespace>,
+    /// The networks that contain the addresses of replicas.
+    pub networks: Vec<Ipv4Net>,
+    /// The replicas that the connect hooks select.
+    pub replicas: BTreeSet<Ipv4Addr>,
+    /// See [`lost_blocks`].
+    pub lost: BTreeSet<Ipv4Net>,
+}
+
+impl Destinations {
+    /// Whether a socket may have become stale since `before`. The first callers are those of the previous process.
+    fn have_shrunk(&self, before: &Destinations) -> bool {
+        before.callers.is_empty() || !before.replicas.is_subset(&self.replicas) || !self.lost.is_subset(&before.lost)
+    }
+
+    fn is_stale(&self, transport: Transport, remote: IpAddr) -> bool {
+        let IpAddr::V4(remote) = remote.to_canonical() else { return false };
+        match transport {
+            Transport::Tcp => self.lost.iter().any(|block| block.contains(&remote)),
+            Transport::Udp => {
+                self.networks.iter().any(|network| network.contains(&remote)) && !self.replicas.contains(&remote)
+            }
+        }
+    }
+}
+
+/// The blocks of the nodes that fail their probes and also have no replica in the tables. One condition is not enough:
+/// connections outlast a blocked tunnel, and a node on which only Orca is down still responds to probes.
+pub fn lost_blocks(tables: &Tables, is_reached: impl Fn(NodeId) -> bool) -> BTreeSet<Ipv4Net> {
+    let backends = || tables.services.values().flat_map(|upstream| &upstream.backends);
+    let is_lost = |node: NodeId| !is_reached(node) && !backends().any(|backend| backend.reach == Reach::Via(node));
+    let peers = tables.overlay.iter().flat_map(|overlay| &overlay.peers);
+    peers.filter(|(node, _)| is_lost(**node)).map(|(_, peer)| peer.block).collect()
+}
+
+/// Repairs sockets after each change, until the sender is dropped.
+pub async fn run(mut changes: watch::Receiver<Destinations>) {
+    let mut before = Destinations::default();
+    while changes.changed().await.is_ok() {
+        let current = changes.borrow_and_update().clone();
+        if current.have_shrunk(&before) {
+            let destinations = current.clone();
+            if let Err(error) = spawn_blocking(move || repair_all(&destinations)).await {
+                debug!(%error, "cannot examine the sockets of containers");
+            }
+        }
+        before = current;
+    }
+}
+
+fn repair_all(destinations: &Destinations) {
+    let tables = [("udp", Transport::Udp), ("udp6", Transport::Udp), ("tcp", Transport::Tcp), ("tcp6", Transport::Tcp)];
+    // Reading a TCP table walks the connections of the whole machine.
+    let tables = &tables[..if destinations.lost.is_empty() { 2 } else { 4 }];
+    for caller in destinations.callers.iter().filter(|caller| caller.is_alive()) {
+        let mut stale = BTreeMap::new();
+        for &(table, transport) in tables {
+            let text = fs::read_to_string(format!("/proc/{}/net/{table}", caller.pid)).unwrap_or_default();
+            let sockets = connected(&text).filter(|(remote, _)| destinations.is_stale(transport, remote.ip()));
+            stale.extend(sockets.map(|(remote, inode)| (inode, (transport, remote))));
+        }
+        if !stale.is_empty() {
+            repair_container(*caller, stale);
+        }
+    }
+}
+
+/// `stale` has the sockets by their inodes.
+fn repair_container(caller: Namespace, mut stale: BTreeMap<u64, (Transport, SocketAddr)>) {
+    let mut resets = 0;
+    for (pid, descriptor, inode) in caller.processes().flat_map(sockets_of) {
+        let Some((transport, remote)) = stale.remove(&inode) else { continue };
+        let repaired = duplicate(pid, descriptor, inode).map(Socket::from).and_then(|socket| match transport {
+            // The hooks report the requested address, and then select a replica for it.
+            Transport::Udp => socket.connect(&socket.peer_addr()?),
+            // Some kernels refuse the reset while a thread waits on the socket.
+            Transport::Tcp => connect_unspec(&socket).or_else(|_| socket.shutdown(Shutdown::Both)),
+        });
+        match repaired {
+            Ok(()) => resets += usize::from(transport == Transport::Tcp),
+            Err(error) => debug!(pid, %remote, %error, "cannot repair a socket whose replica is gone"),
+        }
+    }
+    if resets > 0 {
+        info!(pid = caller.pid, count = resets, "reset a container's connections to an unreachable node");
+    }
+}
+
+/// The process, the descriptor and the inode of each socket that a process has open.
+fn sockets_of(pid: u32) -> impl Iterator<Item = (u32, RawFd, u64)> {
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().filter_map(move |entry| {
+        let target = fs::read_link(entry.path()).ok()?;
+        let inode = target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()?;
+        Some((pid, entry.file_name().to_str()?.parse().ok()?, inode))
+    })
+}
+
+/// Fails if the descriptor has been reused for another file.
+fn duplicate(pid: u32, descriptor: RawFd, inode: u64) -> io::Result<OwnedFd> {
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
+    let file = pidfd_getfd(pidfd_open(pid, PidfdFlags::empty())?, descriptor, PidfdGetfdFlags::empty())?;
+    if rustix::fs::fstat(&file)?.st_ino == inode { Ok(file) } else { Err(io::ErrorKind::NotFound.into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::{TcpListener, TcpStream};
+    use std::sync::Arc;
+
+    use orca_model::network::overlay::{CONTAINER_CIDR, Overlay, TunnelKind, TunnelPeer};
+    use orca_model::route::Endpoint;
+
+    use super::*;
+    use crate::testing::upstream;
+
+    fn block(second: u8) -> Ipv4Net {
+        Ipv4Net::new(Ipv4Addr::new(10, second, 0, 0), 16).unwrap()
+    }
+
+    #[test]
+    fn a_node_is_lost_only_without_probes_and_without_replicas() {
+        let peer = |node: u8| (NodeId(node.into()), TunnelPeer { block: block(224 + node), key: None });
+        let overlay = Overlay {
+            kind: TunnelKind::Vxlan,
+            port: 6885,
+            vni: 1,
+            range: CONTAINER_CIDR,
+            block: block(224),
+            projects: BTreeMap::new(),
+            peers: [1, 2, 3].map(peer).into(),
+        };
+        let services = [("shop/db".parse().unwrap(), upstream(Endpoint::default(), &[Reach::Via(NodeId(1))]))].into();
+        let tables = Tables { overlay: Some(Arc::new(overlay)), services, ..Tables::default() };
+        assert_eq!(lost_blocks(&tables, |node| node == NodeId(2)), [block(227)].into());
+    }
+
+    #[test]
+    fn udp_follows_the_replicas_and_tcp_only_the_nodes() {
+        let replicas = [Ipv4Addr::new(10, 225, 1, 2)].into();
+        let (networks, lost) = (vec![CONTAINER_CIDR], [block(226)].into());
+        let destinations = Destinations { networks, replicas, lost, ..Destinations::default() };
+        let is_stale = |remote: &str| {
+            [Transport::Udp, Transport::Tcp].map(|transport| destinations.is_stale(transport, remote.parse().unwrap()))
+        };
+        assert_eq!(is_stale("10.225.1.2"), [false, false]);
+        // A draining replica keeps its TCP connections.
+        assert_eq!(is_stale("10.225.1.3"), [true, false]);
+        assert_eq!(is_stale("::ffff:10.226.1.2"), [true, true]);
+        assert_eq!(is_stale("192.0.2.1"), [false, false]);
+    }
+
+    #[test]
+    fn sockets_are_examined_only_when_a_destination_is_lost() {
+        let callers = [Namespace::open(std::process::id()).unwrap().0].into();
+        let replicas = [Ipv4Addr::new(10, 225, 1, 2)].into();
+        let before = Destinations { callers, replicas, ..Destinations::default() };
+        assert!(before.have_shrunk(&Destinations::default()));
+        let mut grown = before.clone();
+        grown.replicas.insert(Ipv4Addr::new(10, 225, 1, 3));
+        assert!(!grown.have_shrunk(&before) && before.have_shrunk(&grown));
+        let lost = Destinations { lost: [block(226)].into(), ..before.clone() };
+        assert!(lost.have_shrunk(&before) && !before.have_shrunk(&lost));
+    }
+
+    #[test]
+    fn a_connection_to_a_lost_node_is_reset_and_others_are_kept() {
+        // No other test uses these loopback addresses.
+        let connect = |address: &str| {
+            let listener = TcpListener::bind((address, 0)).unwrap();
+            (TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0)
+        };
+        let ((mut lost, _silent), (mut kept, mut peer)) = (connect("127.226.0.2"), connect("127.225.0.2"));
+        let callers = [Namespace::open(std::process::id()).unwrap().0].into();
+        let blocks = ["127.226.0.0/16".parse().unwrap()].into();
+        repair_all(&Destinations { callers, lost: blocks, ..Destinations::default() });
+        lost.set_nonblocking(true).unwrap();
+        assert_eq!(lost.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        peer.write_all(b"x").unwrap();
+        assert_eq!(kept.read(&mut [0]).unwrap(), 1);
+    }
+}
