@@ -1,5 +1,5 @@
 //! The eBPF computations for exposed ports that also run in userspace: ring slot assignment and per-source limits.
-//! `cargo bench -p orca-bench --bench l4`; `bench/l4.sh` measures the kernel itself.
+//! `cargo bench -p orca-bench --bench l4`; `bench/network` measures the kernel itself.
 
 use std::cell::RefCell;
 use std::hint::black_box;

@@ -24,6 +24,12 @@ pub mod measured {
     pub use crate::proxy::routing::route::{Routes, host_name};
 }
 
+/// Internals that are exported only for the fuzz targets.
+#[doc(hidden)]
+pub mod fuzzed {
+    pub use crate::proxy::protocol::framing::{Framing, HeadLimits};
+}
+
 use std::time::SystemTime;
 
 use orca_model::time::Timestamp;

@@ -9,13 +9,12 @@ use crate::cargo::run;
 use crate::{docker, tidy};
 
 /// Scripts that predate these checks.
-const EXEMPT: [&str; 13] = [
+const EXEMPT: [&str; 12] = [
     "bench/backup.sh",
     "bench/direct.sh",
     "bench/figures.sh",
     "bench/forward.sh",
     "bench/kitchen.sh",
-    "bench/l4.sh",
     "bench/mesh.sh",
     "bench/module.sh",
     "bench/proxy.sh",
