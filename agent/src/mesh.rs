@@ -241,6 +241,10 @@ impl MeshConnector for Mesh {
     fn lease(&self, node: NodeId) -> Option<Lease> {
         self.shared.neighbour(node).map(|neighbour| neighbour.lease())
     }
+
+    fn runtime(&self) -> Option<tokio::runtime::Handle> {
+        self.shared.open().map(|open| open.runtime.clone())
+    }
 }
 
 impl Shared {

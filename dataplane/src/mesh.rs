@@ -9,6 +9,7 @@ use std::{fmt, io};
 
 use orca_model::id::{NodeId, ReplicaId};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::runtime::Handle;
 
 /// The error of [`MeshConnector::connect`] while the other node restarts. Nothing was sent, and waiting helps.
 pub const RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
@@ -53,6 +54,11 @@ pub trait MeshConnector: fmt::Debug + Send + Sync + 'static {
 
     /// The lease for the next connection to this node. Without one, a connection can always be reused.
     fn lease(&self, _node: NodeId) -> Option<Lease> {
+        None
+    }
+
+    /// The runtime that drives the connections. A task on it reads and writes them without waking another thread.
+    fn runtime(&self) -> Option<Handle> {
         None
     }
 }

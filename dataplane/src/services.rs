@@ -19,6 +19,7 @@ use orca_model::report::traffic::Traffic;
 use orca_model::route::Tables;
 use orca_model::spec::Protocol;
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use tokio::sync::mpsc::WeakUnboundedSender;
@@ -434,6 +435,11 @@ impl SelectedReplica {
             }
             Target::Module => Err(io::ErrorKind::Unsupported.into()),
         }
+    }
+
+    /// The runtime of the mesh, if the replica is reached only through the mesh.
+    pub fn mesh_runtime(&self) -> Option<Handle> {
+        self.services.neighbours.upgrade().filter(|_| matches!(self.target, Target::Via(_)))?.runtime()
     }
 
     /// Connects through the tunnel if possible, and otherwise through the mesh.

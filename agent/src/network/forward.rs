@@ -36,8 +36,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::{debug, warn};
 
 pub use self::limit::PortLimiter;
@@ -204,7 +204,9 @@ impl Forwarder {
         };
         let ended = match way {
             NextHop::Connected(replica, _passage) => carry(caller, replica, &header, limits).await,
-            NextHop::There(replica, _passage) => carry_elsewhere(caller, replica, &header, limits).await,
+            NextHop::There(replica, passage) => {
+                carry_elsewhere(caller, replica, header, limits, passage.mesh_runtime()).await
+            }
             NextHop::Module => module::serve(caller, led.service.clone(), self.services).await,
             // An unconnected next hop is used only for datagrams.
             NextHop::Here(..) => return reset(&caller),
@@ -416,19 +418,57 @@ async fn carry(
     ended.map(|_| ())
 }
 
+/// Copies on `runtime`, if the replica's stream has one. On another, each message would wake a second thread.
 async fn carry_elsewhere(
-    mut caller: TcpStream,
+    caller: TcpStream,
     mut replica: Box<dyn Duplex>,
-    first: &[u8],
+    first: Vec<u8>,
     limits: Option<ClientLimits>,
+    runtime: Option<Handle>,
 ) -> io::Result<()> {
     prepare(&caller);
-    replica.write_all(first).await?;
-    let ended = copy(&mut caller, &mut replica, limits).await;
-    if ended.is_err() {
-        reset(&caller);
+    let stream = match &runtime {
+        Some(runtime) => move_to(runtime, caller)?,
+        None => caller,
+    };
+    let mut caller = ResetUnlessComplete { stream, is_complete: false };
+    let copying = async move {
+        replica.write_all(&first).await?;
+        copy(&mut caller.stream, &mut replica, limits).await?;
+        caller.complete();
+        io::Result::Ok(())
+    };
+    match runtime {
+        Some(runtime) => AbortOnDropHandle::new(runtime.spawn(copying)).await?,
+        None => copying.await,
     }
-    ended.map(|_| ())
+}
+
+/// Registers the stream with another runtime's I/O driver.
+fn move_to(runtime: &Handle, stream: TcpStream) -> io::Result<TcpStream> {
+    let stream = stream.into_std()?;
+    let _entered = runtime.enter();
+    TcpStream::from_std(stream)
+}
+
+/// Resets a caller whose task fails or is dropped with its runtime, so that a partial response does not appear complete.
+struct ResetUnlessComplete {
+    stream: TcpStream,
+    is_complete: bool,
+}
+
+impl ResetUnlessComplete {
+    fn complete(&mut self) {
+        self.is_complete = true;
+    }
+}
+
+impl Drop for ResetUnlessComplete {
+    fn drop(&mut self) {
+        if !self.is_complete {
+            reset(&self.stream);
+        }
+    }
 }
 
 /// Copies both directions until they are closed, within the caller's packet limit.

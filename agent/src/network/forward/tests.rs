@@ -54,6 +54,28 @@ async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_lat
 }
 
 #[tokio::test]
+async fn a_connection_is_copied_on_the_mesh_runtime_and_reset_when_that_stops() {
+    use tokio::io::AsyncReadExt as _;
+
+    let mesh = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let (caller, _) = listener.accept().await.unwrap();
+    let (near, mut replica) = tokio::io::duplex(64);
+    let runtime = Some(mesh.handle().clone());
+    let carrying = tokio::spawn(carry_elsewhere(caller, Box::new(near), b"<".to_vec(), None, runtime));
+
+    client.write_all(b">").await.unwrap();
+    let mut received = [0; 2];
+    replica.read_exact(&mut received).await.unwrap();
+    assert_eq!(&received, b"<>");
+
+    mesh.shutdown_background();
+    assert!(carrying.await.unwrap().is_err());
+    assert_eq!(client.read(&mut received).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
 async fn a_connection_without_a_replica_is_counted() {
     let config = Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Config::default() };
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
