@@ -29,6 +29,8 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!("../../dataplane/src/l4/kerne
 /// Runs in one measurement; a relayed packet loses a hop in each.
 const REPEAT: u32 = 250;
 const ROUNDS: usize = 300;
+const WARM_UPS: u32 = 4;
+const CHANGES: usize = 40;
 const SERVICES: u16 = 500;
 /// The external device, and its hardware address.
 const DEVICE: u32 = 9;
@@ -200,6 +202,11 @@ fn print_overheads(programs: &mut Ebpf, cases: &[Case]) -> Result<()> {
     let mut times = vec![Vec::new(); cases.len()];
     for _ in 0..ROUNDS {
         for (case, times) in cases.iter().zip(&mut times) {
+            // The other cases have evicted this one from the processor's caches. For XDP a warm-up is of no use, because the
+            // kernel sleeps at the start of each measurement.
+            for _ in 0..if case.is_xdp() { 0 } else { WARM_UPS } {
+                case.run(programs)?;
+            }
             times.push((case.run(programs)? / REPEAT).as_nanos() as i64);
         }
     }
@@ -236,20 +243,21 @@ fn measure_changes(criterion: &mut Criterion, pins: &Path) -> Result<()> {
     }
     println!("maps and programs at {SERVICES} services: {:.1} MiB", kernel_memory()? as f64 / f64::from(1_u32 << 20));
 
+    let mut change = || {
+        settle(&mut kernel).expect("the maps exist");
+        ports[0].backends[1].draining ^= true;
+        let start = Instant::now();
+        kernel.apply(&ports, &nodes).expect("it was applied before");
+        start.elapsed()
+    };
+    let mut times: Vec<_> = (0..CHANGES).map(|_| change()).collect();
+    times.sort_unstable();
+    println!("one changed service: best {:.1?}, median {:.1?} of {CHANGES}", times[0], times[CHANGES / 2]);
+
     let mut group = criterion.benchmark_group("apply");
     group.sample_size(10);
     group.bench_function(format!("one changed service of {SERVICES}"), |bencher| {
-        bencher.iter_custom(|rounds| {
-            let mut total = Duration::ZERO;
-            for _ in 0..rounds {
-                settle(&mut kernel).expect("the maps exist");
-                ports[0].backends[1].draining ^= true;
-                let start = Instant::now();
-                kernel.apply(&ports, &nodes).expect("it was applied before");
-                total += start.elapsed();
-            }
-            total
-        });
+        bencher.iter_custom(|rounds| (0..rounds).map(|_| change()).sum());
     });
     group.finish();
     Ok(())
