@@ -3,12 +3,13 @@
 //! `cargo xtask long fuzz` builds this crate as a static library with coverage instrumentation, and links it with the
 //! system's libFuzzer. The normal test suite runs each target on its seeds and on fixed mutations of them.
 
-// The packet parser imports `aya_ebpf::bindings` and `crate::tables`.
+// The packet parser imports `aya_ebpf::bindings`, `aya_ebpf::programs` and `crate::tables`.
 extern crate self as aya_ebpf;
 
 mod bindings;
 mod http_framing;
 mod packet;
+mod programs;
 #[cfg(test)]
 mod seeds;
 mod tables;

@@ -45,6 +45,10 @@ fn parse(frame: &[u8], padding: u8) -> Option<(Packet, bool)> {
     buffer.0[FRAME_START..][..frame.len()].copy_from_slice(frame);
     let start = buffer.0.as_ptr().expose_provenance() + FRAME_START;
     let raw = Raw { start, end: start + frame.len(), device: 1 };
+    if let Some(steady) = raw.parse_steady() {
+        let general = raw.parse(Family::V4).map(|(packet, _)| packet);
+        assert_eq!(general, Some(Packet { tcp: raw.steady_tcp(), ..steady }), "both parsers must agree");
+    }
     let family = match raw.ether_type() {
         IPV4 => Family::V4,
         IPV6 => Family::V6,
