@@ -207,7 +207,7 @@ impl Tunnel {
         // A new device is still down, so no packet passes it unchecked.
         tunnel.attach_programs().map_err(failed("attach the eBPF programs of"))?;
         device::start(device, &tunnel.config)?;
-        routes::reserve(tunnel.config.range).map_err(failed("add the routes of"))?;
+        routes::reserve_own(&tunnel.config).map_err(failed("add the routes of"))?;
         Ok(tunnel)
     }
 
@@ -271,7 +271,7 @@ impl Tunnel {
     /// Removes the device, the routes and the programs. The device of another node on this machine stays.
     pub fn remove(pins: &Path) -> io::Result<()> {
         let link = Link::by_name(DEVICE)?;
-        // The unreachable route can outlive the device.
+        // The unreachable routes can outlive the device.
         if link.as_ref().map_or_else(|| pins.exists(), |link| link.owner() == Some(pins)) {
             link.map_or(Ok(()), Link::delete)?;
             routes::release()?;

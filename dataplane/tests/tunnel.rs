@@ -190,11 +190,13 @@ fn connections_and_probes_survive_closing_and_reopening() {
 }
 
 #[test]
-fn a_block_without_a_peer_does_not_take_the_default_route() {
+fn the_block_of_a_former_peer_is_unreachable_and_unused_blocks_are_not() {
     let Some(Cluster { mut tunnels, nodes, .. }) = Cluster::new() else { return };
     let [node, other] = &nodes;
     node.host.inside(|| tunnels[0].set_peers(&[Peer { key: None, ..peer(1) }])).unwrap();
     assert_eq!(node.probe(other).unwrap_err().kind(), ErrorKind::HostUnreachable);
+    let reserved = node.host.output("ip route show type unreachable");
+    assert_eq!(reserved.lines().map(|route| route.contains("/16 ")).collect::<Vec<_>>(), [true; 2], "{reserved}");
 
     node.host.inside(|| Tunnel::remove(&node.pins)).unwrap();
     let left = node.host.output("ip route") + &node.host.output("ip link");

@@ -228,10 +228,15 @@ pub fn from_container<'a>(
     if is_on_bridge || !settings.contains(destination) || destination == node_address(settings.block) {
         return Verdict::Pass;
     }
+    let is_local = block(destination) == settings.block;
+    // Other hosts may have addresses in the unused blocks. The host has no route to the block of a former peer.
+    if !is_local && environment.peer(block(destination)).is_none() {
+        return Verdict::Pass;
+    }
     if !packet.is_within_project() && !is_node(destination) {
         expect_replies(environment, packet);
     }
-    if block(destination) == settings.block { to_container(environment, packet) } else { Verdict::Tunnel }
+    if is_local { to_container(environment, packet) } else { Verdict::Tunnel }
 }
 
 /// Returns the peer to which the tunnel device may send a packet. `ingress` is the device on which the packet arrived, or 0 if

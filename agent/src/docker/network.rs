@@ -179,7 +179,7 @@ impl Docker {
     fn usable_subnet(&self, project: &Label) -> Option<Ipv4Net> {
         let overlay = self.inner.network_settings.borrow().overlay.clone()?;
         let peers = self.inner.network_settings.borrow().peers.clone();
-        let hides_address = routes::hidden_address(overlay.range, peers).is_some();
+        let hides_address = routes::hidden_address(&overlay, peers).is_some();
         overlay.subnet(project).filter(|_| !hides_address && routes::overlapping(overlay.range).is_none())
     }
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 use orca_dataplane::tunnel;
-use orca_model::network::overlay::overlaps;
+use orca_model::network::overlay::{Overlay, overlaps};
 use orca_model::report::network::HostRoute;
 
 use super::resolv_conf;
@@ -42,11 +42,16 @@ pub fn overlapping(range: Ipv4Net) -> Option<HostRoute> {
     foreign().into_iter().find(|route| overlaps(route.network, range))
 }
 
-/// The first of these nodes, or of the host's DNS servers, that the use of this range for containers would make
-/// unreachable. It may have no other route than the default one.
-pub fn hidden_address(range: Ipv4Net, nodes: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
-    let mut addresses = nodes.into_iter().chain(resolv_conf::Config::of_containers().servers);
-    addresses.find(|address| matches!(address.to_canonical(), IpAddr::V4(ip) if range.contains(&ip)))
+/// The first of these nodes, or of the host's DNS servers, that the blocks of the overlay would make unreachable. It may
+/// have no other route than the default one.
+pub fn hidden_address(overlay: &Overlay, nodes: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
+    let blocks: Vec<Ipv4Net> = overlay.peers.values().map(|peer| peer.block).chain([overlay.block]).collect();
+    first_in(&blocks, nodes.into_iter().chain(resolv_conf::Config::of_containers().servers))
+}
+
+fn first_in(blocks: &[Ipv4Net], addresses: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
+    let is_in_block = |ip: Ipv4Addr| blocks.iter().any(|block| block.contains(&ip));
+    addresses.into_iter().find(|address| matches!(address.to_canonical(), IpAddr::V4(ip) if is_in_block(ip)))
 }
 
 fn foreign_in(text: &str) -> Vec<HostRoute> {
@@ -96,11 +101,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_inside_the_range_is_found_without_a_route() {
-        let range: Ipv4Net = "198.51.100.0/24".parse().unwrap();
+    fn a_node_inside_a_block_is_found_without_a_route() {
+        let blocks = ["198.51.100.0/24".parse().unwrap()];
         let [outside, inside] = ["192.0.2.1", "::ffff:198.51.100.7"].map(|text| text.parse::<IpAddr>().unwrap());
-        assert_eq!(hidden_address(range, [outside, inside]), Some(inside));
-        assert_eq!(hidden_address(range, [outside]), None);
+        assert_eq!(first_in(&blocks, [outside, inside]), Some(inside));
+        assert_eq!(first_in(&blocks, [outside]), None);
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The host's routes to the containers of other nodes.
 //!
-//! Each peer's block is routed to the tunnel device. The rest of the range is unreachable, by a route that does not depend on
-//! the device. Without it, packets would follow the default route unencrypted while a peer or the device is missing.
+//! Each peer's block is routed to the tunnel device. It also has an unreachable route, which outlasts the peer and the device.
+//! Without that, packets would follow the default route unencrypted while either is missing. Blocks that no node has used are
+//! left alone, because other hosts may have addresses in them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,18 +18,23 @@ use crate::netlink;
 
 /// Identifies the tunnel's routes. It is not assigned in iproute2's `rt_protos`.
 const ROUTE_PROTOCOL: u8 = 85;
-/// The metric of the unreachable route. It is high, so that the route replaces no other route for the same range.
+/// The metric of the unreachable route. It is high, so that the route replaces no other route for the same block.
 const UNREACHABLE_METRIC: u32 = 6_885_000;
 
-/// Makes the range unreachable, except for more specific routes.
-pub fn reserve(range: Ipv4Net) -> io::Result<()> {
-    let mut route = message(range, RouteType::Unreachable);
-    route.attributes.push(RouteAttribute::Priority(UNREACHABLE_METRIC));
-    netlink::execute(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)?;
-    retain(RouteType::Unreachable, |network| network == range.trunc())
+/// Reserves this node's block, and releases the blocks of an earlier range.
+pub fn reserve_own(config: &Config) -> io::Result<()> {
+    reserve(config.block)?;
+    retain(RouteType::Unreachable, |network| config.is_block(network))
 }
 
-/// Removes the unreachable route. The others are removed with the device.
+/// Makes a block unreachable, unless another route applies.
+fn reserve(block: Ipv4Net) -> io::Result<()> {
+    let mut route = message(block, RouteType::Unreachable);
+    route.attributes.push(RouteAttribute::Priority(UNREACHABLE_METRIC));
+    netlink::execute(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)
+}
+
+/// Removes the unreachable routes. The others are removed with the device.
 pub fn release() -> io::Result<()> {
     retain(RouteType::Unreachable, |_| false)
 }
@@ -36,6 +42,7 @@ pub fn release() -> io::Result<()> {
 /// Routes exactly these blocks to the device.
 pub fn set_blocks(device: u32, config: &Config, blocks: &BTreeSet<Ipv4Net>) -> io::Result<()> {
     for block in blocks {
+        reserve(*block)?;
         let mut route = message(*block, RouteType::Unicast);
         route.header.scope = RouteScope::Link;
         route

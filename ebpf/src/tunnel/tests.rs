@@ -109,6 +109,7 @@ fn a_container_is_routed_by_destination_and_only_with_its_own_address() {
         (WEB, (address(0, 1, 3), 80), Verdict::Pass),
         (WEB, (NODE, 80), Verdict::Pass),
         (WEB, (REMOTE_WEB, 80), Verdict::Tunnel),
+        (WEB, (address(31, 255, 53), 53), Verdict::Pass),
         (WEB, (DATABASE, INTERNAL_PORT), Verdict::Deliver(&DATABASE_VETH)),
         (WEB, (DATABASE, 80), Verdict::Drop),
         (WEB, (address(0, 3, 2), 80), Verdict::Drop),

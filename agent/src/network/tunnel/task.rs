@@ -283,7 +283,7 @@ impl TunnelTask {
         }
         let (port, vni, range, block) = (overlay.port, overlay.vni, overlay.range, overlay.block);
         let nodes = desired.addresses.values().copied().chain(self.peers.eligible.values().map(|peer| peer.underlay));
-        if let Some(address) = routes::hidden_address(range, nodes) {
+        if let Some(address) = routes::hidden_address(&overlay, nodes) {
             return Err(format!(
                 "`container_cidr` {range} contains {address}, the address of a node or DNS server; set another range \
                  under [network] in cluster.toml"
@@ -449,8 +449,8 @@ impl TunnelTask {
             eligible.iter().map(|(node, peer)| (*node, path(node, peer))).chain(excluded).collect();
         self.channels.report.send_modify(|report| {
             for (node, path) in &paths {
-                if eligible.contains_key(node) && report.peers.get(node) != Some(path) {
-                    info!(%node, kind = ?path.kind, reason = path.reason.as_deref(), "the path to a peer has changed");
+                if let Some(peer) = eligible.get(node).filter(|_| report.peers.get(node) != Some(path)) {
+                    info!(address = %peer.underlay, kind = ?path.kind, reason = path.reason.as_deref(), "the path to a peer has changed");
                 }
             }
             report.peers = paths;
