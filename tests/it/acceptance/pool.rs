@@ -17,12 +17,14 @@ const ORDERS_PER_CRASH: u64 = 2_000_000;
 pub(super) type Backends = BTreeMap<u32, Ipv4Addr>;
 
 impl Shop {
-    /// Waits until every replica of the application has a direct connection to the database.
+    /// The direct connections to the database, once every replica of the application has one.
     pub(super) fn pooled_connections(&self) -> Backends {
         let connected = || {
-            let backends = self.backends();
-            // A connection that Orca's process forwards comes from the network's gateway.
-            let clients: BTreeSet<_> = backends.values().copied().filter(|client| client.octets()[3] != 1).collect();
+            let mut backends = self.backends();
+            // Connections that were opened while the database was replaced have waited in Orca's process, which still
+            // forwards them. They come from an address of a node.
+            backends.retain(|_, client| client.octets()[3] != 1);
+            let clients: BTreeSet<_> = backends.values().collect();
             (clients.len() == NODES.len()).then_some(backends)
         };
         wait_for("a direct database connection from every replica", WAIT_TIMEOUT, connected).0
