@@ -294,7 +294,7 @@ impl Source {
         }
         let caller = caller(&self.id, &self.hook, Some(&commit));
         let deployed = match self.mirror.check_out(&commit, &self.hook.repo).await {
-            Ok(tree) => self.deploy(core, &caller, tree).await,
+            Ok(tree) => Box::pin(self.deploy(core, &caller, tree)).await,
             Err(error @ GitError::TooLarge) => Err(chain(&error)),
             Err(error) => return Err(error),
         };
