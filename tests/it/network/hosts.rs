@@ -56,7 +56,6 @@ fn the_tunnel_works_behind_ufw_with_the_suggested_rules() {
         machines.run(node, &["sh", "-ec", &rules.join("\n")]).succeeded();
     }
     scenario::run(&machines);
-    for node in [1, 2] {
-        assert_eq!(missing_rules(node), Vec::<String>::new(), "on n{node}");
-    }
+    // The scenario leaves the second machine switched off.
+    assert_eq!(missing_rules(1), Vec::<String>::new());
 }

@@ -18,7 +18,7 @@ const WAITED: Duration = Duration::from_millis(300);
 fn musl_and_go_resolve_services_during_restarts_and_slow_external_names() {
     let machine = Cluster::machines(1, Init::Systemd);
     machine.load_images(&[IMAGE]);
-    // A query that falls back to this resolver is told that the service does not exist.
+    // A query that falls back to this resolver receives NXDOMAIN.
     let address = machine.machine(1).address();
     let resolver = format!("docker run --detach --network host orca-test/app:1 resolver {address}:53");
     machine.run(1, &["sh", "-c", &resolver]).succeeded();
