@@ -41,6 +41,8 @@ name = "worker"
 image = "orca-test/app:1"
 aliases = ["queue"]
 env = { VERSION = "worker", EXTRA_PORT = "9000" }
+# Idle UDP flows in the mesh would otherwise delay its replacement.
+deploy.drain_timeout_secs = 2
 placement.node = "n2"
 "#;
 
