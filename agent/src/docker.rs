@@ -22,6 +22,7 @@ mod network;
 mod pause;
 mod process;
 mod pull;
+mod raw;
 mod reference;
 mod running;
 pub(crate) mod secrets;

@@ -179,6 +179,9 @@ fn check_registry(cluster: &Cluster) {
     cluster.deploy(1, &service("api", &format!("{address}/api:main"), "replicas = 2")).succeeded();
     let [first, second] = running(cluster, "api");
     assert!(first.len() == 1 && first == second, "one revision runs {first:?} and {second:?}");
+    // n2 had the base layers in another compression, so it reads the image's command from a temporary container.
+    let temporary = cluster.run(2, &["docker", "ps", "--all", "--quiet", "--filter", "label=orca.inspection"]);
+    assert_eq!(temporary.succeeded().stdout.trim(), "");
 
     let image = format!("{address}/api:11");
     let pinned = NODES.map(|node| service(&format!("on-n{node}"), &image, &format!("placement.node = \"n{node}\"")));

@@ -5,17 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bollard::query_parameters::PruneBuildOptionsBuilder;
-use bytes::Bytes;
-use http::{Request, header};
-use http_body_util::{BodyExt as _, Empty};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use orca_model::report::replica::Cause;
 use orca_model::time::Timestamp;
-use orca_wire::cause::chain;
 use serde_json::Value;
-use tokio::net::UnixStream;
-use tokio::time::timeout;
 
 use super::image::content_id;
 use super::{Docker, timestamp, words};
@@ -47,22 +39,8 @@ impl Docker {
 
     /// bollard's model of this response lacks the field that engines before version 29 use.
     pub async fn build_cache(&self) -> Result<Vec<CacheRecord>, String> {
-        let request = async {
-            let stream = UnixStream::connect(self.socket()).await.map_err(|error| chain(&error))?;
-            let (mut sender, connection) =
-                http1::handshake(TokioIo::new(stream)).await.map_err(|error| chain(&error))?;
-            // The task exits when the sender is dropped.
-            tokio::spawn(connection);
-            let request = Request::get("/system/df?type=build-cache&verbose=true").header(header::HOST, "docker");
-            let request = request.body(Empty::<Bytes>::new()).expect("the parts of the request are valid");
-            let response = sender.send_request(request).await.map_err(|error| chain(&error))?;
-            if !response.status().is_success() {
-                return Err(format!("the engine responded with {}", response.status()));
-            }
-            let body = response.into_body().collect().await.map_err(|error| chain(&error))?.to_bytes();
-            serde_json::from_slice::<Value>(&body).map_err(|error| chain(&error))
-        };
-        let usage = timeout(CACHE_WAIT_MAX, request).await.map_err(|_| "the engine did not respond".to_owned())??;
+        let usage = self.get_json("/system/df?type=build-cache&verbose=true", CACHE_WAIT_MAX).await;
+        let usage = usage.map_err(|error| words(&self.cause(error)))?;
         let records = usage["BuildCache"].as_array().or_else(|| usage["BuildCacheUsage"]["Items"].as_array());
         Ok(records.into_iter().flatten().filter_map(cache_record).collect())
     }

@@ -132,18 +132,11 @@ impl Docker {
 
     /// Whether the container's command is the image's own init process.
     async fn brings_init(&self, container: &Container, image: &str) -> Result<bool, Cause> {
-        let inspected = match self.client()?.inspect_image(image).await {
-            Ok(inspected) => inspected,
-            Err(error) if error::status(&error) == Some(404) => return Err(image_missing(container)),
-            Err(error) => return Err(self.cause(error)),
+        let command_line = match &container.options.entrypoint {
+            Some(entrypoint) => [entrypoint.as_slice(), container.command.as_slice()].concat(),
+            None => self.command_line(image, &container.command).await?.ok_or_else(|| image_missing(container))?,
         };
-        let config = inspected.config.unwrap_or_default();
-        let (entrypoint, command) = match &container.options.entrypoint {
-            Some(own) => (own.clone(), Vec::new()),
-            None => (config.entrypoint.unwrap_or_default(), config.cmd.unwrap_or_default()),
-        };
-        let command = if container.command.is_empty() { command } else { container.command.clone() };
-        Ok(is_init(&[entrypoint, command].concat()))
+        Ok(is_init(&command_line))
     }
 
     /// Adopts the existing container with this name, if it belongs to this replica.

@@ -8,6 +8,7 @@
 
 mod archive;
 mod cleanup;
+mod inspect;
 mod spool;
 mod transfer;
 
@@ -170,15 +171,6 @@ impl Docker {
 
     fn has_marker(&self, image: &ImageInspect, marker: Marker) -> bool {
         image.repo_tags.iter().flatten().any(|tag| marker.digest_in(&self.config().cluster, tag).is_some())
-    }
-
-    /// [`None`] if the image is missing or the name is invalid.
-    pub(super) async fn inspect_image(&self, name: &str) -> Result<Option<ImageInspect>, Cause> {
-        match self.client()?.inspect_image(name).await {
-            Ok(image) => Ok(Some(image)),
-            Err(error) if matches!(error::status(&error), Some(400 | 404)) => Ok(None),
-            Err(error) => Err(self.cause(error)),
-        }
     }
 
     async fn list_images(&self) -> Result<Vec<ImageSummary>, Cause> {

@@ -128,11 +128,8 @@ impl Docker {
         match &cause {
             Cause::ImageMissing { .. } => gone(),
             Cause::PullFailed { .. } if can_move(&container.image) => {
-                let by_name = self.client().map(|client| async move { client.inspect_image(&reference.whole()).await });
-                let is_built_here = match by_name {
-                    Ok(asked) => asked.await.is_ok_and(|image| image.repo_digests.unwrap_or_default().is_empty()),
-                    Err(_) => false,
-                };
+                let by_name = self.inspect_image(&reference.whole()).await.ok().flatten();
+                let is_built_here = by_name.is_some_and(|image| image.repo_digests.unwrap_or_default().is_empty());
                 if is_built_here { gone() } else { cause }
             }
             _ => cause,
@@ -147,7 +144,7 @@ impl Docker {
         }
         let client = self.client()?;
         for name in std::iter::once(wanted).chain(container.digest.as_deref()) {
-            match client.inspect_image(name).await {
+            match self.request_image(&client, name).await {
                 Ok(image) => return Ok(Some(image)),
                 Err(error) if error::status(&error) == Some(404) => {}
                 Err(error) if error::status(&error) == Some(400) => {
