@@ -119,7 +119,7 @@ async fn http(address: SocketAddr, get: &Get) -> Result<(), ProbeFailure> {
     match (scheme, protocol) {
         (Scheme::Http, Protocol::Http1) => asked(stream, request).await,
         (Scheme::Http, Protocol::H2c) => asked_in_h2c(stream, request, &host).await,
-        (Scheme::Https, _) => asked(tls(stream, &host, address).await?, request).await,
+        (Scheme::Https, _) | (_, Protocol::Https) => asked(tls(stream, &host, address).await?, request).await,
     }
 }
 

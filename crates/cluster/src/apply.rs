@@ -87,6 +87,7 @@ impl Change<'_> {
             Command::Scale { service, replicas } => self.scale(&service, replicas),
             Command::Stop { service } => self.request_stopped(&service, true),
             Command::Start { service } => self.request_stopped(&service, false),
+            Command::SetMaintenance { service, enabled } => self.set_maintenance(&service, enabled),
             Command::Restart { service, pull } => self.restart(&service, pull),
             Command::Remove { service, volumes } => self.remove(&service, Removal { volumes, hands_over: false }),
             Command::RunOnce { service, command } => self.run_once(&service, command, false),

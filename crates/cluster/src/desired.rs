@@ -10,7 +10,7 @@ use orca_model::desired::{Container, DesiredModule, DesiredPhase, DesiredReplica
 use orca_model::id::{Revision, ServiceName};
 use orca_model::secret::SecretName;
 use orca_model::spec::container::PullPolicy;
-use orca_model::spec::{Check, Probe, Service, Source, Transport};
+use orca_model::spec::{Check, Probe, Protocol, Scheme, Service, Source, Transport};
 use orca_model::state::RevisionRecord;
 use orca_model::time::Timestamp;
 
@@ -69,7 +69,10 @@ pub(crate) fn attach_timeout(spec: &Service) -> Duration {
 fn as_asked(probe: &Probe, spec: &Service) -> Probe {
     let mut probe = probe.clone();
     if let Check::Http(_) = probe.check {
-        probe.http.protocol = spec.edge.protocol;
+        match spec.edge.protocol {
+            Protocol::Https => probe.http.scheme = Scheme::Https,
+            protocol @ (Protocol::Http1 | Protocol::H2c) => probe.http.protocol = protocol,
+        }
         probe.http.host = probe.http.host.or_else(|| spec.probe_host().map(str::to_owned));
     }
     probe
@@ -107,7 +110,6 @@ mod tests {
     use orca_config::toml::{SourceFile, project};
     use orca_model::event::Actor;
     use orca_model::id::Label;
-    use orca_model::spec::Protocol;
 
     use super::*;
 
@@ -155,5 +157,7 @@ mod tests {
         let mut h2c = record("readiness.path = \"/\"\n");
         h2c.spec.edge.protocol = Protocol::H2c;
         assert_eq!(desired(&h2c).readiness.unwrap().http.protocol, Protocol::H2c);
+        h2c.spec.edge.protocol = Protocol::Https;
+        assert_eq!(desired(&h2c).readiness.unwrap().http.scheme, Scheme::Https);
     }
 }

@@ -58,8 +58,9 @@ pub fn why(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Option<Di
 /// Up to `most` diagnoses of a service, worst first.
 pub fn every(view: View<'_>, name: &ServiceName, waiting: &[Waiting], most: usize) -> Vec<Diagnosis> {
     let Some(deployed) = view.state.services.get(name) else { return Vec::new() };
-    let checks: [&dyn Fn() -> Option<Diagnosis>; 16] = [
+    let checks: [&dyn Fn() -> Option<Diagnosis>; 17] = [
         &|| unready(view, name, waiting),
+        &|| in_maintenance(name, deployed),
         &|| certificate::expired(view, deployed),
         &|| short_of_memory(view, name),
         &|| unfit(view, name, deployed),
@@ -121,6 +122,13 @@ pub fn unready(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Optio
         .or_else(|| going_back(deployed))
         .or_else(|| waiting.iter().find_map(|reason| waits(view, name, deployed, reason)))
         .map(|diagnosis| volume::with_restore(view, name, deployed, diagnosis))
+}
+
+fn in_maintenance(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    deployed.maintenance.then(|| {
+        let cause = "it is in maintenance mode, so external requests get status 503";
+        Diagnosis::new(Code::Stopped, cause, format!("orca maintenance off {name}"))
+    })
 }
 
 /// The service is scaled to zero.
@@ -469,6 +477,9 @@ fn fault_fix(fault: ResponseDefect, name: &ServiceName, spec: &Service) -> Strin
         }
         ResponseDefect::Late if spec.is_module() => "raise `timeout_secs`, or make it respond faster".to_owned(),
         ResponseDefect::Late => "raise `response_timeout_secs`, or make it respond faster".to_owned(),
+        ResponseDefect::Syntax if spec.edge.protocol == Protocol::Https => {
+            "make sure that it speaks HTTP/1 over TLS on its `port`, or remove `protocol = \"https\"`".to_owned()
+        }
         ResponseDefect::Syntax if spec.edge.protocol == Protocol::H2c => {
             "make sure that it speaks HTTP/2 without TLS on its `port`, or remove `protocol = \"h2c\"`".to_owned()
         }

@@ -87,6 +87,11 @@ pub enum Command {
     Start {
         service: ServiceName,
     },
+    /// Turns maintenance mode on or off.
+    SetMaintenance {
+        service: ServiceName,
+        enabled: bool,
+    },
     /// Replaces the replicas with the same specification. With `pull`, the image name is resolved again.
     Restart {
         service: ServiceName,
@@ -434,6 +439,7 @@ impl Limits {
             | Command::SetSettings(_)
             | Command::Stop { .. }
             | Command::Start { .. }
+            | Command::SetMaintenance { .. }
             | Command::Remove { .. }
             | Command::Promote { .. }
             | Command::Adopt { .. }

@@ -20,7 +20,7 @@ use crate::network::xdp::XdpMode;
 use crate::resource::Memory;
 use crate::secret::SecretName;
 use crate::spec::edge::HeaderRules;
-use crate::spec::{Edge, ExposedPort, Exposure, Host, Protocol, Route, Service};
+use crate::spec::{Edge, ExposedPort, Exposure, Host, Protocol, ProxySettings, Route, Service};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tables {
@@ -53,6 +53,20 @@ pub struct Tables {
     /// The limit on new connections to the HTTP and HTTPS ports, per client address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_connections_per_second: Option<u32>,
+    /// Absent if it has only default values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingress: Option<Arc<Ingress>>,
+}
+
+/// The inputs of the HTTP proxy that are not part of a service's specification.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ingress {
+    pub settings: ProxySettings,
+    /// The node is drained, so its health path fails. Set only if there is a health path.
+    pub is_draining: bool,
+    /// The services whose external requests get the maintenance page.
+    pub maintenance: BTreeSet<ServiceName>,
 }
 
 impl Tables {
@@ -72,6 +86,7 @@ impl Tables {
             overlay,
             aliases,
             http_connections_per_second,
+            ingress,
         } = other;
         self.routes == *routes
             && self.services == *services
@@ -83,6 +98,7 @@ impl Tables {
             && self.overlay == *overlay
             && self.aliases == *aliases
             && self.http_connections_per_second == *http_connections_per_second
+            && self.ingress == *ingress
     }
 
     /// Whether a replica of this revision expects a PROXY header on connections from an exposed port. `None` if the port

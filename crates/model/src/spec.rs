@@ -23,6 +23,7 @@ pub mod notify;
 pub mod observability;
 pub mod outbound;
 mod paths;
+pub mod proxy;
 pub mod release;
 pub mod repo;
 pub mod size;
@@ -50,6 +51,7 @@ pub use self::host_limits::HostLimits;
 pub use self::job::{Condition, Job};
 pub use self::notify::{Notify, Receiver};
 pub use self::observability::Observability;
+pub use self::proxy::ProxySettings;
 pub use self::release::Release;
 use self::template::{Template, argument_secrets};
 pub use self::update::Update;
@@ -401,6 +403,10 @@ pub struct Settings {
     /// The limit on new connections to the HTTP and HTTPS ports, per client address and node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_per_second: Option<u32>,
+    /// Trusted proxies, the PROXY protocol, the health path and the timeouts of the HTTP proxy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Option<BTreeMap<String, serde_json::Value>>"))]
+    pub proxy: Option<Box<ProxySettings>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gitops: Option<GitOps>,
     /// The language model for `orca ask`.

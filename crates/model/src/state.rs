@@ -234,6 +234,9 @@ pub struct Deployed {
     /// People were told that none of its replicas is ready, and not yet that one is again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
+    /// `orca maintenance on`: the replicas run, and external requests get the maintenance page.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub maintenance: bool,
 }
 
 /// The progress of a schedule. The leader decides each due time once, by assigning it to a replica or skipping it. That

@@ -517,6 +517,6 @@ mod tests {
         assert_eq!(ask("/a/../b%2e;x?c=/../d").as_deref(), Ok("/b.;x?c=/../d"));
         assert_eq!(ask("/a//b?x").as_deref(), Ok("/a//b?x"));
         assert_eq!(ask("/../b"), Err(PathProblem::Climbs));
-        assert_eq!(ask("/a%5cb"), Err(PathProblem::Backslash));
+        assert_eq!(ask("/a%5cb").as_deref(), Ok("/a%5cb"));
     }
 }

@@ -70,6 +70,15 @@ impl Change<'_> {
         Ok(Some(Detail::None))
     }
 
+    pub(super) fn set_maintenance(&mut self, name: &ServiceName, enabled: bool) -> Result<Option<Detail>, Refusal> {
+        if std::mem::replace(&mut self.present(name)?.maintenance, enabled) == enabled {
+            return Ok(None);
+        }
+        let message = if enabled { "maintenance mode turned on" } else { "maintenance mode turned off" };
+        self.say(EventKind::SettingsChanged, Some(name), message.to_owned());
+        Ok(Some(Detail::None))
+    }
+
     pub(super) fn restart(&mut self, name: &ServiceName, pull: bool) -> Result<Option<Detail>, Refusal> {
         let records_promotions = self.state.version >= ClusterVersion::V2;
         let deployed = self.present(name)?;

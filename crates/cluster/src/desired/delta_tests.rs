@@ -80,6 +80,9 @@ fn desired() -> impl Strategy<Value = DesiredState> {
                 overlay: (tables % 3 > 0).then(|| Arc::new(overlay((tables % 3) as u32))),
                 aliases: secrets.iter().map(|(alias, service)| (name(*alias), name(*service))).collect(),
                 http_connections_per_second: (count % 3 > 0).then_some((count % 3) as u32),
+                ingress: (count % 3 > 0).then(|| {
+                    Arc::new(orca_model::route::Ingress { is_draining: count % 3 == 1, ..Default::default() })
+                }),
                 xdp: XdpMode::ALL[secrets.len() % 3],
                 exposed: (secrets.iter())
                     .filter_map(|(at, value)| {

@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use ::toml::de::DeValue;
 use ipnet::IpNet;
+use orca_model::id::Label;
 use orca_model::resource::Memory;
 use orca_model::spec::check::KeyPath;
-use orca_model::spec::edge::{HeaderRules, Headers, Protocol, RateLimit, Redirect, RedirectFrom, Sticky, Tls};
+use orca_model::spec::edge::{
+    ForwardAuth, HeaderRules, Headers, PortRoute, Protocol, RateLimit, Redirect, RedirectFrom, Sticky, Tls,
+};
 use orca_model::spec::template::Template;
 use orca_model::spec::{Edge, Host, PortLimits, Route, exact_path, path_prefix};
 
@@ -47,6 +50,11 @@ pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
         max_body: table.get("max_body").and_then(|item| max_body(&item)),
         sticky: sticky(table),
         rate_limit,
+        rewrite_location: table.flag("rewrite_location").unwrap_or_default(),
+        allow_preflight: table.flag("allow_preflight").unwrap_or_default(),
+        forward_auth: table.table("forward_auth", forward_auth).map(Box::new),
+        error_pages: table.table("error_pages", error_pages),
+        port_routes: port_routes(table),
     };
     ParsedEdge { edge, redirects: redirect_places, users, port_limits, port_limit }
 }
@@ -67,12 +75,13 @@ fn protocol(table: &mut Table<'_>) -> Protocol {
         // Common names for this protocol, also used by other proxies.
         Some(other @ ("grpc" | "h2" | "http2")) => {
             item.wrong(
-                format!("`{other}` is not one of \"http1\", \"h2c\""),
+                format!("`{other}` is not one of \"http1\", \"h2c\", \"https\""),
                 Some("write \"h2c\": HTTP/2 without TLS"),
             );
             Protocol::Http1
         }
-        _ => match item.word(&["http1", "h2c"]) {
+        _ => match item.word(&["http1", "h2c", "https"]) {
+            Some("https") => Protocol::Https,
             Some("h2c") => Protocol::H2c,
             Some(_) | None => Protocol::Http1,
         },
@@ -240,6 +249,64 @@ fn basic_auth(table: &mut Table<'_>) -> Vec<(Template, KeyPath)> {
     let users = table.get("basic_auth");
     let users = users.iter().flat_map(Item::strings);
     users.filter_map(|(item, _)| Some((item.parse(str::parse, None)?, item.place))).collect()
+}
+
+fn forward_auth(table: &mut Table<'_>) -> Option<ForwardAuth> {
+    let service = table.get("service");
+    if service.is_none() && table.is_present() {
+        table.missing("service", "`forward_auth` has no `service`", "add the service that checks the login");
+    }
+    let path = table.string("path").unwrap_or("/").to_owned();
+    let names = table.get("copy_headers");
+    let copy_headers = names.iter().flat_map(Item::strings).map(|(_, name)| name.to_ascii_lowercase()).collect();
+    let parse = |text: &str| match text.split_once('/') {
+        Some((project, name)) => Label::new(project).and_then(|project| Ok((Some(project), Label::new(name)?))),
+        None => Label::new(text).map(|name| (None, name)),
+    };
+    let (project, service) = service?.parse(parse, Some("write a service, as \"auth\" or \"project/auth\""))?;
+    Some(ForwardAuth { project, service, path, copy_headers })
+}
+
+fn error_pages(table: &mut Table<'_>) -> BTreeMap<String, String> {
+    table.entries().into_iter().filter_map(|(key, item)| Some((key.to_owned(), item.text_of_file()?))).collect()
+}
+
+/// Returns no routes if one is invalid, so that later errors are not reported at the position of another route.
+fn port_routes(table: &mut Table<'_>) -> Vec<PortRoute> {
+    not_empty(table, "port_routes", "remove it");
+    table.tables("port_routes", port_route).into_iter().collect::<Option<_>>().unwrap_or_default()
+}
+
+fn port_route(table: &mut Table<'_>) -> Option<PortRoute> {
+    let (domain, path, port) = (table.get("domain"), table.get("path"), table.get("port"));
+    let protocol = protocol(table);
+    if domain.is_none() && path.is_none() {
+        table.missing("path", "this route has neither `path` nor `domain`", "for example `path = \"/ws/*\"`");
+        return None;
+    }
+    let Some(port) = port else {
+        table.missing("port", "this route has no `port`", "add the port of the container");
+        return None;
+    };
+    let number = port.count()?;
+    let Ok(number) = u16::try_from(number) else {
+        port.wrong(format!("{number} is out of range: 1 to 65535"), None);
+        return None;
+    };
+    let exact = |text: &str| match text.parse::<Host>() {
+        Ok(Host::Exact(name)) => Ok(name),
+        Ok(Host::Wildcard(_) | Host::Any) => Err("this domain cannot contain `*`".to_owned()),
+        Err(error) => Err(error.to_string()),
+    };
+    let domain = match domain {
+        Some(item) => Some(item.parse(exact, Some("for example \"admin.example.com\""))?),
+        None => None,
+    };
+    let path = match path {
+        Some(item) => item.parse(path_prefix, Some("for example \"/ws/*\""))?,
+        None => "/".to_owned(),
+    };
+    Some(PortRoute { domain, path, port: number, protocol })
 }
 
 pub(super) fn networks(table: &mut Table<'_>, key: &'static str) -> BTreeSet<IpNet> {

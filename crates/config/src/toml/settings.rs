@@ -5,7 +5,7 @@ use orca_model::network;
 use orca_model::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT, TunnelKind, overlaps};
 use orca_model::network::xdp::XdpMode;
 use orca_model::spec::gitops::GitOps;
-use orca_model::spec::{Host, Settings, Update, check, gitops};
+use orca_model::spec::{Host, ProxySettings, Settings, Update, check, gitops};
 
 use super::table::{Item, Table};
 use super::{edge, observability};
@@ -33,6 +33,7 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
         let hosts = entries.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned().into()).collect();
         (hosts, edge::networks(policy, "allow_outbound"))
     });
+    settings.proxy = root.table("proxy", proxy);
     settings.gitops = root.table("gitops", gitops);
     settings.ai = super::ai::read(root);
     settings.update = root.table("update", |update| {
@@ -75,6 +76,20 @@ fn read_network(table: &mut Table<'_>, settings: &mut Settings) {
     });
     settings.tunnel_port = port.filter(|port| *port != DEFAULT_TUNNEL_PORT);
     settings.connections_per_second = table.get("connections_per_second").and_then(|item| item.count());
+}
+
+fn proxy(table: &mut Table<'_>) -> Option<Box<ProxySettings>> {
+    let proxy = ProxySettings {
+        trusted_proxies: edge::networks(table, "trusted_proxies"),
+        proxy_protocol: edge::networks(table, "proxy_protocol"),
+        health_path: table.string("health_path").map(str::to_owned),
+        header_timeout: table.seconds("header_timeout_secs"),
+        idle_timeout: table.seconds("idle_timeout_secs"),
+        body_timeout: table.seconds("body_timeout_secs"),
+        send_timeout: table.seconds("send_timeout_secs"),
+        connect_timeout: table.seconds("connect_timeout_secs"),
+    };
+    (proxy != ProxySettings::default()).then(|| Box::new(proxy))
 }
 
 fn domain(item: &Item<'_>) -> Option<String> {

@@ -172,6 +172,7 @@ fn settings_are_read() {
             tunnel: Wireguard,
             tunnel_port: None,
             connections_per_second: None,
+            proxy: None,
             gitops: None,
             ai: Some(
                 Ai {

@@ -84,7 +84,7 @@ fn words_that_other_proxies_have() {
     wrong(
         "protocol = \"grpc\"\ntls = false\nsticky = true\ncompress = \"on\"\nhsts = 31536000\nmax_body = 10485760\nrate_limit = 50\nallow = \"10.0.0.0/8\"",
         expect![[r#"
-            `"grpc"`: `grpc` is not one of "http1", "h2c"
+            `"grpc"`: `grpc` is not one of "http1", "h2c", "https"
                 write "h2c": HTTP/2 without TLS
             `false`: expected one of "auto", "off", found true or false
                 write "off"

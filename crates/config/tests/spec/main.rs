@@ -7,6 +7,7 @@ mod edge;
 mod mistakes;
 mod network;
 mod properties;
+mod proxy;
 
 use orca_config::toml;
 use orca_config::toml::{Problem, SourceFile};

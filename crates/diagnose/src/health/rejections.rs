@@ -15,6 +15,9 @@ const RULES: [(Rejection, u16, &str, u64, u64); 4] = [
     (Rejection::LoginRequired, 401, "`basic_auth`", 20, 90),
 ];
 
+/// Any client can cause this rejection by sending a header, so a few are not reported.
+const LOOPS_MIN: u64 = 3;
+
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let mut check = Check::new("proxy rules", "the proxy rejects few or no requests");
     check.unknown = inputs.unmeasured();
@@ -22,6 +25,20 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     for (name, _) in inputs.services() {
         let seen: Vec<_> = nodes.iter().filter_map(|(_, symptoms)| symptoms.services.get(name)).collect();
         let requests: u64 = seen.iter().map(|seen| seen.requests.last_minute).sum();
+        let loops = seen.iter().filter_map(|seen| seen.rejections.get(&Rejection::RedirectLoop));
+        let loops: u64 = loops.map(|count| count.last_minute).sum();
+        if loops >= LOOPS_MIN {
+            let cause = format!(
+                "{name}: the redirect to HTTPS would loop, because a proxy that is not trusted forwards HTTPS requests \
+                 over HTTP"
+            );
+            let fix = "add that proxy to `[proxy] trusted_proxies` in cluster.toml, or make it connect over HTTPS";
+            check.findings.push(HealthFinding {
+                services: vec![name.clone()],
+                evidence: vec![format!("{loops} of {requests} requests got status 421 in the last minute")],
+                ..warning(Code::RequestsRejected, format!("{name}:421"), cause, fix.to_owned())
+            });
+        }
         for (reason, status, setting, count_min, percent_min) in RULES {
             let counts = seen.iter().filter_map(|seen| seen.rejections.get(&reason));
             let rejected: u64 = counts.map(|count| count.last_minute).sum();

@@ -318,6 +318,15 @@ fn rejections_throttling_and_denied_calls_are_findings_only_above_their_threshol
 }
 
 #[test]
+fn repeated_redirect_loops_are_a_finding() {
+    for (amount, expected) in [(1, &[][..]), (3, &["requests-rejected:shop/db:421"])] {
+        let mut world = World::new();
+        world.traffic(500, 0).rejections.insert(Rejection::RedirectLoop, count(amount));
+        world.finds(expected);
+    }
+}
+
+#[test]
 fn each_symptom_of_a_node_has_its_finding() {
     let finds = |change: fn(&mut World), key: &str| {
         let mut world = World::new();

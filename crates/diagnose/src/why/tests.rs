@@ -110,6 +110,7 @@ impl World {
             schedules: Default::default(),
             attempts: Default::default(),
             down: false,
+            maintenance: false,
         };
         self.state.services.insert(name(service), deployed);
         let state = PlacementState::Serve;

@@ -19,6 +19,7 @@ use crate::{backup, certificate, webhook};
 pub const ATTACH: Requirement = Requirement::new(ClusterVersion::V2, "attaching to a job or a command");
 pub const BUILDS: Requirement = Requirement::new(ClusterVersion::V2, "building images");
 pub const IMAGE_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "copying and removing images");
+pub const MAINTENANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca maintenance`");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
 pub const VOLUME_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "managing volumes");
 
@@ -58,6 +59,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::PutPreview(preview) => put_preview(preview),
         Command::Backup(update) => backup_update(update),
         Command::Volume(_) => VOLUME_COMMANDS,
+        Command::SetMaintenance { service: _, enabled: _ } => MAINTENANCE,
         Command::UpdateProblems(_) => Requirement::new(ClusterVersion::V2, "the monitor"),
         Command::RunAttached { service: _, command: _ } => ATTACH,
         Command::Announce(announcements) => Requirement::all(announcements.iter().map(announcement)),

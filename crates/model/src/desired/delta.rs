@@ -15,7 +15,7 @@ use crate::certificate::KeyName;
 use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
 use crate::network::overlay::Overlay;
 use crate::network::xdp::XdpMode;
-use crate::route::{Certificates, Exposed, RouteKey, Tables, Upstream};
+use crate::route::{Certificates, Exposed, Ingress, RouteKey, Tables, Upstream};
 use crate::secret::{Sealed, SecretName};
 use crate::spec::ExposedPort;
 use crate::volume::scan::DesiredVolumes;
@@ -58,6 +58,8 @@ pub struct DesiredStateDelta {
     pub aliases: MapDelta<ServiceName, ServiceName>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_connections_per_second: Option<Replacement<u32>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingress: Option<Replacement<Arc<Ingress>>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarding: Option<LogDestinations>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -103,6 +105,7 @@ impl DesiredStateDelta {
             overlay,
             aliases,
             http_connections_per_second,
+            ingress,
         } = tables;
         DesiredStateDelta {
             from: before.number,
@@ -126,6 +129,7 @@ impl DesiredStateDelta {
                 &before.tables.http_connections_per_second,
                 http_connections_per_second,
             ),
+            ingress: Replacement::between(&before.tables.ingress, ingress),
             forwarding: (before.forwarding != *forwarding).then(|| forwarding.clone()),
             allow_outbound: (before.allow_outbound != *allow_outbound).then(|| allow_outbound.clone()),
             volumes: (before.volumes != *volumes).then(|| volumes.clone()),
@@ -153,6 +157,7 @@ impl DesiredStateDelta {
             overlay,
             aliases,
             http_connections_per_second,
+            ingress,
             forwarding,
             allow_outbound,
             volumes,
@@ -190,6 +195,9 @@ impl DesiredStateDelta {
         }
         if let Some(Replacement { value }) = overlay {
             desired.tables.overlay = value;
+        }
+        if let Some(Replacement { value }) = ingress {
+            desired.tables.ingress = value;
         }
         if let Some(Replacement { value }) = http_connections_per_second {
             desired.tables.http_connections_per_second = value;

@@ -19,7 +19,7 @@ pub enum PathProblem {
     Nul,
     #[error("the path contains a `%` that is not followed by two hexadecimal digits; write a percent sign as `%25`")]
     Escape,
-    #[error("the path contains `%2F` where a `/` would route to another service; write `/` instead")]
+    #[error("the path contains `%2F` or `%5C` where a `/` would route to another service; write `/` instead")]
     HiddenSeparator,
 }
 
@@ -36,19 +36,21 @@ pub fn resolve(path: &[u8]) -> Result<Cow<'_, [u8]>, PathProblem> {
     })
 }
 
-/// The path as seen by a server that decodes escaped slashes, or `None` if it has none. `path` must be
-/// [resolved](resolve).
+/// The path as seen by a server that treats escaped slashes or backslashes as separators, or `None` if it has none.
+/// `path` must be [resolved](resolve). A path with both kinds is rejected, because a server may decode only one.
 pub fn with_separators(path: &[u8]) -> Result<Option<Vec<u8>>, PathProblem> {
-    if !path.windows(3).any(is_escaped_slash) {
+    if !path.contains(&b'%') {
         return Ok(None);
+    }
+    let has = |escape: &[u8]| path.windows(3).any(|bytes| bytes.eq_ignore_ascii_case(escape));
+    match (has(b"%2F"), has(b"%5C")) {
+        (false, false) => return Ok(None),
+        (true, true) => return Err(PathProblem::HiddenSeparator),
+        (true, false) | (false, true) => {}
     }
     let open = unescape(path, true)?.into_owned();
     let resolved = follow_dots(&open).map_err(|_| PathProblem::HiddenSeparator)?;
     Ok(Some(resolved.unwrap_or(open)))
-}
-
-fn is_escaped_slash(bytes: &[u8]) -> bool {
-    matches!(bytes, [b'%', b'2', b'F' | b'f'])
 }
 
 /// The common case of a path that needs no normalization: no escape, no backslash, and no segment that starts with a
@@ -64,7 +66,7 @@ fn is_plain(path: &[u8]) -> bool {
     true
 }
 
-/// Decodes unnecessary escapes, and escaped slashes if `slashes_too` is set.
+/// Decodes unnecessary escapes, and escaped slashes and backslashes as `/` if `slashes_too` is set.
 fn unescape(path: &[u8], slashes_too: bool) -> Result<Cow<'_, [u8]>, PathProblem> {
     let mut unescaped: Option<Vec<u8>> = None;
     let mut at = 0;
@@ -74,8 +76,7 @@ fn unescape(path: &[u8], slashes_too: bool) -> Result<Cow<'_, [u8]>, PathProblem
             0 => return Err(PathProblem::Nul),
             b'%' => match escaped(&path[at..]).ok_or(PathProblem::Escape)? {
                 0 => return Err(PathProblem::Nul),
-                b'\\' => return Err(PathProblem::Backslash),
-                b'/' if slashes_too => (Some(b'/'), 3),
+                b'/' | b'\\' if slashes_too => (Some(b'/'), 3),
                 meant if is_unreserved(meant) => (Some(meant), 3),
                 _ => (None, 3),
             },
@@ -205,6 +206,7 @@ mod tests {
             ("//../b", "/b"),
             ("/%61dmin/%7euser/%2D%5F", "/admin/~user/-_"),
             ("/a%2fb/%2F", "/a%2fb/%2F"),
+            ("/a%5cb%5C", "/a%5cb%5C"),
             ("/a%20b%C3%a4", "/a%20b%C3%a4"),
             ("/%25%32%65", "/%252e"),
             ("/%252e%252e/x", "/%252e%252e/x"),
@@ -226,8 +228,6 @@ mod tests {
             ("/..;/a", Climbs),
             ("/./../a", Climbs),
             ("/a\\..\\b", Backslash),
-            ("/a%5cb", Backslash),
-            ("/a%5Cb", Backslash),
             ("/a%00b", Nul),
             ("/a\0b", Nul),
             ("/a%", Escape),
@@ -246,6 +246,8 @@ mod tests {
         let open =
             |path: &str| with_separators(path.as_bytes()).map(|path| path.map(|path| String::from_utf8(path).unwrap()));
         assert_eq!(open("/a/b"), Ok(None));
+        assert_eq!(open("/public/..%5Csecret"), Ok(Some("/secret".to_owned())));
+        assert_eq!(open("/public/x%5cy%2f..%2f..%2fsecret"), Err(PathProblem::HiddenSeparator));
         assert_eq!(open("/@npm%2fpackage"), Ok(Some("/@npm/package".to_owned())));
         assert_eq!(open("/public/..%2Fsecret"), Ok(Some("/secret".to_owned())));
         assert_eq!(open("/public%2f..%2f..%2fsecret"), Err(PathProblem::HiddenSeparator));

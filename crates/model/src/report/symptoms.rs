@@ -93,6 +93,8 @@ pub enum Rejection {
     ModuleBusy,
     /// The node's memory budget for modules is exhausted.
     NodeMemory,
+    /// A proxy that is not trusted forwarded an HTTPS request over HTTP, so a redirect to HTTPS would never end.
+    RedirectLoop,
     /// A reason of a newer release.
     #[serde(other)]
     Other,

@@ -5,6 +5,7 @@
 mod backup;
 mod container;
 mod edge;
+mod proxy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -61,6 +62,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         tunnel,
         tunnel_port: _,
         connections_per_second,
+        proxy,
         gitops,
         ai,
         update,
@@ -89,6 +91,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
     }
     change.compare_sets(Effect::Remember, "allow_host", &old.allow_host, allow_host);
     change.compare_sets(Effect::Remember, "allow_outbound", &old.allow_outbound, allow_outbound);
+    proxy::change(&mut change, old.proxy.as_deref(), proxy.as_deref());
     if old.gitops != *gitops {
         let of = |gitops: &Option<GitOps>| gitops.clone().unwrap_or_default();
         let (old, new) = (of(&old.gitops), of(gitops));

@@ -14,6 +14,7 @@ mod port;
 mod probe;
 mod process;
 mod project;
+mod proxy;
 mod settings;
 mod syntax;
 mod volume;

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::template::Template;
+use crate::id::{Label, ServiceName};
 use crate::resource::Memory;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -48,6 +49,47 @@ pub struct Edge {
     pub sticky: Sticky,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate_limit: Option<RateLimit>,
+    /// Restores `strip_prefix` in the `Location` header of responses.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rewrite_location: bool,
+    /// CORS preflight requests, which never have credentials, bypass `basic_auth` and `forward_auth`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub allow_preflight: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forward_auth: Option<Box<ForwardAuth>>,
+    /// HTML that replaces the proxy's own pages, by status code or [`Edge::MAINTENANCE_PAGE`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub error_pages: BTreeMap<String, String>,
+    /// The requests that go to another port than `port`. The first match applies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub port_routes: Vec<PortRoute>,
+}
+
+/// A service that authorizes each request before it is forwarded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardAuth {
+    /// Absent for a service of the same project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Label>,
+    pub service: Label,
+    /// The target of the authorization request, with an optional query.
+    pub path: String,
+    /// The lowercase names of the headers that are copied from its response to the request.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub copy_headers: BTreeSet<String>,
+}
+
+/// Sends some of a service's requests to another port of its replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortRoute {
+    /// Absent for all hosts of the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domain: Option<String>,
+    /// Stored in the same form as [`Route::path`](super::Route::path).
+    pub path: String,
+    pub port: u16,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub protocol: Protocol,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -57,6 +99,8 @@ pub enum Protocol {
     Http1,
     /// HTTP/2 without TLS, with prior knowledge (RFC 9113, section 3.3), as used by gRPC servers.
     H2c,
+    /// HTTP/1.1 over TLS. The replica's certificate is not verified.
+    Https,
 }
 
 /// The source of the certificate for a service's domains.
@@ -142,7 +186,23 @@ impl Redirect {
     pub const STATUSES: [u16; 4] = [301, 302, 307, 308];
 }
 
+impl ForwardAuth {
+    /// The authorization service of a service in `project`.
+    pub fn service_name(&self, project: &Label) -> ServiceName {
+        ServiceName::new(self.project.as_ref().unwrap_or(project).clone(), self.service.clone())
+    }
+}
+
 impl Protocol {
+    /// The value in `service.toml`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Protocol::Http1 => "http1",
+            Protocol::H2c => "h2c",
+            Protocol::Https => "https",
+        }
+    }
+
     #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it")]
     pub(crate) fn is_default(&self) -> bool {
         *self == Protocol::default()
@@ -150,6 +210,9 @@ impl Protocol {
 }
 
 impl Edge {
+    /// The key in `error_pages` of the page for `orca maintenance on`.
+    pub const MAINTENANCE_PAGE: &str = "maintenance";
+
     /// Whether every request for this host is redirected.
     pub fn redirects_host(&self, host: &str) -> bool {
         self.redirects.iter().any(|redirect| matches!(&redirect.from, RedirectFrom::Host(from) if from == host))

@@ -97,6 +97,11 @@ pub enum Request {
     Start {
         service: ServiceName,
     },
+    /// Turns maintenance mode on or off.
+    SetMaintenance {
+        service: ServiceName,
+        enabled: bool,
+    },
     Restart {
         service: ServiceName,
     },
@@ -334,6 +339,7 @@ impl Request {
             | Request::Scale { .. }
             | Request::Stop { .. }
             | Request::Start { .. }
+            | Request::SetMaintenance { .. }
             | Request::Restart { .. }
             | Request::Redeploy { .. }
             | Request::Remove { .. }

@@ -35,6 +35,7 @@ pub fn settings(value: &Settings) -> Requirement {
         tunnel,
         tunnel_port,
         connections_per_second,
+        proxy,
         gitops,
         ai,
         update,
@@ -48,6 +49,7 @@ pub fn settings(value: &Settings) -> Requirement {
         Requirement::when(!tunnel.is_default(), ClusterVersion::V2, "`[network] tunnel`"),
         Requirement::when(tunnel_port.is_some(), ClusterVersion::V2, "`[network] tunnel_port`"),
         Requirement::when(connections_per_second.is_some(), ClusterVersion::V2, "`[network] connections_per_second`"),
+        Requirement::when(proxy.is_some(), ClusterVersion::V2, "`[proxy]`"),
         Requirement::all(allow_host.iter().map(allowance)),
         Requirement::when(!allow_outbound.is_empty(), ClusterVersion::V2, "`[policy] allow_outbound`"),
         Requirement::all(gitops.iter().map(self::gitops)),
@@ -327,6 +329,7 @@ fn scheme(value: &Scheme) -> Requirement {
 fn protocol(value: &Protocol) -> Requirement {
     match value {
         Protocol::Http1 | Protocol::H2c => Requirement::NONE,
+        Protocol::Https => Requirement::new(ClusterVersion::V2, "`protocol = \"https\"`"),
     }
 }
 
@@ -419,6 +422,11 @@ fn edge(value: &Edge) -> Requirement {
         max_body: _,
         sticky,
         rate_limit,
+        rewrite_location,
+        allow_preflight,
+        forward_auth,
+        error_pages,
+        port_routes,
     } = value;
     Requirement::all([
         self::protocol(protocol),
@@ -427,6 +435,11 @@ fn edge(value: &Edge) -> Requirement {
         self::headers(headers),
         self::sticky(sticky),
         Requirement::all(rate_limit.iter().map(self::rate_limit)),
+        Requirement::when(*rewrite_location, ClusterVersion::V2, "`rewrite_location`"),
+        Requirement::when(*allow_preflight, ClusterVersion::V2, "`allow_preflight`"),
+        Requirement::when(forward_auth.is_some(), ClusterVersion::V2, "`forward_auth`"),
+        Requirement::when(!error_pages.is_empty(), ClusterVersion::V2, "`error_pages`"),
+        Requirement::when(!port_routes.is_empty(), ClusterVersion::V2, "`port_routes`"),
     ])
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Change, Effect, or_none};
-use crate::spec::edge::{Edge, HeaderRules, Headers, Protocol, RateLimit, Redirect, RedirectFrom, Sticky, Tls};
+use crate::spec::edge::{Edge, HeaderRules, Headers, PortRoute, RateLimit, Redirect, RedirectFrom, Sticky, Tls};
 use crate::spec::template::Template;
 
 pub(super) fn change(change: &mut Change, old: &Edge, new: &Edge) {
@@ -23,12 +23,14 @@ pub(super) fn change(change: &mut Change, old: &Edge, new: &Edge) {
         max_body,
         sticky,
         rate_limit,
+        rewrite_location,
+        allow_preflight,
+        forward_auth,
+        error_pages,
+        port_routes,
     } = new;
     const EFFECT: Effect = Effect::Reroute;
-    change.compare(EFFECT, "protocol", &old.protocol, protocol, |protocol| match protocol {
-        Protocol::Http1 => "http1".to_owned(),
-        Protocol::H2c => "h2c".to_owned(),
-    });
+    change.compare(EFFECT, "protocol", &old.protocol, protocol, |protocol| protocol.name().to_owned());
     change.compare(EFFECT, "tls", &old.tls, tls, tls_text);
     change.compare(EFFECT, "hsts", &old.hsts, hsts, |span| span.map_or_else(|| "none".to_owned(), days));
     redirects_change(change, &old.redirects, redirects);
@@ -50,6 +52,23 @@ pub(super) fn change(change: &mut Change, old: &Edge, new: &Edge) {
         Some(RateLimit { requests_per_second, burst }) => format!("{requests_per_second}/s (burst {burst})"),
         None => "none".to_owned(),
     });
+    change.compare(EFFECT, "rewrite_location", &old.rewrite_location, rewrite_location, bool::to_string);
+    change.compare(EFFECT, "allow_preflight", &old.allow_preflight, allow_preflight, bool::to_string);
+    change.compare(EFFECT, "forward_auth", &old.forward_auth, forward_auth, |auth| {
+        let Some(auth) = auth else { return "none".to_owned() };
+        let project = auth.project.as_ref().map(|project| format!("{project}/")).unwrap_or_default();
+        let copied: Vec<&str> = auth.copy_headers.iter().map(String::as_str).collect();
+        format!("{project}{} at {} [{}]", auth.service, auth.path, copied.join(", "))
+    });
+    change.compare_maps(EFFECT, "error page", &old.error_pages, error_pages);
+    change.compare(EFFECT, "port_routes", &old.port_routes, port_routes, |routes| {
+        format!("[{}]", routes.iter().map(port_route_text).collect::<Vec<_>>().join(", "))
+    });
+}
+
+fn port_route_text(route: &PortRoute) -> String {
+    let PortRoute { domain, path, port, protocol } = route;
+    format!("{}{path} to {port} ({})", domain.as_deref().unwrap_or_default(), protocol.name())
 }
 
 fn tls_text(tls: &Tls) -> String {

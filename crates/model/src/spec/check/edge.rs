@@ -1,7 +1,7 @@
 //! Validation of a service's proxy settings.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -11,7 +11,8 @@ use super::{HEADERS_MAX, KeyPath, Kind, ROUTE_KEYS, SpecValidator};
 use crate::network::path;
 use crate::resource::Memory;
 use crate::spec::edge::{
-    HeaderRules, Headers, Protocol, RateLimit, Redirect, RedirectFrom, Sticky, Tls, password_hash,
+    ForwardAuth, HeaderRules, Headers, PortRoute, Protocol, RateLimit, Redirect, RedirectFrom, Sticky, Tls,
+    password_hash,
 };
 use crate::spec::template::{REFERENCE, Template};
 use crate::spec::{Edge, Host, Route, Service, exact_path, path_prefix};
@@ -29,6 +30,12 @@ pub const NETWORKS_MAX: usize = 256;
 pub const HSTS_MAX: Duration = Duration::from_secs(2 * 365 * 24 * 60 * 60);
 /// More requests per second than any single client needs.
 pub const RATE_MAX: u32 = 1_000_000;
+/// Maximum routes to other ports per service. Each has its own connection pools.
+const PORT_ROUTES_MAX: usize = 16;
+/// The maximum total size of a service's error pages, which every node receives with its routing tables.
+const ERROR_PAGES_BYTES_MAX: usize = 64 << 10;
+/// The status codes of the pages that the proxy generates for a service.
+const ERROR_PAGE_STATUSES: [&str; 9] = ["400", "401", "403", "413", "429", "500", "502", "503", "504"];
 
 /// Request headers that only the proxy may set.
 const OF_THE_PROXY: [&str; 4] = ["x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-request-id"];
@@ -49,6 +56,11 @@ impl SpecValidator {
             max_body,
             sticky,
             rate_limit,
+            rewrite_location,
+            allow_preflight,
+            forward_auth,
+            error_pages,
+            port_routes,
         } = &service.edge;
         if *protocol != Protocol::default() {
             let of_modules = "remove it: Orca calls a module directly";
@@ -69,6 +81,9 @@ impl SpecValidator {
                 ("max_body", max_body.is_some()),
                 ("sticky", *sticky != Sticky::default()),
                 ("rate_limit", rate_limit.is_some()),
+                ("forward_auth", forward_auth.is_some()),
+                ("error_pages", !error_pages.is_empty()),
+                ("port_routes", !port_routes.is_empty()),
             ],
         );
         self.tls(tls, *hsts);
@@ -77,6 +92,23 @@ impl SpecValidator {
         self.header_rules(&KeyPath::of("headers.request"), &headers.request, &OF_THE_PROXY);
         self.header_rules(&KeyPath::of("headers.response"), &headers.response, &[]);
         self.users(basic_auth);
+        if *rewrite_location && strip_prefix.is_none() {
+            self.add("rewrite_location", "`rewrite_location` has no effect without `strip_prefix`")
+                .of_key()
+                .advise("add `strip_prefix`, or remove this key")
+                .given(&["strip_prefix"]);
+        }
+        if *allow_preflight && basic_auth.is_empty() && forward_auth.is_none() {
+            self.add("allow_preflight", "`allow_preflight` has no effect without `basic_auth` or `forward_auth`")
+                .of_key()
+                .advise("remove this key")
+                .given(&["basic_auth", "forward_auth"]);
+        }
+        if let Some(auth) = forward_auth {
+            self.forward_auth(service, auth);
+        }
+        self.error_pages(error_pages);
+        self.port_routes(service, port_routes);
         self.networks(&KeyPath::of("allow"), allow);
         self.networks(&KeyPath::of("deny"), deny);
         if *max_body == Some(Memory(0)) {
@@ -232,6 +264,75 @@ impl SpecValidator {
             )
             .of_kind(Kind::Conflict)
             .advise("remove it here or from `set`");
+        }
+    }
+
+    fn forward_auth(&mut self, service: &Service, auth: &ForwardAuth) {
+        let ForwardAuth { project, service: name, path, copy_headers } = auth;
+        if project.is_none() && *name == service.name {
+            self.add("forward_auth.service", "a service cannot authorize its own requests")
+                .advise("name the service that checks the login");
+        }
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:@?".contains(c);
+        if !path.starts_with('/') || path.len() > TARGET_LENGTH_MAX || !path.chars().all(is_allowed) {
+            self.add("forward_auth.path", "this is not a path with an optional query")
+                .advise("for example \"/api/verify\"");
+        }
+        self.at_most("forward_auth.copy_headers", copy_headers.len(), HEADERS_MAX, "headers");
+        for name in copy_headers.iter().take(HEADERS_MAX) {
+            if let Err((problem, hint)) = changeable(name, &OF_THE_PROXY) {
+                self.add_at(KeyPath::of("forward_auth.copy_headers").key(name.clone()), problem).advise(hint);
+            }
+        }
+    }
+
+    fn error_pages(&mut self, pages: &BTreeMap<String, String>) {
+        let is_known = |key: &str| key == Edge::MAINTENANCE_PAGE || ERROR_PAGE_STATUSES.contains(&key);
+        for key in pages.keys().filter(|key| !is_known(key)).take(HEADERS_MAX) {
+            self.add_at(KeyPath::of("error_pages").key(key.clone()), format!("the proxy has no page `{key}`"))
+                .of_key()
+                .advise(format!("write `maintenance` or one of {}", ERROR_PAGE_STATUSES.join(", ")));
+        }
+        let bytes: usize = pages.values().map(String::len).sum();
+        if bytes > ERROR_PAGES_BYTES_MAX {
+            self.add("error_pages", format!("the pages have {bytes} bytes; the limit is {ERROR_PAGES_BYTES_MAX}"))
+                .advise("load images and fonts from another host");
+        }
+    }
+
+    fn port_routes(&mut self, service: &Service, routes: &[PortRoute]) {
+        const KEY: &str = "port_routes";
+        if routes.is_empty() {
+            return;
+        }
+        self.over_a_connection(service, KEY, "remove it: a module has no ports");
+        self.at_most(KEY, routes.len(), PORT_ROUTES_MAX, "routes");
+        let covers = |one: &str, other: &str| path::covers(one.as_bytes(), other.as_bytes());
+        for (index, route) in routes.iter().enumerate().take(PORT_ROUTES_MAX) {
+            let PortRoute { domain, path: prefix, port, protocol: _ } = route;
+            let place = KeyPath::of(KEY).index(index);
+            if *port == 0 {
+                self.add_at(place.key("port"), "0 is out of range: 1 to 65535");
+            }
+            let host = domain.clone().map(Host::Exact);
+            let is_routed = service.served_routes().any(|served| {
+                host.as_ref().is_none_or(|host| served.host.covers(host))
+                    && (covers(&served.path, prefix) || covers(prefix, &served.path))
+            });
+            let is_hidden = routes[..index].iter().any(|earlier| {
+                (earlier.domain.is_none() || earlier.domain == *domain) && covers(&earlier.path, prefix)
+            });
+            if path_prefix(prefix).as_ref() != Ok(prefix) {
+                self.add_at(place.key("path"), format!("`{prefix}` is not a path prefix"));
+            } else if !is_routed {
+                let requests = format!("{}{prefix}", domain.as_deref().unwrap_or_default());
+                self.add_at(place, format!("no request for `{requests}` is routed to `{}`", service.name))
+                    .advise("add it to `domains` or `routes`")
+                    .given(&ROUTE_KEYS);
+            } else if is_hidden {
+                self.add_at(place, "an earlier entry matches all requests of this one")
+                    .advise("put the more specific entry first");
+            }
         }
     }
 

@@ -86,6 +86,19 @@ pub fn together(services: &[&Service]) -> Vec<(usize, ValidationError)> {
                 faults.push((at, fault));
             }
         }
+        if let Some(auth) = service.edge.forward_auth.as_ref().filter(|auth| auth.project.is_none()) {
+            let (wanted, place) = (&auth.service, KeyPath::of("forward_auth.service"));
+            match services.iter().find(|other| other.name == *wanted) {
+                Some(other) if other.is_module() || other.port.is_some() => {}
+                Some(_) => faults.push((at, ValidationError::new(place, format!("`{wanted}` has no `port`")))),
+                None => {
+                    let mut fault =
+                        ValidationError::new(place, format!("there is no service `{wanted}` in this project"));
+                    fault.hint = suggestion(wanted.as_str(), services.iter().map(|s| s.name.as_str()));
+                    faults.push((at, fault));
+                }
+            }
+        }
         for (wanted, condition) in service.conditions.iter().take(DEPENDENCIES_MAX) {
             let other = services.iter().find(|other| other.name == *wanted);
             if let Some(Err((message, hint))) = other.map(|other| job::condition(other, *condition)) {

@@ -32,6 +32,7 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
         tunnel: _,
         tunnel_port,
         connections_per_second,
+        proxy,
         gitops,
         ai,
         update,
@@ -75,6 +76,9 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     }
     if let Some(limit) = connections_per_second.filter(|limit| !(1..=RATE_MAX).contains(limit)) {
         faults.push("network.connections_per_second", format!("{limit} is out of range: 1 to {RATE_MAX}"));
+    }
+    if let Some(proxy) = proxy {
+        faults.proxy_settings(proxy);
     }
     if let Some(gitops) = gitops {
         check_gitops(gitops, &mut faults);

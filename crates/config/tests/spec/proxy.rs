@@ -1,0 +1,91 @@
+//! The `[proxy]` table, and the service keys for authorization services, other ports and error pages.
+
+use std::time::Duration;
+
+use orca_config::toml;
+use orca_config::toml::{Problem, SourceFile};
+use orca_model::spec::Protocol;
+
+use crate::{file, label, project};
+
+const WEB: &str = "[[service]]\nname = \"web\"\nimage = \"nginx\"\nport = 80\ndomain = \"example.com\"\n";
+
+/// Asserts that there is one problem, on the last line.
+#[track_caller]
+fn assert_reported(text: &str, problems: &[Problem], cause: &str) {
+    let [problem] = problems else { panic!("{text}\n{problems:?}") };
+    assert!(problem.message.contains(cause), "{text}\n{problem:?}");
+    assert!(!text[problem.span.start..].contains('\n'), "{text}\n{problem:?}");
+}
+
+#[test]
+fn the_proxy_table_is_read() {
+    let text = "[proxy]\nproxy_protocol = [\"10.0.0.0/24\"]\nhealth_path = \"/up\"\nsend_timeout_secs = 600\n";
+    let proxy = toml::settings(&file(text)).unwrap().proxy.unwrap();
+    let peer = "10.0.0.7".parse().unwrap();
+    assert!(proxy.accepts_proxy_header(peer) && !proxy.trusts(peer));
+    assert_eq!((proxy.health_path.as_deref(), proxy.send_timeout), (Some("/up"), Some(Duration::from_secs(600))));
+    assert_eq!(toml::settings(&file("[proxy]\n")).unwrap().proxy, None);
+}
+
+#[test]
+fn invalid_proxy_settings_are_reported_at_their_line() {
+    for (line, cause) in [
+        ("trusted_proxies = [\"cdn\"]", "not a network"),
+        ("trusted_proxies = [\"10.0.0.1/8\"]", "host bits"),
+        ("proxy_protocol = [\"0.0.0.0/0\"]", "every client"),
+        ("health_path = \"up\"", "cannot be the health path"),
+        ("health_path = \"/\"", "cannot be the health path"),
+        ("idle_timeout_secs = 100000", "out of range"),
+    ] {
+        let text = format!("[proxy]\n{line}");
+        assert_reported(&text, &toml::settings(&file(&text)).unwrap_err(), cause);
+    }
+}
+
+#[test]
+fn forward_auth_and_port_routes_are_read() {
+    let keys = "forward_auth = { service = \"sso/auth\", copy_headers = [\"Remote-User\"] }\n\
+                port_routes = [{ path = \"/ws/*\", port = 3001, protocol = \"https\" }]\n";
+    let edge = project(&format!("{WEB}{keys}")).unwrap().services.into_values().next().unwrap().edge;
+    let auth = edge.forward_auth.unwrap();
+    assert_eq!(auth.service_name(&label("p")).to_string(), "sso/auth");
+    assert!(auth.path == "/" && auth.copy_headers.contains("remote-user"));
+    let route = &edge.port_routes[0];
+    assert_eq!((route.path.as_str(), route.port, route.protocol), ("/ws", 3001, Protocol::Https));
+}
+
+#[test]
+fn invalid_service_keys_are_reported_at_their_line() {
+    for (line, cause) in [
+        ("rewrite_location = true", "without `strip_prefix`"),
+        ("allow_preflight = true", "without `basic_auth`"),
+        ("forward_auth = { path = \"/\" }", "has no `service`"),
+        ("forward_auth = { service = \"web\" }", "its own requests"),
+        ("forward_auth = { service = \"auth\" }", "no service `auth`"),
+        ("forward_auth = { service = \"sso/auth\", path = \"verify\" }", "not a path"),
+        ("forward_auth = { service = \"sso/auth\", copy_headers = [\"Host\"] }", "cannot be changed"),
+        ("port_routes = [{ path = \"/ws\" }]", "has no `port`"),
+        ("port_routes = [{ path = \"/ws\", port = 70000 }]", "out of range"),
+        ("port_routes = [{ domain = \"other.test\", port = 81 }]", "no request for"),
+        ("port_routes = [{ path = \"/a\", port = 81 }, { path = \"/a/b\", port = 82 }]", "an earlier entry"),
+        ("error_pages = { 503 = \"missing.html\" }", "cannot be read"),
+    ] {
+        let text = format!("{WEB}{line}");
+        assert_reported(&text, &project(&text).unwrap_err(), cause);
+    }
+}
+
+#[test]
+fn error_pages_are_read_from_files_and_validated() {
+    let read = |key: &str, bytes: usize| {
+        let text = format!("{WEB}error_pages = {{ {key} = \"page.html\" }}");
+        let projects = toml::projects(&[(file(&text), label("p"))], &|_: &SourceFile, _: &str| Ok("x".repeat(bytes)));
+        (text, projects)
+    };
+    assert_eq!(read("503", 2).1.unwrap()[0].services[&label("web")].edge.error_pages["503"], "xx");
+    for (key, bytes, cause) in [("200", 2, "has no page"), ("maintenance", 70_000, "the limit is")] {
+        let (text, projects) = read(key, bytes);
+        assert_reported(&text, &projects.unwrap_err(), cause);
+    }
+}
