@@ -424,6 +424,7 @@ async fn answer(
         Request::Scale { service, replicas } => service::scale(core, caller, service, replicas).await,
         Request::Stop { service } => service::stop(core, caller, service).await,
         Request::Start { service } => service::start(core, caller, service).await,
+        Request::SetMaintenance { service, enabled } => service::set_maintenance(core, caller, service, enabled).await,
         Request::Restart { service } => service::restart(core, caller, service).await,
         Request::Redeploy { service } => service::redeploy(core, caller, service).await,
         Request::Remove { service, volumes } => service::remove(core, caller, service, volumes).await,

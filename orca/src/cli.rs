@@ -36,6 +36,7 @@ use crate::commands::service::change::{ChangeArgs, PromoteArgs, RmArgs, Rollback
 use crate::commands::service::exec::ExecArgs;
 use crate::commands::service::job::{Jobs, RunArgs};
 use crate::commands::service::logs::{EventsArgs, LogsArgs};
+use crate::commands::service::maintenance::Maintenance;
 use crate::commands::service::proxy::ProxyArgs;
 use crate::commands::service::status::{PsArgs, StatusArgs, TopArgs, WhyArgs};
 use crate::commands::storage::backup::Backups;
@@ -135,6 +136,11 @@ pub enum ClientCommand {
     Stop(ChangeArgs),
     /// Start a stopped service or project
     Start(ChangeArgs),
+    /// Show a maintenance page instead of a service
+    Maintenance {
+        #[command(subcommand)]
+        command: Maintenance,
+    },
     /// Replace all replicas with a rolling restart
     Restart(ChangeArgs),
     /// Remove a service or a project
@@ -286,6 +292,7 @@ impl Command {
             | ClientCommand::Scale(_)
             | ClientCommand::Stop(_)
             | ClientCommand::Start(_)
+            | ClientCommand::Maintenance { .. }
             | ClientCommand::Restart(_)
             | ClientCommand::Rm(_)
             | ClientCommand::Promote(_)

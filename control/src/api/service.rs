@@ -55,6 +55,10 @@ pub async fn start(core: &Core, caller: &Caller, service: ServiceName) -> ApiRes
     operate(core, caller, &service, Command::Start { service: service.clone() }).await
 }
 
+pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName, enabled: bool) -> ApiResult {
+    operate(core, caller, &service, Command::SetMaintenance { service: service.clone(), enabled }).await
+}
+
 pub async fn restart(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
     operate(core, caller, &service, Command::Restart { service: service.clone(), pull: false }).await
 }

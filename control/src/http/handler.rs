@@ -246,6 +246,22 @@ pub async fn stop(State(core): State<Arc<Core>>, Authenticated(caller): Authenti
     content(service::stop(&core, &caller, name(at)).await)
 }
 
+pub async fn maintenance_on(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    at: Name,
+) -> JsonResult {
+    content(service::set_maintenance(&core, &caller, name(at), true).await)
+}
+
+pub async fn maintenance_off(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    at: Name,
+) -> JsonResult {
+    content(service::set_maintenance(&core, &caller, name(at), false).await)
+}
+
 pub async fn start(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
     content(service::start(&core, &caller, name(at)).await)
 }

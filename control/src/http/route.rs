@@ -167,6 +167,16 @@ pub fn routes() -> Vec<Route> {
         ),
         Route::post("/api/v1/services/{project}/{service}/start", "Start a stopped service.", handler::start),
         Route::post(
+            "/api/v1/services/{project}/{service}/maintenance/on",
+            "Turn on the maintenance page of a service.",
+            handler::maintenance_on,
+        ),
+        Route::post(
+            "/api/v1/services/{project}/{service}/maintenance/off",
+            "Turn off the maintenance page of a service.",
+            handler::maintenance_off,
+        ),
+        Route::post(
             "/api/v1/services/{project}/{service}/restart",
             "Replace the replicas with new ones of the same revision.",
             handler::restart,

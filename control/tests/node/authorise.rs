@@ -51,6 +51,16 @@ fn requests() -> Vec<(Role, Request, (&'static str, &'static str, &'static str))
         (Role::Deployer, Request::Start { service: service() }, ("POST", "/api/v1/services/shop/web/start", "")),
         (
             Role::Deployer,
+            Request::SetMaintenance { service: service(), enabled: true },
+            ("POST", "/api/v1/services/shop/web/maintenance/on", ""),
+        ),
+        (
+            Role::Deployer,
+            Request::SetMaintenance { service: service(), enabled: false },
+            ("POST", "/api/v1/services/shop/web/maintenance/off", ""),
+        ),
+        (
+            Role::Deployer,
             Request::Scale { service: service(), replicas: 2 },
             ("POST", "/api/v1/services/shop/web/scale", "{\"replicas\":2}"),
         ),

@@ -10,7 +10,7 @@ use crate::commands::node::{Nodes, add, dataplane, join, rebalance};
 use crate::commands::project::import::Imports;
 use crate::commands::project::{deploy, import, init, preview, up};
 use crate::commands::security::{certs, secrets, token};
-use crate::commands::service::{change, exec, job, logs, proxy, status};
+use crate::commands::service::{change, exec, job, logs, maintenance, proxy, status};
 use crate::commands::storage::snapshot::Snapshots;
 use crate::commands::storage::{backup, snapshot, volume};
 use crate::commands::{image, install, node, project, tui};
@@ -42,6 +42,7 @@ pub async fn run(command: ClientCommand, global: &GlobalOptions, output: &Output
         ClientCommand::Scale(args) => change::scale(args, global, output).await,
         ClientCommand::Stop(args) => change::stop(args, global, output).await,
         ClientCommand::Start(args) => change::start(args, global, output).await,
+        ClientCommand::Maintenance { command } => maintenance::run(command, global, output).await,
         ClientCommand::Restart(args) => change::restart(args, global, output).await,
         ClientCommand::Rm(args) => change::remove(args, global, output).await,
         ClientCommand::Promote(args) => change::promote(args, global, output).await,

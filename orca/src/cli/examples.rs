@@ -34,6 +34,8 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("job history", &["orca job history backup", "orca job history shop/api"]),
     ("scale", &["orca scale api 5"]),
     ("stop", &["orca stop api", "orca stop shop/"]),
+    ("maintenance on", &["orca maintenance on web", "orca maintenance on shop/"]),
+    ("maintenance off", &["orca maintenance off web"]),
     ("start", &["orca start api", "orca start shop/"]),
     ("restart", &["orca restart api", "orca restart shop/ --detach"]),
     ("rm", &["orca rm api", "orca rm db --volumes -y", "orca rm shop/ --dry-run"]),

@@ -11,7 +11,7 @@ use crate::exit::Exit;
 /// The heading and the commands of each group, in the order of the help.
 pub const GROUPS: &[(&str, &[&str])] = &[
     ("Project", &["init", "import", "generate", "up", "push", "plan", "deploy", "ls", "down", "env"]),
-    ("Service", &["scale", "start", "stop", "restart", "redeploy", "promote", "rollback", "rm"]),
+    ("Service", &["scale", "start", "stop", "maintenance", "restart", "redeploy", "promote", "rollback", "rm"]),
     ("Job and Access", &["run", "job", "exec", "proxy"]),
     ("Monitoring", &["status", "ps", "logs", "events", "history", "top", "tui"]),
     ("Troubleshooting", &["why", "ask", "doctor"]),
@@ -150,7 +150,7 @@ pub fn exits(path: &str) -> Vec<Exit> {
         "stop" | "rm" | "env rm" | "down" | "run" | "job run" | "secrets rm" | "secrets import" | "secrets rotate"
         | "token create" | "token revoke" | "webhooks add" | "webhooks rm" | "webhooks test" | "certs retry"
         | "volume rm" | "drain" | "undrain" | "node rm" | "dataplane off" | "dataplane on" | "backup create"
-        | "backup restore" | "backup drill" | "backup key" => {
+        | "backup restore" | "backup drill" | "backup key" | "maintenance on" | "maintenance off" => {
             exits.extend(connects.iter().chain(&names).chain(&changes).copied())
         }
         "status" | "ps" | "top" | "ls" | "nodes" | "why" | "ask" | "history" | "events" | "logs" | "job ls"

@@ -4,5 +4,6 @@ pub mod change;
 pub mod exec;
 pub mod job;
 pub mod logs;
+pub mod maintenance;
 pub mod proxy;
 pub mod status;
