@@ -3,6 +3,7 @@
 pub mod basic_auth;
 pub mod compress;
 pub mod error_page;
+pub mod forward_auth;
 pub mod headers;
 pub mod https;
 pub mod rate_limit;

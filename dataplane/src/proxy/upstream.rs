@@ -8,4 +8,5 @@ pub mod response;
 pub mod routed;
 pub mod stream;
 pub mod target;
+pub mod tls;
 pub mod wasm;

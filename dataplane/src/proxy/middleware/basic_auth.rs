@@ -141,7 +141,7 @@ impl Logins {
 }
 
 /// Parses the user name and password from a header.
-fn credentials(field: &HeaderValue) -> Option<(String, Zeroizing<Vec<u8>>)> {
+pub(super) fn credentials(field: &HeaderValue) -> Option<(String, Zeroizing<Vec<u8>>)> {
     let (scheme, encoded) = field.to_str().ok()?.split_once(' ')?;
     let decoded =
         Zeroizing::new(STANDARD.decode(encoded.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?);

@@ -120,6 +120,18 @@ pub fn is_worth_it(status: StatusCode, headers: &HeaderMap, length: Option<u64>)
         && headers.get_all(header::CACHE_CONTROL).iter().all(may_change)
 }
 
+/// Whether a response without the complete body describes a representation that may be compressed. It needs the same
+/// `Vary` as the complete response (RFC 9110, sections 9.3.2, 15.3.7 and 15.4.5).
+pub fn describes_compressible(status: StatusCode, headers: &HeaderMap, is_head: bool) -> bool {
+    let has_text = headers.get(header::CONTENT_TYPE).map(|kind| kind.to_str().is_ok_and(is_text));
+    match status {
+        // A 304 usually omits the media type.
+        StatusCode::NOT_MODIFIED => has_text.unwrap_or(true),
+        StatusCode::PARTIAL_CONTENT => has_text.unwrap_or(false),
+        _ => is_head && is_worth_it(status, headers, None),
+    }
+}
+
 /// Whether a media type is text or similarly compressible. Event streams are excluded: each line must be sent
 /// immediately.
 fn is_text(kind: &str) -> bool {

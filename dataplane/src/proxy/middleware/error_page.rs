@@ -1,6 +1,7 @@
 //! Error responses that the proxy generates, as plain text, HTML or JSON depending on `Accept`. Each states which
 //! component failed and what the client can do. The pages are public, so details are only logged, under the request id.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::header::{self, HeaderValue};
@@ -11,6 +12,7 @@ use orca_model::report::symptoms::Rejection;
 use orca_model::report::traffic::ResponseDefect;
 use orca_model::resource::Memory;
 use orca_model::route::Absence;
+use orca_model::spec::Edge;
 
 use crate::proxy::protocol::body::Body;
 use crate::proxy::protocol::framing::Violation;
@@ -50,6 +52,12 @@ pub enum Refusal {
     TlsOff,
     /// The service is served only over TLS.
     TlsNeeded,
+    /// A proxy that is not trusted has forwarded an HTTPS request over HTTP.
+    RedirectLoop,
+    /// `orca maintenance on`.
+    Maintenance,
+    /// The service that `forward_auth` names does not exist, or belongs to another project and is not `internal`.
+    NoAuthService,
     /// The request body was truncated.
     Incomplete,
     /// The service has no replica to send requests to.
@@ -75,7 +83,9 @@ impl Refusal {
             Refusal::Host | Refusal::Target | Refusal::Path(_) | Refusal::Incomplete | Refusal::Misplaced(_) => {
                 StatusCode::BAD_REQUEST
             }
-            Refusal::TlsOff | Refusal::TlsNeeded => StatusCode::MISDIRECTED_REQUEST,
+            Refusal::TlsOff | Refusal::TlsNeeded | Refusal::RedirectLoop => StatusCode::MISDIRECTED_REQUEST,
+            Refusal::Maintenance => StatusCode::SERVICE_UNAVAILABLE,
+            Refusal::NoAuthService => StatusCode::BAD_GATEWAY,
             Refusal::Method => StatusCode::METHOD_NOT_ALLOWED,
             Refusal::TooManyFields => Violation::TooManyFields.status(),
             Refusal::NoRoute => StatusCode::NOT_FOUND,
@@ -113,6 +123,9 @@ impl Refusal {
             Refusal::Misplaced(_) => "http_on_https_port",
             Refusal::TlsOff => "tls_off",
             Refusal::TlsNeeded => "tls_needed",
+            Refusal::RedirectLoop => "redirect_loop",
+            Refusal::Maintenance => "maintenance",
+            Refusal::NoAuthService => "auth_service_missing",
             Refusal::Incomplete => "incomplete_request",
             Refusal::Absent(Absence::Starting) => "service_starting",
             Refusal::Absent(Absence::Stopped) => "service_stopped",
@@ -146,6 +159,9 @@ impl Refusal {
             | Refusal::TlsOff
             | Refusal::TlsNeeded
             | Refusal::Incomplete => Rejection::BadRequest,
+            Refusal::RedirectLoop => Rejection::RedirectLoop,
+            Refusal::Maintenance => Rejection::Stopped,
+            Refusal::NoAuthService => Rejection::Other,
             Refusal::Forbidden => Rejection::AddressDenied,
             Refusal::Limited { .. } => Rejection::RateLimited,
             Refusal::Login => Rejection::LoginRequired,
@@ -194,6 +210,15 @@ impl Refusal {
             Refusal::Misplaced(url) => format!("a plain HTTP request was sent to an HTTPS port; use {url}"),
             Refusal::TlsOff => format!("{service} is served over plain HTTP only (`tls = \"off\"`); use http://"),
             Refusal::TlsNeeded => format!("{service} is served over HTTPS only; use https://"),
+            Refusal::RedirectLoop => {
+                "a redirect to HTTPS would loop, because a proxy forwards HTTPS requests over HTTP; the operator must \
+                 add it to `trusted_proxies` or make it connect over HTTPS"
+                    .to_owned()
+            }
+            Refusal::Maintenance => format!("{service} is down for maintenance; try again later"),
+            Refusal::NoAuthService => {
+                format!("the `forward_auth` service of {service} does not exist or is not `internal`")
+            }
             Refusal::Incomplete => "the request body is incomplete".to_owned(),
             Refusal::Absent(Absence::Starting) => format!("{service} is starting and is not ready yet; try again soon"),
             Refusal::Absent(Absence::Stopped) => format!("{service} was stopped by its operator"),
@@ -247,6 +272,7 @@ impl Refusal {
                     headers.insert("ratelimit-policy", policy.clone());
                 }
             }
+            Refusal::Maintenance => drop(headers.insert(header::RETRY_AFTER, HeaderValue::from_static("60"))),
             _ if self.is_momentary() => drop(headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"))),
             _ => {}
         }
@@ -319,6 +345,21 @@ pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, 
         *response.body_mut() = Body::whole(text);
     }
     response
+}
+
+/// Replaces the body of an HTML [`page`] with the service's own page for this refusal, if it has one.
+pub fn customize(pages: &BTreeMap<String, String>, refusal: &Refusal, method: &Method, page: &mut Response<Body>) {
+    let of_maintenance = pages.get(Edge::MAINTENANCE_PAGE).filter(|_| matches!(refusal, Refusal::Maintenance));
+    let Some(html) = of_maintenance.or_else(|| pages.get(refusal.status().as_str())) else { return };
+    if !page.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
+        return;
+    }
+    let id = page.headers().get(&X_REQUEST_ID).and_then(|id| id.to_str().ok()).unwrap_or_default();
+    let html = html.replace("{{request_id}}", id);
+    page.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(html.len()));
+    if *method != Method::HEAD {
+        *page.body_mut() = Body::whole(html);
+    }
 }
 
 /// The serialized response to input that is not a valid request.

@@ -93,6 +93,16 @@ impl FieldRules {
     }
 }
 
+/// Removes these headers and their spellings with underscores, which a replica may treat as the same header.
+pub fn remove_all_spellings(headers: &mut HeaderMap, names: &[HeaderName]) {
+    let canonical = |name: &HeaderName| folded(name).unwrap_or_else(|| name.clone());
+    let is_listed = |name: &&HeaderName| names.iter().any(|listed| canonical(listed) == canonical(name));
+    let found: Vec<HeaderName> = headers.keys().filter(is_listed).cloned().collect();
+    for name in found {
+        headers.remove(name);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

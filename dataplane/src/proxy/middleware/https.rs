@@ -1,14 +1,15 @@
 //! The HTTPS policy for a request that arrived over TLS, through a TLS-terminating proxy or in plain text. Redirects to
-//! HTTPS and HSTS apply only to hosts with a certificate that clients trust.
+//! HTTPS and HSTS apply only to hosts with a certificate that clients trust; HSTS also applies behind a trusted proxy.
 
 use std::time::Duration;
 
-use http::header::{HeaderValue, LOCATION};
+use http::header::{HeaderMap, HeaderValue, LOCATION};
 use http::uri::PathAndQuery;
 use http::{Response, StatusCode};
 use orca_model::spec::edge::{Edge, Tls};
 
 use crate::proxy::protocol::body::Body;
+use crate::proxy::protocol::header::X_FORWARDED_PROTO;
 
 pub const PORT: u16 = 443;
 
@@ -65,7 +66,10 @@ impl HttpsPolicy {
         match self.tls {
             TlsRequirement::Never if is_secure => HttpsDecision::Misdirected,
             TlsRequirement::Never => HttpsDecision::Pass,
-            TlsRequirement::Wanted | TlsRequirement::Always if is_secure && is_certified && self.hsts.is_some() => {
+            // Behind a trusted proxy, clients see that proxy's certificate.
+            TlsRequirement::Wanted | TlsRequirement::Always
+                if ((is_secure && is_certified) || is_secure_elsewhere) && self.hsts.is_some() =>
+            {
                 HttpsDecision::PassAndTell
             }
             TlsRequirement::Wanted | TlsRequirement::Always if is_secure || is_secure_elsewhere => HttpsDecision::Pass,
@@ -88,6 +92,11 @@ pub fn url(host: &str, port: u16, target: Option<&PathAndQuery>) -> String {
         PORT => format!("https://{host}{slash}{path}"),
         port => format!("https://{host}:{port}{slash}{path}"),
     }
+}
+
+/// Whether the peer reports that its client already uses HTTPS, so that a redirect to HTTPS would repeat the request.
+pub fn would_loop(request: &HeaderMap) -> bool {
+    request.get(&X_FORWARDED_PROTO).is_some_and(|proto| proto == "https")
 }
 
 /// A permanent redirect that preserves the method.
@@ -121,12 +130,12 @@ mod tests {
     }
 
     #[test]
-    fn browsers_are_told_only_by_tls_and_under_a_certificate_that_they_trust() {
+    fn hsts_needs_a_trusted_certificate_or_a_trusted_proxy() {
         let edge = Edge { hsts: Some(Duration::from_secs(60)), ..Edge::default() };
         let secure = Arrival { is_secure: true, ..OPEN };
         assert_eq!(judge(&edge, secure), HttpsDecision::PassAndTell);
         assert_eq!(judge(&edge, Arrival { is_certified: false, ..secure }), HttpsDecision::Pass);
-        assert_eq!(judge(&edge, Arrival { is_secure_elsewhere: true, ..OPEN }), HttpsDecision::Pass);
+        assert_eq!(judge(&edge, Arrival { is_secure_elsewhere: true, ..OPEN }), HttpsDecision::PassAndTell);
         assert_eq!(HttpsPolicy::of(&edge).hsts.unwrap(), "max-age=60");
     }
 

@@ -65,6 +65,12 @@ impl Head {
         }
     }
 
+    /// The prefix that was removed from the path.
+    pub fn stripped_prefix(&self) -> Option<&str> {
+        let original = self.original.as_ref().filter(|original| original.target.is_some())?;
+        original.rewrite.strip_prefix.as_deref()
+    }
+
     /// Applies these rules in place of any that were applied before. Returns whether the head may have changed.
     pub fn rewrite(&mut self, rewrite: Option<&Rc<Rewrite>>) -> bool {
         let was_rewritten = self.original.is_some();
@@ -113,6 +119,21 @@ impl Head {
         }
         Some((std::mem::replace(&mut self.uri, uri), std::mem::replace(&mut self.raw, raw)))
     }
+}
+
+/// A `Location` with `prefix` before its path. `None` if it is relative to the request's path or names another host.
+pub fn with_prefix(location: &HeaderValue, prefix: &str, host: &[u8]) -> Option<HeaderValue> {
+    let location = location.as_bytes();
+    let schemes: [&[u8]; 3] = [b"https://", b"http://", b"//"];
+    let path = match schemes.into_iter().find_map(|scheme| location.strip_prefix(scheme)) {
+        Some(rest) => {
+            let end = rest.iter().position(|byte| b"/?#".contains(byte)).unwrap_or(rest.len());
+            rest[..end].eq_ignore_ascii_case(host).then_some(&rest[end..])?
+        }
+        None => location.starts_with(b"/").then_some(location)?,
+    };
+    let origin = &location[..location.len() - path.len()];
+    HeaderValue::from_bytes(&[origin, prefix.as_bytes(), path].concat()).ok()
 }
 
 #[cfg(test)]

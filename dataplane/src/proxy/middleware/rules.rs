@@ -1,15 +1,16 @@
 //! The request rules of a service, compiled once for each set of tables and shared by all workers. A service without
 //! rules has no per-request overhead.
 //!
-//! Rules apply in this order: redirects, address filters, rate limit, authentication, body size.
+//! Rules apply in this order: redirects, address filters, rate limit, basic authentication, body size, forward
+//! authentication.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use http::Response;
-use http::header::{self, HeaderMap, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::{Method, Response};
 use ipnet::IpNet;
 use orca_model::certificate::KeyName;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
@@ -18,16 +19,20 @@ use orca_model::route::{Tables, Upstream};
 use orca_model::spec::edge;
 use orca_model::spec::edge::{Edge, RateLimit};
 
-use super::basic_auth::{AuthError, Logins, Users};
+use super::basic_auth::{AuthError, Logins, Users, credentials};
 use super::compress::{self, Coding, Encoder, Encoders};
-use super::error_page::Refusal;
-use super::headers::FieldRules;
+use super::error_page::{Refusal, customize};
+use super::forward_auth::ForwardAuth;
+use super::headers::{FieldRules, remove_all_spellings};
 use super::rate_limit::{Limiter, Quota};
 use super::redirect::{RedirectResponse, Redirects};
-use super::rewrite::Rewrite;
+use super::rewrite::{Rewrite, with_prefix};
 use super::sticky::{Affinity, Sessions, is_for_everybody};
 use crate::config::DecryptedSecrets;
 use crate::proxy::protocol::body::{Body, BodyRules};
+
+/// The name of the user who passed `basic_auth`.
+static X_FORWARDED_USER: HeaderName = HeaderName::from_static("x-forwarded-user");
 
 /// The state that the rules of all services share for the lifetime of the proxy.
 #[derive(Debug)]
@@ -46,6 +51,10 @@ pub struct Rules {
     allow: Option<Networks>,
     limit: Option<Limit>,
     login: Option<(Users, Arc<Logins>)>,
+    pub forward_auth: Option<ForwardAuth>,
+    allows_preflight: bool,
+    rewrites_location: bool,
+    error_pages: BTreeMap<String, String>,
     /// Maximum size of a request body in bytes.
     pub body_max: Option<u64>,
     /// For replicas of all revisions but those in `rewrites`.
@@ -83,6 +92,8 @@ pub struct ClientInfo {
     coding: Option<Coding>,
     /// The cookies that identify the session's replica.
     cookies: HeaderMap,
+    /// The requested host, if `Location` is rewritten.
+    host: Option<HeaderValue>,
 }
 
 impl RuleCompiler {
@@ -109,6 +120,10 @@ impl RuleCompiler {
             max_body,
             sticky,
             rate_limit,
+            rewrite_location,
+            allow_preflight,
+            forward_auth,
+            error_pages,
             ..
         } = &upstream.edge;
         let limit = |limit: &RateLimit| Limit {
@@ -138,6 +153,10 @@ impl RuleCompiler {
             allow: (!allow.is_empty()).then(|| Networks::new(allow.iter().copied())),
             limit: rate_limit.as_ref().map(limit),
             login: (!basic_auth.is_empty()).then(|| (users(name, upstream, opened), Arc::clone(&self.logins))),
+            forward_auth: forward_auth.as_deref().map(|auth| ForwardAuth::new(name, auth)),
+            allows_preflight: *allow_preflight,
+            rewrites_location: *rewrite_location,
+            error_pages: error_pages.clone(),
             body_max: max_body.map(|size| size.0),
             rewrite: Rewrite::new(strip_prefix.as_deref(), &headers.request),
             rewrites: upstream.rewrites.iter().map(of_revision).collect(),
@@ -150,8 +169,8 @@ impl RuleCompiler {
 
 /// Whether a service has settings that affect requests after they arrive.
 fn has_rules(upstream: &Upstream) -> bool {
-    let Edge { protocol, tls, hsts, .. } = upstream.edge.clone();
-    !upstream.rewrites.is_empty() || upstream.edge != Edge { protocol, tls, hsts, ..Edge::default() }
+    let Edge { protocol, tls, hsts, port_routes, .. } = upstream.edge.clone();
+    !upstream.rewrites.is_empty() || upstream.edge != Edge { protocol, tls, hsts, port_routes, ..Edge::default() }
 }
 
 /// The users who may log in. Unreadable entries grant no access.
@@ -198,15 +217,46 @@ impl Rules {
         self.login.is_some()
     }
 
-    /// Verifies a request's credentials. They are meant for the proxy and are not forwarded.
-    pub async fn log_in(&self, client: IpAddr, headers: &mut HeaderMap) -> Result<(), Refusal> {
-        let Some((users, logins)) = &self.login else { return Ok(()) };
+    /// Whether a request is a CORS preflight that needs no authentication.
+    pub fn exempts(&self, method: &Method, headers: &HeaderMap) -> bool {
+        self.allows_preflight
+            && *method == Method::OPTIONS
+            && headers.contains_key(header::ORIGIN)
+            && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+    }
+
+    /// Verifies a request's credentials and returns the user name. They are meant for the proxy and are not forwarded.
+    pub async fn log_in(
+        &self,
+        client: IpAddr,
+        method: &Method,
+        headers: &mut HeaderMap,
+    ) -> Result<Option<HeaderValue>, Refusal> {
+        let Some((users, logins)) = &self.login else { return Ok(None) };
         let authorization = headers.remove(header::AUTHORIZATION);
+        if self.exempts(method, headers) {
+            return Ok(None);
+        }
         logins.check(users, authorization.as_ref(), client).await.map_err(|denied| match denied {
             AuthError::Unknown => Refusal::Login,
             AuthError::Guessing(after) => Refusal::Limited { after, policy: None },
             AuthError::Busy => Refusal::LoginBusy,
-        })
+        })?;
+        Ok(authorization.as_ref().and_then(credentials).and_then(|(name, _)| HeaderValue::try_from(name).ok()))
+    }
+
+    /// Replaces any identity that a request claims with the result of [`log_in`](Rules::log_in). Call it after the
+    /// hop-by-hop headers are removed, so that `Connection` cannot remove the name.
+    pub fn identify(&self, user: Option<HeaderValue>, headers: &mut HeaderMap) {
+        if let Some(auth) = &self.forward_auth {
+            auth.remove_identity(headers);
+        }
+        if self.login.is_some() {
+            remove_all_spellings(headers, std::slice::from_ref(&X_FORWARDED_USER));
+        }
+        if let Some(user) = user {
+            headers.insert(&X_FORWARDED_USER, user);
+        }
     }
 
     /// Whether the service takes a body of this length.
@@ -231,7 +281,8 @@ impl Rules {
             }
         }
         let coding = self.encoders.as_ref().and_then(|_| Coding::accepted(headers));
-        ClientInfo { client, is_head, is_secure, coding, cookies }
+        let host = if self.rewrites_location { headers.get(header::HOST).cloned() } else { None };
+        ClientInfo { client, is_head, is_secure, coding, cookies, host }
     }
 
     /// The preferred replica for a request.
@@ -248,8 +299,10 @@ impl Rules {
         self.response.apply(headers);
     }
 
-    pub fn apply_to_page(&self, headers: &mut HeaderMap) {
-        self.response.apply_to_page(headers);
+    /// Applies the custom error pages and the header rules to a page that the proxy generated.
+    pub fn apply_to_page(&self, refusal: &Refusal, method: &Method, page: &mut Response<Body>) {
+        customize(&self.error_pages, refusal, method, page);
+        self.response.apply_to_page(page.headers_mut());
     }
 
     /// Sets the session cookie, unless the client's cookie already identifies this replica.
@@ -271,12 +324,26 @@ impl Rules {
         headers: &mut HeaderMap,
         length: Option<u64>,
     ) -> Option<Encoder> {
+        if self.encoders.is_some() && compress::describes_compressible(status, headers, asker.is_head) {
+            compress::mark_varying(headers);
+        }
         let encoders = self.encoders.as_ref().filter(|_| compress::is_worth_it(status, headers, length))?;
         compress::mark_varying(headers);
         let coding = asker.coding.filter(|_| !asker.is_head)?;
         let encoder = encoders.begin(coding)?;
         compress::mark_encoded(headers, coding);
         Some(encoder)
+    }
+}
+
+impl ClientInfo {
+    /// Restores the prefix that was removed from the request's path in `Location`, if the service has that rule.
+    pub fn restore_prefix(&self, prefix: &str, response: &mut HeaderMap) {
+        let Some(host) = &self.host else { return };
+        let location = response.get(header::LOCATION);
+        if let Some(location) = location.and_then(|location| with_prefix(location, prefix, host.as_bytes())) {
+            response.insert(header::LOCATION, location);
+        }
     }
 }
 
@@ -290,6 +357,7 @@ impl BodyRules for Rules {
         for rewrite in self.rewrites.values().flatten().chain(&self.rewrite) {
             rewrite.fields.apply_to_trailers(trailers);
         }
+        self.identify(None, trailers);
     }
 }
 

@@ -8,14 +8,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::HeaderValue;
+use http::{HeaderValue, Response, StatusCode, header};
 use orca_model::certificate::Challenge;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::network::path::covers;
 use orca_model::resource::Memory;
-use orca_model::route::{Absence, Tables, Upstream};
+use orca_model::route::{Absence, Ingress, Tables, Upstream};
 use orca_model::spec;
 use orca_model::spec::Protocol;
+use orca_model::spec::edge::PortRoute;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -26,6 +27,7 @@ use crate::proxy::middleware::https::{HttpsPolicy, TlsRequirement};
 use crate::proxy::middleware::rewrite::Rewrite;
 use crate::proxy::middleware::rules::Rules;
 use crate::proxy::middleware::sticky::{Affinity, lot};
+use crate::proxy::protocol::body::Body;
 use crate::proxy::telemetry::metrics;
 use crate::proxy::telemetry::metrics::{MetricsRegistry, ReplicaTraffic, TrafficKind};
 use crate::proxy::tls::certificate::Certificates;
@@ -52,6 +54,7 @@ pub struct Table {
     /// ACME challenge responses by token (RFC 8555, section 8.3).
     challenges: HashMap<String, String>,
     api: Option<Api>,
+    pub ingress: Arc<Ingress>,
 }
 
 #[derive(Debug)]
@@ -76,6 +79,14 @@ pub struct Service {
     pub https: HttpsPolicy,
     /// Overrides the client's `Host` header in requests to replicas.
     pub host: Option<HeaderValue>,
+    /// External requests get the maintenance page.
+    pub is_in_maintenance: bool,
+    /// Other projects may use it for `forward_auth`.
+    pub is_internal: bool,
+    /// The port of an entry in `port_routes`; `None` for the service's own port.
+    port: Option<u16>,
+    /// The same service at other ports of its replicas.
+    port_routes: Vec<(PortRoute, Rc<Service>)>,
 }
 
 pub type Backend = BackendEntry<Rc<Replica>, BackendData>;
@@ -95,6 +106,8 @@ pub struct Replica {
     /// The replica's location in the current tables. Requests started under earlier tables recheck it before sending,
     /// because another container may have taken over the address.
     pub target: Cell<Option<Target>>,
+    /// Replaces the port of `target`. Each port of a replica has its own pools and health.
+    pub port: Option<u16>,
     pub pool: RefCell<Pool>,
     /// The pool for a service whose replicas use HTTP/2.
     pub shared: H2Pool,
@@ -114,7 +127,7 @@ struct Leaving {
 
 /// The replicas of one worker.
 #[derive(Debug, Default)]
-pub struct Replicas(HashMap<ReplicaId, Rc<Replica>>);
+pub struct Replicas(HashMap<(ReplicaId, Option<u16>), Rc<Replica>>);
 
 impl<T> Default for Routes<T> {
     fn default() -> Routes<T> {
@@ -137,28 +150,46 @@ impl Table {
     ) -> Table {
         let mut services = HashMap::with_capacity(tables.services.len());
         let before: Vec<_> = replicas.0.values().map(|replica| (Rc::clone(replica), replica.target.take())).collect();
+        let ingress = tables.ingress.clone().unwrap_or_default();
         for (name, upstream) in &tables.services {
             let rules = rules.get(name);
-            let mut backends = Vec::with_capacity(upstream.backends.len());
-            for backend in upstream.backends.iter().filter(|backend| !Target::of(backend).is_portless()) {
-                let replica = replicas.replica(backend.replica, registry);
-                replica.target.set(Some(Target::of(backend)));
-                let rewrite = rules.and_then(|rules| rules.rewrite(backend.revision)).cloned().map(Rc::new);
-                let data = BackendData { rewrite, cell: registry.revision(name, backend.revision) };
-                backends.push(Backend::new(upstream, backend, replica, data));
-            }
-            let service = Service {
-                name: name.clone(),
-                backends,
-                absence: upstream.absence,
-                response_timeout: upstream.response_timeout,
-                hold: upstream.hold,
-                response_head_max: usize::try_from(head_max(upstream).0).unwrap_or(usize::MAX),
-                unserved: registry.unserved(name),
-                rules: rules.cloned(),
-                https: HttpsPolicy::of(&upstream.edge),
-                host: None,
+            let mut at_port = |route: Option<&PortRoute>| {
+                let port = route.map(|route| route.port);
+                let mut backends = Vec::with_capacity(upstream.backends.len());
+                for backend in &upstream.backends {
+                    let target = Target::of(backend);
+                    if target.is_portless() || (port.is_some() && target == Target::Module) {
+                        continue;
+                    }
+                    let replica = replicas.replica(backend.replica, port, registry);
+                    replica.target.set(Some(target));
+                    let rewrite = rules.and_then(|rules| rules.rewrite(backend.revision)).cloned().map(Rc::new);
+                    let data = BackendData { rewrite, cell: registry.revision(name, backend.revision) };
+                    let mut backend = Backend::new(upstream, backend, replica, data);
+                    backend.protocol = route.map_or(backend.protocol, |route| route.protocol);
+                    backends.push(backend);
+                }
+                Service {
+                    name: name.clone(),
+                    backends,
+                    absence: upstream.absence,
+                    response_timeout: upstream.response_timeout,
+                    hold: upstream.hold,
+                    response_head_max: usize::try_from(head_max(upstream).0).unwrap_or(usize::MAX),
+                    unserved: registry.unserved(name),
+                    rules: rules.cloned(),
+                    https: HttpsPolicy::of(&upstream.edge),
+                    host: None,
+                    is_in_maintenance: ingress.maintenance.contains(name),
+                    is_internal: upstream.endpoint.internal,
+                    port,
+                    port_routes: Vec::new(),
+                }
             };
+            let mut service = at_port(None);
+            for route in &upstream.edge.port_routes {
+                service.port_routes.push((route.clone(), Rc::new(at_port(Some(route)))));
+            }
             services.insert(name.clone(), Rc::new(service));
         }
         for (replica, target) in before {
@@ -177,7 +208,14 @@ impl Table {
         let said = &tables.certificates;
         let challenge = |challenge: &Challenge| (challenge.token.clone(), challenge.authorization.clone());
         let api = said.api_host.clone().zip(api).map(|(host, api)| Api { host, service: Rc::new(api_service(api)) });
-        Table { routes, services, certificates, challenges: said.challenges.values().map(challenge).collect(), api }
+        Table {
+            routes,
+            services,
+            certificates,
+            challenges: said.challenges.values().map(challenge).collect(),
+            api,
+            ingress,
+        }
     }
 
     /// Finds the service for a request.
@@ -191,7 +229,35 @@ impl Table {
         {
             return Some(&api.service);
         }
-        found.map(|(_, service)| service)
+        let (_, service) = found?;
+        let other_port = service.port_routes.iter().find(|(route, _)| {
+            route.domain.as_deref().is_none_or(|domain| host == Some(domain)) && covers(route.path.as_bytes(), path)
+        });
+        Some(other_port.map_or(service, |(_, service)| service))
+    }
+
+    /// This table's version of a service from an earlier table, at the same port.
+    pub fn current(&self, earlier: &Service) -> Option<Rc<Service>> {
+        let service = self.services.get(&earlier.name)?;
+        if earlier.port.is_none() {
+            return Some(Rc::clone(service));
+        }
+        service.port_routes.iter().map(|(_, other)| other).find(|other| other.port == earlier.port).cloned()
+    }
+
+    /// The response to a load balancer's health check, if `path` is the health path.
+    pub fn health(&self, path: &[u8], is_head: bool) -> Option<Response<Body>> {
+        if self.ingress.settings.health_path.as_ref()?.as_bytes() != path {
+            return None;
+        }
+        let (status, text) = match self.ingress.is_draining {
+            true => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
+            false => (StatusCode::OK, "ok\n"),
+        };
+        let mut response = Response::new(if is_head { Body::empty() } else { Body::whole(text.to_owned()) });
+        *response.status_mut() = status;
+        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        Some(response)
     }
 
     /// The response to an ACME challenge for host ownership.
@@ -223,10 +289,24 @@ fn api_service(replica: &Rc<Replica>) -> Service {
         https: HttpsPolicy { tls: TlsRequirement::Always, hsts: None },
         // The API accepts only local host names.
         host: Some(HeaderValue::from_static("localhost")),
+        is_in_maintenance: false,
+        is_internal: false,
+        port: None,
+        port_routes: Vec::new(),
     }
 }
 
 impl Service {
+    /// The response timeout of a gRPC call. Its deadline, which is enforced separately, overrides the default timeout.
+    pub fn call_timeout(&self, deadline: Option<Duration>) -> Duration {
+        match deadline {
+            Some(deadline) if self.response_timeout == spec::Service::RESPONSE_TIMEOUT => {
+                deadline.saturating_add(self.response_timeout)
+            }
+            Some(_) | None => self.response_timeout,
+        }
+    }
+
     /// Selects the replica for the next request. A replica in `avoid` is selected only if there is no other, regardless
     /// of affinity.
     pub fn choose(&self, now: u64, random: [u32; 2], avoid: &[ReplicaId], wish: Affinity) -> Option<&Backend> {
@@ -260,14 +340,14 @@ impl Service {
 }
 
 impl Replica {
-    fn new(id: ReplicaId, flight: Arc<ReplicaTraffic>) -> Replica {
+    fn new(id: ReplicaId, port: Option<u16>, flight: Arc<ReplicaTraffic>) -> Replica {
         let (target, pool, shared, health, leaving, left) = Default::default();
-        Replica { id, target, pool, shared, health, flight, leaving, left }
+        Replica { id, target, port, pool, shared, health, flight, leaving, left }
     }
 
     /// The cluster's HTTP API, which is not in any table.
     pub fn of_api(address: SocketAddr) -> Replica {
-        let replica = Replica::new(ReplicaId(u64::MAX), Arc::default());
+        let replica = Replica::new(ReplicaId(u64::MAX), None, Arc::default());
         replica.target.set(Some(Target::Address(address)));
         replica
     }
@@ -347,15 +427,17 @@ impl ReplicaHandle for Rc<Replica> {
 }
 
 impl Replicas {
-    fn replica(&mut self, id: ReplicaId, registry: &MetricsRegistry) -> Rc<Replica> {
-        let new = || Rc::new(Replica::new(id, registry.flight(id)));
-        Rc::clone(self.0.entry(id).or_insert_with(new))
+    fn replica(&mut self, id: ReplicaId, port: Option<u16>, registry: &MetricsRegistry) -> Rc<Replica> {
+        let new = || Rc::new(Replica::new(id, port, registry.flight(id)));
+        Rc::clone(self.0.entry((id, port)).or_insert_with(new))
     }
 
     /// Notifies the replicas that are draining according to `tables`.
     pub fn see_off(&self, tables: &Tables) {
-        for (id, within) in tables.services.values().flat_map(|upstream| &upstream.leaving) {
-            if let Some(replica) = self.0.get(id) {
+        let leaving: HashMap<&ReplicaId, &Duration> =
+            tables.services.values().flat_map(|upstream| &upstream.leaving).collect();
+        for replica in self.0.values() {
+            if let Some(within) = leaving.get(&replica.id).copied() {
                 replica.leave(*within);
             }
         }
@@ -370,5 +452,21 @@ impl Replicas {
 
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Rc<Replica>> {
         self.0.values()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_grpc_deadline_overrides_only_the_default_timeout() {
+        let mut service = api_service(&Rc::new(Replica::of_api(SocketAddr::from(([127, 0, 0, 1], 1)))));
+        let deadline = Duration::from_secs(600);
+        service.response_timeout = spec::Service::RESPONSE_TIMEOUT;
+        assert!(service.call_timeout(Some(deadline)) > deadline);
+        assert_eq!(service.call_timeout(None), spec::Service::RESPONSE_TIMEOUT);
+        service.response_timeout = Duration::from_secs(5);
+        assert_eq!(service.call_timeout(Some(deadline)), Duration::from_secs(5));
     }
 }

@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::fmt;
 use std::io::{self, IoSlice};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use crate::mesh::{Channel, Duplex, Lease, MeshConnector};
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::target::Target;
+use crate::proxy::upstream::tls;
 
 /// Detects a replica's host that becomes unreachable during a long response.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
@@ -28,12 +30,16 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 pub struct Destination {
     pub replica: ReplicaId,
     pub target: Target,
+    /// Replaces the port of `target`.
+    pub port: Option<u16>,
+    pub is_tls: bool,
     pub neighbours: Arc<dyn MeshConnector>,
     pub routed: RoutedReplicas,
 }
 
 pub enum Stream {
     Socket(TcpStream),
+    /// A stream to another node, or a TLS stream.
     Remote(Box<dyn Duplex>),
 }
 
@@ -57,15 +63,25 @@ pub struct RemoteWriter(Option<Shared>);
 impl Destination {
     /// Also returns the lease of a mesh stream. Other streams do not depend on the Orca process of another node.
     pub async fn connect(&self) -> io::Result<(Stream, Option<Lease>)> {
+        let (stream, lease) = self.connect_transport().await?;
+        if !self.is_tls {
+            return Ok((stream, lease));
+        }
+        // Boxed, to keep the future small for other requests.
+        Ok((Stream::Remote(Box::pin(tls::connect(stream)).await?), lease))
+    }
+
+    async fn connect_transport(&self) -> io::Result<(Stream, Option<Lease>)> {
+        let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), self.port.unwrap_or(address.port()));
         match self.target {
             Target::Address(address) => {
-                let stream = TcpStream::connect(address).await?;
+                let stream = TcpStream::connect(at_port(address)).await?;
                 stream.set_nodelay(true)?;
                 SockRef::from(&stream).set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(TCP_KEEPALIVE))?;
                 Ok((Stream::Socket(stream), None))
             }
             // Boxed, to keep the future small for other requests.
-            Target::Routed(node, address) => match Box::pin(self.routed.connect(address)).await {
+            Target::Routed(node, address) => match Box::pin(self.routed.connect(at_port(address))).await {
                 Some(stream) => Ok((Stream::Remote(stream), None)),
                 None => self.connect_through_mesh(node).await,
             },
@@ -77,7 +93,7 @@ impl Destination {
     async fn connect_through_mesh(&self, node: NodeId) -> io::Result<(Stream, Option<Lease>)> {
         // A lease taken after connecting could belong to the successor of the connected process.
         let lease = self.neighbours.lease(node);
-        let stream = self.neighbours.connect(node, self.replica, Channel::Stream, None).await?;
+        let stream = self.neighbours.connect(node, self.replica, Channel::Stream, self.port).await?;
         Ok((Stream::Remote(stream), lease))
     }
 }

@@ -1,0 +1,86 @@
+//! Forward authentication: sends the head of a request to an authorization service before the request is forwarded.
+//!
+//! The authorization request is delivered like any other, so it is balanced, retried and held during a rollout. If that
+//! service does not respond, the request does not pass.
+
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use http::{HeaderMap, Method, Uri};
+use http_body::Body as _;
+
+use super::forwarded::ProxyHeaders;
+use super::outgoing::OutgoingRequest;
+use super::{ProxyRequest, ProxyResponse};
+use crate::proxy::middleware::error_page::Refusal;
+use crate::proxy::middleware::forward_auth::{ForwardAuth, describe};
+use crate::proxy::middleware::rewrite::Head;
+use crate::proxy::protocol::body::Body;
+use crate::proxy::routing::table::Service;
+use crate::proxy::server::exchange::Content;
+
+/// The body of an approval is normally empty or one word. After more frames, its connection is not reused.
+const DISCARDED_FRAMES_MAX: usize = 4;
+
+impl ProxyRequest<'_> {
+    /// Returns the response for the client if the request is denied. Otherwise adds the user's identity to `headers`.
+    pub(super) async fn authorize(
+        &mut self,
+        auth: &ForwardAuth,
+        protected: &Rc<Service>,
+        (method, uri): (&Method, &Uri),
+        headers: &mut HeaderMap,
+        ours: &ProxyHeaders,
+    ) -> Result<Option<ProxyResponse>, Refusal> {
+        let is_visible = |service: &Rc<Service>| service.is_internal || service.name.project == protected.name.project;
+        let service = self.turn.worker().table().services.get(&auth.service).cloned().filter(is_visible);
+        let (service, target) = service.zip(auth.target.clone()).ok_or(Refusal::NoAuthService)?;
+        let mut fields = headers.clone();
+        fields.extend(ours.fields().map(|(name, value)| (name.clone(), value.clone())));
+        describe(&mut fields, method, uri).ok_or(Refusal::Target)?;
+        let mut request = OutgoingRequest {
+            method: Method::GET,
+            head: Head::new(target, None, fields),
+            ours: None,
+            body: Body::empty(),
+            expects: false,
+            takes_interim: false,
+            may_upgrade: false,
+            upload: None,
+            is_repeatable: true,
+        };
+        // The ordinary timeout does not run while the client's body is outstanding.
+        let time_max = service.response_timeout;
+        let delivered = tokio::time::timeout(time_max, self.deliver(service, &mut request, None)).await;
+        let response = match delivered.map_err(|_| Refusal::Late(time_max))?? {
+            ProxyResponse::Response(response) => response,
+            ProxyResponse::Upgrade { .. } => return Err(Refusal::Broken),
+        };
+        if !response.status().is_success() {
+            let is_head = *method == Method::HEAD;
+            let denial = response.map(|content| if is_head { Content::Ours(Body::empty()) } else { content });
+            return Ok(Some(ProxyResponse::Response(denial)));
+        }
+        auth.copy_identity(response.headers(), headers);
+        discard(response.into_body(), self.turn.worker().now());
+        self.exchange.routed(protected);
+        self.service = Some(Rc::clone(protected));
+        Ok(None)
+    }
+}
+
+/// Drops a body without waiting for it, and returns its connection to the pool if all of it has arrived.
+fn discard(content: Content, now: u64) {
+    let Content::Relayed(mut body, replica) = content else { return };
+    body.pass_through_us();
+    let mut context = Context::from_waker(Waker::noop());
+    for _ in 0..DISCARDED_FRAMES_MAX {
+        if !matches!(Pin::new(&mut *body).poll_frame(&mut context), Poll::Ready(Some(Ok(_)))) {
+            break;
+        }
+    }
+    if let Some(link) = body.into_link().filter(|link| replica.target.get() == Some(link.target)) {
+        replica.pool.borrow_mut().put(link, now);
+    }
+}

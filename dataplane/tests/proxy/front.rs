@@ -1,0 +1,258 @@
+//! Tests the proxy behind load balancers, and in front of authorization services, other ports and HTTPS replicas.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Response;
+use http_body_util::Full;
+use orca_dataplane::DataPlane;
+use orca_model::id::Label;
+use orca_model::route::{Ingress, Tables, Upstream};
+use orca_model::spec::edge::{Edge, ForwardAuth, PortRoute};
+use orca_model::spec::{Protocol, ProxySettings};
+use rustls::ServerConfig;
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use tokio_rustls::TlsAcceptor;
+
+use crate::world::*;
+
+fn with_edge(backend: SocketAddr, edge: Edge) -> Tables {
+    tables_with(Upstream { edge, ..upstream(&[(1, backend)]) })
+}
+
+fn with_settings(tables: Tables, settings: ProxySettings) -> Tables {
+    Tables { ingress: Some(Arc::new(Ingress { settings, ..Ingress::default() })), ..tables }
+}
+
+async fn started(tables: Tables) -> DataPlane {
+    let plane = start(1, limits());
+    plane.apply(Arc::new(tables)).await;
+    plane
+}
+
+/// Sends a request on a new connection. `line` is the method and the target.
+async fn ask(plane: &DataPlane, line: &str, fields: &str) -> Reply {
+    let mut client = Client::connect(plane).await;
+    client.send(format!("{line} HTTP/1.1\r\nHost: a\r\n{fields}\r\n")).await;
+    client.reply_to(line.starts_with("HEAD")).await.unwrap()
+}
+
+/// A server that responds with the request's target and headers.
+async fn mirror() -> SocketAddr {
+    serve(|request| async move {
+        let fields = request.headers().iter().map(|(name, value)| format!("{name}: {}\n", value.to_str().unwrap()));
+        Response::new(Full::new(Bytes::from(format!("{}\n{}", request.uri(), fields.collect::<String>()))))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_proxy_header_sets_the_client_only_from_a_listed_source() {
+    const REQUEST: &str = "GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 192.0.2.99\r\n\r\n";
+    const V1: &[u8] = b"PROXY TCP4 192.0.2.7 192.0.2.1 4000 80\r\n";
+    const V2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0f\xc0\0\x02\x08\xc0\0\x02\x01\x0f\xa0\0\x50\x04\0\0";
+    let tables = with_edge(mirror().await, Edge::default());
+    let from = |network: &str| {
+        let settings = ProxySettings { proxy_protocol: [network.parse().unwrap()].into(), ..ProxySettings::default() };
+        with_settings(tables.clone(), settings)
+    };
+    let plane = started(from("127.0.0.1/32")).await;
+    for (header, expected) in [(V1, "192.0.2.7"), (V2, "192.0.2.8"), (b"".as_slice(), "127.0.0.1")] {
+        let mut client = Client::connect(&plane).await;
+        for byte in header {
+            client.send([*byte]).await;
+        }
+        client.send(REQUEST).await;
+        let reply = client.reply().await.unwrap();
+        assert!(reply.text().contains(&format!("x-forwarded-for: {expected}\n")), "{}", reply.text());
+    }
+    let mut client = Client::connect(&plane).await;
+    client.send(format!("PROXY TCP4 nonsense\r\n{REQUEST}")).await;
+    assert!(client.rest().await.is_empty());
+
+    plane.apply(Arc::new(from("192.0.2.0/24"))).await;
+    let mut client = Client::connect(&plane).await;
+    client.send([V1, REQUEST.as_bytes()].concat()).await;
+    assert_eq!(client.reply().await.unwrap().status, 400);
+}
+
+#[tokio::test]
+async fn a_proxy_that_the_cluster_trusts_reports_the_client_and_gets_hsts() {
+    let tables = with_edge(mirror().await, Edge { hsts: Some(Duration::from_secs(9)), ..Edge::default() });
+    let fields = "X-Forwarded-For: 192.0.2.7\r\nX-Forwarded-Proto: https\r\n";
+    let plane = started(tables.clone()).await;
+    assert_eq!(ask(&plane, "GET /", fields).await.header("strict-transport-security"), None);
+    let trusted_proxies = ["127.0.0.1/32".parse().unwrap()].into();
+    plane.apply(Arc::new(with_settings(tables, ProxySettings { trusted_proxies, ..ProxySettings::default() }))).await;
+    let reply = ask(&plane, "GET /", fields).await;
+    assert_eq!(reply.header("strict-transport-security"), Some("max-age=9"));
+    assert!(reply.text().contains("x-forwarded-for: 192.0.2.7, 127.0.0.1\n"));
+}
+
+#[tokio::test]
+async fn the_health_path_fails_while_the_node_drains_and_requests_are_still_served() {
+    let tables = with_edge(named("web").await, Edge::default());
+    for (is_draining, status) in [(false, 200), (true, 503)] {
+        let settings = ProxySettings { health_path: Some("/up".to_owned()), ..ProxySettings::default() };
+        let ingress = Some(Arc::new(Ingress { settings, is_draining, ..Ingress::default() }));
+        let plane = started(Tables { ingress, ..tables.clone() }).await;
+        assert_eq!(ask(&plane, "GET /up", "").await.status, status);
+        assert_eq!(ask(&plane, "GET /up/x", "").await.text(), "web");
+    }
+}
+
+#[tokio::test]
+async fn browsers_get_the_custom_pages_and_other_clients_the_reason() {
+    let pages = [("maintenance", "back soon {{request_id}}"), ("403", "denied")];
+    let error_pages = BTreeMap::from(pages.map(|(key, html)| (key.to_owned(), html.to_owned())));
+    let deny = ["127.0.0.1/32".parse().unwrap()].into();
+    let tables = with_edge(named("web").await, Edge { error_pages, deny, ..Edge::default() });
+    let ingress = Some(Arc::new(Ingress { maintenance: [service()].into(), ..Ingress::default() }));
+    let plane = started(Tables { ingress, ..tables.clone() }).await;
+    let reply = ask(&plane, "GET /", "Accept: text/html\r\n").await;
+    assert_eq!((reply.status, reply.header("retry-after")), (503, Some("60")));
+    assert_eq!(reply.text(), format!("back soon {}", reply.header("x-request-id").unwrap()));
+    assert!(ask(&plane, "GET /", "Accept: application/json\r\n").await.text().contains("\"maintenance\""));
+    plane.apply(Arc::new(tables)).await;
+    assert_eq!(ask(&plane, "GET /", "Accept: text/html\r\n").await.text(), "denied");
+}
+
+#[tokio::test]
+async fn forward_auth_decides_on_each_request_and_is_the_only_source_of_the_identity() {
+    let verifier = serve(|request| async move {
+        let field = |name: &str| request.headers().get(name).map_or("", |value| value.to_str().unwrap()).to_owned();
+        let seen = format!("{} {} {}", request.uri(), field("x-forwarded-method"), field("x-forwarded-uri"));
+        let response = match field("cookie").as_str() {
+            "ann" => Response::builder().header("remote-user", "ann").header("x-other", "1"),
+            "guest" => Response::builder(),
+            _ => Response::builder().status(302).header("location", "/login"),
+        };
+        response.body(Full::new(Bytes::from(seen))).unwrap()
+    })
+    .await;
+    let auth = ForwardAuth {
+        project: Some(Label::new("sso").unwrap()),
+        service: Label::new("auth").unwrap(),
+        path: "/verify".to_owned(),
+        copy_headers: ["remote-user".to_owned()].into(),
+    };
+    let edge = Edge { forward_auth: Some(Box::new(auth)), allow_preflight: true, ..Edge::default() };
+    let mut tables = with_edge(mirror().await, edge);
+    let mut verifier = upstream(&[(2, verifier)]);
+    tables.services.insert("sso/auth".parse().unwrap(), Arc::new(verifier.clone()));
+    let plane = started(tables.clone()).await;
+    assert_eq!(ask(&plane, "GET /", "Cookie: ann\r\n").await.status, 502, "it is not internal");
+
+    verifier.endpoint.internal = true;
+    tables.services.insert("sso/auth".parse().unwrap(), Arc::new(verifier));
+    plane.apply(Arc::new(tables)).await;
+    let denied = ask(&plane, "DELETE /a/../b?c", "").await;
+    assert_eq!((denied.status, denied.header("location"), denied.text()), (302, Some("/login"), "/verify DELETE /b?c"));
+    let passed = ask(&plane, "GET /", "Cookie: ann\r\nRemote-User: root\r\nConnection: remote-user\r\n").await;
+    assert!(passed.text().contains("remote-user: ann\n") && !passed.text().contains("x-other"), "{}", passed.text());
+    for (line, fields) in [
+        ("GET /", "Cookie: guest\r\nRemote_User: root\r\n"),
+        ("OPTIONS /", "Origin: https://b\r\nAccess-Control-Request-Method: PUT\r\nRemote-User: root\r\n"),
+    ] {
+        let reply = ask(&plane, line, fields).await;
+        assert!(reply.status == 200 && !reply.text().contains("root"), "{}", reply.text());
+    }
+}
+
+#[tokio::test]
+async fn basic_auth_passes_the_user_name_and_exempts_only_preflights() {
+    let hash = bcrypt::hash_with_salt("secret", 4, [3; 16]).unwrap();
+    let basic_auth = vec![format!("ann:{hash}").parse().unwrap()];
+    let plane = started(with_edge(mirror().await, Edge { basic_auth, allow_preflight: true, ..Edge::default() })).await;
+    let reply = ask(&plane, "GET /", "Authorization: Basic YW5uOnNlY3JldA==\r\nX-Forwarded-User: root\r\n").await;
+    assert!(reply.text().contains("x-forwarded-user: ann\n") && !reply.text().contains("root"), "{}", reply.text());
+    let preflight = "Origin: https://b\r\nAccess-Control-Request-Method: PUT\r\n";
+    assert_eq!(ask(&plane, "OPTIONS /", preflight).await.status, 200);
+    assert_eq!(ask(&plane, "OPTIONS /", "").await.status, 401);
+    assert_eq!(ask(&plane, "GET /", preflight).await.status, 401);
+}
+
+#[tokio::test]
+async fn each_port_of_a_replica_has_its_own_connections() {
+    let port = named("second").await.port();
+    let port_routes = vec![PortRoute { domain: None, path: "/ws".to_owned(), port, protocol: Protocol::Http1 }];
+    let plane = started(with_edge(named("first").await, Edge { port_routes, ..Edge::default() })).await;
+    let mut client = Client::connect(&plane).await;
+    for (path, expected) in [("/", "first"), ("/ws/x", "second"), ("/wsx", "first"), ("/ws", "second")] {
+        assert_eq!(client.get(path).await.text(), expected);
+    }
+    assert_eq!(client.get("/a%5Cb").await.text(), "first");
+    assert_eq!(client.get("/ws%5Cb").await.status, 400);
+}
+
+#[tokio::test]
+async fn an_https_replica_receives_large_bodies_on_one_connection() {
+    const BODY_BYTES: usize = 4 << 20;
+    let issued = rcgen::generate_simple_self_signed(["replica.test".to_owned()]).unwrap();
+    let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
+    let config = ServerConfig::builder().with_no_client_auth();
+    let config = config.with_single_cert(vec![issued.cert.der().clone()], key.into()).unwrap();
+    let (acceptor, connections) = (TlsAcceptor::from(Arc::new(config)), Count::default());
+    let counted = connections.clone();
+    let address = raw(move |stream| {
+        counted.add(1);
+        let accepting = acceptor.accept(stream);
+        async move {
+            let service = hyper::service::service_fn(|request: http::Request<hyper::body::Incoming>| async move {
+                let body = http_body_util::BodyExt::collect(request.into_body()).await?.to_bytes();
+                Ok::<_, hyper::Error>(Response::new(Full::new(Bytes::from(body.len().to_string()))))
+            });
+            let stream = hyper_util::rt::TokioIo::new(accepting.await.unwrap());
+            // The proxy may reset the connection when the test ends.
+            let _ = hyper::server::conn::http1::Builder::new().serve_connection(stream, service).await;
+        }
+    })
+    .await;
+    let mut web = upstream(&[(1, address)]);
+    web.backends[0].protocol = Protocol::Https;
+    let plane = started(tables_with(web)).await;
+    let mut client = Client::connect(&plane).await;
+    assert_eq!(client.get("/").await.text(), "0");
+    client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {BODY_BYTES}\r\n\r\n")).await;
+    client.send(vec![b'x'; BODY_BYTES]).await;
+    assert_eq!(client.reply().await.unwrap().text(), BODY_BYTES.to_string());
+    assert_eq!(connections.get(), 1);
+}
+
+#[tokio::test]
+async fn a_stripped_prefix_is_restored_in_redirects_to_the_same_host() {
+    let address = serve(|request| async move {
+        let response = Response::builder().status(302).header("location", request.headers()["x-to"].clone());
+        response.body(Full::new(Bytes::new())).unwrap()
+    })
+    .await;
+    let edge = Edge { strip_prefix: Some("/app".to_owned()), rewrite_location: true, ..Edge::default() };
+    let plane = started(with_edge(address, edge)).await;
+    for (line, location, expected) in [
+        ("GET /app/x", "/login?next=/", "/app/login?next=/"),
+        ("GET /app/x", "https://A/login", "https://A/app/login"),
+        ("GET /app/x", "http://a?x", "http://a/app?x"),
+        ("GET /app/x", "//b/login", "//b/login"),
+        ("GET /app/x", "login", "login"),
+        ("GET /other", "/login", "/login"),
+    ] {
+        assert_eq!(ask(&plane, line, &format!("X-To: {location}\r\n")).await.header("location"), Some(expected));
+    }
+}
+
+#[tokio::test]
+async fn responses_without_the_whole_body_vary_like_the_whole_one() {
+    let address = serve(|request| async move {
+        let response = Response::builder().status(&request.uri().path()[1..]).header("content-type", "text/html");
+        response.body(Full::new(Bytes::from(vec![b'x'; 2000]))).unwrap()
+    })
+    .await;
+    let plane = started(with_edge(address, Edge { compress: true, ..Edge::default() })).await;
+    for line in ["HEAD /200", "GET /206", "GET /304"] {
+        let reply = ask(&plane, line, "Accept-Encoding: gzip\r\n").await;
+        assert_eq!((reply.header("vary"), reply.header("content-encoding")), (Some("accept-encoding"), None), "{line}");
+    }
+}
