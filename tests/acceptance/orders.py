@@ -67,6 +67,10 @@ def application(
     order = path.removeprefix("/orders/")
     if path == "/healthz":
         pool()
+    elif path == "/client":
+        client = request.get("HTTP_X_FORWARDED_FOR", "")
+        print(f"client {client}", flush=True)
+        body = f"{client}\n".encode()
     elif request["REQUEST_METHOD"] == "POST" and order.isdecimal():
         store(int(order))
     else:

@@ -2,11 +2,13 @@
 //!
 //! The application is PostgreSQL, three replicas of a gunicorn application with a connection pool and migrations
 //! (`tests/acceptance/orders.py`), a Wasm service and a rate-limited exposed port. Clients write over HTTPS and read over
-//! HTTP through every node during all operations. No acknowledged row may be lost and no request may fail. The
+//! HTTP, through every node and through HAProxy, during all operations.
+//! No acknowledged row may be lost and no request may fail. The
 //! nodes are connected by VXLAN, so no restart or crash of Orca may close a database connection, direct or forwarded.
 
 mod canary;
 pub mod clients;
+mod haproxy;
 mod pool;
 
 use std::collections::BTreeSet;
@@ -16,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use clients::{Clients, Request, http, https, trusting};
 use orca_test_bed::Init;
+use orca_tests::knot::{self, Knot};
 use orca_tests::pebble::{self, Pebble};
 use rustls::ClientConfig;
 use serde_json::Value;
@@ -44,7 +47,7 @@ name = "web"
 image = "orca-test/orders:1"
 port = 8000
 replicas = 3
-domain = "{SHOP}"
+domains = ["{SHOP}", "*.tenants.example.test"]
 readiness = {{ path = "/healthz", timeout_secs = 60 }}
 depends_on = ["db"]
 env = {{ SCHEMA = "{schema}", DATABASE_URL = "postgres://postgres:${{secrets.DB_PASSWORD}}@db/postgres" }}
@@ -68,8 +71,9 @@ rate_limit = {{ connections_per_second = 5 }}
 }
 
 struct Shop {
-    // Declared first: it listens on an address of the machines' network.
+    // Declared first: they listen on an address of the machines' network.
     pebble: Pebble,
+    dns: Knot,
     machines: Cluster,
     trust: Arc<ClientConfig>,
     begun: Instant,
@@ -81,10 +85,17 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
     let shop = Shop::install();
     shop.deploy_first();
     shop.check_exposed_port();
+    let balancer = shop.start_load_balancer();
+    shop.check_client_address(&balancer);
+    shop.check_maintenance(&balancer);
 
     let (nodes, trust) = (shop.addresses(), shop.trust.clone());
     let write: Arc<Request> = Arc::new(move |node, order| https(&trust, node, SHOP, &format!("POST /orders/{order}")));
-    let read: Arc<Request> = Arc::new(|node, _| http(node, 80, "status.example.test", "GET /version"));
+    let (front, front_port) = (balancer.address, balancer.http_port);
+    let read: Arc<Request> = Arc::new(move |node, _| {
+        http(front, front_port, "status.example.test", "GET /version")?;
+        http(node, 80, "status.example.test", "GET /version")
+    });
     let (writers, readers) = (Clients::start(&nodes, &write), Clients::start(&nodes, &read));
     let check = |step: &str| {
         readers.check(step);
@@ -138,6 +149,7 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
         write(node, order).unwrap();
     }
     readers.stop();
+    drop(balancer);
 
     let events = shop.orca(&["events", "--json", "--last", "5000"]).succeeded().stdout;
     assert!(events.contains("node_admitted") && !events.contains("node_dead"), "{events}");
@@ -152,9 +164,10 @@ impl Shop {
         let begun = Instant::now();
         let machines = Cluster::machines(3, Init::Systemd);
         machines.load_images(&["orca-test/postgres:15", "orca-test/orders:1"]);
-        // DNS points at a node that joined, so that the challenge is not served by the node that orders.
         let setup = pebble::Setup { address: machines.machine(2).address(), http: 80, tls: 443, bad_nonces: 0 };
-        let pebble = Pebble::start_at(machines.bed().host(), setup);
+        let mut pebble = Pebble::start_at(machines.bed().host(), setup);
+        let dns = Knot::start_at(machines.bed().host(), "example.test", machines.machine(2).address());
+        pebble.use_dns(dns.address());
         for node in NODES {
             machines.run(node, &["ufw", "--force", "enable"]).succeeded();
             machines.write(node, "/etc/pebble.pem", std::fs::read(pebble.root()).unwrap());
@@ -162,7 +175,7 @@ impl Shop {
             machines.write(node, "/etc/systemd/system/orca.service.d/pebble.conf", environment);
             machines.install(node, &["--open-firewall"]);
         }
-        let shop = Shop { trust: trusting(&pebble.issuing_root()), pebble, machines, begun };
+        let shop = Shop { trust: trusting(&pebble.issuing_root()), pebble, dns, machines, begun };
         shop.machines.wait_for_voters(3, NODES.len());
         shop.log("installed");
         shop
@@ -172,20 +185,27 @@ impl Shop {
     fn deploy_first(&self) {
         let settings = format!(
             "[cluster]\nacme_email = \"ops@example.test\"\nacme_directory = \"{}\"\n\n\
-             [backup]\nrepository = \"/var/backups/orca\"\n\n[network]\ntunnel = \"vxlan\"\n",
-            self.pebble.directory()
+             [backup]\nrepository = \"/var/backups/orca\"\n\n[network]\ntunnel = \"vxlan\"\n\n{}",
+            self.pebble.directory(),
+            self.dns.settings()
         );
         self.machines.write(1, &format!("{PROJECT}/cluster.toml"), settings);
         self.machines.write(1, &format!("{PROJECT}/probe.wasm"), include_bytes!("../fixtures/probe.wasm"));
         let mut set = self.machines.machine(1).command("orca").unwrap();
         set.args(["secrets", "set", "DB_PASSWORD", "--project", "shop"]);
         Running::start(set, b"acceptance-password").end().succeeded();
+        let mut set = self.machines.machine(1).command("orca").unwrap();
+        set.args(["secrets", "set", "TSIG_KEY", "--settings"]);
+        Running::start(set, knot::KEY.as_bytes()).end().succeeded();
         self.deploy(1);
         self.machines.wait_for_paths("vxlan", "");
 
         for node in self.addresses() {
             wait_until("a trusted certificate", WAIT_TIMEOUT, || {
                 https(&self.trust, node, SHOP, "GET /healthz").is_ok()
+            });
+            wait_until("a trusted wildcard certificate", WAIT_TIMEOUT, || {
+                https(&self.trust, node, "ann.tenants.example.test", "GET /healthz").is_ok()
             });
         }
         self.orca(&["status"]).succeeded().prints(&[&format!("https://{SHOP}")]);
