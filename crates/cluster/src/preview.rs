@@ -181,9 +181,6 @@ impl Names<'_> {
         for probe in [&mut spec.liveness, &mut spec.readiness].into_iter().flatten() {
             probe.http.host = probe.http.host.take().map(|host| self.known(&host).unwrap_or(host));
         }
-        for route in &mut spec.edge.port_routes {
-            route.domain = route.domain.as_deref().map(|host| self.host(host));
-        }
         for redirect in &mut spec.edge.redirects {
             if let RedirectFrom::Host(host) = &mut redirect.from {
                 *host = self.host(host);
