@@ -1,6 +1,8 @@
 //! Client sockets and the connection state that bypasses hyper.
 
 pub mod activity;
+pub mod h2_stream;
 pub mod side_channel;
 pub mod socket;
 pub mod splice;
+pub mod window;

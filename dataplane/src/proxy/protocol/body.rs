@@ -15,12 +15,15 @@ use hyper::body::Incoming;
 
 use crate::proxy::protocol::header::strip_trailers;
 use crate::proxy::transport::activity::ActivityTracker;
+use crate::proxy::transport::window::ReceiveStream;
 
 /// Why a body is incomplete.
 #[derive(Debug, thiserror::Error)]
 pub enum BodyError {
     #[error("the connection failed before the body was complete")]
     Broken(#[source] hyper::Error),
+    #[error("the HTTP/2 stream failed before the body was complete")]
+    Stream(#[source] h2::Error),
     #[error("the replica closed the connection before the body was complete")]
     Replica(#[source] std::io::Error),
     #[error("the module failed while it was producing the body")]
@@ -37,6 +40,15 @@ pub(crate) trait BodyRules: fmt::Debug + Send + Sync {
     fn filter_trailers(&self, trailers: &mut HeaderMap);
 }
 
+/// A request body as it arrives from a client.
+#[derive(Debug)]
+pub enum ClientBody {
+    Empty,
+    Http1(Incoming),
+    /// Boxed, to keep requests without a body small.
+    Http2(Box<ReceiveStream>),
+}
+
 /// The body of a request or a response, as a stream.
 #[derive(Debug, Default)]
 pub struct Body(Form);
@@ -46,9 +58,9 @@ enum Form {
     #[default]
     Empty,
     Whole(Bytes),
-    Wire(Incoming),
+    Wire(ClientBody),
     /// A client's body, whose trailers are filtered like its headers. The flag is true for a trusted proxy.
-    Client(Incoming, bool),
+    Client(ClientBody, bool),
     /// A client's body with a service's rules applied.
     Ruled(Box<Ruled>),
     Stream(UnsyncBoxBody<Bytes, BodyError>),
@@ -58,7 +70,7 @@ enum Form {
 
 #[derive(Debug)]
 struct Ruled {
-    body: Incoming,
+    body: ClientBody,
     is_trusted: bool,
     rules: Arc<dyn BodyRules>,
     /// The number of bytes still allowed.
@@ -87,11 +99,11 @@ impl Body {
         Body(if bytes.is_empty() { Form::Empty } else { Form::Whole(bytes) })
     }
 
-    pub(crate) fn of_client(body: Incoming, is_trusted: bool) -> Body {
+    pub(crate) fn of_client(body: ClientBody, is_trusted: bool) -> Body {
         Body(Form::Client(body, is_trusted))
     }
 
-    pub(crate) fn of_client_under(rules: Arc<impl BodyRules + 'static>, body: Incoming, is_trusted: bool) -> Body {
+    pub(crate) fn of_client_under(rules: Arc<impl BodyRules + 'static>, body: ClientBody, is_trusted: bool) -> Body {
         let left = rules.bytes_max().unwrap_or(u64::MAX);
         Body(Form::Ruled(Box::new(Ruled { body, is_trusted, rules, left })))
     }
@@ -110,7 +122,48 @@ impl Body {
 
 impl From<Incoming> for Body {
     fn from(body: Incoming) -> Body {
+        Body::from(ClientBody::Http1(body))
+    }
+}
+
+impl From<ClientBody> for Body {
+    fn from(body: ClientBody) -> Body {
         Body(Form::Wire(body))
+    }
+}
+
+impl http_body::Body for ClientBody {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        match self.get_mut() {
+            ClientBody::Empty => Poll::Ready(None),
+            ClientBody::Http1(body) => Pin::new(body).poll_frame(context).map_err(BodyError::Broken),
+            ClientBody::Http2(stream) => {
+                let frame = match ready!(stream.poll_data(context)) {
+                    Some(data) => Some(data.map(Frame::data)),
+                    None => ready!(stream.poll_trailers(context)).transpose().map(|fields| fields.map(Frame::trailers)),
+                };
+                Poll::Ready(frame.map(|frame| frame.map_err(BodyError::Stream)))
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            ClientBody::Empty => true,
+            ClientBody::Http1(body) => body.is_end_stream(),
+            ClientBody::Http2(stream) => stream.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            ClientBody::Empty => SizeHint::with_exact(0),
+            ClientBody::Http1(body) => body.size_hint(),
+            ClientBody::Http2(stream) => stream.remaining().map_or_else(SizeHint::default, SizeHint::with_exact),
+        }
     }
 }
 
@@ -129,13 +182,11 @@ impl http_body::Body for Body {
                 self.0 = Form::Empty;
                 Poll::Ready(Some(Ok(Frame::data(bytes))))
             }
-            Form::Wire(body) => {
-                Pin::new(body).poll_frame(context).map(|frame| frame.map(|frame| frame.map_err(BodyError::Broken)))
-            }
+            Form::Wire(body) => Pin::new(body).poll_frame(context),
             Form::Client(body, is_trusted) => {
                 let frame = ready!(Pin::new(body).poll_frame(context));
                 Poll::Ready(frame.map(|frame| {
-                    let mut frame = frame.map_err(BodyError::Broken)?;
+                    let mut frame = frame?;
                     if let Some(trailers) = frame.trailers_mut() {
                         strip_trailers(trailers, *is_trusted);
                     }
@@ -144,7 +195,7 @@ impl http_body::Body for Body {
             }
             Form::Ruled(ruled) => {
                 let frame = ready!(Pin::new(&mut ruled.body).poll_frame(context));
-                Poll::Ready(frame.map(|frame| ruled.check(frame.map_err(BodyError::Broken)?)))
+                Poll::Ready(frame.map(|frame| ruled.check(frame?)))
             }
             Form::Stream(body) => Pin::new(body).poll_frame(context),
             Form::Followed(body, tracker) => {

@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use http::Request;
 use http_body::Body as _;
-use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
+use tokio::sync::oneshot;
 
 use super::connection::Connection;
 use super::worker::Worker;
-use crate::proxy::protocol::body::Body;
+use crate::proxy::protocol::body::{Body, ClientBody};
 use crate::proxy::transport::activity::ActivityTracker;
+use crate::proxy::transport::h2_stream::H2Stream;
 use crate::proxy::transport::side_channel::{OutputMark, OutputProgress, SideChannel};
 use crate::proxy::transport::splice::Bypass;
 use crate::proxy::upstream::h1::PendingUpload;
@@ -30,6 +31,13 @@ pub enum ChannelKind {
     Http1(Arc<SideChannel>),
     /// An HTTP/2 stream and the task that serves it.
     Http2(Rc<OutputProgress>, Waker),
+}
+
+/// Receives the client's side of an upgraded connection once the response head has been sent.
+#[derive(Debug)]
+pub enum PendingUpgrade {
+    Http1(OnUpgrade),
+    Http2(oneshot::Receiver<Box<H2Stream>>),
 }
 
 /// An HTTP/1.1 connection or an HTTP/2 stream, which carries requests sequentially. Only the task that serves it uses
@@ -44,7 +52,7 @@ pub struct RequestChannel {
     /// The unsent remainder of the request whose response has started.
     rest: RefCell<Option<PendingUpload>>,
     /// Receives the socket when hyper finishes after an upgrade request, even if the upgrade was refused.
-    upgrade: RefCell<Option<OnUpgrade>>,
+    upgrade: RefCell<Option<PendingUpgrade>>,
     /// The proxy is closing the channel, so requests in progress count as aborted by the proxy, not by the client.
     pub is_ended_by_us: Cell<bool>,
     /// Its last request has a response, or will get none.
@@ -81,7 +89,11 @@ impl RequestChannel {
         }
     }
 
-    pub fn take_upgrade(&self) -> Option<OnUpgrade> {
+    pub fn set_upgrade(&self, upgrade: PendingUpgrade) {
+        self.upgrade.replace(Some(upgrade));
+    }
+
+    pub fn take_upgrade(&self) -> Option<PendingUpgrade> {
         self.upgrade.take()
     }
 
@@ -130,13 +142,15 @@ impl RequestContext {
         self.carrier.bypass.as_ref()
     }
 
-    /// Stores the handle that receives the socket after an upgrade request.
-    pub fn keep_upgrade(&self, request: &mut Request<Incoming>) {
-        self.carrier.upgrade.replace(Some(hyper::upgrade::on(request)));
+    /// Stores the handle that receives the socket after an upgrade request. An HTTP/2 stream already has one.
+    pub fn keep_upgrade(&self, request: &mut Request<ClientBody>) {
+        if let ChannelKind::Http1(_) = self.carrier.wire {
+            self.carrier.set_upgrade(PendingUpgrade::Http1(hyper::upgrade::on(request)));
+        }
     }
 
     /// Takes the stored upgrade handle.
-    pub fn take_upgrade(&self) -> Option<OnUpgrade> {
+    pub fn take_upgrade(&self) -> Option<PendingUpgrade> {
         self.carrier.take_upgrade()
     }
 

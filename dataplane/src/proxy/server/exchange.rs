@@ -23,7 +23,7 @@ use super::context::RequestContext;
 use crate::drain::{Active, Stage};
 use crate::now;
 use crate::proxy::middleware::compress::Encoder;
-use crate::proxy::protocol::body::{Body, BodyError};
+use crate::proxy::protocol::body::{Body, BodyError, ClientBody};
 use crate::proxy::protocol::grpc;
 use crate::proxy::protocol::grpc::Code;
 use crate::proxy::protocol::header::X_FORWARDED_FOR;
@@ -68,7 +68,7 @@ enum End {
 }
 
 impl Exchange {
-    pub fn begin(turn: RequestContext, request: &Request<hyper::body::Incoming>) -> Exchange {
+    pub fn begin(turn: RequestContext, request: &Request<ClientBody>) -> Exchange {
         let target = turn.target();
         let client = turn.connection();
         let line = client.worker.log.is_some().then(|| {
@@ -237,9 +237,11 @@ impl Exchange {
         self.end = End::Cut;
         let fault = match error {
             BodyError::Replica(error) if error.kind() == io::ErrorKind::InvalidData => ResponseDefect::Chunk,
-            BodyError::Replica(_) | BodyError::Broken(_) | BodyError::Module(_) | BodyError::TooLarge => {
-                ResponseDefect::BodyCut
-            }
+            BodyError::Replica(_)
+            | BodyError::Broken(_)
+            | BodyError::Stream(_)
+            | BodyError::Module(_)
+            | BodyError::TooLarge => ResponseDefect::BodyCut,
         };
         self.fault(fault);
         if let Some(line) = &mut self.line {

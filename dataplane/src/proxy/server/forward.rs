@@ -17,16 +17,14 @@ use std::task::Poll;
 
 use http::header::{self, HeaderValue};
 use http::{HeaderMap, Request, Response, StatusCode};
-use hyper::body::Incoming;
-use hyper::upgrade::OnUpgrade;
 use tokio::time::Instant;
 
 use self::hold::Hold;
-use super::context::RequestContext;
+use super::context::{PendingUpgrade, RequestContext};
 use super::exchange::{Content, CountedBody, Exchange};
 use super::upgrade;
 use crate::proxy::middleware::error_page::{PageFormat, Refusal, page};
-use crate::proxy::protocol::body::Body;
+use crate::proxy::protocol::body::{Body, ClientBody};
 use crate::proxy::protocol::grpc;
 use crate::proxy::protocol::grpc::Call;
 use crate::proxy::routing::table::{Replica, Service};
@@ -54,7 +52,7 @@ enum ProxyResponse {
         headers: HeaderMap,
         replica: Rc<Replica>,
         end: End<Stream>,
-        ours: OnUpgrade,
+        ours: PendingUpgrade,
     },
 }
 
@@ -65,7 +63,7 @@ impl ProxyResponse {
 }
 
 /// Serves one client request.
-pub async fn serve(turn: RequestContext, request: Request<Incoming>) -> Response<CountedBody> {
+pub async fn serve(turn: RequestContext, request: Request<ClientBody>) -> Response<CountedBody> {
     let mut exchange = Exchange::begin(turn.clone(), &request);
     let headers = request.headers();
     let (accept, method) = (headers.get(header::ACCEPT).cloned(), request.method().clone());

@@ -336,14 +336,6 @@ impl AsyncWrite for H1Io {
     }
 }
 
-/// The client side of an upgraded connection. hyper has seen none of the bytes after the request.
-pub fn end_of(upgraded: Upgraded) -> End<Socket> {
-    match upgraded.downcast::<TokioIo<H1Io>>() {
-        Ok(parts) => parts.io.into_inner().into_end(),
-        Err(upgraded) => End { stream: Socket::Stream(TokioIo::new(upgraded)), early: Bytes::new() },
-    }
-}
-
 /// Recovers the I/O object that hyper releases on an upgrade.
 pub fn socket_of(upgraded: Upgraded) -> Option<H1Io> {
     Some(upgraded.downcast::<TokioIo<H1Io>>().ok()?.io.into_inner())

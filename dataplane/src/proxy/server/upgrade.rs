@@ -15,12 +15,13 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Poll, ready};
 
-use hyper::upgrade::OnUpgrade;
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::timeout_at;
 
+use super::context::PendingUpgrade;
 use super::exchange::Exchange;
-use super::h1_io::end_of;
+use super::h1_io::{H1Io, socket_of};
 use super::worker::Worker;
 use crate::proxy::protocol::websocket::{Frames, close_to_client, close_to_replica};
 use crate::proxy::routing::table::Replica;
@@ -36,15 +37,18 @@ enum Side {
 
 /// Relays an upgraded connection until it closes. `websocket_of` is set for a WebSocket, which tracks the side that
 /// initiated the close and is closed when that replica drains.
-pub async fn run(client: OnUpgrade, replica: End<Stream>, websocket_of: Option<Rc<Replica>>, exchange: Exchange) {
+pub async fn run(client: PendingUpgrade, replica: End<Stream>, websocket_of: Option<Rc<Replica>>, exchange: Exchange) {
     let worker = Rc::clone(exchange.turn.worker());
     let _open = worker.open();
-    let client = match client.await {
-        Ok(client) => end_of(client),
-        Err(error) => {
-            tracing::debug!(%error, "a protocol upgrade failed after the replica accepted it");
-            return;
+    let client = match client {
+        PendingUpgrade::Http1(upgrade) => upgrade.await.ok().and_then(socket_of).map(H1Io::into_end),
+        PendingUpgrade::Http2(upgrade) => {
+            upgrade.await.ok().map(|stream| End { stream: Socket::Stream(stream), early: Bytes::new() })
         }
+    };
+    let Some(client) = client else {
+        tracing::debug!("a client disconnected after the replica accepted its protocol upgrade");
+        return;
     };
     let ended = tokio::select! {
         biased;

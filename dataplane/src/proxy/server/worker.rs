@@ -31,6 +31,7 @@ use crate::proxy::tls::certificate::Certificates;
 use crate::proxy::tls::handshake::Tls;
 use crate::proxy::transport::activity::{ActivityTracker, Timeouts};
 use crate::proxy::transport::splice::{Bypass, Pipes};
+use crate::proxy::transport::window::{ReceiveWindow, WindowBudget};
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
 
@@ -39,12 +40,6 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// How long an idle connection stays open once the worker is closing. A client that is about to send learns from the
 /// response that it is the last; closing immediately could lose its request.
 pub const CLOSE_IDLE_AFTER: Duration = Duration::from_secs(1);
-/// The HTTP/2 receive window of one connection: enough for an 80 Mbit/s upload at 100 ms latency.
-const WINDOW_BYTES_MAX: u32 = 1 << 20;
-/// The least that HTTP/2 allows.
-const WINDOW_BYTES_MIN: u32 = 65_535;
-/// The total for all connections of the process. Beyond it, new connections get the minimum window.
-const WINDOWS_BYTES_MAX: usize = 32 << 20;
 /// The copy buffer size for upgraded connections.
 const SCRATCH_BYTES: usize = 64 << 10;
 /// How long an idle connection keeps hyper's two 8 KiB buffers.
@@ -288,8 +283,8 @@ impl Worker {
         scratch
     }
 
-    pub fn window(&self) -> Window {
-        ConnectionCounts::window(&self.sources)
+    pub fn window(&self) -> ReceiveWindow {
+        ReceiveWindow::new(Arc::clone(&self.sources.windows))
     }
 
     pub fn bypass(&self) -> Bypass {
@@ -468,8 +463,8 @@ impl Drop for ServedGuard {
 pub struct ConnectionCounts {
     total: AtomicUsize,
     by_address: Mutex<HashMap<IpAddr, u32>>,
-    /// The total HTTP/2 receive window reserved, in bytes.
-    windows: AtomicUsize,
+    /// The budget for HTTP/2 receive windows.
+    windows: Arc<WindowBudget>,
 }
 
 /// Slots in [`ConnectionCounts`] for a connection or for its additional concurrent requests.
@@ -480,31 +475,7 @@ pub struct Permit {
     count: u32,
 }
 
-/// A reservation of HTTP/2 receive window.
-#[derive(Debug)]
-pub struct Window {
-    sources: Arc<ConnectionCounts>,
-    pub bytes: u32,
-}
-
-impl Drop for Window {
-    fn drop(&mut self) {
-        self.sources.windows.fetch_sub(self.bytes as usize, Ordering::Relaxed);
-    }
-}
-
 impl ConnectionCounts {
-    /// Reserves a large window for one connection, or a small one if the budget is exhausted.
-    fn window(sources: &Arc<ConnectionCounts>) -> Window {
-        let before = sources.windows.fetch_add(WINDOW_BYTES_MAX as usize, Ordering::Relaxed);
-        let mut window = Window { sources: Arc::clone(sources), bytes: WINDOW_BYTES_MAX };
-        if before + WINDOW_BYTES_MAX as usize > WINDOWS_BYTES_MAX {
-            sources.windows.fetch_sub((WINDOW_BYTES_MAX - WINDOW_BYTES_MIN) as usize, Ordering::Relaxed);
-            window.bytes = WINDOW_BYTES_MIN;
-        }
-        window
-    }
-
     fn admit(sources: &Arc<ConnectionCounts>, source: IpAddr, limits: &Limits, more: u32) -> Option<Permit> {
         let places = more as usize;
         if sources.total.fetch_add(places, Ordering::Relaxed) + places > limits.connections_max {

@@ -5,11 +5,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use hyper::upgrade::Upgraded;
-use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
+
+use super::h2_stream::H2Stream;
 
 #[derive(Debug)]
 pub enum Socket {
@@ -17,7 +17,7 @@ pub enum Socket {
     /// Boxed, to keep connections without TLS small.
     Tls(Box<TlsStream<TcpStream>>),
     /// An upgraded HTTP/2 stream.
-    Stream(TokioIo<Upgraded>),
+    Stream(Box<H2Stream>),
 }
 
 /// A socket and the bytes that were read from it after the head.

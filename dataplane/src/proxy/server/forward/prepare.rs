@@ -9,7 +9,6 @@ use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderMap, Method, Request, Response, Uri, Version};
 use http_body::Body as _;
-use hyper::body::Incoming;
 use orca_model::id::ServiceName;
 use orca_model::network::path::{PathProblem, resolve, with_separators};
 
@@ -21,7 +20,7 @@ use crate::proxy::middleware::https;
 use crate::proxy::middleware::https::{Arrival, HttpsDecision, redirect};
 use crate::proxy::middleware::rewrite::Head;
 use crate::proxy::middleware::rules::ClientInfo;
-use crate::proxy::protocol::body::Body;
+use crate::proxy::protocol::body::{Body, ClientBody};
 use crate::proxy::protocol::grpc::Call;
 use crate::proxy::protocol::header::{
     Hop, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID, strip_request,
@@ -33,7 +32,7 @@ use crate::proxy::server::connection::Security;
 use crate::proxy::server::exchange::spoken_for;
 
 impl ProxyRequest<'_> {
-    pub(super) async fn go(&mut self, mut request: Request<Incoming>) -> Result<ProxyResponse, Refusal> {
+    pub(super) async fn go(&mut self, mut request: Request<ClientBody>) -> Result<ProxyResponse, Refusal> {
         let (client, worker) = (self.turn.connection(), self.turn.worker());
         if request.method() == Method::CONNECT {
             return Err(Refusal::Method);
@@ -189,7 +188,7 @@ impl ProxyRequest<'_> {
         &mut self,
         callee: &ServiceName,
         parts: Parts,
-        body: Incoming,
+        body: ClientBody,
     ) -> Result<ProxyResponse, Refusal> {
         self.exchange.named(self.id.to_str().unwrap_or_default(), None);
         let service = self.turn.worker().table().services.get(callee).cloned().ok_or(Refusal::NoRoute)?;

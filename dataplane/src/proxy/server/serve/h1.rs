@@ -15,7 +15,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use http::{StatusCode, Version};
+use http::{Request, StatusCode, Version};
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -24,9 +25,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use crate::config::Limits;
 use crate::now;
 use crate::proxy::middleware::error_page;
+use crate::proxy::protocol::body::ClientBody;
 use crate::proxy::protocol::framing::Framing;
 use crate::proxy::server::connection::{Connection, Security};
-use crate::proxy::server::context::{ChannelKind, RequestChannel, RequestContext};
+use crate::proxy::server::context::{ChannelKind, PendingUpgrade, RequestChannel, RequestContext};
 use crate::proxy::server::forward;
 use crate::proxy::server::h1_io::{H1Io, socket_of};
 use crate::proxy::telemetry::access_log::LogEntry;
@@ -121,8 +123,8 @@ async fn talk(carrier: Rc<RequestChannel>, gate: H1Io, chooser: &mut Option<Requ
     let (worker, pulse) = (Rc::clone(&carrier.connection.worker), Arc::clone(&carrier.pulse));
     let service = service_fn({
         let carrier = Rc::clone(&carrier);
-        move |request| {
-            let carrier = Rc::clone(&carrier);
+        move |request: Request<Incoming>| {
+            let (carrier, request) = (Rc::clone(&carrier), request.map(ClientBody::Http1));
             async move { Ok::<_, Infallible>(forward::serve(RequestContext::begin(carrier), request).await) }
         }
     });
@@ -190,7 +192,7 @@ async fn talk(carrier: Rc<RequestChannel>, gate: H1Io, chooser: &mut Option<Requ
         Some(parts) => parts.io.into_inner(),
         // The socket has been taken over, and the connection continues in another protocol.
         None => {
-            let upgrade = carrier.take_upgrade()?;
+            let PendingUpgrade::Http1(upgrade) = carrier.take_upgrade()? else { return None };
             upgrade.await.ok().and_then(socket_of)?
         }
     };

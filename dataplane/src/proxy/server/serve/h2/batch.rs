@@ -1,0 +1,176 @@
+//! Batches the output of an HTTP/2 connection. `h2` flushes after almost every DATA frame, which would cost a TLS record
+//! and a system call for each response. Frames are collected instead, and written together once `h2` has no more.
+
+use std::cell::RefCell;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::proxy::transport::socket::End;
+
+/// The most output that is collected. It is the amount that rustls encrypts in one call.
+const BATCH_BYTES_MAX: usize = 64 << 10;
+/// The initial capacity of a batch, which holds several small responses.
+const BATCH_BYTES_MIN: usize = 16 << 10;
+
+/// A client's socket and its unwritten output. `h2` reads and writes through a shared reference, so that the
+/// connection's task can still [write the batch](BatchedSocket::poll_send).
+pub struct BatchedSocket<S>(RefCell<State<S>>);
+
+struct State<S> {
+    end: End<S>,
+    /// Has no allocation while it is empty.
+    batch: BytesMut,
+    /// A write was refused because the batch was full.
+    is_writer_waiting: bool,
+}
+
+impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
+    pub fn new(end: End<S>) -> BatchedSocket<S> {
+        BatchedSocket(RefCell::new(State { end, batch: BytesMut::new(), is_writer_waiting: false }))
+    }
+
+    /// Writes the batch and flushes the socket. Pending while the client is not reading.
+    pub fn poll_send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let state = &mut *self.0.borrow_mut();
+        ready!(state.poll_drain(context))?;
+        state.batch = BytesMut::new();
+        if std::mem::take(&mut state.is_writer_waiting) {
+            // More frames are queued, and the socket will not wake the task for them.
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        Pin::new(&mut state.end.stream).poll_flush(context)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> State<S> {
+    fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.batch.is_empty() {
+            match ready!(Pin::new(&mut self.end.stream).poll_write(context, &self.batch))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.batch.advance(written),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for &BatchedSocket<S> {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.borrow_mut();
+        let End { stream, early } = &mut state.end;
+        if early.is_empty() {
+            return Pin::new(stream).poll_read(context, buffer);
+        }
+        let count = early.len().min(buffer.remaining());
+        buffer.put_slice(&early.split_to(count));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for &BatchedSocket<S> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut state = self.0.borrow_mut();
+        if state.batch.len() >= BATCH_BYTES_MAX {
+            state.is_writer_waiting = true;
+            ready!(state.poll_drain(context))?;
+            state.is_writer_waiting = false;
+        }
+        let before = state.batch.len();
+        if before == 0 {
+            state.batch.reserve(BATCH_BYTES_MIN);
+        }
+        for slice in slices {
+            let count = slice.len().min(BATCH_BYTES_MAX - state.batch.len());
+            state.batch.extend_from_slice(&slice[..count]);
+        }
+        Poll::Ready(Ok(state.batch.len() - before))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    /// Deferred until [`BatchedSocket::poll_send`].
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.borrow_mut();
+        state.is_writer_waiting = true;
+        ready!(state.poll_drain(context))?;
+        state.is_writer_waiting = false;
+        Pin::new(&mut state.end.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::task::Waker;
+
+    use bytes::Bytes;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+
+    use super::*;
+
+    fn pair(capacity: usize) -> (BatchedSocket<DuplexStream>, DuplexStream) {
+        let (stream, client) = duplex(capacity);
+        (BatchedSocket::new(End { stream, early: Bytes::new() }), client)
+    }
+
+    #[tokio::test]
+    async fn flushed_frames_are_written_together() {
+        let (socket, mut client) = pair(100);
+        let mut writer = &socket;
+        for frame in [b"one", b"two"] {
+            writer.write_all(frame).await.unwrap();
+            writer.flush().await.unwrap();
+        }
+        let mut bytes = [0; 100];
+        let mut context = Context::from_waker(Waker::noop());
+        assert!(Pin::new(&mut client).poll_read(&mut context, &mut ReadBuf::new(&mut bytes)).is_pending());
+        poll_fn(|context| socket.poll_send(context)).await.unwrap();
+        let count = client.read(&mut bytes).await.unwrap();
+        assert_eq!(&bytes[..count], b"onetwo");
+        assert_eq!(socket.0.borrow().batch.capacity(), 0);
+    }
+
+    #[test]
+    fn a_client_that_does_not_read_blocks_the_writer() {
+        let (socket, _client) = pair(100);
+        let (mut writer, mut context) = (&socket, Context::from_waker(Waker::noop()));
+        let large = vec![0; 2 * BATCH_BYTES_MAX];
+        assert!(matches!(Pin::new(&mut writer).poll_write(&mut context, &large), Poll::Ready(Ok(BATCH_BYTES_MAX))));
+        assert!(Pin::new(&mut writer).poll_write(&mut context, &large).is_pending());
+        assert!(socket.poll_send(&mut context).is_pending());
+    }
+
+    #[tokio::test]
+    async fn a_shutdown_follows_all_output() {
+        let (socket, mut client) = pair(1000);
+        let sent: Vec<u8> = (0..=250).cycle().take(3 * BATCH_BYTES_MAX + 1).collect();
+        let write = async {
+            let mut writer = &socket;
+            writer.write_all(&sent).await.unwrap();
+            writer.shutdown().await.unwrap();
+        };
+        let mut received = Vec::new();
+        let ((), read) = tokio::join!(write, client.read_to_end(&mut received));
+        assert_eq!(read.unwrap(), sent.len());
+        assert_eq!(received, sent);
+    }
+}

@@ -1,0 +1,280 @@
+//! Serves one HTTP/2 stream: converts its request for [`forward`], and sends the response at the client's pace.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::SystemTime;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use h2::ext::Protocol;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream, SendStream};
+use http::header::{self, HeaderName, HeaderValue};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http_body::Body as _;
+use tokio::sync::oneshot;
+
+use crate::proxy::protocol::body::ClientBody;
+use crate::proxy::protocol::header::strip;
+use crate::proxy::server::connection::Connection;
+use crate::proxy::server::context::{ChannelKind, PendingUpgrade, RequestChannel, RequestContext};
+use crate::proxy::server::exchange::CountedBody;
+use crate::proxy::server::forward;
+use crate::proxy::transport::activity::ActivityTracker;
+use crate::proxy::transport::h2_stream::{H2Stream, poll_capacity};
+use crate::proxy::transport::side_channel::OutputProgress;
+use crate::proxy::transport::window::{ReceiveStream, ReceiveWindow};
+
+/// The fields that HTTP/2 forbids in a response (RFC 9113, section 8.2.2).
+const CONNECTION_FIELDS: [&str; 6] =
+    ["connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
+
+/// A stream that was admitted and has not started.
+pub struct AcceptedStream {
+    request: Request<ClientBody>,
+    /// The client's half of a WebSocket.
+    websocket: Option<ReceiveStream>,
+    respond: SendResponse<Bytes>,
+    /// Counts the stream until its connection counts the request.
+    pending: Rc<()>,
+}
+
+impl AcceptedStream {
+    /// Returns `None` if the request is malformed and its stream was reset.
+    pub fn new(
+        request: Request<RecvStream>,
+        mut respond: SendResponse<Bytes>,
+        window: &ReceiveWindow,
+        pending: Rc<()>,
+    ) -> Option<AcceptedStream> {
+        let (head, stream) = request.into_parts();
+        // `h2` has validated the field, and resets a stream whose data does not match it.
+        let length = || head.headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse::<u64>().ok();
+        let (body, websocket) = if head.method == Method::CONNECT {
+            if length().is_some_and(|length| length > 0) {
+                respond.send_reset(Reason::PROTOCOL_ERROR);
+                return None;
+            }
+            let protocol = head.extensions.get::<Protocol>();
+            let is_websocket = protocol.is_some_and(|protocol| protocol.as_str() == "websocket");
+            (ClientBody::Empty, is_websocket.then(|| window.open(stream, None)))
+        } else if stream.is_end_stream() {
+            (ClientBody::Empty, None)
+        } else {
+            (ClientBody::Http2(Box::new(window.open(stream, length()))), None)
+        };
+        Some(AcceptedStream { request: Request::from_parts(head, body), websocket, respond, pending })
+    }
+}
+
+/// Runs a stream until it completes, times out or is aborted by a shutdown.
+pub async fn run(connection: Rc<Connection>, outflow: Rc<OutputProgress>, stream: AcceptedStream) {
+    let worker = Rc::clone(&connection.worker);
+    let _open = worker.open();
+    // Held while the request may still be sent to a replica.
+    let mut chooser = Some(worker.book.chooser());
+    let pulse = Arc::new(ActivityTracker::of_stream(worker.clock()));
+    let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+    let _watch = worker.watch(Arc::clone(&pulse), waker.clone());
+    let carrier = Rc::new(RequestChannel::new(connection, pulse, None, ChannelKind::Http2(Rc::clone(&outflow), waker)));
+    // Boxed, because spawning a task copies its future several times.
+    let mut serving = Box::pin(serve(&carrier, &outflow, stream));
+    poll_fn(|context| {
+        if worker.is_cut() {
+            return Poll::Ready(());
+        }
+        let polled = serving.as_mut().poll(context);
+        carrier.poll_rest(context);
+        if carrier.is_answered() {
+            chooser = None;
+        }
+        if polled.is_pending() && carrier.pulse.overdue(worker.patience()).is_some() {
+            carrier.is_ended_by_us.set(true);
+            return Poll::Ready(());
+        }
+        polled
+    })
+    .await;
+}
+
+/// Forwards the request and sends the response. Returning before the response is complete cancels the stream.
+async fn serve(carrier: &Rc<RequestChannel>, outflow: &OutputProgress, stream: AcceptedStream) {
+    let AcceptedStream { mut request, websocket, mut respond, pending } = stream;
+    join_cookies(request.headers_mut());
+    if is_without_length(&request) {
+        request.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
+    }
+    let websocket = websocket.map(|receive| {
+        convert_to_upgrade(&mut request, carrier.connection.worker.random());
+        let (upgraded, upgrade) = oneshot::channel();
+        carrier.set_upgrade(PendingUpgrade::Http2(upgrade));
+        (receive, upgraded)
+    });
+    let turn = RequestContext::begin(Rc::clone(carrier));
+    drop(pending);
+    let response = {
+        let mut forwarding = pin!(forward::serve(turn, request));
+        poll_fn(|context| match forwarding.as_mut().poll(context) {
+            Poll::Ready(response) => Poll::Ready(Some(response)),
+            Poll::Pending => respond.poll_reset(context).map(|_| None),
+        })
+        .await
+    };
+    let Some(response) = response else { return };
+    let (mut head, body) = response.into_parts();
+    if websocket.is_some() && head.status.is_success() {
+        // The replica has refused, and any 2xx would tell the client that its WebSocket is open.
+        head.status = StatusCode::BAD_GATEWAY;
+    }
+    let websocket = websocket.filter(|_| head.status == StatusCode::SWITCHING_PROTOCOLS);
+    if websocket.is_some() {
+        head.status = StatusCode::OK;
+        head.headers.remove(header::SEC_WEBSOCKET_ACCEPT);
+        head.headers.remove(header::CONTENT_LENGTH);
+    }
+    let has_body = !body.is_end_stream();
+    complete_headers(&mut head.headers, body.size_hint().exact().filter(|_| has_body));
+    let is_complete = !has_body && websocket.is_none();
+    match (respond.send_response(Response::from_parts(head, ()), is_complete), websocket) {
+        // The relay has already ended if the receiver is gone.
+        (Ok(send), Some((receive, upgraded))) => drop(upgraded.send(Box::new(H2Stream::new(receive, send)))),
+        (Ok(send), None) if has_body => send_body(body, send, &carrier.pulse, outflow).await,
+        (Ok(_), None) => {}
+        (Err(error), _) => {
+            tracing::debug!(%error, "failed to send a response head");
+            respond.send_reset(Reason::INTERNAL_ERROR);
+        }
+    }
+}
+
+/// Joins the `Cookie` fields that clients split for better compression (RFC 9113, section 8.2.3).
+fn join_cookies(headers: &mut HeaderMap) {
+    let mut crumbs = headers.get_all(header::COOKIE).iter();
+    if crumbs.next().is_none() || crumbs.next().is_none() {
+        return;
+    }
+    let crumbs: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    let whole = HeaderValue::from_bytes(&crumbs.join(&b"; "[..])).expect("values with a semicolon between are one");
+    headers.insert(header::COOKIE, whole);
+}
+
+/// Whether the request has no body and an HTTP/1.1 server would expect an explicit length.
+fn is_without_length(request: &Request<ClientBody>) -> bool {
+    matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH)
+        && request.body().is_end_stream()
+        && !request.headers().contains_key(header::CONTENT_LENGTH)
+}
+
+/// Converts an HTTP/2 WebSocket request (RFC 8441) into an HTTP/1.1 upgrade.
+fn convert_to_upgrade(request: &mut Request<ClientBody>, random: u64) {
+    *request.method_mut() = Method::GET;
+    // The key only lets the replica confirm the handshake. The value derived from it is not verified.
+    let key = STANDARD.encode([random.to_be_bytes(), random.to_le_bytes()].concat());
+    let key = HeaderValue::try_from(key).expect("base64 is visible ASCII");
+    let fields: [(HeaderName, HeaderValue); 3] = [
+        (header::CONNECTION, HeaderValue::from_static("upgrade")),
+        (header::UPGRADE, HeaderValue::from_static("websocket")),
+        (header::SEC_WEBSOCKET_KEY, key),
+    ];
+    request.headers_mut().extend(fields);
+}
+
+/// Removes connection-specific fields from a response, and adds `Date` and `Content-Length` if they are missing.
+fn complete_headers(headers: &mut HeaderMap, length: Option<u64>) {
+    if headers.keys().any(|name| CONNECTION_FIELDS.contains(&name.as_str())) {
+        strip(headers);
+        for name in CONNECTION_FIELDS {
+            headers.remove(name);
+        }
+    }
+    headers.entry(header::DATE).or_insert_with(|| {
+        HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())).expect("a date is visible ASCII")
+    });
+    if let Some(length) = length {
+        headers.entry(header::CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(length));
+    }
+}
+
+/// Sends a response body. The next chunk is read only when the client has room for the previous one.
+async fn send_body(
+    mut body: CountedBody,
+    mut send: SendStream<Bytes>,
+    pulse: &ActivityTracker,
+    outflow: &OutputProgress,
+) {
+    loop {
+        let next = poll_fn(|context| {
+            if send.poll_reset(context).is_ready() {
+                return Poll::Ready(Err(Reason::CANCEL));
+            }
+            // A client may advertise open windows without reading its socket (CVE-2019-9517).
+            if outflow.is_blocked.get() {
+                pulse.block();
+                outflow.mark(context.waker().clone());
+                return Poll::Pending;
+            }
+            let polled = Pin::new(&mut body).poll_frame(context);
+            pulse.given(matches!(polled, Poll::Ready(Some(Ok(_)))));
+            polled.map(|frame| frame.transpose().map_err(|_| Reason::INTERNAL_ERROR))
+        });
+        let (data, is_last) = match next.await {
+            Ok(Some(frame)) => match frame.into_data() {
+                Ok(data) => (data, body.is_end_stream()),
+                Err(frame) => {
+                    let Ok(trailers) = frame.into_trailers() else { continue };
+                    if send.send_trailers(trailers).is_err() {
+                        send.send_reset(Reason::INTERNAL_ERROR);
+                    }
+                    return;
+                }
+            },
+            Ok(None) => (Bytes::new(), true),
+            // This does nothing if the client has already reset the stream.
+            Err(reason) => return send.send_reset(reason),
+        };
+        if !data.is_empty() && poll_fn(|context| poll_capacity(&mut send, context)).await.is_err() {
+            return;
+        }
+        if send.send_data(data, is_last).is_err() || is_last {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn completed(fields: &[(&'static str, &'static str)], length: Option<u64>) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for &(name, value) in fields {
+            headers.insert(name, HeaderValue::from_static(value));
+        }
+        complete_headers(&mut headers, length);
+        headers
+    }
+
+    #[test]
+    fn a_response_gets_a_date_and_a_length_unless_it_has_them() {
+        let added = completed(&[], Some(5));
+        assert!(httpdate::parse_http_date(added["date"].to_str().unwrap()).is_ok());
+        assert_eq!(added["content-length"], "5");
+        let kept = completed(&[("date", "yesterday"), ("content-length", "7")], Some(5));
+        assert_eq!(kept["date"], "yesterday");
+        assert_eq!(kept["content-length"], "7");
+        assert!(!completed(&[], None).contains_key("content-length"));
+    }
+
+    #[test]
+    fn connection_specific_fields_are_removed() {
+        for name in CONNECTION_FIELDS {
+            assert!(!completed(&[(name, "x")], None).contains_key(name), "{name}");
+        }
+        let headers = completed(&[("connection", "x-hop"), ("x-hop", "1"), ("x-end", "1")], None);
+        assert!(!headers.contains_key("x-hop") && headers.contains_key("x-end"));
+    }
+}

@@ -1,0 +1,308 @@
+//! Sizes the receive window of an HTTP/2 connection. An upload moves at most one window for each round trip, but every
+//! byte of a window may have to be buffered. A connection therefore starts with the smallest window, and grows it from
+//! a budget that all connections share while its request bodies are being consumed.
+//!
+//! An advertised window cannot be revoked, so it counts against the budget until the client has used it. A body of known
+//! length is never granted more than its remainder, and leaves nothing reserved when it ends.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use h2::{FlowControl, RecvStream};
+use http::HeaderMap;
+
+/// The initial window of a connection (RFC 9113, section 6.9.2). It does not count against the budget.
+const CONNECTION_BYTES_MIN: u32 = 65_535;
+/// The window of one stream, which limits an upload to 20 MiB/s at a round-trip time of 50 ms.
+pub const STREAM_BYTES_MAX: u32 = 1 << 20;
+/// The total for all connections of the process.
+const BUDGET_BYTES: u32 = 32 << 20;
+/// A connection gets at most this fraction of the budget that the others leave, so a new upload always gets a part.
+const SHARES: u32 = 8;
+/// The window that a body earns for each byte consumed recently. It reaches the maximum in two round trips.
+const GROWTH: u64 = 4;
+/// How often the count of recently consumed bytes is halved, so that a slow, long-lived stream keeps a small window.
+const HALF_LIFE_MS: u64 = 250;
+
+/// The bytes of window that all connections have reserved.
+#[derive(Debug, Default)]
+pub struct WindowBudget(Mutex<u32>);
+
+/// The receive window of one connection.
+#[derive(Debug)]
+pub struct ReceiveWindow {
+    reservation: Reservation,
+    /// Shared with the bodies, which a module may consume on another thread.
+    bodies: Arc<Mutex<Bodies>>,
+    /// When the counts were last halved, by the worker's clock.
+    halved: u64,
+}
+
+/// A connection's part of the budget. Both sizes exclude [`CONNECTION_BYTES_MIN`].
+#[derive(Debug)]
+struct Reservation {
+    budget: Arc<WindowBudget>,
+    /// The size to which the window is replenished.
+    target: u32,
+    /// Exceeds the target while the client has not used a larger window that was advertised earlier.
+    reserved: u32,
+}
+
+#[derive(Debug, Default)]
+struct Bodies {
+    open: Vec<OpenBody>,
+    /// Bytes consumed since the last adjustment.
+    consumed: u64,
+}
+
+#[derive(Debug)]
+struct OpenBody {
+    id: u32,
+    flow: FlowControl,
+    demand: Demand,
+}
+
+/// The progress of one request body.
+#[derive(Debug, Clone, Copy)]
+struct Demand {
+    /// The unconsumed bytes, if the length is known.
+    remaining: Option<u64>,
+    /// Bytes consumed recently.
+    recent: u64,
+}
+
+/// The receiving half of a stream. Consuming its data replenishes and grows the connection's window.
+#[derive(Debug)]
+pub struct ReceiveStream {
+    stream: RecvStream,
+    id: u32,
+    remaining: Option<u64>,
+    bodies: Arc<Mutex<Bodies>>,
+}
+
+impl ReceiveWindow {
+    pub fn new(budget: Arc<WindowBudget>) -> ReceiveWindow {
+        ReceiveWindow { reservation: Reservation::new(budget), bodies: Arc::default(), halved: 0 }
+    }
+
+    /// Registers a request body and its declared length.
+    pub fn open(&self, mut stream: RecvStream, length: Option<u64>) -> ReceiveStream {
+        let (id, flow) = (stream.stream_id().as_u32(), stream.flow_control().clone());
+        lock(&self.bodies).open.push(OpenBody { id, flow, demand: Demand { remaining: length, recent: 0 } });
+        ReceiveStream { stream, id, remaining: length, bodies: Arc::clone(&self.bodies) }
+    }
+
+    /// Returns the new target size of the window if it has changed. Apply it before the connection writes again.
+    pub fn adjust(&mut self, now: u64) -> Option<u32> {
+        let halvings = u32::try_from(now.saturating_sub(self.halved) / HALF_LIFE_MS).unwrap_or(u32::MAX);
+        if halvings > 0 {
+            self.halved = now;
+        }
+        let mut bodies = lock(&self.bodies);
+        let is_shared = bodies.open.len() > 1;
+        let mut wanted = 0;
+        for OpenBody { flow, demand, .. } in &mut bodies.open {
+            demand.recent = demand.recent.checked_shr(halvings).unwrap_or(0);
+            // A body that is not being consumed must not take the window that the other bodies need.
+            let unread = if is_shared { flow.used_capacity() as u64 } else { 0 };
+            wanted += demand.bytes(unread);
+        }
+        let consumed = std::mem::take(&mut bodies.consumed);
+        drop(bodies);
+        let before = self.reservation.target;
+        self.reservation.resize(saturated(wanted), saturated(consumed));
+        (self.reservation.target != before).then_some(CONNECTION_BYTES_MIN + self.reservation.target)
+    }
+
+    /// Whether the connection holds an unused window while the budget is scarce. Only closing it frees that window.
+    pub fn is_wasteful(&self) -> bool {
+        self.reservation.is_wasteful()
+    }
+}
+
+impl Reservation {
+    fn new(budget: Arc<WindowBudget>) -> Reservation {
+        Reservation { budget, target: 0, reserved: 0 }
+    }
+
+    /// Moves the target as close to `wanted` as the budget allows, after `consumed` bytes of the window were used.
+    fn resize(&mut self, wanted: u32, consumed: u32) {
+        if wanted == self.target && (consumed == 0 || self.reserved == self.target) {
+            return;
+        }
+        let mut total = lock(&self.budget.0);
+        let others = *total - self.reserved;
+        self.target = wanted.min((BUDGET_BYTES - others) / SHARES);
+        self.reserved = self.target.max(self.reserved.saturating_sub(consumed));
+        *total = others + self.reserved;
+    }
+
+    fn is_wasteful(&self) -> bool {
+        self.reserved - self.target > CONNECTION_BYTES_MIN && *lock(&self.budget.0) > BUDGET_BYTES / 2
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        *lock(&self.budget.0) -= self.reserved;
+    }
+}
+
+impl Demand {
+    /// The bytes that the body adds to the connection's window, including `unread` bytes that are buffered.
+    fn bytes(self, unread: u64) -> u64 {
+        let earned = self.recent.saturating_mul(GROWTH).max(unread);
+        earned.min(self.remaining.unwrap_or(u64::MAX)).min(u64::from(STREAM_BYTES_MAX))
+    }
+}
+
+impl ReceiveStream {
+    /// The next chunk, or `None` after the last one. Trailers may follow.
+    pub fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        let data = ready!(self.stream.poll_data(context));
+        if let Some(Ok(data)) = &data {
+            self.consume(data.len());
+        }
+        Poll::Ready(data)
+    }
+
+    pub fn poll_trailers(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<HeaderMap>, h2::Error>> {
+        self.stream.poll_trailers(context)
+    }
+
+    pub fn is_end_stream(&self) -> bool {
+        self.stream.is_end_stream()
+    }
+
+    /// The unconsumed bytes, if the length is known.
+    pub fn remaining(&self) -> Option<u64> {
+        self.remaining
+    }
+
+    fn consume(&mut self, count: usize) {
+        let bytes = count as u64;
+        self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(bytes));
+        let mut bodies = lock(&self.bodies);
+        bodies.consumed += bytes;
+        if let Some(OpenBody { demand, .. }) = bodies.open.iter_mut().find(|body| body.id == self.id) {
+            *demand = Demand { remaining: self.remaining, recent: demand.recent + bytes };
+        }
+        drop(bodies);
+        // This fails only if the stream's capacity has already been released.
+        let _ = self.stream.flow_control().release_capacity(count);
+    }
+}
+
+impl Drop for ReceiveStream {
+    fn drop(&mut self) {
+        lock(&self.bodies).open.retain(|body| body.id != self.id);
+    }
+}
+
+fn saturated(bytes: u64) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const FRAME: u32 = 16 << 10;
+
+    fn total(budget: &WindowBudget) -> u32 {
+        *lock(&budget.0)
+    }
+
+    fn uploading(budget: &Arc<WindowBudget>) -> Reservation {
+        let mut reservation = Reservation::new(Arc::clone(budget));
+        reservation.resize(STREAM_BYTES_MAX, 0);
+        reservation
+    }
+
+    #[test]
+    fn idle_connections_reserve_nothing() {
+        let budget = Arc::<WindowBudget>::default();
+        let mut idle: Vec<ReceiveWindow> = (0..1000).map(|_| ReceiveWindow::new(Arc::clone(&budget))).collect();
+        assert!(idle.iter_mut().all(|window| window.adjust(1000).is_none()));
+        assert_eq!(total(&budget), 0);
+        assert_eq!(uploading(&budget).target, STREAM_BYTES_MAX);
+    }
+
+    #[test]
+    fn a_body_earns_no_window_until_it_is_consumed() {
+        assert_eq!(Demand { remaining: Some(1 << 30), recent: 0 }.bytes(0), 0);
+        assert_eq!(Demand { remaining: None, recent: 1000 }.bytes(0), 4000);
+        assert_eq!(Demand { remaining: None, recent: 1 << 30 }.bytes(0), u64::from(STREAM_BYTES_MAX));
+    }
+
+    #[test]
+    fn a_body_of_known_length_leaves_nothing_reserved() {
+        let budget = Arc::<WindowBudget>::default();
+        let mut reservation = Reservation::new(Arc::clone(&budget));
+        let (frames, mut peak) = (640_u32, 0_u32);
+        for done in 1..=frames {
+            let demand =
+                Demand { remaining: Some(u64::from((frames - done) * FRAME)), recent: u64::from(done * FRAME) };
+            reservation.resize(saturated(demand.bytes(0)), FRAME);
+            peak = peak.max(total(&budget));
+        }
+        assert_eq!((peak, total(&budget)), (STREAM_BYTES_MAX, 0));
+    }
+
+    #[test]
+    fn an_advertised_window_stays_reserved_until_it_is_used_or_the_connection_closes() {
+        let budget = Arc::<WindowBudget>::default();
+        let mut reservation = uploading(&budget);
+        reservation.resize(0, 0);
+        assert_eq!(total(&budget), STREAM_BYTES_MAX);
+        reservation.resize(0, FRAME);
+        assert_eq!(total(&budget), STREAM_BYTES_MAX - FRAME);
+        drop(reservation);
+        assert_eq!(total(&budget), 0);
+    }
+
+    #[test]
+    fn an_unused_window_is_wasteful_only_while_the_budget_is_scarce() {
+        let budget = Arc::<WindowBudget>::default();
+        let mut finished = uploading(&budget);
+        finished.resize(0, 0);
+        assert!(!finished.is_wasteful());
+        let others: Vec<Reservation> = (0..20).map(|_| uploading(&budget)).collect();
+        assert!(finished.is_wasteful());
+        assert!(!others.iter().any(Reservation::is_wasteful));
+    }
+
+    #[test]
+    fn concurrent_uploads_converge_on_equal_shares() {
+        let budget = Arc::<WindowBudget>::default();
+        let mut all: Vec<Reservation> = (0..100).map(|_| uploading(&budget)).collect();
+        for _ in 0..200 {
+            for reservation in &mut all {
+                reservation.resize(STREAM_BYTES_MAX, FRAME);
+            }
+        }
+        assert!(all.iter().all(|reservation| reservation.target > BUDGET_BYTES / 200));
+    }
+
+    proptest! {
+        #[test]
+        fn reservations_never_exceed_the_budget(
+            steps in proptest::collection::vec((0..64_usize, 0..=BUDGET_BYTES, 0..=STREAM_BYTES_MAX), 0..300),
+        ) {
+            let budget = Arc::<WindowBudget>::default();
+            let mut all: Vec<Reservation> = (0..64).map(|_| Reservation::new(Arc::clone(&budget))).collect();
+            for (index, wanted, consumed) in steps {
+                all[index].resize(wanted, consumed);
+                prop_assert!(total(&budget) <= BUDGET_BYTES);
+                prop_assert_eq!(total(&budget), all.iter().map(|reservation| reservation.reserved).sum::<u32>());
+            }
+        }
+    }
+}
