@@ -2,6 +2,7 @@
 //! so none stays pending forever.
 
 mod image;
+mod proxy_secrets;
 pub mod run_once;
 pub mod secret_sets;
 
@@ -38,6 +39,7 @@ use tokio::time::timeout;
 use tracing::{debug, error, info, warn};
 use zeroize::Zeroizing;
 
+use self::proxy_secrets::{ProxySecrets, SealedValues};
 use self::run_once::RunOnceMarkers;
 use self::secret_sets::SecretSets;
 use crate::clock::steady;
@@ -98,6 +100,7 @@ pub struct Executor {
     modules_fault: Mutex<Option<String>>,
     /// Limits how many container logs are held in memory.
     keeping: Semaphore,
+    proxy_secrets: Mutex<ProxySecrets>,
     finished: mpsc::UnboundedSender<(ActionId, ActionResult)>,
 }
 
@@ -122,6 +125,7 @@ impl Executor {
                 pulls,
                 modules_fault: Mutex::default(),
                 keeping: Semaphore::new(KEEPING_MAX),
+                proxy_secrets: Mutex::default(),
                 finished,
             }),
             results,
@@ -282,7 +286,7 @@ impl Executor {
                 removed
             }
             Task::Apply { tables, generation, secrets, keys } => {
-                let opened = Arc::new(self.open_for_tables(&tables, &secrets, &keys));
+                let opened = self.open_for_tables(&tables, &secrets, keys);
                 // Update the mesh first, because the new tables may route requests to a new node.
                 self.tools.mesh.apply(&tables);
                 self.tools.dataplane.apply_with(Arc::clone(&tables), opened).await;
@@ -400,26 +404,27 @@ impl Executor {
 
     /// Decrypts the secrets that the tables refer to. Those that cannot be decrypted are omitted: the proxy runs
     /// without the certificate or refuses the request, and reports that.
-    fn open_for_tables(&self, tables: &Tables, secrets: &Secrets, keys: &Keys) -> DecryptedSecrets {
-        let names = tables.services.values().flat_map(|upstream| upstream.secrets.values());
+    fn open_for_tables(&self, tables: &Tables, secrets: &Arc<Secrets>, keys: Arc<Keys>) -> Arc<DecryptedSecrets> {
+        let names = tables.services.values().flat_map(|upstream| upstream.secrets.values()).cloned().collect();
         let secret = |name: &SecretName| match self.open_text(secrets, name) {
-            Ok(value) => Some((name.clone(), value)),
+            Ok(value) => Some(value),
             Err(why) => {
                 warn!(secret = %name, ?why, "cannot decrypt a secret that the proxy needs");
                 None
             }
         };
-        let key = |(name, sealed): (&KeyName, &Sealed)| {
+        let key = |name: &KeyName, sealed: &Sealed| {
             let context = key_context(self.tools.cluster, self.tools.node, name);
             match self.tools.sealing_key.open(context.as_bytes(), sealed) {
-                Ok(key) => Some((name.clone(), key)),
+                Ok(key) => Some(key),
                 Err(error) => {
                     warn!(key = %name, error = chain(&error), "cannot decrypt a private key that the proxy needs");
                     None
                 }
             }
         };
-        DecryptedSecrets { secrets: names.filter_map(secret).collect(), keys: keys.iter().filter_map(key).collect() }
+        let sealed = SealedValues { names, secrets: Arc::clone(secrets), keys };
+        self.proxy_secrets.lock().unwrap_or_else(PoisonError::into_inner).update(sealed, secret, key)
     }
 
     /// Ensures that the module is on this node and compiled.

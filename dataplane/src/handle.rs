@@ -12,6 +12,7 @@ use orca_model::route::Tables;
 use orca_model::time::Timestamp;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::compiled::Compiled;
 use crate::config::{AccessLog, Config, DecryptedSecrets};
 use crate::drain::Unfinished;
 use crate::listeners::{Listeners, StartError, addresses_of, are_free, bind, deal};
@@ -26,8 +27,6 @@ use crate::proxy::server::worker::ConnectionCounts;
 use crate::proxy::server::{accept, worker};
 use crate::proxy::telemetry::access_log::{Log, WriteStatus};
 use crate::proxy::telemetry::metrics::MetricsRegistry;
-use crate::proxy::tls::certificate::Certificates;
-use crate::proxy::tls::handshake::PROVIDER;
 use crate::proxy::transport::splice::PIPES_MAX;
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
@@ -48,15 +47,13 @@ struct Shared {
     secure_addresses: Vec<SocketAddr>,
     /// The listeners to hand over to the next process; empty once they are no longer used.
     listeners: Mutex<Listeners>,
-    /// The certificates in use; `None` if TLS is not served.
-    certificates: Mutex<Option<Arc<Certificates>>>,
     /// For the requests of modules.
     services: Services,
     access_log: Option<WriteStatus>,
     rulebook: RuleCompiler,
     connection_limit: Arc<ConnectionLimit>,
-    /// Ensures that all workers receive commands in the same order.
-    ordering: tokio::sync::Mutex<()>,
+    /// Locked during an update, so that all workers receive tables in the same order.
+    compiled: tokio::sync::Mutex<Compiled>,
     /// Whether the first tables are in use, and connections accepted.
     serving: tokio::sync::watch::Sender<bool>,
 }
@@ -137,7 +134,6 @@ impl DataPlane {
             addresses,
             secure_addresses,
             listeners: Mutex::new(listeners),
-            certificates: Mutex::default(),
             services: Services::new(
                 Arc::downgrade(&modules),
                 Arc::downgrade(&neighbours),
@@ -149,7 +145,7 @@ impl DataPlane {
             access_log,
             rulebook: RuleCompiler::new(),
             connection_limit,
-            ordering: tokio::sync::Mutex::new(()),
+            compiled: tokio::sync::Mutex::default(),
             serving: tokio::sync::watch::Sender::new(false),
         })))
     }
@@ -162,18 +158,18 @@ impl DataPlane {
     /// Switches to these tables. After it returns, no request is routed to a replica that is not in them; requests in
     /// flight continue.
     pub async fn apply_with(&self, tables: Arc<Tables>, opened: Arc<DecryptedSecrets>) {
-        let _ordered = self.0.ordering.lock().await;
+        let mut compiled = self.0.compiled.lock().await;
         self.0.connection_limit.set(tables.http_connections_per_second);
-        let certificates = self.certificates(&tables, &opened);
-        let rules = Arc::new(self.0.rulebook.read(&tables, &opened));
+        let serves_tls = !self.0.secure_addresses.is_empty();
+        *compiled = compiled.next(Arc::clone(&tables), opened, &self.0.rulebook, serves_tls);
         let mut applied = Vec::with_capacity(self.0.workers.len());
         for worker in &self.0.workers {
             let (done, is_done) = oneshot::channel();
             // A worker that has exited serves nothing and needs no tables.
             let order = WorkerCommand::Apply {
                 tables: Arc::clone(&tables),
-                certificates: certificates.clone(),
-                rules: Arc::clone(&rules),
+                certificates: compiled.certificates.clone(),
+                rules: Arc::clone(&compiled.rules),
                 done,
             };
             match worker.orders.send(order) {
@@ -186,16 +182,6 @@ impl DataPlane {
             let _ = is_done.await;
         }
         self.0.serving.send_replace(true);
-    }
-
-    /// The certificates to present to clients under these tables.
-    fn certificates(&self, tables: &Tables, opened: &DecryptedSecrets) -> Option<Arc<Certificates>> {
-        if self.0.secure_addresses.is_empty() {
-            return None;
-        }
-        let mut used = self.0.certificates.lock().unwrap_or_else(PoisonError::into_inner);
-        *used = Some(Arc::new(Certificates::new(tables, opened, used.as_deref(), &PROVIDER)));
-        used.clone()
     }
 
     /// Returns when it has tables and accepts connections.

@@ -4,6 +4,7 @@
 //! It receives complete [routing tables](orca_model::route::Tables) and reports traffic metrics. It makes no decisions
 //! about the cluster.
 
+mod compiled;
 mod config;
 pub mod drain;
 mod handle;

@@ -316,7 +316,9 @@ impl Worker {
         certificates: Option<Arc<Certificates>>,
         rules: &HashMap<ServiceName, Arc<Rules>>,
     ) {
-        self.tls.replace(certificates.clone().map(Tls::new));
+        let unchanged =
+            self.tls.take().filter(|tls| certificates.as_ref().is_some_and(|new| Arc::ptr_eq(new, &tls.certificates)));
+        self.tls.replace(unchanged.or_else(|| certificates.clone().map(Tls::new)));
         let mut replicas = self.replicas.borrow_mut();
         let table = Table::new(tables, rules, certificates, self.api.as_ref(), &mut replicas, &self.book);
         drop(replicas);

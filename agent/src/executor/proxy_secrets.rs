@@ -1,0 +1,86 @@
+//! Keeps the decrypted keys and secrets of the proxy between table updates. Decrypting one costs a key exchange, and
+//! the leader sends the same ciphertext until the value changes, so only new ciphertexts are decrypted.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use orca_cluster::reconciler::{Keys, Secrets};
+use orca_dataplane::DecryptedSecrets;
+use orca_model::certificate::KeyName;
+use orca_model::secret::{Sealed, SecretName};
+use zeroize::Zeroizing;
+
+/// The sealed values of one set of tables.
+#[derive(Default, PartialEq)]
+pub struct SealedValues {
+    /// The secrets that the tables refer to.
+    pub names: BTreeSet<SecretName>,
+    pub secrets: Arc<Secrets>,
+    pub keys: Arc<Keys>,
+}
+
+/// The values of the last tables.
+#[derive(Default)]
+pub struct ProxySecrets {
+    sealed: SealedValues,
+    decrypted: Arc<DecryptedSecrets>,
+}
+
+impl ProxySecrets {
+    /// Returns the decrypted values, without those for which the functions return `None`.
+    pub fn update(
+        &mut self,
+        sealed: SealedValues,
+        open_secret: impl Fn(&SecretName) -> Option<Zeroizing<String>>,
+        open_key: impl Fn(&KeyName, &Sealed) -> Option<Zeroizing<Vec<u8>>>,
+    ) -> Arc<DecryptedSecrets> {
+        if sealed != self.sealed {
+            let mut decrypted = DecryptedSecrets::default();
+            for name in &sealed.names {
+                let is_same = self.sealed.secrets.get(name) == sealed.secrets.get(name);
+                let known = self.decrypted.secrets.get(name).filter(|_| is_same).cloned();
+                decrypted.secrets.extend(known.or_else(|| open_secret(name)).map(|value| (name.clone(), value)));
+            }
+            for (name, key) in sealed.keys.iter() {
+                let is_same = self.sealed.keys.get(name) == Some(key);
+                let known = self.decrypted.keys.get(name).filter(|_| is_same).cloned();
+                decrypted.keys.extend(known.or_else(|| open_key(name, key)).map(|value| (name.clone(), value)));
+            }
+            *self = ProxySecrets { sealed, decrypted: Arc::new(decrypted) };
+        }
+        Arc::clone(&self.decrypted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use orca_model::secret::Opaque;
+
+    use super::*;
+
+    /// Applies keys with one-byte ciphertexts. Returns the plaintexts and the number of decryptions.
+    fn update(cache: &mut ProxySecrets, keys: &[(&str, u8)]) -> (Vec<u8>, usize) {
+        let keys = keys.iter().map(|&(host, byte)| (KeyName::Host(host.to_owned()), Sealed(Opaque(vec![byte]))));
+        let count = Cell::new(0);
+        let decrypted = cache.update(
+            SealedValues { keys: Arc::new(keys.collect()), ..SealedValues::default() },
+            |_| None,
+            |_, Sealed(Opaque(bytes))| {
+                count.set(count.get() + 1);
+                Some(Zeroizing::new(bytes.clone()))
+            },
+        );
+        (decrypted.keys.values().map(|key| key[0]).collect(), count.get())
+    }
+
+    #[test]
+    fn only_new_and_changed_keys_are_decrypted() {
+        let mut cache = ProxySecrets::default();
+        assert_eq!(update(&mut cache, &[("a", 1), ("b", 2)]), (vec![1, 2], 2));
+        assert_eq!(update(&mut cache, &[("a", 1), ("b", 2)]), (vec![1, 2], 0));
+        assert_eq!(update(&mut cache, &[("a", 1), ("b", 3), ("c", 4)]), (vec![1, 3, 4], 2));
+        assert_eq!(update(&mut cache, &[("c", 4)]), (vec![4], 0));
+    }
+}
