@@ -226,6 +226,7 @@ fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, callee: Box<ServiceNa
 
 fn spawn(connection: Connection, stream: TcpStream, scheme: Scheme) {
     let (open, chooser) = (connection.worker.open(), connection.worker.book.chooser());
+    let connection = Box::new(connection);
     spawn_local(async move {
         serve::serve(connection, stream, scheme, chooser).await;
         drop(open);

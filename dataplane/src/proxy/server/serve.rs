@@ -21,8 +21,8 @@ pub enum Scheme {
     Https,
 }
 
-/// Serves one connection until it closes.
-pub async fn serve(mut connection: Connection, stream: TcpStream, scheme: Scheme, chooser: RequestSource) {
+/// Serves one connection until it closes. It is boxed, because a future keeps a copy of each argument.
+pub async fn serve(mut connection: Box<Connection>, stream: TcpStream, scheme: Scheme, chooser: RequestSource) {
     let stream = match scheme {
         Scheme::Http => Socket::Plain(stream),
         // Boxed, because the handshake future is larger than the rest of this one.
@@ -31,9 +31,10 @@ pub async fn serve(mut connection: Connection, stream: TcpStream, scheme: Scheme
             None => return,
         },
     };
+    let connection: Rc<Connection> = Rc::from(connection);
     if connection.secured().is_some_and(|secured| secured.is_http2) {
         let end = End { stream, early: Bytes::new() };
-        Box::pin(h2::serve(Rc::new(connection), end, chooser)).await;
+        Box::pin(h2::serve(connection, end, chooser)).await;
     } else if let Some(h1::H2Handoff { connection, end, chooser }) = h1::serve(connection, stream, chooser).await {
         Box::pin(h2::serve(connection, end, chooser)).await;
     }

@@ -46,6 +46,9 @@ const SCRATCH_BYTES: usize = 64 << 10;
 const BUFFERS_KEPT: Duration = Duration::from_secs(1);
 /// Above this many connections with buffers, each frees them as soon as it is idle.
 const SERVED_MANY: usize = 256;
+/// The same limit for a connection whose requests are infrequent. The allocator rarely returns freed buffers to the
+/// system, so a burst of such connections must not hold many at once.
+const SERVED_FEW: usize = 16;
 /// The minimum interval between log messages about refused connections.
 const REFUSALS_SAID_MS: u64 = 60_000;
 
@@ -448,8 +451,9 @@ impl Drop for ShutdownGuard {
 pub struct ServedGuard(Rc<Worker>);
 
 impl ServedGuard {
-    pub fn are_many(&self) -> bool {
-        self.0.served.get() > SERVED_MANY
+    /// Whether the connection should free its buffers as soon as it is idle.
+    pub fn are_many(&self, is_frequent: bool) -> bool {
+        self.0.served.get() > if is_frequent { SERVED_MANY } else { SERVED_FEW }
     }
 }
 

@@ -66,29 +66,32 @@ pub struct H2Handoff {
 }
 
 /// Serves one connection until it closes or is handed off to HTTP/2.
-pub async fn serve(connection: Connection, stream: Socket, chooser: RequestSource) -> Option<H2Handoff> {
+pub async fn serve(connection: Rc<Connection>, stream: Socket, chooser: RequestSource) -> Option<H2Handoff> {
     let worker = Rc::clone(&connection.worker);
     let pulse = Arc::new(ActivityTracker::new(worker.clock()));
     let bypass = matches!(stream, Socket::Plain(_)).then(|| Arc::new(worker.bypass()));
     let aside = Arc::new(SideChannel::default());
     let framing = Framing::new(worker.bounds());
     let mut gate = H1Io::new(stream, framing, Arc::clone(&pulse), bypass.clone(), Arc::clone(&aside));
-    let carrier =
-        Rc::new(RequestChannel::new(Rc::new(connection), Arc::clone(&pulse), bypass, ChannelKind::Http1(aside)));
+    let carrier = Rc::new(RequestChannel::new(connection, Arc::clone(&pulse), bypass, ChannelKind::Http1(aside)));
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let _watch = worker.watch(pulse, waker);
     let mut chooser = Some(chooser);
     // The serving future is boxed, so that an idle connection does not keep its memory.
     let mut is_new = carrier.connection.security == Security::None;
+    // When the buffers were last freed.
+    let mut released: Option<u64> = None;
     while wait(&carrier, &mut gate).await {
         if std::mem::take(&mut is_new) && gate.begins_http2() {
             let connection = Rc::clone(&carrier.connection);
             return Some(H2Handoff { connection, end: gate.into_end(), chooser: chooser.take()? });
         }
-        match Box::pin(talk(Rc::clone(&carrier), gate, &mut chooser)).await {
+        let is_frequent = released.is_some_and(|at| worker.now().saturating_sub(at) < worker.patience().buffers);
+        match Box::pin(talk(Rc::clone(&carrier), gate, &mut chooser, is_frequent)).await {
             Some(idle) => gate = idle,
             None => return None,
         }
+        released = Some(worker.now());
     }
     if let Socket::Tls(stream) = &mut gate.stream {
         // Some clients treat a close without a shutdown as an error. The shutdown is tried only once, without waiting
@@ -119,7 +122,12 @@ async fn wait(carrier: &RequestChannel, gate: &mut H1Io) -> bool {
 }
 
 /// Serves requests until the connection closes or becomes idle. Returns the socket if it is idle.
-async fn talk(carrier: Rc<RequestChannel>, gate: H1Io, chooser: &mut Option<RequestSource>) -> Option<H1Io> {
+async fn talk(
+    carrier: Rc<RequestChannel>,
+    gate: H1Io,
+    chooser: &mut Option<RequestSource>,
+    is_frequent: bool,
+) -> Option<H1Io> {
     let (worker, pulse) = (Rc::clone(&carrier.connection.worker), Arc::clone(&carrier.pulse));
     let service = service_fn({
         let carrier = Rc::clone(&carrier);
@@ -163,7 +171,7 @@ async fn talk(carrier: Rc<RequestChannel>, gate: H1Io, chooser: &mut Option<Requ
             (Poll::Ready(_), _) => Poll::Ready(End::Finished),
             (Poll::Pending, Some(overdue)) => Poll::Ready(End::Overdue(overdue)),
             (Poll::Pending, None) => {
-                let is_let_go = pulse.is_hoarding(worker.patience()) || served.are_many() && pulse.is_idle();
+                let is_let_go = pulse.is_hoarding(worker.patience()) || served.are_many(is_frequent) && pulse.is_idle();
                 if is_let_go && !is_closing { Poll::Ready(End::Idle) } else { Poll::Pending }
             }
         }
