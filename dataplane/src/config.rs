@@ -42,7 +42,7 @@ pub enum AccessLog {
     File(PathBuf),
 }
 
-/// Limits and timeouts for clients and replicas.
+/// Limits and timeouts for clients and replicas. Timeouts that are set in the routing tables take precedence.
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// From the first byte of a request's head, or from the accept, to the head's end.
@@ -56,8 +56,10 @@ pub struct Limits {
     /// The same for a request that cannot be retried, such as a POST: it fails if the replica closes the connection just
     /// as the request is sent.
     pub replica_idle_time_unretried_max: Duration,
-    /// Timeout for a client that neither sends the rest of a request body nor reads the response.
+    /// Timeout for a client that does not send the rest of a request body.
     pub body_idle_time_max: Duration,
+    /// Timeout for a client that does not read the response.
+    pub send_idle_time_max: Duration,
     pub connections_max: usize,
     pub connections_per_source_max: u32,
     pub connect_time_max: Duration,
@@ -88,6 +90,8 @@ impl Default for Limits {
             // gunicorn closes an idle connection after 2 s.
             replica_idle_time_unretried_max: Duration::from_millis(750),
             body_idle_time_max: Duration::from_secs(60),
+            // Media players and download managers pause for minutes.
+            send_idle_time_max: Duration::from_secs(300),
             connections_max: 16_384,
             // A network behind one address, or another proxy, is one source.
             connections_per_source_max: 4096,

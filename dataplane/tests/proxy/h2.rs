@@ -206,7 +206,7 @@ async fn a_replica_that_is_late_or_a_client_that_leaves_ends_one_stream_alone() 
 #[tokio::test]
 async fn a_client_that_takes_nothing_loses_its_stream() {
     let large = serve(|_| async { Response::new(Full::new(Bytes::from(vec![7; 1 << 20]))) }).await;
-    let plane = start(1, Limits { body_idle_time_max: Duration::from_millis(300), ..limits() });
+    let plane = start(1, Limits { send_idle_time_max: Duration::from_millis(300), ..limits() });
     plane.apply(tables(&[(1, large)])).await;
     let mut speaker = Speaker::connect(&plane).await;
     let mut body = speaker.ask(request("/")).await.unwrap().into_body();

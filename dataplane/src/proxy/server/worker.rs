@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::route::Tables;
+use orca_model::spec::ProxySettings;
 use rustls::ServerConfig;
 use tokio::sync::Notify;
 
@@ -78,6 +79,8 @@ pub struct Worker {
     pub book: Arc<MetricsRegistry>,
     sources: Arc<ConnectionCounts>,
     pub https_port: Option<u16>,
+    timeouts: Cell<Timeouts>,
+    connect_time_max: Cell<Duration>,
     tls: RefCell<Option<Tls>>,
     api: Option<Rc<Replica>>,
     table: RefCell<Rc<Table>>,
@@ -151,6 +154,8 @@ impl Worker {
     pub fn new(parts: WorkerConfig) -> Worker {
         Worker {
             pacing: Pacing::new(parts.limits.paced_max, parts.limits.paced_time_max),
+            timeouts: Cell::new(timeouts(&parts.limits, &ProxySettings::default())),
+            connect_time_max: Cell::new(parts.limits.connect_time_max),
             limits: parts.limits,
             trusted_proxies: parts.trusted_proxies,
             modules: parts.modules,
@@ -219,12 +224,12 @@ impl Worker {
     }
 
     pub fn patience(&self) -> Timeouts {
-        Timeouts {
-            head: millis(self.limits.head_time_max),
-            idle: millis(self.limits.idle_time_max),
-            body: millis(self.limits.body_idle_time_max),
-            buffers: millis(BUFFERS_KEPT),
-        }
+        self.timeouts.get()
+    }
+
+    /// The time in which a replica must accept a connection.
+    pub fn connect_time_max(&self) -> Duration {
+        self.connect_time_max.get()
     }
 
     pub fn watch(self: &Rc<Worker>, pulse: Arc<ActivityTracker>, waker: Waker) -> Watch {
@@ -319,6 +324,10 @@ impl Worker {
         certificates: Option<Arc<Certificates>>,
         rules: &HashMap<ServiceName, Arc<Rules>>,
     ) {
+        let defaults = ProxySettings::default();
+        let settings = tables.ingress.as_ref().map_or(&defaults, |ingress| &ingress.settings);
+        self.timeouts.set(timeouts(&self.limits, settings));
+        self.connect_time_max.set(settings.connect_timeout.unwrap_or(self.limits.connect_time_max));
         let unchanged =
             self.tls.take().filter(|tls| certificates.as_ref().is_some_and(|new| Arc::ptr_eq(new, &tls.certificates)));
         self.tls.replace(unchanged.or_else(|| certificates.clone().map(Tls::new)));
@@ -433,6 +442,16 @@ impl Worker {
     }
 }
 
+fn timeouts(limits: &Limits, settings: &ProxySettings) -> Timeouts {
+    Timeouts {
+        head: millis(settings.header_timeout.unwrap_or(limits.head_time_max)),
+        idle: millis(settings.idle_timeout.unwrap_or(limits.idle_time_max)),
+        body: millis(settings.body_timeout.unwrap_or(limits.body_idle_time_max)),
+        send: millis(settings.send_timeout.unwrap_or(limits.send_idle_time_max)),
+        buffers: millis(BUFFERS_KEPT),
+    }
+}
+
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1)
 }
@@ -518,6 +537,8 @@ mod tests {
     use std::pin::pin;
     use std::task::Context;
 
+    use orca_model::route::Ingress;
+
     use super::*;
     use crate::mesh::NoMesh;
     use crate::proxy::upstream::wasm::NoModules;
@@ -539,6 +560,18 @@ mod tests {
 
     fn has_resumed(worker: &Worker) -> bool {
         pin!(worker.resumed()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[test]
+    fn timeouts_in_the_tables_apply_until_they_are_removed() {
+        let (worker, time) = (worker(), Some(Duration::from_secs(7)));
+        let settings = ProxySettings { send_timeout: time, connect_timeout: time, ..ProxySettings::default() };
+        let ingress = Some(Arc::new(Ingress { settings, ..Ingress::default() }));
+        let current = || (worker.patience().send, worker.patience().body, worker.connect_time_max().as_secs());
+        worker.apply(&Tables { ingress, ..Tables::default() }, None, &HashMap::new());
+        assert_eq!(current(), (7_000, 60_000, 7));
+        worker.apply(&Tables::default(), None, &HashMap::new());
+        assert_eq!(current(), (300_000, 60_000, 1));
     }
 
     #[test]

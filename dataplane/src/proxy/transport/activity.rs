@@ -58,6 +58,7 @@ pub struct Timeouts {
     pub head: u64,
     pub idle: u64,
     pub body: u64,
+    pub send: u64,
     /// How long an idle connection keeps the library's buffers.
     pub buffers: u64,
 }
@@ -186,10 +187,16 @@ impl ActivityTracker {
             // A half-closed client may no longer be reading, so it times out if it is also inactive.
             let is_left = self.is_half_closed() && self.waiting_max.load(Ordering::Relaxed) == 0;
             let is_silent = self.is_uploading() && !self.conversing.load(Ordering::Relaxed);
-            let stuck = is_silent || self.is_blocked() || is_left;
-            return (stuck && quiet >= timeouts.body).then_some(TimeoutKind::Body);
+            let is_overdue = if self.is_blocked() {
+                quiet >= timeouts.send
+            } else {
+                (is_silent || is_left) && quiet >= timeouts.body
+            };
+            return is_overdue.then_some(TimeoutKind::Body);
         }
         match self.head.load(Ordering::Relaxed) {
+            // The end of a response may still be unsent after its request has finished.
+            NO_HEAD if self.is_blocked() => (quiet >= timeouts.send).then_some(TimeoutKind::Body),
             NO_HEAD => (quiet >= timeouts.idle).then_some(TimeoutKind::Idle),
             since => (now.saturating_sub(since) >= timeouts.head).then_some(TimeoutKind::Head),
         }
@@ -214,5 +221,26 @@ impl ActivityTracker {
     /// Whether the connection's task has a timeout to handle.
     pub fn is_due(&self, timeouts: Timeouts) -> bool {
         self.is_late() || self.is_half_closed() || self.is_hoarding(timeouts) || self.overdue(timeouts).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUTS: Timeouts = Timeouts { head: 10, idle: 75, body: 60, send: 300, buffers: 1 };
+
+    #[test]
+    fn a_client_that_stops_reading_gets_the_send_timeout() {
+        for is_busy in [true, false] {
+            let clock = Arc::new(AtomicU64::new(1));
+            let tracker = ActivityTracker::of_stream(Arc::clone(&clock));
+            tracker.busy.store(is_busy, Ordering::Relaxed);
+            tracker.block();
+            clock.store(300, Ordering::Relaxed);
+            assert_eq!(tracker.overdue(TIMEOUTS), None);
+            clock.store(301, Ordering::Relaxed);
+            assert_eq!(tracker.overdue(TIMEOUTS), Some(TimeoutKind::Body));
+        }
     }
 }

@@ -76,7 +76,7 @@ impl ProxyRequest<'_> {
         let link = match kept {
             Some(link) => link,
             None => {
-                let connected = H1Connection::connect(&self.destination(backend), worker.limits.connect_time_max).await;
+                let connected = H1Connection::connect(&self.destination(backend), worker.connect_time_max()).await;
                 // Newer tables no longer list the replica at this address, so another container may have accepted the
                 // connection.
                 if replica.target.get() != Some(target) {
@@ -140,7 +140,7 @@ impl ProxyRequest<'_> {
         outgoing: &mut OutgoingRequest,
     ) -> Result<ProxyResponse, AttemptError> {
         let (replica, worker) = (&backend.replica, self.turn.worker());
-        let time_max = worker.limits.connect_time_max;
+        let time_max = worker.connect_time_max();
         let place = replica.shared.place(&self.destination(backend), service.response_head_max, time_max).await;
         if replica.target.get() != Some(backend.target) {
             return Err(AttemptError::Stale);

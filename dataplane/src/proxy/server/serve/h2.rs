@@ -142,7 +142,6 @@ impl Driver<'_> {
         if self.connection.worker.is_cut() {
             return Poll::Ready(());
         }
-        let was_busy = self.connection.is_busy();
         self.adjust_window(codec);
         if self.is_due_to_close() {
             self.leave(codec);
@@ -157,8 +156,11 @@ impl Driver<'_> {
             self.leave(codec);
             context.waker().wake_by_ref();
         }
-        let is_busy = self.connection.is_busy();
-        self.pulse.busy.store(is_busy, Ordering::Relaxed);
+        let is_busy = self.connection.is_busy() || self.permits.pending_count() > 0;
+        let was_busy = self.pulse.busy.swap(is_busy, Ordering::Relaxed);
+        // Streams time out individually while they have a task. The end of a response may remain unsent after that.
+        let is_blocked = !is_busy && (self.outflow.is_blocked.get() || codec.has_streams());
+        self.pulse.blocked.store(is_blocked, Ordering::Relaxed);
         // A client that has no request under way is idle, whatever else it sends.
         if was_busy || is_busy {
             self.pulse.moved.store(self.pulse.now(), Ordering::Relaxed);
@@ -222,11 +224,14 @@ impl Driver<'_> {
 }
 
 impl StreamPermits {
+    fn pending_count(&self) -> u32 {
+        u32::try_from(Rc::strong_count(&self.pending) - 1).unwrap_or(u32::MAX)
+    }
+
     /// Whether a permit is available for another request.
     fn admit(&mut self, connection: &Connection) -> bool {
-        let pending = u32::try_from(Rc::strong_count(&self.pending) - 1).unwrap_or(u32::MAX);
         let count = 1 + STREAMS_STEP * u32::try_from(self.permits.len()).unwrap_or(u32::MAX);
-        if connection.requests().saturating_add(pending) < count {
+        if connection.requests().saturating_add(self.pending_count()) < count {
             return true;
         }
         let more = connection.worker.admit_more(connection.peer, STREAMS_STEP);
