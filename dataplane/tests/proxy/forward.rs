@@ -236,7 +236,7 @@ async fn a_download_is_not_read_faster_than_the_client_takes_it() {
         }
     })
     .await;
-    let plane = start(1, Limits { body_idle_time_max: Duration::from_millis(400), ..limits() });
+    let plane = start(1, Limits { send_idle_time_max: Duration::from_millis(400), ..limits() });
     plane.apply(tables(&[(1, address)])).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;

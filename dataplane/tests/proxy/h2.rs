@@ -8,7 +8,7 @@ use h2::client::{ResponseFuture, SendRequest};
 use h2::ext::Protocol;
 use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
-use http_body_util::Full;
+use http_body_util::{BodyExt as _, Full};
 use orca_dataplane::{AccessLog, Config, DataPlane, Limits};
 use orca_model::id::ReplicaId;
 use orca_model::spec::edge::Sticky;
@@ -332,4 +332,119 @@ async fn a_session_stays_at_its_replica_over_http2_whose_cookies_come_in_crumbs(
         let (_, headers, text) = whole(speaker.ask(request.body(()).unwrap()).await.unwrap()).await;
         assert_eq!((text, headers.get("set-cookie")), (first.clone(), None));
     }
+}
+
+/// Starts a request whose body has no declared length.
+fn upload(speaker: &mut Speaker, path: &str) -> (ResponseFuture, SendStream<Bytes>) {
+    speaker.client.send_request(Request::post(format!("http://a.test{path}")).body(()).unwrap(), false).unwrap()
+}
+
+/// A server that responds with the length of the request body, and counts its bytes as they arrive. It never reads the
+/// body of `/stall`.
+async fn counting(received: &Count) -> std::net::SocketAddr {
+    let received = received.clone();
+    serve(move |mut request| {
+        let received = received.clone();
+        async move {
+            if request.uri().path() == "/stall" {
+                std::future::pending::<()>().await;
+            }
+            let mut length = 0;
+            while let Some(Ok(frame)) = request.body_mut().frame().await {
+                let bytes = frame.data_ref().map_or(0, Bytes::len) as u64;
+                received.add(bytes);
+                length += bytes;
+            }
+            Response::new(Full::new(Bytes::from(format!("{length}"))))
+        }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn the_window_of_an_upload_grows_beside_idle_connections() {
+    let received = Count::default();
+    let plane = proxy(&[(1, counting(&received).await)]).await;
+    let mut idle = Vec::new();
+    for _ in 0..40 {
+        let mut speaker = Speaker::connect(&plane).await;
+        assert_eq!(speaker.get("/").await.0, 200);
+        idle.push(speaker);
+    }
+    let mut speaker = Speaker::connect(&plane).await;
+    assert_eq!(speaker.get("/").await.0, 200);
+    let (response, mut body) = upload(&mut speaker, "/");
+    body.reserve_capacity(1 << 20);
+    assert!(body.capacity() <= 65_535, "nothing has been consumed yet");
+    let (chunk, mut sent) = (Bytes::from(vec![7; 512 << 10]), 0_u64);
+    until("the window exceeds 256 KiB", || {
+        body.reserve_capacity(1 << 20);
+        let is_large = body.capacity() > 256 << 10;
+        if !is_large && received.get() == sent {
+            body.send_data(chunk.clone(), false).unwrap();
+            sent += chunk.len() as u64;
+        }
+        is_large
+    })
+    .await;
+    body.send_data(Bytes::new(), true).unwrap();
+    assert_eq!(whole(response.await.unwrap()).await.2, sent.to_string());
+}
+
+#[tokio::test]
+async fn a_stalled_upload_does_not_block_the_others_on_its_connection() {
+    const BYTES: usize = 256 << 10;
+    const UPLOADS: usize = 48;
+    let plane = proxy(&[(1, counting(&Count::default()).await)]).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    assert_eq!(speaker.get("/").await.0, 200);
+    let chunk = Bytes::from(vec![7; BYTES]);
+    let (_response, mut stalled) = upload(&mut speaker, "/stall");
+    // The total exceeds the kernel's socket buffers, so the later uploads run beside a full window.
+    for _ in 0..UPLOADS {
+        stalled.send_data(chunk.clone(), false).unwrap();
+        let (response, mut body) = upload(&mut speaker, "/");
+        body.send_data(chunk.clone(), true).unwrap();
+        let response = tokio::time::timeout(DEADLINE, response).await.expect("the upload completes");
+        assert_eq!(whole(response.unwrap()).await.2, BYTES.to_string());
+    }
+}
+
+#[tokio::test]
+async fn a_new_connection_accepts_a_burst_of_small_messages() {
+    let plane = proxy(&[(1, counting(&Count::default()).await)]).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    let (response, mut body) = upload(&mut speaker, "/");
+    for _ in 0..1000 {
+        send(&mut body, "hello").await;
+    }
+    body.send_data(Bytes::new(), true).unwrap();
+    assert_eq!(whole(response.await.unwrap()).await.2, "5000");
+}
+
+#[tokio::test]
+async fn an_upload_that_is_reset_without_an_error_is_not_forwarded_as_complete() {
+    let (started, rest) = (Count::default(), Arc::new(std::sync::OnceLock::<Vec<u8>>::new()));
+    let address = raw({
+        let (started, rest) = (started.clone(), Arc::clone(&rest));
+        move |mut stream| {
+            let (started, rest) = (started.clone(), Arc::clone(&rest));
+            async move {
+                read_head(&mut stream).await.unwrap();
+                let mut client = Client::on(stream);
+                assert_eq!(client.exactly(7).await.unwrap(), b"4\r\nhalf");
+                started.add(1);
+                rest.set(client.rest().await).unwrap();
+            }
+        }
+    })
+    .await;
+    let plane = proxy(&[(1, address)]).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    let (_response, mut body) = upload(&mut speaker, "/");
+    send(&mut body, "half").await;
+    until("the replica has the first chunk", || started.get() == 1).await;
+    body.send_reset(Reason::NO_ERROR);
+    until("the replica's connection is closed", || rest.get().is_some()).await;
+    assert!(!rest.get().unwrap().contains(&b'0'), "the last chunk must not be sent");
 }
