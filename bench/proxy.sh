@@ -4,26 +4,30 @@
 # Each proxy has one worker, pinned to one core; origin and load generator share the other. All three set the same
 # request fields (X-Forwarded-For, -Proto, -Host, X-Request-Id), drop what else a client may say about itself, keep
 # connections to the origin, pass bodies on as they come, keep nothing on disk, and log no requests.
-# Rounds are interleaved, so that whatever else the machine does falls on all of them; read the ratios before the
-# figures.
+# Each round measures all proxies in a random order, and ratios are calculated within a round. `control` is a second process
+# of the same Orca build: a ratio is significant only beyond the control's deviation from 1.
 #
-#   bench/proxy.sh [ROUNDS] [SECONDS]      3 rounds of 5 seconds for each proxy and scenario
+#   bench/proxy.sh [ROUNDS] [SECONDS]      5 rounds of 20 seconds for each proxy and scenario
 #   SCENARIOS="1k 100k" bench/proxy.sh     only these: empty, 1k, fields, many, 100k, 1m, post1k, post100k, churn, ws,
 #                                          ws16k; by TLS: https1k, https100k, full and resumed (handshakes), h2-1k,
-#                                          h2-100k; idle is the memory of connections on
-#                                          which nothing happens
-#   PROXIES="orca haproxy" bench/proxy.sh  only these (the ratio is to the best of the others)
+#                                          h2-100k; idle is the memory of idle connections
+#   SCENARIOS=goals bench/proxy.sh         the scenarios that have a goal
+#   PROXIES="orca haproxy" bench/proxy.sh  only these
+#   ORCA=PATH bench/proxy.sh               also `server`, the shipped `orca server` (see bench/server.sh), except for WebSockets
+#   PERF=DIRECTORY bench/proxy.sh          after the rounds, record a profile of `orca` for each scenario with `perf`
 #
 # Builds with the `dist` profile, or with CARGO_PROFILE. Set FORWARD to measure an existing build of the `forward` example.
 set -euo pipefail
 export LC_ALL=C
 
 profile=${CARGO_PROFILE:-dist}
-rounds=${1:-3}
-seconds=${2:-5}
+rounds=${1:-5}
+seconds=${2:-20}
 scenarios=${SCENARIOS:-idle empty 1k fields many 100k 1m post1k post100k churn ws ws16k \
     https1k https100k full resumed h2-1k h2-100k}
-proxies=${PROXIES:-orca nginx haproxy}
+[ "$scenarios" != goals ] || scenarios="idle h2-1k 1k many churn https1k https100k full"
+proxies=${PROXIES:-orca control ${ORCA:+server} nginx haproxy}
+[ -z "${ORCA:-}" ] || ORCA=$(realpath "$ORCA")
 connections=${CONNECTIONS:-64}
 many=256
 idle_connections=2000
@@ -197,7 +201,6 @@ backend echo
     server echo $echo_origin
 CONF
 
-start $other_core nginx -p "$scratch" -c "$scratch/origin.conf"
 if [[ " $scenarios " == *" ws"* ]]; then
     start $other_core "$built/websocket" serve $echo_origin
 fi
@@ -209,15 +212,23 @@ start_orca() {
     tls_address[$1]=127.0.0.1:$((18300 + ${#started[@]}))
     start $proxy_core "$2" "${address[$1]}" $origin 1 "${tls_address[$1]}"
     process[$1]=$last
-    [[ " $scenarios " == *" ws"* ]] || return 0
+    [[ " $scenarios " == *" ws"* && $1 != server ]] || return 0
     ws_address[$1]=127.0.0.1:$((18200 + ${#started[@]}))
     start $proxy_core "$2" "${ws_address[$1]}" $echo_origin
     process[$1-ws]=$last
 }
-address=([orca]=127.0.0.1:18000 [nginx]=127.0.0.1:18001 [haproxy]=127.0.0.1:18002)
+address=([orca]=127.0.0.1:18000 [nginx]=127.0.0.1:18001 [haproxy]=127.0.0.1:18002 [control]=127.0.0.1:18003
+    [server]=127.0.0.1:18004)
 for proxy in $proxies; do
     case $proxy in
-    orca) start_orca orca "${FORWARD:-$built/examples/forward}" ;;
+    orca | control) start_orca "$proxy" "${FORWARD:-$built/examples/forward}" ;;
+    server)
+        start_orca server "$repository/bench/server.sh"
+        until grep -q 'waiting for the origin' "$scratch/output"; do
+            kill -0 "$last" 2>/dev/null || { cat "$scratch/output" >&2; exit 1; }
+            sleep 0.2
+        done
+        ;;
     nginx)
         start $proxy_core nginx -p "$scratch" -c "$scratch/nginx.conf"
         process[nginx]=$last tls_address[nginx]=127.0.0.1:18011
@@ -233,9 +244,10 @@ for proxy in $proxies; do
         ;;
     esac
 done
+start $other_core nginx -p "$scratch" -c "$scratch/origin.conf"
 
 for proxy in $proxies; do
-    for _ in $(seq 100); do
+    for _ in $(seq 600); do
         curl -fs -o /dev/null "http://${address[$proxy]}/1k" && continue 2
         sleep 0.1
     done
@@ -324,7 +336,8 @@ idle() {
 ticks=$(getconf CLK_TCK)
 for round in $(seq "$rounds"); do
     for scenario in $scenarios; do
-        for proxy in $proxies; do
+        for proxy in $(shuf -e $proxies); do
+            [[ $scenario != ws* || $proxy != server ]] || continue
             if [ "$scenario" = idle ]; then
                 [ "$round" = 1 ] || continue
                 kib=$(idle "$proxy")
@@ -344,6 +357,20 @@ for round in $(seq "$rounds"); do
     done
 done
 
+if [ -n "${PERF:-}" ]; then
+    mkdir -p "$PERF"
+    for scenario in $scenarios; do
+        [ "$scenario" != idle ] || continue
+        of=orca
+        [[ $scenario != ws* ]] || of=orca-ws
+        perf record -q -F 2000 -p "${process[$of]}" -o "$PERF/$scenario.data" -- sleep "$seconds" &
+        recorder=$!
+        load "$scenario" orca >/dev/null
+        wait "$recorder"
+        perf report -i "$PERF/$scenario.data" --stdio --sort dso,symbol --percent-limit 0.3 >"$PERF/$scenario.txt"
+    done
+fi
+
 echo
 echo "CPU-seconds of the proxy per 100,000 requests (WebSocket: messages there and back), median of $rounds rounds of ${seconds} s;"
 echo "$(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | head -1), $(nproc) cores, Linux $(uname -r | cut -d- -f1), $(date +%F), load $(cut -d' ' -f1 /proc/loadavg) at the end;"
@@ -351,11 +378,26 @@ echo "$(nginx -v 2>&1 | sed 's/.*: //'), HAProxy $(haproxy -v | awk 'NR == 1 { p
 echo
 awk -v scenarios="$scenarios" -v proxies="$proxies" -v many=$many '
     { n = ++count[$1, $2]; value[$1, $2, n] = $3 }
-    function median(s, p,   i, j, n, t, v) {
-        n = count[s, p]
-        for (i = 1; i <= n; i++) v[i] = value[s, p, i]
+    # Sorts v, so that its first and last elements are the range.
+    function median(v, n,   i, j, t) {
         for (i = 2; i <= n; i++) for (j = i; j > 1 && v[j - 1] > v[j]; j--) { t = v[j]; v[j] = v[j - 1]; v[j - 1] = t }
         return n % 2 ? v[(n + 1) / 2] : (v[n / 2] + v[n / 2 + 1]) / 2
+    }
+    function cost(s, p,   i, v) {
+        if (!count[s, p]) return "–"
+        for (i = 1; i <= count[s, p]; i++) v[i] = value[s, p, i]
+        return sprintf("%.2f", median(v, count[s, p]))
+    }
+    # The median and range of the ratio of p to q in each round.
+    function ratio(s, p, q,   i, n, m, v) {
+        for (i = 1; i <= count[s, p]; i++) if (value[s, q, i] > 0) v[++n] = value[s, p, i] / value[s, q, i]
+        if (!n) return "–"
+        m = median(v, n)
+        return sprintf("%.2f (%.2f to %.2f)", m, v[1], v[n])
+    }
+    function best_peer(s) {
+        if (!count[s, "nginx"] || !count[s, "haproxy"]) return count[s, "nginx"] ? "nginx" : "haproxy"
+        return cost(s, "nginx") + 0 < cost(s, "haproxy") + 0 ? "nginx" : "haproxy"
     }
     END {
         names["empty"] = "0 B keep-alive"; names["1k"] = "1 KiB keep-alive"
@@ -366,21 +408,21 @@ awk -v scenarios="$scenarios" -v proxies="$proxies" -v many=$many '
         names["https1k"] = "HTTPS, 1 KiB keep-alive"; names["https100k"] = "HTTPS, 100 KiB keep-alive"
         names["full"] = "TLS 1.3 handshake, P-256"; names["resumed"] = "the same, resumed"
         names["h2-1k"] = "HTTP/2, 1 KiB"; names["h2-100k"] = "HTTP/2, 100 KiB"
-        goal["https1k"] = "≤ 0.9"; goal["full"] = goal["resumed"] = "≤ 0.6"; goal["h2-1k"] = "≤ 1.8"
         names["ws"] = "WebSocket, 64 B"; names["ws16k"] = "WebSocket, 16 KiB"
         names["idle"] = "KiB of memory for an idle connection"
-        goal["1k"] = goal["fields"] = goal["ws"] = "≤ 1.0"; goal["100k"] = "≤ 0.8"; goal["idle"] = "≤ 8 KiB"
+        goal["h2-1k"] = goal["many"] = goal["churn"] = "≤ 0.95"; goal["1k"] = "≤ 0.9"; goal["https1k"] = "≤ 0.7"
+        goal["https100k"] = goal["full"] = "≤ 0.5"; goal["idle"] = "≤ 2.5 KiB"
+        goal["fields"] = goal["ws"] = "≤ 1.0"; goal["100k"] = "≤ 0.8"; goal["resumed"] = "≤ 0.6"
         ns = split(scenarios, s, " "); np = split(proxies, p, " ")
+        for (i = 1; i <= np; i++) if (p[i] != "nginx" && p[i] != "haproxy") ours[++no] = p[i]
         printf "| scenario |"; for (i = 1; i <= np; i++) printf " %s |", p[i]
-        print " first / best other | goal |"
-        printf "|---|"; for (i = 1; i <= np; i++) printf "---|"; print "---|---|"
+        for (i = 1; i <= no; i++) printf " %s / %s |", ours[i], ours[i] == "control" ? "orca" : "better peer"
+        print " goal |"
+        printf "|---|"; for (i = 1; i <= np + no; i++) printf "---|"; print "---|"
         for (j = 1; j <= ns; j++) {
-            best = 0
             printf "| %s |", names[s[j]]
-            for (i = 1; i <= np; i++) {
-                m = median(s[j], p[i]); printf " %.2f |", m
-                if (i > 1 && (!best || m < best)) best = m
-            }
-            printf " %s | %s |\n", best ? sprintf("%.2f", median(s[j], p[1]) / best) : "–", goal[s[j]] ? goal[s[j]] : "–"
+            for (i = 1; i <= np; i++) printf " %s |", cost(s[j], p[i])
+            for (i = 1; i <= no; i++) printf " %s |", ratio(s[j], ours[i], ours[i] == "control" ? "orca" : best_peer(s[j]))
+            printf " %s |\n", goal[s[j]] ? goal[s[j]] : "–"
         }
     }' "$scratch/results"

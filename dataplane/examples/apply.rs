@@ -1,0 +1,79 @@
+//! Measures the time to apply a readiness change: `cargo run --profile dist -p orca-dataplane --example apply --
+//! [SERVICES]`. Each service has two replicas, a request rule and a host with its own certificate.
+
+#![expect(clippy::print_stdout, reason = "the figures are the output")]
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use orca_dataplane::{Config, DataPlane, DecryptedSecrets, NoModules};
+use orca_model::certificate::KeyName;
+use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
+use orca_model::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
+use orca_model::spec::{Edge, Protocol};
+use rcgen::{CertificateParams, KeyPair};
+use zeroize::Zeroizing;
+
+const CHANGES: usize = 200;
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let count: u64 = std::env::args().nth(1).map_or(Ok(1000), |text| text.parse())?;
+    let local: SocketAddr = "127.0.0.1:0".parse()?;
+    let (mut tables, mut secrets) = (Tables::default(), DecryptedSecrets::default());
+    for number in 0..count {
+        let (service, host) = (format!("web{number}"), format!("web{number}.test"));
+        let name = ServiceName::new(Label::new("example")?, Label::new(service.as_str())?);
+        let key = KeyPair::generate()?;
+        let certificate = CertificateParams::new([host.clone()])?.self_signed(&key)?;
+        tables.routes.insert(RouteKey::try_from(format!("{host}/"))?, name.clone());
+        tables.services.insert(name, Arc::new(upstream(number)));
+        tables.certificates.chains.insert(host.clone(), certificate.pem());
+        secrets.keys.insert(KeyName::Host(host), Zeroizing::new(key.serialize_der()));
+    }
+    let mut unready = tables.clone();
+    Arc::make_mut(unready.services.values_mut().next().ok_or("at least one service is needed")?).backends.pop();
+
+    let config = Config { http: vec![local], https: vec![local], workers: 1, ..Config::default() };
+    let plane = DataPlane::start(config, Arc::new(NoModules))?;
+    let (runtime, secrets) = (tokio::runtime::Builder::new_current_thread().build()?, Arc::new(secrets));
+    let apply = |tables: &Tables| {
+        let tables = Arc::new(tables.clone());
+        let began = Instant::now();
+        runtime.block_on(plane.apply_with(tables, Arc::clone(&secrets)));
+        began.elapsed()
+    };
+    println!("first tables with {count} services and certificates: {:.2?}", apply(&tables));
+    let mut times: Vec<Duration> = [&unready, &tables].into_iter().cycle().take(CHANGES).map(apply).collect();
+    times.sort();
+    println!("readiness change: median {:.2?}, maximum {:.2?} of {CHANGES}", times[CHANGES / 2], times[CHANGES - 1]);
+    Ok(())
+}
+
+/// No request is sent, so nothing listens at the replicas' address.
+fn upstream(number: u64) -> Upstream {
+    let backend = |replica| Backend {
+        replica: ReplicaId(replica),
+        revision: Revision(1),
+        reach: Reach::Here(SocketAddr::from(([127, 0, 0, 1], 1))),
+        routed: None,
+        weight: 1,
+        protocol: Protocol::Http1,
+    };
+    Upstream {
+        backends: vec![backend(2 * number + 1), backend(2 * number + 2)],
+        absence: Absence::Starting,
+        response_timeout: Duration::from_secs(60),
+        response_head_max: None,
+        measured: false,
+        rewrites: BTreeMap::new(),
+        edge: Edge { compress: true, ..Edge::default() },
+        secrets: BTreeMap::new(),
+        module: false,
+        hold: None,
+        leaving: BTreeMap::new(),
+        endpoint: Default::default(),
+    }
+}
