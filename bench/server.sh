@@ -57,14 +57,14 @@ for _ in $(seq 100); do
 done
 "$orca" deploy -y -q -f "$scratch/bench/cluster.toml"
 "$orca" deploy -y -q --detach -f "$scratch/bench/service.toml"
-for _ in $(seq 150); do
-    if [[ $(docker ps --no-trunc --format '{{.Command}}') == *"sleep $duration"* ]]; then
-        echo "waiting for the origin"
-        wait "$server"
-        exit
+deadline=$((SECONDS + 30))
+until [[ $(docker ps --no-trunc --format '{{.Command}}') == *"sleep $duration"* ]]; do
+    if [ "$SECONDS" -ge "$deadline" ]; then
+        echo "the container did not start:" >&2
+        "$orca" why bench/origin >&2
+        exit 1
     fi
     sleep 0.2
 done
-echo "the container did not start:" >&2
-"$orca" why bench/origin >&2
-exit 1
+echo "waiting for the origin"
+wait "$server"
