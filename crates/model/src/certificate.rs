@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Generation;
 use crate::secret::SealedValue;
+use crate::spec::acme::is_staging;
 use crate::time::Timestamp;
 
 /// Failed orders that are remembered for each host: more than the limits look at.
@@ -147,7 +148,7 @@ pub enum Untrusted {
     NoEmail,
     /// Public authorities know no such name.
     NotPublic,
-    /// The certificate of a wildcard takes DNS-01 (RFC 8555, section 8.4), which is not there yet.
+    /// A wildcard certificate requires DNS-01, and no `[[acme.dns]]` zone contains the host.
     Wildcard,
 }
 
@@ -213,6 +214,18 @@ impl fmt::Display for Problem {
             Problem::Other => "the order failed",
         })
     }
+}
+
+impl Issued {
+    /// Whether it comes from the test environment of a CA, so that no client trusts it.
+    pub fn is_staging(&self) -> bool {
+        is_staging(&self.directory) || self.issuer.contains("(STAGING)")
+    }
+}
+
+/// The wildcard that matches a host in a certificate: the host with `*` as its first label.
+pub fn wildcard_of(host: &str) -> Option<String> {
+    host.split_once('.').map(|(_, parent)| format!("*.{parent}"))
 }
 
 impl Certificates {

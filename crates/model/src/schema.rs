@@ -112,6 +112,7 @@ described_as!(Value:
     crate::report::waiting::Waiting,
     crate::spec::Service,
     crate::spec::Strategy,
+    crate::spec::acme::Acme,
     crate::spec::ai::Ai,
     crate::spec::backup::BackupSettings,
     crate::spec::gitops::GitOps,

@@ -90,7 +90,7 @@ impl Change<'_> {
     pub(super) fn reconsider_certificates(&mut self, before: &Settings) {
         let settings = &self.state.settings;
         let is_other_authority = before.acme_directory() != settings.acme_directory();
-        if !is_other_authority && before.acme_email == settings.acme_email {
+        if !is_other_authority && before.acme_email == settings.acme_email && before.acme == settings.acme {
             return;
         }
         for record in self.state.certificates.hosts.values_mut() {

@@ -56,9 +56,9 @@ const HOST_BYTES: u64 = (2 << 10) + CHALLENGE_BYTES_MAX as u64;
 
 /// Counts the hosts that have a certificate or need one.
 fn certificate_bytes(state: &State) -> u64 {
-    let known = state.certificates.hosts.keys().map(String::as_str);
-    let hosts: BTreeSet<&str> = wanted(state).into_iter().chain(known).collect();
-    hosts.len() as u64 * (CHAIN_BYTES_MAX as u64 + HOST_BYTES)
+    let known = &state.certificates.hosts;
+    let new = wanted(state).into_iter().filter(|host| !known.contains_key(host)).count();
+    (known.len() + new) as u64 * (CHAIN_BYTES_MAX as u64 + HOST_BYTES)
 }
 
 /// How many replicas a service has of each template.

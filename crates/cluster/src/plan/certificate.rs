@@ -1,14 +1,17 @@
 //! Which hosts need a certificate from the ACME CA, and which orders to start now. Each host's
 //! [record](orca_model::certificate::HostCertificate::order_at) determines the backoff after a failure.
 
+pub mod reachability;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use orca_model::certificate::{Account, HostCertificate, InternalCredentials, Issued, Untrusted};
+use orca_model::certificate::{Account, HostCertificate, InternalCredentials, Issued, Untrusted, wildcard_of};
+use orca_model::id::Label;
 use orca_model::spec;
 use orca_model::spec::edge::Tls;
 use orca_model::spec::{Service, Settings};
-use orca_model::state::{Deployed, State};
+use orca_model::state::State;
 use orca_model::time::Timestamp;
 
 use crate::view::View;
@@ -19,21 +22,47 @@ const FAILURE_KEPT: Duration = Duration::from_secs(60 * 60);
 /// The limit on concurrent orders. Each takes seconds, and the CA is shared with other clients.
 pub const ORDERS_MAX: usize = 4;
 
-/// The hosts that need a trusted certificate: those of services, and the cluster's own.
-pub fn wanted(state: &State) -> BTreeSet<&str> {
-    if state.settings.acme_email.is_none() {
+/// The names that need a trusted certificate: those of services, and the cluster's own. A wildcard is written
+/// `*.example.com`.
+pub fn wanted(state: &State) -> BTreeSet<String> {
+    let settings = &state.settings;
+    if settings.acme_email.is_none() {
         return BTreeSet::new();
     }
-    let services = state.services.values().filter(|deployed| deployed.removal.is_none());
-    let services: Vec<&Service> = services.map(Deployed::spec).collect();
-    let own = own_hosts(services.iter().copied());
-    let automatic = services.into_iter().filter(|spec| spec.edge.tls == Tls::Auto);
-    let hosts = automatic.flat_map(|spec| &spec.routes).map(|route| &route.host);
-    let hosts = hosts.filter(|host| !own.contains(host)).filter_map(|host| match host {
-        spec::Host::Exact(name) => Some(name.as_str()),
-        spec::Host::Wildcard(_) | spec::Host::Any => None,
-    });
-    hosts.chain(state.settings.domain.as_deref()).filter(|host| is_public(host, &state.settings)).collect()
+    let services = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
+    let own = own_hosts(services().map(|(_, deployed)| deployed.spec()));
+    let mut names: BTreeSet<String> =
+        settings.domain.iter().filter(|host| is_public(host, settings)).cloned().collect();
+    for (name, deployed) in services().filter(|(_, deployed)| deployed.spec().edge.tls == Tls::Auto) {
+        let hosts = deployed.spec().routes.iter().map(|route| &route.host).filter(|host| !own.contains(host));
+        let subjects = hosts.map(|host| subject(state, &name.project, host));
+        names.extend(subjects.filter(|host| can_order(settings, host)).map(|host| host.to_string()));
+    }
+    names
+}
+
+/// The name in the certificate that is ordered for a project's host. Previews share a wildcard where DNS-01 is
+/// available, because a CA limits the certificates per domain and week.
+pub fn subject(state: &State, project: &Label, host: &spec::Host) -> spec::Host {
+    if let spec::Host::Exact(name) = host
+        && state.previews.contains_key(project)
+        && let Some((_, parent)) = name.split_once('.')
+    {
+        let wildcard = spec::Host::Wildcard(parent.to_owned());
+        if can_order(&state.settings, &wildcard) {
+            return wildcard;
+        }
+    }
+    host.clone()
+}
+
+/// Whether the CA accepts this name and a challenge for it is available.
+pub fn can_order(settings: &Settings, host: &spec::Host) -> bool {
+    match host {
+        spec::Host::Exact(name) => is_public(name, settings),
+        spec::Host::Wildcard(name) => is_public(name, settings) && settings.dns_zone(name).is_some(),
+        spec::Host::Any => false,
+    }
 }
 
 /// Why clients will not trust this host's certificate unless a custom one is supplied. Local names use the edge's
@@ -43,7 +72,7 @@ pub fn untrusted(settings: &Settings, host: &spec::Host) -> Option<Untrusted> {
     let is_public = is_public(name, settings);
     match host {
         _ if name == "localhost" || name.ends_with(".localhost") => None,
-        spec::Host::Wildcard(_) => Some(Untrusted::Wildcard),
+        spec::Host::Wildcard(_) if settings.dns_zone(name).is_none() => Some(Untrusted::Wildcard),
         _ if settings.acme_email.is_none() => is_public.then_some(Untrusted::NoEmail),
         _ => (!is_public).then_some(Untrusted::NotPublic),
     }
@@ -67,15 +96,18 @@ pub fn is_public(host: &str, settings: &Settings) -> bool {
 }
 
 /// The hosts whose order should start now, longest waiting first.
-pub fn due(state: &State, wall: Timestamp) -> Vec<&str> {
+pub fn due(state: &State, wall: Timestamp) -> Vec<String> {
     // The first order creates the account that all others use.
     let places = if account(state).is_some() { ORDERS_MAX } else { 1 };
     let free = places.saturating_sub(under_way(state).count());
-    let order = |host| Some((order_at(state, host, wall)?, host));
+    let order = |host: String| Some((order_at(state, &host, wall)?, host));
     let mut due: Vec<_> = wanted(state).into_iter().filter_map(order).collect();
     due.retain(|(at, _)| *at <= wall);
     due.sort();
-    due.into_iter().take(free).map(|(_, host)| host).collect()
+    // A domain and its wildcard use the same TXT record name, which some providers overwrite.
+    let domain = |host: &str| host.trim_start_matches("*.").to_owned();
+    let mut busy: BTreeSet<String> = under_way(state).map(domain).collect();
+    due.into_iter().map(|(_, host)| host).filter(|host| busy.insert(domain(host))).take(free).collect()
 }
 
 /// The hosts whose order has started. An order that is no longer being processed was interrupted.
@@ -105,10 +137,16 @@ pub enum ChallengeKind {
     Http,
     /// TLS-ALPN-01: on port 443.
     Tls,
+    /// DNS-01: with a TXT record.
+    Dns,
 }
 
-/// Tries port 80 first, and alternates with port 443 while the port is unreachable.
+/// Uses DNS-01 in the configured zones. Elsewhere, tries port 80 first, and alternates with port 443 while the port is
+/// unreachable.
 pub fn proof(state: &State, host: &str) -> ChallengeKind {
+    if state.settings.dns_zone(host).is_some() {
+        return ChallengeKind::Dns;
+    }
     let record = state.certificates.hosts.get(host);
     if record.is_some_and(HostCertificate::has_another_port) { ChallengeKind::Tls } else { ChallengeKind::Http }
 }
@@ -130,34 +168,50 @@ pub fn renewal_within(start: Timestamp, end: Timestamp, before: Option<Timestamp
 /// renewed.
 pub fn renewable(state: &State) -> impl Iterator<Item = (&str, &Issued)> {
     let issued = wanted(state).into_iter().filter_map(|host| {
-        let record = state.certificates.hosts.get(host)?;
-        Some((host, record.issued.as_ref()?))
+        let (host, record) = state.certificates.hosts.get_key_value(&host)?;
+        Some((host.as_str(), record.issued.as_ref()?))
     });
     issued.filter(|(_, issued)| issued.directory == state.settings.acme_directory())
 }
 
 /// The hosts to drop: no service uses them, and their certificate has expired. It is kept until then, so that a
-/// redeployed service needs no new order.
+/// redeployed service needs no new order, unless it hides a wildcard that is being renewed.
 pub fn forgotten(state: &State, wall: Timestamp) -> Vec<&str> {
     let wanted = wanted(state);
-    let is_over = |record: &HostCertificate| {
+    let is_superseded = |host: &str, issued: &Issued| {
+        let wildcard = wildcard_of(host).filter(|wildcard| wanted.contains(wildcard));
+        let other = wildcard.and_then(|wildcard| state.certificates.hosts.get(&wildcard)?.issued.as_ref());
+        other.is_some_and(|other| wall < other.not_after && (issued.is_staging() || !other.is_staging()))
+    };
+    let is_over = |host: &str, record: &HostCertificate| {
         let failed = record.failures.back().is_some_and(|last| wall < last.at + FAILURE_KEPT);
-        record.order.is_none() && !failed && record.issued.as_ref().is_none_or(|issued| issued.not_after <= wall)
+        let is_useless = |issued: &Issued| issued.not_after <= wall || is_superseded(host, issued);
+        record.order.is_none() && !failed && record.issued.as_ref().is_none_or(is_useless)
     };
     let hosts = state.certificates.hosts.iter();
-    let hosts = hosts.filter(|(host, record)| !wanted.contains(host.as_str()) && is_over(record));
+    let hosts = hosts.filter(|(host, record)| !wanted.contains(host.as_str()) && is_over(host, record));
     hosts.map(|(host, _)| host.as_str()).collect()
 }
 
 /// When the next order is due.
 pub fn deadline(state: &State, wall: Timestamp) -> Option<Timestamp> {
-    wanted(state).into_iter().filter_map(|host| order_at(state, host, wall)).filter(|at| *at > wall).min()
+    wanted(state).into_iter().filter_map(|host| order_at(state, &host, wall)).filter(|at| *at > wall).min()
 }
 
 /// When an order for this host should start, given the wall-clock time `wall`. `None` while an order is in progress.
 pub fn order_at(state: &State, host: &str, wall: Timestamp) -> Option<Timestamp> {
     let record = state.certificates.hosts.get(host);
-    record.map_or(Some(Timestamp::default()), |record| record.order_at(state.settings.acme_directory(), wall))
+    let at =
+        record.map_or(Some(Timestamp::default()), |record| record.order_at(state.settings.acme_directory(), wall))?;
+    Some(at.max(protected_until(state, host).unwrap_or_default()))
+}
+
+/// The expiry time of the trusted certificate that is served for this host, if an order would replace it with a staging
+/// one. A certificate for the exact name would also replace a wildcard.
+pub fn protected_until(state: &State, host: &str) -> Option<Timestamp> {
+    let hosts = &state.certificates.hosts;
+    let exact = hosts.get(host).filter(|record| record.issued.is_some());
+    exact.or_else(|| hosts.get(&wildcard_of(host)?))?.protected_until(state.settings.acme_directory())
 }
 
 /// Whether every proxy serves this host's challenge. Validation is requested only then, because the CA checks only
@@ -170,9 +224,12 @@ pub fn is_shown(view: View<'_>, host: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::certificate::{CertificateFailure, Problem};
+    use orca_model::certificate::{CertificateFailure, FAILURES_KEPT, Problem};
     use orca_model::command::{Command, Entry};
     use orca_model::event::Actor;
+    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedValue};
+    use orca_model::spec::acme::{Acme, DnsProvider, DnsZone};
+    use orca_model::state::preview::{LIFETIME, Preview};
 
     use super::*;
     use crate::apply::Apply as _;
@@ -194,20 +251,30 @@ mod tests {
         order_at(state, "a.test", Timestamp(u64::MAX)).unwrap().0 / 60_000
     }
 
+    /// The minutes at which the first orders start if each fails with this problem.
+    fn attempts(problem: Problem, asked: bool) -> Vec<u64> {
+        let mut minutes: Vec<u64> = Vec::new();
+        for _ in 0..12 {
+            let kept = &minutes[minutes.len().saturating_sub(FAILURES_KEPT)..];
+            let next = minute(&state(kept.iter().map(|at| failed(*at, problem)).collect(), asked));
+            minutes.push(next.max(minutes.last().copied().unwrap_or(0)));
+        }
+        minutes
+    }
+
     #[test]
     fn pauses_grow_and_nobody_gets_past_the_limit() {
         use Problem::{Dns, Interrupted, Unreachable};
-        assert_eq!(minute(&state(vec![failed(0, Dns)], false)), 60);
-        assert_eq!(minute(&state(vec![failed(0, Dns), failed(60, Dns)], false)), 180);
-        assert_eq!(minute(&state((0..8).map(|n| failed(n * 2000, Dns)).collect(), false)), 14_000 + 24 * 60);
+        assert_eq!(attempts(Dns, false), [0, 1, 3, 8, 23, 83, 143, 203, 263, 323, 383, 443]);
+        // Port 443 is tried immediately.
+        assert_eq!(attempts(Problem::Connection, false)[..8], [0, 0, 1, 3, 8, 23, 83, 143]);
+        assert_eq!(attempts(Problem::Rejected, false)[..4], [0, 60, 180, 420]);
         assert_eq!(minute(&state(vec![failed(0, Dns), failed(5, Unreachable)], false)), 6);
         assert_eq!(minute(&state(vec![failed(7, Interrupted)], false)), 7);
-        // A manual retry has no backoff unless three attempts have failed.
-        assert_eq!(minute(&state(vec![failed(1, Dns), failed(2, Dns)], true)), 0);
-        assert_eq!(minute(&state(vec![failed(1, Dns), failed(2, Dns), failed(3, Interrupted)], true)), 61);
-        // Port 443 is tried immediately.
-        assert_eq!(minute(&state(vec![failed(9, Problem::Connection)], false)), 9);
-        assert_eq!(minute(&state(vec![failed(8, Problem::Connection), failed(9, Problem::Connection)], false)), 69);
+        // Manual retries get five attempts, and then at most one every 12 minutes.
+        let manual = attempts(Dns, true);
+        assert_eq!(manual[..7], [0, 0, 0, 0, 0, 12, 24]);
+        assert!((0..).zip(&manual[4..]).all(|(refills, minute)| *minute >= refills * 12), "{manual:?}");
         let told = |minute| CertificateFailure {
             retry_at: Some(Timestamp(minute * 60_000)),
             ..failed(1, Problem::RateLimited)
@@ -229,6 +296,87 @@ mod tests {
         state
     }
 
+    fn add_zone(state: &mut State, zone: &str) {
+        let provider = DnsProvider::Exec { program: "/hook".to_owned() };
+        let zone = DnsZone { zone: zone.to_owned(), provider, name_servers: Vec::new(), propagation_timeout: None };
+        state.settings.acme = Some(Box::new(Acme { eab: None, dns: vec![zone] }));
+    }
+
+    /// Stores a certificate from the current CA that expires at this minute.
+    fn issue(state: &mut State, host: &str, expires: u64) {
+        let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+        let issued = Issued {
+            chain: String::new(),
+            key: SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value },
+            directory: state.settings.acme_directory().to_owned(),
+            issuer: "R11".to_owned(),
+            not_before: Timestamp(0),
+            not_after: Timestamp(expires * 60_000),
+            renew_at: Timestamp(expires * 40_000),
+        };
+        state.certificates.hosts.entry(host.to_owned()).or_default().issued = Some(issued);
+    }
+
+    #[test]
+    fn a_failed_renewal_is_retried_before_the_certificate_expires() {
+        let mut state = state([200, 201, 203, 208, 260].map(|at| failed(at, Problem::Dns)).into(), false);
+        assert_eq!(minute(&state), 320);
+        issue(&mut state, "a.test", 300);
+        assert_eq!(minute(&state), 270);
+    }
+
+    #[test]
+    fn a_staging_certificate_never_replaces_a_valid_trusted_one() {
+        let mut state = state(vec![], true);
+        issue(&mut state, "a.test", 900);
+        issue(&mut state, "*.b.test", 600);
+        state.settings.acme_directory = Some("https://acme-staging-v02.api.letsencrypt.org/directory".to_owned());
+        assert_eq!(minute(&state), 900, "even on request");
+        assert_eq!(order_at(&state, "x.b.test", Timestamp(0)), Some(Timestamp(600 * 60_000)));
+        assert_eq!(order_at(&state, "new.test", Timestamp(0)), Some(Timestamp(0)));
+        issue(&mut state, "a.test", 900);
+        assert_eq!(minute(&state), 0, "a staging certificate is replaced");
+    }
+
+    #[test]
+    fn wildcards_are_ordered_in_configured_zones() {
+        let mut state = state(vec![], false);
+        let text = "[[service]]\nname = \"web\"\nimage = \"a\"\nport = 1\n\
+                    domains = [\"a.test\", \"*.a.test\", \"*.b.test\"]\n";
+        let command = Command::PutServices(put("shop", text));
+        state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+        state.settings.acme_email = Some("ops@example.test".to_owned());
+        state.settings.acme_directory = Some("https://ca.example.test/dir".to_owned());
+        add_zone(&mut state, "a.test");
+        assert_eq!(wanted(&state).into_iter().collect::<Vec<_>>(), ["*.a.test", "a.test"]);
+        assert_eq!([proof(&state, "*.a.test"), proof(&state, "a.test")], [ChallengeKind::Dns; 2]);
+        let why = |name: &str| untrusted(&state.settings, &spec::Host::Wildcard(name.to_owned()));
+        assert_eq!((why("a.test"), why("b.test")), (None, Some(Untrusted::Wildcard)));
+    }
+
+    #[test]
+    fn previews_share_a_wildcard() {
+        let mut state = ordering(vec![], "domains = [\"pr-1.a.test\", \"pr-2.a.test\", \"pr-1.b.test\"]");
+        state.certificates.hosts.clear();
+        add_zone(&mut state, "a.test");
+        assert_eq!(wanted(&state).len(), 3, "an ordinary project");
+        let label = |text: &str| Label::new(text).unwrap();
+        let preview = Preview {
+            name: label("pr-1"),
+            from: label("blog"),
+            since: Timestamp(0),
+            lifetime: LIFETIME,
+            announced: false,
+        };
+        state.previews.insert(label("shop"), preview);
+        assert_eq!(wanted(&state).into_iter().collect::<Vec<_>>(), ["*.a.test", "pr-1.b.test"]);
+        // An earlier certificate is no longer renewed, and must not hide the wildcard.
+        issue(&mut state, "pr-1.a.test", 900);
+        assert!(forgotten(&state, Timestamp(1)).is_empty());
+        issue(&mut state, "*.a.test", 900);
+        assert_eq!(forgotten(&state, Timestamp(1)), ["pr-1.a.test"]);
+    }
+
     #[test]
     fn what_failed_by_a_clock_that_was_ahead_holds_up_nothing() {
         let failures = (0..3).map(|n| failed(1_000_000 + n, Problem::Dns)).collect();
@@ -239,7 +387,7 @@ mod tests {
 
     #[test]
     fn hosts_have_certificates_ordered_unless_somebody_brings_one_or_wants_none() {
-        let orders = |keys: &str| wanted(&ordering(vec![], keys)).into_iter().map(str::to_owned).collect::<Vec<_>>();
+        let orders = |keys: &str| wanted(&ordering(vec![], keys)).into_iter().collect::<Vec<_>>();
         let www = "redirects = [{ from = \"www.a.test\", to = \"https://a.test\" }]";
         assert_eq!(orders(&format!("domains = [\"a.test\", \"*.a.test\"]\n{www}")), ["a.test", "www.a.test"]);
         assert_eq!(orders("domain = \"a.test\"\ntls = \"off\""), [""; 0]);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_cluster::plan::certificate;
+use orca_model::certificate::wildcard_of;
 use orca_model::id::ServiceName;
 use orca_model::spec::edge::Tls;
 use orca_model::spec::{Host, Service};
@@ -15,7 +16,8 @@ pub fn https_routes(state: &State, spec: &Service) -> Vec<String> {
     let services = state.services.values().filter(|deployed| deployed.removal.is_none());
     let own = certificate::own_hosts(services.map(|deployed| deployed.spec()));
     let is_issued = |name: &String| state.certificates.hosts.get(name).is_some_and(|record| record.issued.is_some());
-    let is_certified = |host: &Host| own.contains(host) || matches!(host, Host::Exact(name) if is_issued(name));
+    let is_covered = |name: String| is_issued(&name) || wildcard_of(&name).is_some_and(|wildcard| is_issued(&wildcard));
+    let is_certified = |host: &Host| own.contains(host) || written(host).is_some_and(is_covered);
     let routes = spec.routes.iter().filter(|route| spec.edge.tls != Tls::Off && is_certified(&route.host));
     routes.map(ToString::to_string).collect()
 }
@@ -25,9 +27,12 @@ pub fn certificates(state: &State) -> Vec<CertificateStatus> {
     let own = certificate::own_hosts(services().map(|(_, deployed)| deployed.spec()));
     let mut hosts: BTreeMap<Host, Vec<ServiceName>> = BTreeMap::new();
     for (name, deployed) in services().filter(|(_, deployed)| deployed.spec().edge.tls != Tls::Off) {
-        let named: BTreeSet<&Host> = deployed.spec().routes.iter().map(|route| &route.host).collect();
+        let subject = |host: &Host| {
+            if own.contains(host) { host.clone() } else { certificate::subject(state, &name.project, host) }
+        };
+        let named: BTreeSet<Host> = deployed.spec().routes.iter().map(|route| subject(&route.host)).collect();
         for host in named {
-            hosts.entry(host.clone()).or_default().push(name.clone());
+            hosts.entry(host).or_default().push(name.clone());
         }
     }
     if let Some(domain) = &state.settings.domain {
@@ -38,7 +43,7 @@ pub fn certificates(state: &State) -> Vec<CertificateStatus> {
         let untrusted = certificate::untrusted(&state.settings, &host).filter(|_| !own.contains(&host));
         let origin = match &host {
             host if own.contains(host) => Origin::Own,
-            Host::Exact(name) if untrusted.is_none() && certificate::is_public(name, &state.settings) => Origin::Acme,
+            host if untrusted.is_none() && certificate::can_order(&state.settings, host) => Origin::Acme,
             Host::Exact(_) | Host::Wildcard(_) | Host::Any => Origin::Edge,
         };
         let record = state.certificates.hosts.get(&name).filter(|_| origin == Origin::Acme);

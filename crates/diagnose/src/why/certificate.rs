@@ -3,48 +3,53 @@
 
 use std::time::Duration;
 
+use orca_cluster::plan::certificate::{reachability, subject};
 use orca_cluster::view::View;
 use orca_model::certificate::{CertificateFailure, HostCertificate, Issued, Problem};
 use orca_model::diagnosis::{Code, Diagnosis};
-use orca_model::spec;
+use orca_model::id::Label;
 use orca_model::spec::Settings;
 use orca_model::spec::edge::Tls;
 use orca_model::state::Deployed;
 use orca_model::time::Timestamp;
 
 /// How long a renewal may be overdue before its failure is reported. Certificates are renewed weeks before expiry, and
-/// most failures are transient.
+/// most failures are transient. A short-lived certificate gets a quarter of the time between renewal and expiry.
 const RENEWAL_LATE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// An expired certificate, which browsers reject regardless of the service's response.
-pub(super) fn expired(view: View<'_>, deployed: &Deployed) -> Option<Diagnosis> {
+pub(super) fn expired(view: View<'_>, project: &Label, deployed: &Deployed) -> Option<Diagnosis> {
     let wall = view.wall();
-    let over = records(view, deployed).filter_map(|(host, record)| {
+    let over = records(view, project, deployed).into_iter().filter_map(|(host, record)| {
         let issued = record.issued.as_ref().filter(|issued| issued.not_after <= wall)?;
         Some((issued.not_after, host, record))
     });
     let (ended, host, record) = over.min_by_key(|(ended, ..)| *ended)?;
     let cause = format!("browsers refuse to open {host}: its certificate expired {}", ended.to_minute());
-    let failure = last_failure(record);
+    let failure = record.last_failure();
     let fix = match failure {
         _ if view.state.settings.acme_email.is_none() => {
             "set `acme_email` under [cluster] in cluster.toml and deploy it: without it no certificate is renewed"
                 .to_owned()
         }
-        Some(failure) => fix(view, host, failure.problem),
+        Some(failure) => fix(view, host, failure),
         None => format!("correct the clock if it is not {}; then: orca certs retry {host}", wall.to_minute()),
     };
     Some(Diagnosis::new(Code::CertificateExpired, cause, fix).seen(evidence(view, record)))
 }
 
 /// A certificate that cannot be obtained or renewed.
-pub(super) fn failing(view: View<'_>, deployed: &Deployed) -> Option<Diagnosis> {
+pub(super) fn failing(view: View<'_>, project: &Label, deployed: &Deployed) -> Option<Diagnosis> {
     view.state.settings.acme_email.as_ref()?;
     let wall = view.wall();
-    let failing = records(view, deployed).filter_map(|(host, record)| {
-        let failure = last_failure(record)?;
+    if let Some(diagnosis) = blocked_by_staging(view, project, deployed) {
+        return Some(diagnosis);
+    }
+    let late = |issued: &Issued| issued.renew_at + RENEWAL_LATE.min(issued.not_after.since(issued.renew_at) / 4);
+    let failing = records(view, project, deployed).into_iter().filter_map(|(host, record)| {
+        let failure = record.last_failure()?;
         let theirs = record.issued.as_ref().filter(|issued| issued.directory == view.state.settings.acme_directory());
-        theirs.is_none_or(|issued| issued.renew_at + RENEWAL_LATE <= wall).then_some((host, record, failure))
+        theirs.is_none_or(|issued| late(issued) <= wall).then_some((host, record, failure))
     });
     // A host without a certificate is more urgent than one whose certificate is still valid.
     let ends = |record: &HostCertificate| record.issued.as_ref().map(|issued| issued.not_after);
@@ -63,30 +68,35 @@ pub(super) fn failing(view: View<'_>, deployed: &Deployed) -> Option<Diagnosis> 
             ),
         ),
     };
-    Some(Diagnosis::new(code, cause, fix(view, host, problem)).seen(evidence(view, record)))
+    Some(Diagnosis::new(code, cause, fix(view, host, failure)).seen(evidence(view, record)))
 }
 
-/// The records of the service's hosts for which certificates are ordered.
-fn records<'a>(view: View<'a>, deployed: &'a Deployed) -> impl Iterator<Item = (&'a str, &'a HostCertificate)> {
-    let spec = deployed.spec();
+/// A trusted certificate that is due, and is not renewed because the configured CA would issue an untrusted one.
+fn blocked_by_staging(view: View<'_>, project: &Label, deployed: &Deployed) -> Option<Diagnosis> {
+    records(view, project, deployed).into_iter().find_map(|(host, record)| {
+        let expires = record.protected_until(view.state.settings.acme_directory())?.to_minute();
+        record.issued.as_ref().filter(|issued| issued.renew_at <= view.wall())?;
+        let cause = format!(
+            "it serves, but the certificate of {host} expires {expires} and is not renewed: `acme_directory` is a \
+             staging environment"
+        );
+        let fix = "remove `acme_directory` from cluster.toml or set a production CA, and deploy it".to_owned();
+        Some(Diagnosis::new(Code::CertificateNotRenewed, cause, fix))
+    })
+}
+
+/// The records of the certificates that are ordered for the service's hosts.
+fn records<'a>(view: View<'a>, project: &Label, deployed: &Deployed) -> Vec<(&'a str, &'a HostCertificate)> {
+    let (state, spec) = (view.state, deployed.spec());
     let routes = spec.routes.iter().filter(|_| spec.edge.tls == Tls::Auto);
-    let mut hosts: Vec<&str> = routes
-        .filter_map(|route| match &route.host {
-            spec::Host::Exact(name) => Some(name.as_str()),
-            spec::Host::Wildcard(_) | spec::Host::Any => None,
-        })
-        .collect();
-    hosts.dedup();
-    hosts.into_iter().filter_map(move |host| Some((host, view.state.certificates.hosts.get(host)?)))
-}
-
-/// An interrupted order does not predict the result of the next one.
-fn last_failure(record: &HostCertificate) -> Option<&CertificateFailure> {
-    record.failures.iter().rev().find(|failure| failure.problem != Problem::Interrupted)
+    let mut names: Vec<String> = routes.map(|route| subject(state, project, &route.host).to_string()).collect();
+    names.dedup();
+    let found = names.iter().filter_map(|name| state.certificates.hosts.get_key_value(name));
+    found.map(|(name, record)| (name.as_str(), record)).collect()
 }
 
 fn evidence(view: View<'_>, record: &HostCertificate) -> Vec<String> {
-    let failure = last_failure(record);
+    let failure = record.last_failure();
     let seen = failure.filter(|failure| !failure.detail.is_empty());
     let seen = seen.map(|failure| format!("{}: {}", failure.at.to_minute(), failure.detail));
     let next = match record.order_at(view.state.settings.acme_directory(), Timestamp(u64::MAX)) {
@@ -107,11 +117,20 @@ fn other_port(view: View<'_>) -> Option<String> {
     is_elsewhere.then(|| format!("the proxy listens on port {first}, and the authority connects to port 80"))
 }
 
-fn fix(view: View<'_>, host: &str, problem: Problem) -> String {
+fn fix(view: View<'_>, host: &str, failure: &CertificateFailure) -> String {
     let settings = &view.state.settings;
     let directory = settings.acme_directory();
-    let retry = format!("then: orca certs retry {host}");
-    match problem {
+    // A shell would expand a wildcard.
+    let quote = if host.starts_with('*') { "'" } else { "" };
+    let retry = format!("then: orca certs retry {quote}{host}{quote}");
+    let dead = reachability::dead_nodes(view.state, &[], &failure.detail);
+    match failure.problem {
+        Problem::Connection | Problem::WrongAnswer if !dead.is_empty() => {
+            format!("{host} points to a node that is down: start {}, or remove the DNS record; {retry}", dead.join(" and "))
+        }
+        Problem::Other if settings.dns_zone(host).is_some() => {
+            format!("correct the error above; check the zone's [[acme.dns]] entry in cluster.toml and its secret; {retry}")
+        }
         Problem::Unreachable => {
             format!("find out why the control node cannot reach it (`curl {directory}`); Orca keeps trying")
         }
@@ -342,6 +361,17 @@ mod tests {
               2026-12-18 20:00 UTC: connection refused
               next try 2026-12-19 21:00 UTC
               fix: find out why the control node cannot reach it (`curl https://acme-v02.api.letsencrypt.org/directory`); Orca keeps trying
+        "#]]);
+    }
+
+    #[test]
+    fn a_trusted_certificate_that_staging_keeps_from_renewal_is_reported() {
+        let issued = Some(issued(NOW + 20 * DAY, NOW - DAY));
+        let mut world = world(HostCertificate { issued, ..HostCertificate::default() });
+        world.state.settings.acme_directory = Some("https://acme-staging-v02.api.letsencrypt.org/directory".to_owned());
+        world.says(&expect![[r#"
+            certificate-not-renewed: it serves, but the certificate of shop.example.com expires 2027-01-07 21:00 UTC and is not renewed: `acme_directory` is a staging environment
+              fix: remove `acme_directory` from cluster.toml or set a production CA, and deploy it
         "#]]);
     }
 

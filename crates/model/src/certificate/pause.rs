@@ -1,23 +1,23 @@
-//! Backoff between certificate orders. A CA counts failed orders and blocks clients that exceed its rate limit. Each
-//! failure is therefore followed by a growing delay, and each host is limited to a few failures per hour, including
-//! manual retries.
+//! Backoff between certificate orders. Most causes of a failure, such as a missing DNS record, are fixed within
+//! minutes, so the first delays are short. A CA blocks clients that fail too often, so every order, including a manual
+//! retry, also stays within Let's Encrypt's limit on failed validations.
 
 use std::time::Duration;
 
-use super::{HostCertificate, Problem};
+use super::{CertificateFailure, FAILURES_KEPT, HostCertificate, Problem};
+use crate::spec::acme::is_staging;
 use crate::time::Timestamp;
 
+const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(60 * 60);
-/// The delay after a failure if the CA specifies none. It doubles with each further failure.
-const PAUSE: Duration = HOUR;
-const PAUSE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// The delay if the order never reached the CA, and so did not count against its limits.
-const PAUSE_UNHEARD: Duration = Duration::from_secs(60);
-const PAUSE_UNHEARD_MAX: Duration = HOUR;
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// The delays after the first failed validations, in minutes. Later ones are an hour.
+const FIRST_DELAYS: [u32; 4] = [1, 2, 5, 15];
 /// The longest delay that a CA can impose, equal to the window of Let's Encrypt's rate limits.
-const PAUSE_TOLD_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// Failures per host and hour after which all retries are blocked. Let's Encrypt allows five.
-const FAILURES_PER_HOUR_MAX: usize = 3;
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// Let's Encrypt's limit is a token bucket of five failures per host, which refills in an hour.
+const FAILURE_BURST: u32 = 5;
+const FAILURE_REFILL: Duration = Duration::from_secs(12 * 60);
 
 impl HostCertificate {
     /// When to start an order at the CA of `directory`, given the wall-clock time `wall`. `None` while an order is
@@ -30,12 +30,29 @@ impl HostCertificate {
         let wanted = renewal.filter(|_| !self.asked).unwrap_or_default();
         let is_over = self.asked || self.failures.back().is_some_and(|last| last.at > wall);
         let paused = if is_over { Timestamp::default() } else { pause_ends(self) };
-        Some(wanted.max(paused).max(allowed_at(self, wall)))
+        let protected = self.protected_until(directory).unwrap_or_default();
+        Some(wanted.max(paused).max(allowed_at(self, wall)).max(protected))
     }
 
-    /// Whether the last order failed on port 80 and port 443 has not been tried yet.
+    /// The expiry time of a trusted certificate that an order at `directory` would replace with a staging one.
+    pub fn protected_until(&self, directory: &str) -> Option<Timestamp> {
+        let trusted = self.issued.as_ref().filter(|issued| is_staging(directory) && !issued.is_staging());
+        trusted.map(|issued| issued.not_after)
+    }
+
+    /// Whether the CA could not connect, and the next order should use port 443 instead of port 80.
     pub fn has_another_port(&self) -> bool {
-        alike(self) % 2 == 1 && self.failures.back().is_some_and(|last| last.problem == Problem::Connection)
+        let Some(last) = self.failures.back().filter(|last| last.problem == Problem::Connection) else { return false };
+        match alike(self) {
+            // The count no longer changes, but the orders are now an hour apart.
+            FAILURES_KEPT => last.at.since(Timestamp::default()).as_secs() / HOUR.as_secs() % 2 == 1,
+            count => count % 2 == 1,
+        }
+    }
+
+    /// The last failure, except for interruptions, which do not predict the result of the next order.
+    pub fn last_failure(&self) -> Option<&CertificateFailure> {
+        self.failures.iter().rev().find(|failure| failure.problem != Problem::Interrupted)
     }
 }
 
@@ -45,34 +62,49 @@ fn alike(record: &HostCertificate) -> usize {
     record.failures.iter().rev().take_while(|failure| Some(failure.problem) == last).count()
 }
 
+/// Whether the order reached the CA, and so counts against its limits.
+fn is_counted(failure: &CertificateFailure) -> bool {
+    !matches!(failure.problem, Problem::Unreachable | Problem::Untrusted)
+}
+
 /// When the pause after the last failure is over.
 fn pause_ends(record: &HostCertificate) -> Timestamp {
     let Some(last) = record.failures.back() else { return Timestamp::default() };
     if let Some(at) = last.retry_at {
-        return at.clamp(last.at + PAUSE_UNHEARD, last.at + PAUSE_TOLD_MAX);
+        return at.clamp(last.at + MINUTE, last.at + RETRY_AFTER_MAX);
     }
-    let (first, max) = match last.problem {
-        Problem::Interrupted => return last.at,
-        Problem::Connection if record.has_another_port() => return last.at,
-        Problem::Unreachable | Problem::Untrusted => (PAUSE_UNHEARD, PAUSE_UNHEARD_MAX),
-        Problem::RateLimited
-        | Problem::Dns
-        | Problem::Connection
-        | Problem::WrongAnswer
-        | Problem::Caa
-        | Problem::Rejected
-        | Problem::Other => (PAUSE, PAUSE_MAX),
+    let doubled = |first: Duration, max: Duration| {
+        let doublings = u32::try_from(alike(record).saturating_sub(1)).unwrap_or(u32::MAX).min(16);
+        first.saturating_mul(1 << doublings).min(max)
     };
-    // One delay covers the attempts on both ports.
-    let orders = if last.problem == Problem::Connection { 2 } else { 1 };
-    let pauses = alike(record) / orders;
-    let doublings = u32::try_from(pauses.saturating_sub(1)).unwrap_or(u32::MAX).min(16);
-    last.at + first.saturating_mul(1 << doublings).min(max)
+    let count = |problem| record.failures.iter().filter(|failure| failure.problem == problem).count();
+    let pause = match last.problem {
+        Problem::Interrupted => return last.at,
+        // Port 443 is tried immediately, once.
+        Problem::Connection if count(Problem::Connection) == 1 => return last.at,
+        Problem::Unreachable | Problem::Untrusted => doubled(MINUTE, HOUR),
+        Problem::RateLimited | Problem::Rejected => doubled(HOUR, DAY),
+        Problem::Dns | Problem::Connection | Problem::WrongAnswer | Problem::Caa | Problem::Other => {
+            let counted = record.failures.iter().filter(|failure| is_counted(failure)).count();
+            let without_delay = count(Problem::Interrupted) + count(Problem::Connection).min(1);
+            let earlier_delays = counted.saturating_sub(without_delay + 1);
+            FIRST_DELAYS.get(earlier_delays).map_or(HOUR, |minutes| MINUTE * *minutes)
+        }
+    };
+    // Several more attempts must fit before the certificate expires.
+    let remaining = record.issued.as_ref().map(|issued| issued.not_after.since(last.at)).filter(|left| !left.is_zero());
+    last.at + remaining.map_or(pause, |remaining| pause.min(remaining / 4).max(MINUTE))
 }
 
 /// The earliest time at which another failure would stay within the limit.
 fn allowed_at(record: &HostCertificate, wall: Timestamp) -> Timestamp {
-    let heard = |problem| !matches!(problem, Problem::Unreachable | Problem::Untrusted);
-    let counted = record.failures.iter().rev().filter(|failure| heard(failure.problem) && failure.at <= wall);
-    counted.map(|failure| failure.at + HOUR).nth(FAILURES_PER_HOUR_MAX - 1).unwrap_or_default()
+    let slack = FAILURE_REFILL * (FAILURE_BURST - 1);
+    let past = || record.failures.iter().filter(|failure| failure.at <= wall);
+    // If older failures may have been dropped, assume that they had emptied the bucket.
+    let oldest = past().next().filter(|_| record.failures.len() >= FAILURES_KEPT);
+    let mut full_at = oldest.map_or(Timestamp::default(), |oldest| oldest.at + slack);
+    for failure in past().filter(|failure| is_counted(failure)) {
+        full_at = full_at.max(failure.at) + FAILURE_REFILL;
+    }
+    full_at - slack
 }
