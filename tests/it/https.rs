@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use orca_tests::knot::{self, Knot};
 use orca_tests::pebble::{self, Pebble};
 
 use crate::support::{Node, Setup, WAIT_TIMEOUT, probe, request, wait_until};
@@ -22,7 +23,8 @@ struct Site {
 }
 
 impl Site {
-    fn start() -> Site {
+    /// With `dns`, hosts in its zone are validated with DNS-01.
+    fn start(dns: Option<&Knot>) -> Site {
         let files = tempfile::tempdir().unwrap();
         let https = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let root = files.path().join("acme-root.pem");
@@ -33,12 +35,17 @@ impl Site {
         });
         let IpAddr::V4(address) = node.proxy().ip() else { unreachable!("nodes of tests have IPv4 addresses") };
         let ports = (node.proxy().port(), https.port());
-        let pebble = Pebble::start(pebble::Setup { address, http: ports.0, tls: ports.1, bad_nonces: 0 });
+        let mut pebble = Pebble::start(pebble::Setup { address, http: ports.0, tls: ports.1, bad_nonces: 0 });
+        if let Some(dns) = dns {
+            pebble.use_dns(dns.address());
+            node.orca_with_input(&["secrets", "set", "TSIG_KEY", "--settings"], knot::KEY).succeeded();
+        }
         fs::copy(pebble.root(), root).unwrap();
         fs::write(files.path().join("ca.pem"), pebble.issuing_root()).unwrap();
         let settings = files.path().join("cluster.toml");
         let text = "[cluster]\nacme_email = \"ops@example.test\"\nacme_directory = ";
-        fs::write(&settings, format!("{text}\"{}\"\n", pebble.directory())).unwrap();
+        let zones = dns.map(Knot::settings).unwrap_or_default();
+        fs::write(&settings, format!("{text}\"{}\"\n{zones}", pebble.directory())).unwrap();
         node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
         Site { node, pebble, https, files }
     }
@@ -60,7 +67,7 @@ impl Site {
 
 #[test]
 fn a_domain_is_served_under_a_certificate_that_browsers_accept_within_seconds() {
-    let site = Site::start();
+    let site = Site::start(None);
     let node = &site.node;
     let begun = Instant::now();
     let deploying = node.start_deploy(&probe("web", "[service.env]\nVERSION = \"1\"\n"), &[]);
@@ -90,4 +97,18 @@ fn a_domain_is_served_under_a_certificate_that_browsers_accept_within_seconds() 
     assert_eq!(site.get("own.pem", "local.localhost", "/version").as_deref().map(str::trim), Some("2"));
     assert_eq!(site.get("ca.pem", "local.localhost", "/version"), None);
     drop(site.pebble);
+}
+
+#[test]
+fn a_wildcard_is_served_with_a_certificate_from_dns_01() {
+    let dns = Knot::start("web.test", Ipv4Addr::LOCALHOST);
+    let site = Site::start(Some(&dns));
+    let service = probe("web", "[service.env]\nVERSION = \"1\"\n").replace("web.test", "*.web.test");
+    site.node.deploy(&service).succeeded();
+    wait_until("a response with the wildcard certificate", WAIT_TIMEOUT, || {
+        site.get("ca.pem", "any.web.test", "/version").is_some_and(|answer| answer.trim() == "1")
+    });
+    let certs = site.node.json(&["certs"]);
+    let listed = &certs["certificates"][0];
+    assert_eq!((listed["host"].as_str(), listed["origin"].as_str()), (Some("*.web.test"), Some("acme")));
 }

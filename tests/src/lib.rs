@@ -3,6 +3,7 @@
 
 pub mod docker;
 pub mod history;
+pub mod knot;
 pub mod machines;
 pub mod pebble;
 pub mod script;

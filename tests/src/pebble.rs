@@ -1,7 +1,7 @@
 //! An ACME CA for tests: `pebble` on free local ports, with its own DNS server that resolves every name to one address.
 //! It validates challenges on the configured ports like any CA, and loses all state when it exits.
 
-use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -34,7 +34,7 @@ pub struct Pebble {
     place: TempDir,
     ports: [u16; 2],
     dns: Child,
-    dns_port: u16,
+    resolver: SocketAddr,
     process: Option<Child>,
 }
 
@@ -67,10 +67,30 @@ impl Pebble {
         command.args(["-dns01", &format!("{home}:{dns_port}")]);
         command.args(["-management", &format!("{home}:{dns_management}")]);
         let dns = run(&mut command, &place.path().join("dns.log"));
-        let mut pebble = Pebble { setup, home, place, ports: [api, management], dns, dns_port, process: None };
+        let resolver = SocketAddr::from((home, dns_port));
+        let mut pebble = Pebble { setup, home, place, ports: [api, management], dns, resolver, process: None };
         until_open(home, dns_management);
         pebble.resume();
         pebble
+    }
+
+    /// Restarts the CA with another DNS server.
+    pub fn use_dns(&mut self, server: SocketAddr) {
+        self.resolver = server;
+        self.stop();
+        self.resume();
+    }
+
+    /// Restarts the CA so that it requires external account binding with this key, in base64url.
+    pub fn require_external_account(&mut self, key_id: &str, key: &str) {
+        let path = self.place.path().join("pebble.json");
+        let text = fs::read_to_string(&path).expect("the configuration exists");
+        let mut config: serde_json::Value = serde_json::from_str(&text).expect("it is JSON");
+        config["pebble"]["externalAccountBindingRequired"] = true.into();
+        config["pebble"]["externalAccountMACKeys"][key_id] = key.into();
+        fs::write(&path, config.to_string()).expect("a file can be written");
+        self.stop();
+        self.resume();
     }
 
     /// Stops the CA to simulate an outage.
@@ -86,7 +106,7 @@ impl Pebble {
         let home = self.home;
         let mut command = Command::new("pebble");
         command.arg("-config").arg(self.place.path().join("pebble.json"));
-        command.args(["-dnsserver", &format!("{home}:{}", self.dns_port)]);
+        command.args(["-dnsserver", &self.resolver.to_string()]);
         command.env("PEBBLE_VA_NOSLEEP", "1").env("PEBBLE_AUTHZREUSE", "0");
         command.env("PEBBLE_WFE_NONCEREJECT", self.setup.bad_nonces.to_string());
         self.process = Some(run(&mut command, &self.log()));
@@ -135,14 +155,15 @@ impl Drop for Pebble {
     }
 }
 
-fn run(command: &mut Command, log: &Path) -> Child {
+pub(crate) fn run(command: &mut Command, log: &Path) -> Child {
     let log = fs::File::options().create(true).append(true).open(log).expect("a file can be written");
     let output = log.try_clone().expect("a file can be shared");
     command.stdin(Stdio::null()).stdout(output).stderr(log);
-    command.spawn().expect("pebble is missing; `cargo xtask test` installs it")
+    let program = command.get_program().to_owned();
+    command.spawn().unwrap_or_else(|error| panic!("cannot run {program:?}: {error}; `cargo xtask test` installs it"))
 }
 
-fn end(process: &mut Child) {
+pub(crate) fn end(process: &mut Child) {
     // The process may have exited already.
     drop(process.kill());
     drop(process.wait());
@@ -150,18 +171,18 @@ fn end(process: &mut Child) {
 
 /// An address that only this process uses, so that its ports neither conflict with other tests nor receive their
 /// traffic.
-fn own_loopback() -> Ipv4Addr {
+pub(crate) fn own_loopback() -> Ipv4Addr {
     let [.., high, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, 130, high, low)
 }
 
-fn free_ports<const COUNT: usize>(home: Ipv4Addr) -> [u16; COUNT] {
+pub(crate) fn free_ports<const COUNT: usize>(home: Ipv4Addr) -> [u16; COUNT] {
     // Hold all ports until all are known, so that none is returned twice.
     let bound = [(); COUNT].map(|()| TcpListener::bind((home, 0)).expect("there is a free port"));
     bound.map(|listener| listener.local_addr().expect("it is bound").port())
 }
 
-fn until_open(home: Ipv4Addr, port: u16) {
+pub(crate) fn until_open(home: Ipv4Addr, port: u16) {
     let deadline = Instant::now() + START_MAX;
     while TcpStream::connect((home, port)).is_err() {
         assert!(Instant::now() < deadline, "nothing listens on port {port} after {START_MAX:?}");

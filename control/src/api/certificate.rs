@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use orca_cluster::plan::certificate::protected_until;
 use orca_diagnose::status::certificate::certificates;
-use orca_model::certificate::{CertificateUpdate, Untrusted};
+use orca_model::certificate::{CertificateUpdate, Untrusted, wildcard_of};
 use orca_model::command::Command;
 use orca_model::id::{Label, ServiceName};
 use orca_model::secret::SecretName;
@@ -67,9 +68,17 @@ pub async fn retry(core: &Core, caller: &Caller, host: Option<String>) -> ApiRes
     let visible = visible(&state, caller);
     let hosts: Vec<&CertificateStatus> = match &host {
         Some(host) => {
-            let found = visible.iter().find(|certificate| certificate.host == *host);
+            let named = |name: &str| visible.iter().find(|certificate| certificate.host == name);
+            let found = named(host).or_else(|| named(&wildcard_of(host)?));
             let none = || not_found(format!("no service has the domain {host}"), Some("`orca certs` lists all hosts"));
-            vec![ordered(found.ok_or_else(none)?)?]
+            let certificate = ordered(found.ok_or_else(none)?)?;
+            if protected_until(&state, &certificate.host).is_some_and(|until| now() < until) {
+                return Err(conflict(
+                    format!("{host} has a trusted certificate, and `acme_directory` is a staging environment"),
+                    "remove `acme_directory` from cluster.toml or set a production CA, and deploy",
+                ));
+            }
+            vec![certificate]
         }
         None => visible.iter().filter(|certificate| certificate.failure.is_some()).collect(),
     };
@@ -104,8 +113,8 @@ fn ordered(certificate: &CertificateStatus) -> Result<&CertificateStatus, Refuse
             "set it under [cluster] in cluster.toml, and deploy",
         ),
         (Origin::Edge, Some(Untrusted::Wildcard)) => refuse(
-            format!("no certificate can be ordered for {host} yet"),
-            "provide your own certificate: tls = { cert = \"${secrets.CERT}\", key = \"${secrets.KEY}\" }",
+            format!("no certificate can be ordered for {host}: its zone has no DNS provider"),
+            "add the zone to [[acme.dns]] in cluster.toml, or give `tls` your own certificate",
         ),
     }
 }

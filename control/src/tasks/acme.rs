@@ -2,10 +2,13 @@
 //! [`plan::certificate`](orca_cluster::plan::certificate) decides which host needs a certificate and when. This module
 //! runs each order, from account creation to the signed chain, and records every step in the cluster state. Validation
 //! is requested only when all proxies serve the challenge, because the CA validates once and may reach any of them.
+//! For DNS-01, it waits for the zone's name servers instead.
 //!
 //! An order is cancelled when the term ends. The next leader finds it in the state and restarts it.
 
+mod check;
 mod client;
+mod dns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -13,12 +16,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use instant_acme::{
-    Account, AccountCredentials, AuthorizationStatus, CertificateIdentifier, ChallengeType, Error, Identifier,
-    NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    Account, AccountCredentials, AuthorizationStatus, CertificateIdentifier, ChallengeType, Error, ExternalAccountKey,
+    Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
 use orca_cluster::plan::certificate;
 use orca_cluster::plan::certificate::ChallengeKind;
+use orca_cluster::plan::certificate::reachability::{Reachability, dead_nodes};
 use orca_model::certificate as agreed;
 use orca_model::certificate::{
     CertificateFailure, CertificateUpdate, Challenge, InternalCredentials, Issued, KeyName, Problem,
@@ -26,6 +32,8 @@ use orca_model::certificate::{
 use orca_model::command::{Applied, Command, Entry};
 use orca_model::event::Actor;
 use orca_model::secret::{Scope, SealedDataKey, SealedValue};
+use orca_model::spec::acme::DnsZone;
+use orca_model::spec::template::Template;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_outbound as outbound;
@@ -38,6 +46,7 @@ use tracing::{debug, error, info, warn};
 use zeroize::Zeroizing;
 
 use self::client::{AcmeError, Client, said};
+use self::dns::{Provider, TxtRecord, propagation};
 use crate::clock::{now, steady};
 use crate::leader::Overview;
 use crate::pki::chain::Chain;
@@ -48,7 +57,8 @@ use crate::raft::Raft;
 /// The delay before retrying a failed proposal.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
 
-/// The timeout for a whole order. CAs take seconds; some validate from several locations in sequence.
+/// The timeout for a whole order, without DNS propagation. CAs take seconds; some validate from several
+/// locations in sequence.
 const ORDER_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Maximum consecutive orders when the CA keeps rejecting nonces (RFC 8555, section 6.5), which its servers may
@@ -104,14 +114,36 @@ impl AcmeIssuer {
         let mut states = self.raft.watch();
         let (mut orders, mut ordered) = (JoinSet::new(), BTreeMap::new());
         let (mut questions, mut ask_at) = (JoinSet::new(), BTreeMap::new());
+        let (mut checks, mut reachability) = (JoinSet::new(), Reachability::default());
+        let mut check_client: Option<Client> = None;
         loop {
             let state = states.borrow_and_update().clone();
             let wall = now();
             self.put_in_order(&state, &ordered, wall).await;
-            for host in certificate::due(&state, wall) {
-                self.put(CertificateUpdate::Begin { host: host.to_owned() }).await;
-                let order = Box::pin(self.clone().order(host.to_owned()));
-                ordered.insert(orders.spawn(order).id(), host.to_owned());
+            let due = certificate::due(&state, wall);
+            for host in reachability.handle_state(&state, &certificate::wanted(&state), steady()) {
+                self.put(CertificateUpdate::Retry { host }).await;
+            }
+            for host in due {
+                let proof = match certificate::proof(&state, &host) {
+                    ChallengeKind::Tls if reachability.prefers_http(&state, &host) => ChallengeKind::Http,
+                    proof => proof,
+                };
+                self.put(CertificateUpdate::Begin { host: host.clone() }).await;
+                let order = Box::pin(self.clone().order(host.clone(), proof));
+                ordered.insert(orders.spawn(order).id(), host);
+            }
+            while let Some(host) = reachability.poll_check(steady()) {
+                let client = match check_client.clone() {
+                    Some(client) => client,
+                    None => self.client().await,
+                };
+                check_client = Some(client.clone());
+                let state = state.clone();
+                checks.spawn(async move {
+                    let passed = Box::pin(check::passes(&client.0, &state, &host)).await;
+                    (host, passed)
+                });
             }
             let (next, question) = next_question(&state, &mut ask_at);
             if let Some(host) = question.filter(|_| questions.is_empty()) {
@@ -119,6 +151,7 @@ impl AcmeIssuer {
             }
 
             let due = certificate::deadline(&state, wall).map_or(CLOCK_CHECK, |at| at.since(wall).min(CLOCK_CHECK));
+            let due = reachability.poll_timeout().map_or(due, |at| at.since(steady()).min(due));
             tokio::select! {
                 changed = states.changed() => if changed.is_err() {
                     return;
@@ -135,6 +168,13 @@ impl AcmeIssuer {
                 }
                 Some(answered) = questions.join_next() => if let Ok((host, again)) = answered {
                     ask_at.insert(host, Instant::now() + again);
+                },
+                Some(checked) = checks.join_next() => if let Ok((host, passed)) = checked {
+                    let state = self.raft.state();
+                    if reachability.handle_result(&state, &host, passed, steady()) {
+                        info!(host, "the host reaches this cluster; ordering its certificate again");
+                        self.put(CertificateUpdate::Retry { host }).await;
+                    }
                 },
                 () = sleep(due) => {}
                 () = sleep_until(next), if questions.is_empty() => {}
@@ -180,26 +220,38 @@ impl AcmeIssuer {
     }
 
     /// Runs one order and records its outcome in the state.
-    async fn order(self: Arc<Self>, host: String) {
-        let late = || OrderFailure::other(format!("timed out after {} minutes", ORDER_MAX.as_secs() / 60));
+    async fn order(self: Arc<Self>, host: String, proof: ChallengeKind) {
+        let limit =
+            ORDER_MAX + self.raft.state().settings.dns_zone(&host).map_or(Duration::ZERO, DnsZone::propagation_timeout);
+        let late = || OrderFailure::other(format!("timed out after {} minutes", limit.as_secs() / 60));
         let orders = async {
             for _ in 1..ORDERS_MAX {
-                match self.ordered(&host).await {
+                match self.ordered(&host, proof).await {
                     Err(OrderFailure { is_nonce: true, detail, .. }) => {
                         debug!(host, detail, "restarting the certificate order")
                     }
                     ended => return ended,
                 }
             }
-            self.ordered(&host).await
+            self.ordered(&host, proof).await
         };
-        let ended = timeout(ORDER_MAX, Box::pin(orders)).await.unwrap_or_else(|_| Err(late()));
+        let ended = timeout(limit, Box::pin(orders)).await.unwrap_or_else(|_| Err(late()));
         let update = match ended {
             Ok(issued) => {
                 info!(host, issuer = issued.issuer, not_after = ?issued.not_after, "certificate issued");
                 CertificateUpdate::Issue { host, issued }
             }
-            Err(OrderFailure { problem, detail, retry_at, .. }) => {
+            Err(OrderFailure { problem, mut detail, retry_at, .. }) => {
+                let state = self.raft.state();
+                if matches!(problem, Problem::Connection | Problem::WrongAnswer)
+                    && state.nodes.values().any(|node| node.dead)
+                {
+                    let resolved = check::resolve(&host).await;
+                    let dead = dead_nodes(&state, &resolved, &detail);
+                    if !dead.is_empty() {
+                        detail = format!("DNS still points to a node that is down: {}; {detail}", dead.join(", "));
+                    }
+                }
                 warn!(host, %problem, detail, "certificate issuance failed");
                 CertificateUpdate::Fail { host, failure: CertificateFailure { at: now(), problem, detail, retry_at } }
             }
@@ -207,7 +259,7 @@ impl AcmeIssuer {
         self.put(update).await;
     }
 
-    async fn ordered(&self, host: &str) -> Result<Issued, OrderFailure> {
+    async fn ordered(&self, host: &str, proof: ChallengeKind) -> Result<Issued, OrderFailure> {
         let state = self.raft.state();
         let mut account = self.account(&state).await?;
         let before = state.certificates.hosts.get(host).and_then(|record| record.issued.as_ref());
@@ -220,7 +272,10 @@ impl AcmeIssuer {
             }
             order => order?,
         };
-        self.prove(&mut order, host, certificate::proof(&state, host)).await?;
+        match state.settings.dns_zone(host) {
+            Some(zone) => Box::pin(self.prove_by_dns(&state, zone, &mut order, host)).await?,
+            None => self.prove(&mut order, host, proof).await?,
+        }
 
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the operating system gives random bytes");
         let secret = Zeroizing::new(key.serialize_der());
@@ -228,7 +283,8 @@ impl AcmeIssuer {
         let pem = order.poll_certificate(&POLLING).await?;
         let unfit = |error| OrderFailure::other(format!("the CA issued an unusable certificate: {error}"));
         let issued = Chain::parse(&pem).map_err(unfit)?;
-        issued.check(host, issued.not_before).map_err(unfit)?;
+        // A wildcard is checked with a name that it matches.
+        issued.check(&host.replacen('*', "any", 1), issued.not_before).map_err(unfit)?;
 
         let suggested = renewal(&account, &issued, None).await.map(|(at, _)| at);
         let renew_at = suggested.unwrap_or_else(|| certificate::renewal(issued.not_before, issued.not_after));
@@ -238,7 +294,12 @@ impl AcmeIssuer {
         let key = self.seal(&KeyName::Host(host.to_owned()), version, &secret.into()).await?;
         let Chain { issuer, not_before, not_after, .. } = issued;
         let directory = state.settings.acme_directory().to_owned();
-        Ok(Issued { chain: pem, key, directory, issuer, not_before, not_after, renew_at })
+        let issued = Issued { chain: pem, key, directory, issuer, not_before, not_after, renew_at };
+        // The directory URL does not reveal a staging CA behind a proxy.
+        if issued.is_staging() && before.is_some_and(|before| !before.is_staging() && now() < before.not_after) {
+            return Err(OrderFailure::other("the CA issued a staging certificate; the trusted one is kept".to_owned()));
+        }
+        Ok(issued)
     }
 
     /// Has the proxies serve the challenge, then requests validation from the CA.
@@ -246,21 +307,11 @@ impl AcmeIssuer {
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
-            match authorization.status {
-                // The CA has cached a recent validation.
-                AuthorizationStatus::Valid => continue,
-                AuthorizationStatus::Pending => {}
-                AuthorizationStatus::Invalid
-                | AuthorizationStatus::Revoked
-                | AuthorizationStatus::Expired
-                | AuthorizationStatus::Deactivated => {
-                    return Err(OrderFailure::other(
-                        "the CA invalidated the order before validation started".to_owned(),
-                    ));
-                }
+            if !is_pending(&authorization.status)? {
+                continue;
             }
             let ways = match proof {
-                ChallengeKind::Http => [ChallengeType::Http01, ChallengeType::TlsAlpn01],
+                ChallengeKind::Http | ChallengeKind::Dns => [ChallengeType::Http01, ChallengeType::TlsAlpn01],
                 ChallengeKind::Tls => [ChallengeType::TlsAlpn01, ChallengeType::Http01],
             };
             let is_offered = |way: &ChallengeType| authorization.challenges.iter().any(|one| one.r#type == *way);
@@ -273,15 +324,73 @@ impl AcmeIssuer {
             self.until_shown(host).await?;
             challenge.set_ready().await?;
         }
-        let ended = order.poll_ready(&POLLING).await;
-        match ended {
-            Ok(OrderStatus::Ready) => Ok(()),
-            ended => Err(match (refusal(order).await, ended) {
-                (Some(why), _) => why,
-                (None, Err(error)) => error.into(),
-                (None, Ok(_)) => OrderFailure::other("the CA rejected the order without a reason".to_owned()),
-            }),
+        validated(order).await
+    }
+
+    /// Publishes the challenge in the zone, requests validation from the CA, and removes the record.
+    async fn prove_by_dns(
+        &self,
+        state: &State,
+        zone: &DnsZone,
+        order: &mut Order,
+        host: &str,
+    ) -> Result<(), OrderFailure> {
+        let mut published = None;
+        let mut authorizations = order.authorizations();
+        // An order for one name has one authorization.
+        if let Some(authorization) = authorizations.next().await {
+            let mut authorization = authorization?;
+            if is_pending(&authorization.status)? {
+                let none = || OrderFailure::other("the CA does not offer DNS-01".to_owned());
+                let mut challenge = authorization.challenge(ChallengeType::Dns01).ok_or_else(none)?;
+                let value = challenge.key_authorization().dns_value();
+                let client = self.client().await.0;
+                let provider =
+                    Provider::new(zone, client, |key| self.secret(state, key)).map_err(OrderFailure::other)?;
+                let record = TxtRecord::add(provider, host, value).await.map_err(OrderFailure::other)?;
+                // Validation is requested in any case, because this node may see other name servers than the CA.
+                let propagated = Box::pin(propagation::wait(zone, &record.name, &record.value)).await;
+                if let Err(error) = challenge.set_ready().await {
+                    record.remove().await;
+                    return Err(error.into());
+                }
+                published = Some((record, propagated));
+            }
         }
+        let outcome = validated(order).await;
+        let Some((record, propagated)) = published else { return outcome };
+        record.remove().await;
+        outcome.map_err(|failure| match failure.problem {
+            // The descriptions of these problems refer to the host's addresses.
+            Problem::Dns | Problem::Connection | Problem::WrongAnswer => {
+                let note = propagated.err().map(|reason| format!("{reason}; ")).unwrap_or_default();
+                OrderFailure::other(format!("DNS-01 validation failed: {note}{}", failure.detail))
+            }
+            _ => failure,
+        })
+    }
+
+    /// The value of a secret in the settings, without surrounding white space.
+    fn secret(&self, state: &State, reference: &Template) -> Result<Zeroizing<String>, String> {
+        let name = reference.as_secret().unwrap_or_default();
+        let missing = || format!("secret {name} is not set; run `orca secrets set {name} --settings`");
+        let (stored, record) = state.settings_secret(name).ok_or_else(missing)?;
+        let key = state.data_keys.get(&record.value.key).ok_or_else(missing)?;
+        let opened = self.vault.open_value(&key.key, &SealContext::secret(stored, record.version), &record.value);
+        let opened = opened.map_err(|error| format!("cannot decrypt secret {name}: {}", chain(&error)))?;
+        let text = std::str::from_utf8(opened.expose()).map_err(|_| format!("secret {name} is not text"))?;
+        Ok(Zeroizing::new(text.trim().to_owned()))
+    }
+
+    /// The key for external account binding, if one is configured.
+    fn external_account(&self, state: &State) -> Result<Option<ExternalAccountKey>, String> {
+        let Some(eab) = state.settings.acme.as_ref().and_then(|acme| acme.eab.as_ref()) else { return Ok(None) };
+        // CAs differ in the alphabet and the padding.
+        let text = self.secret(state, &eab.hmac_key)?;
+        let text = Zeroizing::new(text.trim_end_matches('=').replace('+', "-").replace('/', "_"));
+        let key =
+            URL_SAFE_NO_PAD.decode(text.as_bytes()).map_err(|_| "`eab_hmac_key` is not valid base64".to_owned())?;
+        Ok(Some(ExternalAccountKey::new(eab.key_id.clone(), &Zeroizing::new(key))))
     }
 
     async fn until_shown(&self, host: &str) -> Result<(), OrderFailure> {
@@ -314,7 +423,8 @@ impl AcmeIssuer {
         let contact = format!("mailto:{email}");
         let new = NewAccount { contact: &[&contact], terms_of_service_agreed: true, only_return_existing: false };
         let builder = Account::builder_with_http(Box::new(self.client().await));
-        let (account, credentials) = builder.create(&new, directory.clone(), None).await?;
+        let external = self.external_account(state).map_err(OrderFailure::other)?.map(Box::new);
+        let (account, credentials) = builder.create(&new, directory.clone(), external.as_deref()).await?;
         let text = Secret::new(serde_json::to_vec(&credentials).expect("credentials can be written"));
         let version = state.certificates.account.as_ref().map_or(0, |before| before.credentials.version) + 1;
         let credentials = self.seal(&KeyName::Account, version, &text).await?;
@@ -458,6 +568,33 @@ async fn renewal(account: &Account, chain: &Chain, before: Option<Timestamp>) ->
     Some((at, again.clamp(RENEWAL_ASKED_MIN, RENEWAL_ASKED_MAX)))
 }
 
+/// Whether an authorization needs a challenge. It does not if the CA has cached a recent validation.
+fn is_pending(status: &AuthorizationStatus) -> Result<bool, OrderFailure> {
+    match status {
+        AuthorizationStatus::Valid => Ok(false),
+        AuthorizationStatus::Pending => Ok(true),
+        AuthorizationStatus::Invalid
+        | AuthorizationStatus::Revoked
+        | AuthorizationStatus::Expired
+        | AuthorizationStatus::Deactivated => {
+            Err(OrderFailure::other("the CA invalidated the order before validation started".to_owned()))
+        }
+    }
+}
+
+/// Waits for the result of the validation.
+async fn validated(order: &mut Order) -> Result<(), OrderFailure> {
+    let ended = order.poll_ready(&POLLING).await;
+    match ended {
+        Ok(OrderStatus::Ready) => Ok(()),
+        ended => Err(match (refusal(order).await, ended) {
+            (Some(why), _) => why,
+            (None, Err(error)) => error.into(),
+            (None, Ok(_)) => OrderFailure::other("the CA rejected the order without a reason".to_owned()),
+        }),
+    }
+}
+
 /// The validation error that the CA reported.
 async fn refusal(order: &mut Order) -> Option<OrderFailure> {
     let mut authorizations = order.authorizations();
@@ -505,7 +642,11 @@ impl OrderFailure {
             Problem::WrongAnswer => Problem::Other,
             kind => kind,
         };
-        OrderFailure { is_nonce: acme_error(problem) == "badNonce", ..OrderFailure::new(kind, said(problem)) }
+        let mut detail = said(problem);
+        if acme_error(problem) == "externalAccountRequired" {
+            detail.push_str("; set `eab_key_id` and `eab_hmac_key` under [acme] in cluster.toml");
+        }
+        OrderFailure { is_nonce: acme_error(problem) == "badNonce", ..OrderFailure::new(kind, detail) }
     }
 }
 
@@ -516,6 +657,9 @@ impl From<Error> for OrderFailure {
             Error::Api(problem) => OrderFailure::of_request(problem),
             Error::Other(other) => match other.downcast_ref::<AcmeError>() {
                 Some(AcmeError::Refused { status, problem, retry_at, .. }) => {
+                    if let Some(problem) = problem.as_ref().filter(|one| acme_error(one) == "externalAccountRequired") {
+                        return OrderFailure::of_request(problem);
+                    }
                     let kind = match problem.as_ref().map(OrderFailure::of_request) {
                         Some(OrderFailure { problem: kind, .. }) if kind != Problem::Other => kind,
                         _ if status.as_u16() == 429 => Problem::RateLimited,

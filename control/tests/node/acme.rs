@@ -4,10 +4,12 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use orca_cluster::plan::certificate::reachability::CHECK_HOST;
 use orca_model::certificate::{HostCertificate, KeyName, Problem};
 use orca_model::desired::DesiredState;
 use orca_model::event::EventKind;
 use orca_model::spec::Settings;
+use orca_model::spec::acme::{Acme, ExternalAccount};
 use orca_model::spec::edge::Tls;
 use orca_model::state::State;
 use orca_model::status::certificate::Origin;
@@ -112,8 +114,13 @@ impl ResolvesServerCert for Shown {
 
 /// Deploys a service with this domain, and configures the CA.
 async fn deploy(node: &Node, directory: String) {
+    deploy_with(node, directory, None).await;
+}
+
+async fn deploy_with(node: &Node, directory: String, acme: Option<Acme>) {
     let admin = node.admin().await;
     let settings = Settings {
+        acme: acme.map(Box::new),
         acme_email: Some("ops@example.test".to_owned()),
         acme_directory: Some(directory),
         ..Settings::default()
@@ -183,7 +190,7 @@ async fn where_port_80_is_closed_port_443_proves_the_same() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_leads_elsewhere_is_told_in_words_and_not_tried_again_soon() {
-    let (node, _agent, edge) = start().await;
+    let (node, mut agent, edge) = start().await;
     let elsewhere = Edge::start(watch::channel(DesiredState::default()).1).await;
     let pebble = Pebble::start(Setup { http: elsewhere.http, ..edge.setup() });
     node.trust(&pebble.root());
@@ -191,6 +198,9 @@ async fn a_name_that_leads_elsewhere_is_told_in_words_and_not_tried_again_soon()
     let record = failed(&node, 1).await;
     let failure = &record.failures[0];
     assert_eq!(failure.problem, Problem::WrongAnswer, "{}", failure.detail);
+    agent
+        .until("the reachability check", |desired| desired.tables.certificates.challenges.contains_key(CHECK_HOST))
+        .await;
     node.stop().await;
 }
 
@@ -291,6 +301,26 @@ async fn an_authority_that_limits_us_says_until_when() {
     assert!(failure.detail.ends_with("429 Too Many Requests: too many certificates"), "{}", failure.detail);
     let wait = failure.retry_at.unwrap().since(failure.at).as_secs();
     assert!((7_190..=7_200).contains(&wait), "{wait}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_account_is_bound_to_an_external_one() {
+    const KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY";
+    let (node, _agent, edge) = start().await;
+    let mut pebble = Pebble::start(edge.setup());
+    pebble.require_external_account("customer-1", KEY);
+    node.trust(&pebble.root());
+    let eab = ExternalAccount { key_id: "customer-1".to_owned(), hmac_key: "${secrets.EAB}".parse().unwrap() };
+    deploy_with(&node, pebble.directory(), Some(Acme { eab: Some(eab), dns: Vec::new() })).await;
+    let failure = failed(&node, 1).await.failures[0].clone();
+    assert_eq!(failure.detail, "secret EAB is not set; run `orca secrets set EAB --settings`");
+    let name = "EAB".parse::<orca_model::secret::SecretName>().unwrap().in_settings();
+    let secrets = vec![SetSecret { name, value: format!("{KEY}=\n") }];
+    let set = node.admin().await.ask(Request::SetSecrets { secrets }).await;
+    assert!(matches!(set, Response::Done { .. }), "{set:?}");
+    retry(&node).await;
+    issued(&node).await;
     node.stop().await;
 }
 

@@ -37,7 +37,7 @@ pub fn said(problem: &Problem) -> String {
 
 /// An HTTPS-only client for a CA.
 #[derive(Clone)]
-pub struct Client(outbound::Client);
+pub struct Client(pub outbound::Client);
 
 impl Client {
     /// Trusts the system roots, and the CAs in the file if one is given.

@@ -1,0 +1,103 @@
+//! Checks that a host reaches this cluster's proxies, with the request that a CA sends for HTTP-01.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::header::HOST;
+use hyper::{Request, Response, StatusCode};
+use orca_cluster::plan::certificate::reachability;
+use orca_model::certificate::Challenge;
+use orca_model::state::State;
+use orca_outbound::{Client, Limits, is_public};
+use tokio::net::lookup_host;
+use tokio::time::timeout;
+
+const LIMITS: Limits = Limits { within: Duration::from_secs(5), bytes: 16 << 10 };
+const ADDRESSES_MAX: usize = 32;
+
+/// Whether every address of the host serves this cluster's check.
+pub async fn passes(client: &Client, state: &State, host: &str) -> bool {
+    let Some(challenge) = reachability::challenge(state) else { return false };
+    let addresses = resolve(host).await;
+    // Any deployer can choose a domain, which must not direct requests to other hosts of the private network.
+    let is_node = |address: IpAddr| state.nodes.values().any(|node| reachability::address(node) == Some(address));
+    if !addresses.iter().all(|address| is_public(*address) || is_node(*address)) {
+        return false;
+    }
+    // Many servers have no IPv6 route, so such addresses are checked only if there are no others.
+    let has_ipv4 = addresses.iter().any(IpAddr::is_ipv4);
+    let addresses = addresses.into_iter().filter(|address| address.is_ipv4() || !has_ipv4);
+    let addresses: Vec<SocketAddr> = addresses.map(|address| SocketAddr::new(address, 80)).collect();
+    all_serve(client, host, &addresses, &challenge).await
+}
+
+/// The addresses of a host, or none if the lookup fails. Names for testing (RFC 6761) are not sent to the resolver.
+pub async fn resolve(host: &str) -> Vec<IpAddr> {
+    if matches!(host.rsplit('.').next(), Some("test" | "example" | "invalid")) {
+        return Vec::new();
+    }
+    // The final dot disables the search domains.
+    match timeout(LIMITS.within, lookup_host(format!("{host}.:80"))).await {
+        Ok(Ok(found)) => found.map(|address| address.ip().to_canonical()).take(ADDRESSES_MAX).collect(),
+        Ok(Err(_)) | Err(_) => Vec::new(),
+    }
+}
+
+async fn all_serve(client: &Client, host: &str, addresses: &[SocketAddr], challenge: &Challenge) -> bool {
+    let path = format!("/.well-known/acme-challenge/{}", challenge.token);
+    for address in addresses {
+        let mut response = get(client, format!("http://{address}{path}"), Some(host)).await;
+        // A CDN may redirect to HTTPS. No other target is followed.
+        let secure = format!("https://{host}{path}");
+        let location = response.as_ref().and_then(|response| response.headers().get(hyper::header::LOCATION));
+        if location.is_some_and(|location| location.as_bytes() == secure.as_bytes()) {
+            response = get(client, secure, None).await;
+        }
+        let is_ours = |response: Response<Bytes>| {
+            response.status() == StatusCode::OK && response.body().trim_ascii() == challenge.authorization.as_bytes()
+        };
+        if !response.is_some_and(is_ours) {
+            return false;
+        }
+    }
+    !addresses.is_empty()
+}
+
+async fn get(client: &Client, url: String, host: Option<&str>) -> Option<Response<Bytes>> {
+    let mut request = Request::get(url);
+    if let Some(host) = host {
+        request = request.header(HOST, host);
+    }
+    let request = request.body(Bytes::new()).ok()?;
+    client.send(request, LIMITS).await.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::routing::get;
+    use hyper::HeaderMap;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    async fn server(body: &'static str) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let respond = move |headers: HeaderMap| async move { if headers[HOST] == "shop.test" { body } else { "" } };
+        let router: Router = Router::new().route("/.well-known/acme-challenge/check", get(respond));
+        tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
+        address
+    }
+
+    #[tokio::test]
+    async fn every_address_must_serve_the_response_of_this_cluster() {
+        let challenge = Challenge { token: "check".to_owned(), authorization: "check.1".to_owned() };
+        let (ours, other) = (server("check.1").await, server("check.2").await);
+        let client = Client::new(None);
+        assert!(all_serve(&client, "shop.test", &[ours], &challenge).await);
+        assert!(!all_serve(&client, "shop.test", &[ours, other], &challenge).await);
+        assert!(!all_serve(&client, "shop.test", &[], &challenge).await);
+    }
+}

@@ -1,0 +1,111 @@
+//! Publishes and removes the TXT records of DNS-01 challenges (RFC 8555, section 8.4). An error is a message for the
+//! operator and contains no credential.
+
+mod cloudflare;
+mod exec;
+pub mod propagation;
+mod rfc2136;
+mod transport;
+
+use std::sync::Arc;
+
+use orca_model::spec::acme::{DnsProvider, DnsZone};
+use orca_model::spec::template::Template;
+use orca_outbound::Client;
+use tokio::runtime::Handle;
+use tracing::warn;
+use zeroize::Zeroizing;
+
+use self::cloudflare::Cloudflare;
+use self::rfc2136::Rfc2136;
+
+/// The lowest TTL that Cloudflare accepts on every plan.
+const TTL: u32 = 120;
+
+/// A provider with its credentials.
+pub enum Provider {
+    Cloudflare(Cloudflare),
+    Rfc2136(Box<Rfc2136>),
+    Exec(String),
+}
+
+impl Provider {
+    pub fn new(
+        zone: &DnsZone,
+        client: Client,
+        secret: impl Fn(&Template) -> Result<Zeroizing<String>, String>,
+    ) -> Result<Provider, String> {
+        Ok(match &zone.provider {
+            DnsProvider::Cloudflare { token } => {
+                Provider::Cloudflare(Cloudflare::new(client, &zone.zone, secret(token)?))
+            }
+            DnsProvider::Rfc2136 { server, key_name, key_algorithm, key } => {
+                let key = secret(key)?;
+                Provider::Rfc2136(Box::new(Rfc2136::new(server, &zone.zone, key_name, *key_algorithm, &key)?))
+            }
+            DnsProvider::Exec { program } => Provider::Exec(program.clone()),
+        })
+    }
+
+    async fn add(&self, name: &str, value: &str) -> Result<(), String> {
+        match self {
+            Provider::Cloudflare(api) => Box::pin(api.add(name, value, TTL)).await,
+            Provider::Rfc2136(server) => Box::pin(server.add(name, value, TTL)).await,
+            Provider::Exec(program) => Box::pin(exec::run(program, "present", name, value)).await,
+        }
+    }
+
+    async fn remove(&self, name: &str, value: &str) {
+        let removed = match self {
+            Provider::Cloudflare(api) => Box::pin(api.remove(name, value)).await,
+            Provider::Rfc2136(server) => Box::pin(server.remove(name, value)).await,
+            Provider::Exec(program) => Box::pin(exec::run(program, "cleanup", name, value)).await,
+        };
+        if let Err(error) = removed {
+            warn!(name, error, "cannot remove the TXT record of a DNS-01 challenge");
+        }
+    }
+}
+
+/// The record of one challenge. If its order is cancelled, it is removed in the background.
+pub struct TxtRecord {
+    /// `None` once the record is removed.
+    provider: Option<Arc<Provider>>,
+    /// Without a final dot.
+    pub name: String,
+    pub value: String,
+}
+
+impl TxtRecord {
+    pub async fn add(provider: Provider, host: &str, value: String) -> Result<TxtRecord, String> {
+        let name = format!("_acme-challenge.{}", host.trim_start_matches("*."));
+        let provider = Arc::new(provider);
+        // A request that fails or times out may still have created the record.
+        let record = TxtRecord { provider: Some(Arc::clone(&provider)), name, value };
+        let added = provider.add(&record.name, &record.value).await;
+        match added {
+            Ok(()) => Ok(record),
+            Err(error) => {
+                let message = format!("cannot create the TXT record {}: {error}", record.name);
+                record.remove().await;
+                Err(message)
+            }
+        }
+    }
+
+    pub async fn remove(mut self) {
+        if let Some(provider) = self.provider.clone() {
+            provider.remove(&self.name, &self.value).await;
+        }
+        self.provider = None;
+    }
+}
+
+impl Drop for TxtRecord {
+    fn drop(&mut self) {
+        if let (Some(provider), Ok(runtime)) = (self.provider.take(), Handle::try_current()) {
+            let (name, value) = (self.name.clone(), self.value.clone());
+            runtime.spawn(async move { provider.remove(&name, &value).await });
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Dynamic DNS updates (RFC 2136), signed with TSIG (RFC 8945). The signature of a response is not verified: a forged
+//! success only makes the order fail.
+
+use aws_lc_rs::hmac;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::rdata::tsig::{TsigAlgorithm, TsigError, make_tsig_record, message_tbs};
+use hickory_proto::rr::rdata::{TSIG, TXT};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use orca_model::spec::acme::KeyAlgorithm;
+use zeroize::Zeroizing;
+
+use super::transport::{absolute, exchange, with_port};
+use crate::clock::now;
+
+/// The permitted clock difference in seconds, as RFC 8945 recommends.
+const FUDGE: u16 = 300;
+
+pub struct Rfc2136 {
+    server: String,
+    zone: Name,
+    key_name: Name,
+    algorithm: TsigAlgorithm,
+    key: hmac::Key,
+}
+
+impl Rfc2136 {
+    pub fn new(
+        server: &str,
+        zone: &str,
+        key_name: &str,
+        algorithm: KeyAlgorithm,
+        key: &str,
+    ) -> Result<Rfc2136, String> {
+        let key = STANDARD.decode(key).map_err(|_| "the TSIG key is not valid base64".to_owned())?;
+        let key = Zeroizing::new(key);
+        let (algorithm, digest) = match algorithm {
+            KeyAlgorithm::HmacSha256 => (TsigAlgorithm::HmacSha256, hmac::HMAC_SHA256),
+            KeyAlgorithm::HmacSha384 => (TsigAlgorithm::HmacSha384, hmac::HMAC_SHA384),
+            KeyAlgorithm::HmacSha512 => (TsigAlgorithm::HmacSha512, hmac::HMAC_SHA512),
+        };
+        let key = hmac::Key::new(digest, &key);
+        Ok(Rfc2136 { server: with_port(server), zone: absolute(zone)?, key_name: absolute(key_name)?, algorithm, key })
+    }
+
+    pub async fn add(&self, name: &str, value: &str, ttl: u32) -> Result<(), String> {
+        self.update(record(name, value, ttl)?).await
+    }
+
+    /// Removes one value and keeps the others (RFC 2136, section 2.5.4).
+    pub async fn remove(&self, name: &str, value: &str) -> Result<(), String> {
+        let mut record = record(name, value, 0)?;
+        record.dns_class = DNSClass::NONE;
+        self.update(record).await
+    }
+
+    async fn update(&self, record: Record) -> Result<(), String> {
+        let server = &self.server;
+        let request = self.signed(record)?;
+        let response =
+            exchange(server, &request).await.map_err(|error| format!("no response from {server}: {error}"))?;
+        let code = response.metadata.response_code;
+        if code == ResponseCode::NoError {
+            return Ok(());
+        }
+        let signature_error = response.additionals.iter().find_map(|record| match &record.data {
+            RData::TSIG(signature) => signature.error,
+            _ => None,
+        });
+        let hint = match signature_error {
+            Some(TsigError::BadTime) => "check the clocks of both servers",
+            Some(_) => "check `key`, `key_name` and `key_algorithm`",
+            None => "check that it is the zone's primary server and that the key may update TXT records",
+        };
+        Err(format!("{server} refused the update ({code}); {hint}"))
+    }
+
+    fn signed(&self, record: Record) -> Result<Message, String> {
+        let id: u16 = rand::random();
+        let mut message = Message::new(id, MessageType::Query, OpCode::Update);
+        // In an update, these sections hold the zone and the changes.
+        message.add_query(Query::query(self.zone.clone(), RecordType::SOA));
+        message.add_authority(record);
+        let unsigned = TSIG::new(self.algorithm.clone(), now().0 / 1000, FUDGE, Vec::new(), id, None, Vec::new());
+        let data = message_tbs(&message, &unsigned, &self.key_name).map_err(|error| error.to_string())?;
+        let signature = unsigned.set_mac(hmac::sign(&self.key, &data).as_ref().to_vec());
+        message.add_additional(make_tsig_record(self.key_name.clone(), signature).into_record_of_rdata());
+        Ok(message)
+    }
+}
+
+fn record(name: &str, value: &str, ttl: u32) -> Result<Record, String> {
+    Ok(Record::from_rdata(absolute(name)?, ttl, RData::TXT(TXT::new(vec![value.to_owned()]))))
+}
