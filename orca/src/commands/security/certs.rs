@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use clap::{Args, Subcommand};
-use orca_model::certificate::Untrusted;
+use orca_model::certificate::{Untrusted, wildcard_of};
 use orca_model::human::age;
 use orca_model::status::certificate::{CertificateStatus, Origin};
 use orca_model::time::Timestamp;
@@ -54,13 +54,68 @@ pub async fn run(command: Option<Certs>, global: &GlobalOptions, output: &Output
     let session = session(global).await?;
     match command {
         None => list(&session, output).await,
-        Some(Certs::Retry(args)) => {
-            let what = args.host.as_deref().unwrap_or("all hosts whose last order failed").to_owned();
-            let response = session.ask(&Request::RetryCertificates { host: args.host }).await?;
-            changed(output, response, &format!("Ordering a certificate for {what}; see `orca certs`"))
-        }
+        Some(Certs::Retry(args)) => retry(&session, args.host, output).await,
         Some(Certs::Trust(args)) => trust(&session, &args, output).await,
     }
+}
+
+async fn fetch(session: &Session) -> Result<Vec<CertificateStatus>, Failure> {
+    match session.ask(&Request::Certificates).await? {
+        Response::Certificates { certificates, .. } => Ok(certificates),
+        other => Err(unexpected(&other)),
+    }
+}
+
+async fn retry(session: &Session, host: Option<String>, output: &Output) -> Result<ExitCode, Failure> {
+    let request = Request::RetryCertificates { host: host.clone() };
+    if output.json {
+        let response = session.ask(&request).await?;
+        return changed(output, response, "");
+    }
+    let before = fetch(session).await?;
+    match session.ask(&request).await? {
+        Response::Done { .. } | Response::Unchanged { .. } => {}
+        other => return Err(unexpected(&other)),
+    }
+    let after = fetch(session).await?;
+    for line in retry_results(host.as_deref(), &before, &after, moment::now()) {
+        output.print(&format!("{line}.\n"));
+    }
+    done()
+}
+
+/// Describes the effect of a retry, from the certificates before and after the request.
+fn retry_results(
+    host: Option<&str>,
+    before: &[CertificateStatus],
+    after: &[CertificateStatus],
+    now: Timestamp,
+) -> Vec<String> {
+    let named = |name: &str| before.iter().find(|certificate| certificate.host == name);
+    let retried: Vec<&CertificateStatus> = match host {
+        Some(host) => named(host).or_else(|| named(&wildcard_of(host)?)).into_iter().collect(),
+        None => before.iter().filter(|certificate| certificate.failure.is_some()).collect(),
+    };
+    if retried.is_empty() {
+        return vec!["No failed order to retry".to_owned()];
+    }
+    let describe = |old: &CertificateStatus| {
+        let host = &old.host;
+        let new = after.iter().find(|new| new.host == *host).unwrap_or(old);
+        let has_finished = new.failure != old.failure || new.not_after != old.not_after;
+        match new.order_at.filter(|at| *at > now && !has_finished) {
+            _ if old.ordering => format!("An order for {host} is already in progress; see `orca certs`"),
+            Some(at) if new.not_after == Some(at) => {
+                format!("No order for {host}: a staging certificate would replace its trusted one")
+            }
+            Some(at) => format!(
+                "No order for {host} yet: the CA limits failed validations. The next one starts in {}",
+                age(at.since(now))
+            ),
+            None => format!("Ordering a certificate for {host}; see `orca certs`"),
+        }
+    };
+    retried.into_iter().map(describe).collect()
 }
 
 async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
@@ -68,10 +123,7 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
     struct CertificateList {
         certificates: Vec<CertificateStatus>,
     }
-    let certificates = match session.ask(&Request::Certificates).await? {
-        Response::Certificates { certificates, .. } => certificates,
-        other => return Err(unexpected(&other)),
-    };
+    let certificates = fetch(session).await?;
     if output.json {
         output.object("certificates", &CertificateList { certificates });
     } else if certificates.is_empty() {
@@ -155,9 +207,10 @@ pub fn next(screen: &Screen, certificate: &CertificateStatus) -> Text {
             Some(Untrusted::NoEmail) => {
                 Text::of(TextStyle::Yellow, "set `acme_email` in cluster.toml to get a publicly trusted certificate")
             }
-            Some(Untrusted::Wildcard) => {
-                Text::of(TextStyle::Yellow, "wildcard domains require a custom certificate: `tls = { cert, key }`")
-            }
+            Some(Untrusted::Wildcard) => Text::of(
+                TextStyle::Yellow,
+                "add its zone to [[acme.dns]] in cluster.toml, or provide a certificate with `tls`",
+            ),
         },
     }
 }
@@ -235,6 +288,45 @@ mod tests {
     use super::*;
 
     const DAY: Duration = Duration::from_secs(86_400);
+
+    #[test]
+    fn retry_reports_an_order_only_if_one_starts() {
+        let now = Timestamp(1_800_000_000_000);
+        let later = Some(now + Duration::from_secs(11 * 60));
+        let failed = |at| Some(Failed { at, problem: Problem::Dns, detail: String::new(), retry_at: None });
+        let waiting = CertificateStatus {
+            host: "a.test".to_owned(),
+            origin: Origin::Acme,
+            untrusted: None,
+            services: Vec::new(),
+            issuer: None,
+            not_after: None,
+            order_at: later,
+            ordering: false,
+            failure: failed(now - DAY),
+        };
+        let ordering = CertificateStatus { ordering: true, order_at: None, ..waiting.clone() };
+        let failed_again = CertificateStatus { failure: failed(now), ..waiting.clone() };
+        let healthy = CertificateStatus { failure: None, ..waiting.clone() };
+        let cases = [
+            (&waiting, &ordering),
+            (&waiting, &failed_again),
+            (&waiting, &waiting),
+            (&ordering, &ordering),
+            (&healthy, &healthy),
+        ];
+        let lines = cases.map(|(before, after)| {
+            retry_results(None, std::slice::from_ref(before), std::slice::from_ref(after), now).concat() + "\n"
+        });
+        expect![[r#"
+            Ordering a certificate for a.test; see `orca certs`
+            Ordering a certificate for a.test; see `orca certs`
+            No order for a.test yet: the CA limits failed validations. The next one starts in 11m
+            An order for a.test is already in progress; see `orca certs`
+            No failed order to retry
+        "#]]
+        .assert_eq(&lines.concat());
+    }
 
     #[test]
     fn each_host_says_who_vouches_for_it_and_what_comes_next() {

@@ -88,7 +88,7 @@ pub fn untrusted(hosts: &BTreeMap<String, Untrusted>) -> Vec<Text> {
             Untrusted::NotPublic => {
                 "public CAs do not issue certificates for this name. Use a public domain, or set `tls` to your own certificate"
             }
-            Untrusted::Wildcard => "wildcard certificates cannot be requested yet. Set `tls` to your own certificate",
+            Untrusted::Wildcard => "a wildcard needs a DNS provider. Add its zone to [[acme.dns]] in cluster.toml",
         };
         let mut names = hosts.iter().take(NAMED_MAX).copied().collect::<Vec<_>>().join(", ");
         if let more @ 1.. = hosts.len().saturating_sub(NAMED_MAX) {
@@ -459,7 +459,7 @@ mod tests {
         expect![[r#"
             browsers will not trust a.example.com, b.example.com, c.example.com and 1 more: no certificate is requested. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of the certificate authority; behind a proxy that has a certificate, set `tls = "off"`
             browsers will not trust shop.test: public CAs do not issue certificates for this name. Use a public domain, or set `tls` to your own certificate
-            browsers will not trust *.example.com: wildcard certificates cannot be requested yet. Set `tls` to your own certificate
+            browsers will not trust *.example.com: a wildcard needs a DNS provider. Add its zone to [[acme.dns]] in cluster.toml
         "#]].assert_eq(&show(&untrusted(&all.concat().into_iter().collect())));
     }
 
