@@ -45,10 +45,13 @@ pub fn ensure_engine() -> Result<()> {
 const PROGRAMS: [&str; 7] = ["docker-registry", "pebble", "curl", "tmux", "restic", "prometheus", "faketime"];
 /// The gRPC project's own library, for Debian's Python.
 const GRPC: &str = "python3-grpcio";
+/// The package of `knotd`, which accepts dynamic DNS updates.
+const DNS_SERVER: &str = "knot";
 
 pub fn ensure_programs() -> Result<()> {
     let has_grpc = run_for_text(Command::new("/usr/bin/python3").args(["-c", "import grpc"])).is_ok();
     let missing = PROGRAMS.into_iter().filter(|program| !is_installed(program));
+    let missing = missing.chain((!is_installed("knotd")).then_some(DNS_SERVER));
     for package in missing.chain((!has_grpc).then_some(GRPC)) {
         ensure!(is_root(), "some tests need `{package}`: sudo apt-get install {package}");
         install(package)?;
@@ -64,6 +67,7 @@ pub fn ensure_bed_programs() -> Result<()> {
         ("nft", "nftables"),
         ("curl", "curl"),
         ("ufw", "ufw"),
+        ("haproxy", "haproxy"),
         ("sudo", "sudo"),
         ("systemctl", "systemd"),
     ] {

@@ -181,6 +181,9 @@ impl Names<'_> {
         for probe in [&mut spec.liveness, &mut spec.readiness].into_iter().flatten() {
             probe.http.host = probe.http.host.take().map(|host| self.known(&host).unwrap_or(host));
         }
+        for route in &mut spec.edge.port_routes {
+            route.domain = route.domain.as_deref().map(|host| self.host(host));
+        }
         for redirect in &mut spec.edge.redirects {
             if let RedirectFrom::Host(host) = &mut redirect.from {
                 *host = self.host(host);
@@ -196,7 +199,7 @@ impl Names<'_> {
             Host::Exact(host) => Host::Exact(self.host(&host)),
             Host::Wildcard(host) if self.settings.acme_email.is_some() && spec.edge.tls == Tls::Auto => {
                 notes.push(format!(
-                    "{} is not served at *.{host}: a wildcard certificate requires a DNS challenge",
+                    "{} is not served at *.{host}: each preview would need its own DNS-01 wildcard certificate",
                     spec.name
                 ));
                 return None;

@@ -5,6 +5,7 @@
 //! it to values, and [`check`](orca_model::spec::check) validates those values. The caller reads the files; this module does no
 //! I/O.
 
+mod acme;
 mod ai;
 mod backup;
 mod build;

@@ -336,8 +336,8 @@ pub enum Refusal {
     #[error("{service} cannot be started: {too_long}; {}", TooLong::HINT)]
     TooLong { service: ServiceName, too_long: TooLong },
     #[error(
-        "{service} cannot get a certificate for {host}: a wildcard requires a DNS challenge, which is not supported \
-         yet; {WILDCARD_HINT}"
+        "{service} cannot get a certificate for {host}: a wildcard requires a DNS provider, and its zone has none; \
+         {WILDCARD_HINT}"
     )]
     NoCertificate { service: ServiceName, host: Box<Host> },
     #[error("{service} depends on `{needs}`, which is not a service of its project")]
@@ -384,7 +384,7 @@ pub enum Refusal {
 
 /// The hint for a wildcard domain whose certificate would have to come from a CA.
 pub const WILDCARD_HINT: &str =
-    "list each host in `domains`, or give `tls` your own certificate; `tls = \"off\"` is HTTP only";
+    "add the zone to [[acme.dns]] in cluster.toml, list each host in `domains`, or give `tls` your own certificate";
 
 /// Displays items with a separator.
 struct Joined<'a, T>(&'a [T], &'a str);

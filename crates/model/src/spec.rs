@@ -3,6 +3,7 @@
 //! way to submit a [`Service`]. Values read from the log or a snapshot are not validated again, because a rule that has
 //! become stricter must not prevent a control node from starting. Only [`change`] compares two services.
 
+pub mod acme;
 pub mod ai;
 pub mod backup;
 pub mod build;
@@ -379,6 +380,9 @@ pub struct Settings {
     /// The directory URL of the ACME authority, if it is not the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acme_directory: Option<String>,
+    /// External account binding and the DNS providers for certificates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub acme: Option<Box<acme::Acme>>,
     /// The host access that an `admin` may grant to a service.
     pub allow_host: BTreeSet<Allowance>,
     /// Private networks in which modules may reach the hosts of their `outbound`.
@@ -439,6 +443,7 @@ impl Settings {
         let headers = self.observability.iter().flat_map(|observability| observability.headers.values());
         let mut credentials = self.gitops.iter().filter_map(|gitops| gitops.credential.as_ref());
         let uses = [
+            ("[acme]", self.acme.iter().flat_map(|acme| acme.secrets()).any(is_meant)),
             ("[ai]", ai.any(is_meant)),
             ("[backup]", backup.any(is_meant)),
             ("[gitops]", credentials.any(|credential| credential == secret)),
@@ -460,6 +465,11 @@ impl Settings {
 
     pub fn tunnel_port(&self) -> u16 {
         self.tunnel_port.unwrap_or(DEFAULT_TUNNEL_PORT)
+    }
+
+    /// The zone in which DNS-01 challenges for this host or wildcard are published.
+    pub fn dns_zone(&self, host: &str) -> Option<&acme::DnsZone> {
+        self.acme.as_ref()?.zone_of(host)
     }
 
     pub fn acme_directory(&self) -> &str {

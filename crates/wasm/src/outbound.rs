@@ -434,7 +434,9 @@ impl http_body::Body for ResponseBody {
             return Poll::Ready(frame.map(|frame| {
                 frame.map_err(|error| match error {
                     BodyError::Broken(error) => Error::from(error),
-                    BodyError::Replica(_) | BodyError::Module(_) | BodyError::TooLarge => Error::HttpResponseIncomplete,
+                    BodyError::Stream(_) | BodyError::Replica(_) | BodyError::Module(_) | BodyError::TooLarge => {
+                        Error::HttpResponseIncomplete
+                    }
                 })
             }));
         }

@@ -9,6 +9,7 @@ pub mod forward;
 pub mod h1_io;
 pub mod listen;
 pub mod pacing;
+pub mod proxy_protocol;
 pub mod serve;
 pub mod upgrade;
 pub mod worker;

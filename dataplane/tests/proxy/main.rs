@@ -6,6 +6,7 @@ mod bodies;
 mod change;
 mod forward;
 mod framing;
+mod front;
 mod grpc;
 mod h2;
 mod limits;

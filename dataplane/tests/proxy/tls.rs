@@ -248,7 +248,7 @@ async fn clients_are_moved_to_https_once_they_trust_what_they_find_there() {
     let reply = ask(&plane, "a.test:80", "").await;
     assert_eq!((reply.status, reply.header("location")), (308, Some(&*format!("https://a.test:{port}/x?y"))));
     assert_eq!(ask(&plane, "b.test", "").await.status, 200);
-    assert_eq!(ask(&plane, "a.test", "X-Forwarded-Proto: https\r\n").await.status, 308, "anybody can say that");
+    assert_eq!(ask(&plane, "a.test", "X-Forwarded-Proto: https\r\n").await.status, 421, "a redirect would loop");
     assert_eq!(ask(&behind, "a.test", "X-Forwarded-Proto: https\r\n").await.status, 200);
 
     let trust = trusting(&ca, &["http/1.1"]);
@@ -287,6 +287,10 @@ async fn an_authority_that_checks_a_host_is_answered_both_ways() {
     assert_eq!(client.reply().await.unwrap().text(), "token.thumbprint", "and no redirect");
     client.send("GET /.well-known/acme-challenge/other HTTP/1.1\r\nHost: a.test\r\n\r\n").await;
     assert_eq!(client.reply().await.unwrap().status, 308);
+
+    let mut client = connect(&plane, &unverified("http/1.1"), "a.test").await.unwrap();
+    client.send("GET /.well-known/acme-challenge/token HTTP/1.1\r\nHost: a.test\r\n\r\n").await;
+    assert_eq!(client.reply().await.unwrap().text(), "token.thumbprint", "after a redirect by a CDN");
 
     let config = unverified("acme-tls/1");
     let client = connect(&plane, &config, "a.test").await.unwrap();

@@ -260,11 +260,8 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
             }
             Refusal::NoCertificate { service, host } => {
                 let at = KeyPath::of("domain").key(host.to_string());
-                let message = format!(
-                    "cannot get a certificate for `{host}`: a wildcard requires a DNS challenge, which is not \
-                     supported yet"
-                );
-                note(service, Mistake::Unsupported, at, message, WILDCARD_HINT.to_owned());
+                let message = format!("cannot get a certificate for `{host}`: a wildcard requires a DNS provider");
+                note(service, Mistake::Value, at, message, WILDCARD_HINT.to_owned());
             }
             Refusal::TooLong { service, too_long } => {
                 note(service, Mistake::Value, too_long.place(), too_long.to_string(), TooLong::HINT.to_owned());
@@ -375,7 +372,9 @@ fn uncertified(state: &State, put: &PutServices, name: &ServiceName, spec: &Serv
 /// The hosts whose certificate clients will not trust, with the reason. Covers the services that this put changes, or
 /// all services if a setting that affects them all changes.
 pub fn untrusted(state: &State, settings: Option<&Settings>, put: Option<&PutServices>) -> BTreeMap<String, Untrusted> {
-    let authority = |settings: &Settings| (settings.acme_email.is_some(), settings.acme_directory().to_owned());
+    let authority = |settings: &Settings| {
+        (settings.acme_email.is_some(), settings.acme_directory().to_owned(), settings.acme.clone())
+    };
     let is_of_all = settings.is_some_and(|settings| authority(settings) != authority(&state.settings));
     let settings = settings.unwrap_or(&state.settings);
     let put = put.iter().flat_map(|put| {
@@ -613,6 +612,7 @@ impl Change<'_> {
             schedules: BTreeMap::new(),
             attempts: Default::default(),
             down: false,
+            maintenance: false,
         };
         self.state.services.insert(name.clone(), deployed);
         self.begin(name, revision);
@@ -793,7 +793,7 @@ pub(crate) mod tests {
         let refused = preview(&ordering, &asked, CallerScope::Cluster).unwrap_err();
         let project = Project { name: asked.project.clone(), services: asked.services.clone() };
         let (_, fault) = faults(&project, conflicts_of(&refused)).remove(0);
-        assert_eq!((fault.at.to_string().as_str(), fault.kind), ("domain.*.example.com", Mistake::Unsupported));
+        assert_eq!((fault.at.to_string().as_str(), fault.kind), ("domain.*.example.com", Mistake::Value));
         // It was deployed before certificates were ordered, and works over HTTP.
         let served = with(Some("ops@example.com"), "shop", &wildcard);
         let other = put("shop", &wildcard.replace("port = 1", "port = 2"));

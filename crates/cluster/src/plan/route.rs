@@ -33,13 +33,14 @@ use orca_model::command::step::Step;
 use orca_model::id::{NodeId, Revision, ServiceName};
 use orca_model::network::overlay;
 use orca_model::route::{
-    Absence, Backend, Certificates, Endpoint, Exposed, Reach, Rewrite, RouteKey, Tables, Upstream,
+    Absence, Backend, Certificates, Endpoint, Exposed, Ingress, Reach, Rewrite, RouteKey, Tables, Upstream,
 };
 use orca_model::spec::{ExposedPort, Route, Service, Strategy};
-use orca_model::state::{Deployed, Direction, Placement, PlacementState, State};
+use orca_model::state::{Availability, Deployed, Direction, Placement, PlacementState, State};
 use orca_model::version::ClusterVersion;
 use orca_model::{certificate, network};
 
+use crate::plan::certificate::reachability;
 use crate::view::View;
 
 /// The approximate sum of a service's backend weights when they are unequal.
@@ -73,7 +74,18 @@ pub fn tables(view: View<'_>) -> Tables {
         overlay: None,
         aliases: aliases(view.state),
         http_connections_per_second: view.state.settings.connections_per_second,
+        ingress: ingress(view.state),
     }
+}
+
+fn ingress(state: &State) -> Option<Arc<Ingress>> {
+    let in_maintenance = state.services.iter().filter(|(_, deployed)| deployed.maintenance);
+    let ingress = Ingress {
+        settings: state.settings.proxy.as_deref().cloned().unwrap_or_default(),
+        is_draining: false,
+        maintenance: in_maintenance.map(|(name, _)| name.clone()).collect(),
+    };
+    (ingress != Ingress::default()).then(|| Arc::new(ingress))
 }
 
 /// The service that each alias names. A rollback can restore an alias that was taken in the meantime: the name of a
@@ -143,6 +155,11 @@ pub fn tables_of(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
     let mesh = |id: NodeId| Some((id, view.inventory.observed(id)?.facts.mesh?));
     own.neighbours = others.filter_map(|(id, _)| mesh(*id)).collect();
     own.overlay = view.state.overlay_of(node).map(Arc::new);
+    if let Some(ingress) = own.ingress.as_mut().filter(|ingress| ingress.settings.health_path.is_some())
+        && view.state.nodes.get(&node).is_some_and(|node| node.duty != Availability::Serve)
+    {
+        Arc::make_mut(ingress).is_draining = true;
+    }
     own
 }
 
@@ -506,10 +523,11 @@ fn certificates(state: &State) -> Certificates {
         let (challenge, _) = record.order.as_ref()?.challenge.as_ref()?;
         Some((host.clone(), challenge.clone()))
     };
+    let check = reachability::challenge(state).map(|check| (reachability::CHECK_HOST.to_owned(), check));
     Certificates {
         authority: state.certificates.own.as_ref().map(|own| own.authority.clone()),
         chains: hosts().filter_map(chain).collect(),
-        challenges: hosts().filter_map(challenge).collect(),
+        challenges: hosts().filter_map(challenge).chain(check).collect(),
         api_host: state.settings.domain.clone(),
     }
 }
@@ -838,5 +856,27 @@ mod tests {
             world.serve("shop/web");
             assert_eq!(world.routes().len(), before.len() + 1);
         }
+    }
+
+    #[test]
+    fn maintenance_mode_survives_a_deploy() {
+        let mut world = World::new();
+        world.deploy("shop", "domain = \"a.test\"");
+        let service: ServiceName = "shop/web".parse().unwrap();
+        world.apply(Command::SetMaintenance { service: service.clone(), enabled: true });
+        world.deploy("shop", "domain = \"b.test\"");
+        assert!(world.tables().ingress.unwrap().maintenance.contains(&service));
+        world.apply(Command::SetMaintenance { service, enabled: false });
+        assert_eq!(world.tables().ingress, None);
+    }
+
+    #[test]
+    fn only_a_drained_node_fails_its_health_path() {
+        let mut world = World::new();
+        world.state.settings.proxy.get_or_insert_default().health_path = Some("/up".to_owned());
+        assert!(!world.tables_of(NODE).ingress.unwrap().is_draining);
+        world.state.nodes.get_mut(&NODE).unwrap().duty = Availability::Drain;
+        assert!(world.tables_of(NODE).ingress.unwrap().is_draining);
+        assert!(!world.tables_of(OTHER).ingress.unwrap().is_draining);
     }
 }

@@ -35,6 +35,7 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
     });
     settings.proxy = root.table("proxy", proxy);
     settings.gitops = root.table("gitops", gitops);
+    settings.acme = super::acme::read(root);
     settings.ai = super::ai::read(root);
     settings.update = root.table("update", |update| {
         let key = update.string("key").map(str::to_owned);

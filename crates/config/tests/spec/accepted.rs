@@ -159,6 +159,7 @@ fn settings_are_read() {
             acme_directory: Some(
                 "https://ca.example.com:14000/dir",
             ),
+            acme: None,
             allow_host: {
                 "/srv/media",
                 "network",

@@ -266,7 +266,7 @@ fn other_settings_say_what_they_do() {
     expect![[r#"
         acme_email none -> ops@example.com; certificate issuance is enabled
         acme_email ops@example.com -> none; certificate issuance and renewal are disabled
-        domain of the HTTP API none -> orca.example.com; acme_directory Let's Encrypt -> https://acme-staging-v02.api.letsencrypt.org/directory; all certificates will be reissued
+        domain of the HTTP API none -> orca.example.com; acme_directory Let's Encrypt -> https://acme-staging-v02.api.letsencrypt.org/directory; trusted certificates are kept until they expire, and are not renewed
         acme_directory Let's Encrypt -> https://acme-staging-v02.api.letsencrypt.org/directory
     "#]].assert_eq(&lines.join("\n"));
 }

@@ -1,6 +1,7 @@
 //! Tests of the configuration files and their error messages.
 
 mod accepted;
+mod acme;
 mod build;
 mod change;
 mod edge;

@@ -54,6 +54,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         log_level,
         acme_email,
         acme_directory,
+        acme,
         allow_host,
         allow_outbound,
         service_cidr: _,
@@ -87,7 +88,17 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         url.clone().unwrap_or_else(|| "Let's Encrypt".to_owned())
     });
     if old.acme_directory() != new.acme_directory() && old.acme_email.is_some() && acme_email.is_some() {
-        change.note(Effect::Remember, "all certificates will be reissued");
+        let note = if super::acme::is_staging(new.acme_directory()) {
+            "trusted certificates are kept until they expire, and are not renewed"
+        } else {
+            "all certificates will be reissued"
+        };
+        change.note(Effect::Remember, note);
+    }
+    let [old_acme, new_acme] = [&old.acme, acme].map(|acme| acme.as_ref().map(ToString::to_string));
+    change.compare(Effect::Remember, "[acme]", &old_acme, &new_acme, |text| or_none(text.as_deref()));
+    if old_acme == new_acme && old.acme != *acme {
+        change.note(Effect::Remember, "[acme] credentials or DNS provider options");
     }
     change.compare_sets(Effect::Remember, "allow_host", &old.allow_host, allow_host);
     change.compare_sets(Effect::Remember, "allow_outbound", &old.allow_outbound, allow_outbound);

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::client_limit::ConnectionLimit;
 use super::connection::Connection;
+use super::proxy_protocol;
 use super::serve::{self, Scheme};
 use super::worker::{CLOSE_IDLE_AFTER, Phase, Worker, WorkerConfig};
 use crate::proxy::middleware::rules::Rules;
@@ -201,6 +202,41 @@ fn reject(stream: TcpStream) {
 }
 
 fn admit(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
+    if worker.table().ingress.settings.accepts_proxy_header(peer.ip().to_canonical()) {
+        admit_proxied(worker, stream, peer, scheme);
+    } else {
+        admit_client(worker, stream, peer, scheme);
+    }
+}
+
+/// Reads the PROXY header. The connection counts against the load balancer until then, and against its client afterwards.
+fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
+    worker.resume();
+    let Some(permit) = worker.admit(peer) else { return reject(stream) };
+    let guards = (worker.open(), worker.book.chooser());
+    let time_max = worker.table().ingress.settings.header_timeout.unwrap_or(worker.limits.head_time_max);
+    let worker = Rc::clone(worker);
+    spawn_local(async move {
+        let client = tokio::select! {
+            biased;
+            () = worker.cut() => return,
+            client = proxy_protocol::read_client(&mut stream, time_max) => client,
+        };
+        drop(permit);
+        match client {
+            Ok(client) => admit_client(&worker, stream, client.unwrap_or(peer), scheme),
+            Err(error) => {
+                if error.kind() == io::ErrorKind::InvalidData {
+                    worker.book.refused("bad_proxy_header");
+                }
+                tracing::debug!(%peer, %error, "failed to read a PROXY header");
+            }
+        }
+        drop(guards);
+    });
+}
+
+fn admit_client(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
     worker.resume();
     // The newest connection is dropped first.
     let Some(permit) = worker.admit(peer) else { return reject(stream) };

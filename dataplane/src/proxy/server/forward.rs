@@ -4,6 +4,7 @@
 //! (one try at one replica). While its service has no replica that accepts connections, it waits in `hold`.
 
 mod attempt;
+mod authorize;
 mod deliver;
 mod forwarded;
 mod hold;
@@ -129,7 +130,7 @@ pub async fn serve(turn: RequestContext, request: Request<ClientBody>) -> Respon
                 page.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             if let Some(rules) = service.as_ref().and_then(|service| service.rules.as_ref()) {
-                rules.apply_to_page(page.headers_mut());
+                rules.apply_to_page(&refusal, &asked.method, &mut page);
             }
             if refusal.is_by_rule() {
                 turn.worker().book.refused(refusal.reason());

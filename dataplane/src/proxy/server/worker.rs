@@ -194,6 +194,7 @@ impl Worker {
 
     pub fn trusts(&self, peer: IpAddr) -> bool {
         self.trusted_proxies.iter().any(|network| network.contains(&peer))
+            || self.table.borrow().ingress.settings.trusts(peer)
     }
 
     pub fn table(&self) -> Rc<Table> {

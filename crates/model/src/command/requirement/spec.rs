@@ -5,6 +5,7 @@ use super::{ClusterVersion, Requirement};
 use crate::event::EventKind;
 use crate::resource::Resources;
 use crate::secret::Scope;
+use crate::spec::acme::{Acme, DnsProvider, DnsZone, ExternalAccount, KeyAlgorithm};
 use crate::spec::ai::Ai;
 use crate::spec::backup::{Repository, RetentionPolicy};
 use crate::spec::container::{File, LogLimits, Owner, PullPolicy, Ulimit};
@@ -27,6 +28,7 @@ pub fn settings(value: &Settings) -> Requirement {
         log_level: _,
         acme_email: _,
         acme_directory: _,
+        acme,
         allow_host,
         allow_outbound,
         service_cidr: _,
@@ -53,12 +55,31 @@ pub fn settings(value: &Settings) -> Requirement {
         Requirement::all(allow_host.iter().map(allowance)),
         Requirement::when(!allow_outbound.is_empty(), ClusterVersion::V2, "`[policy] allow_outbound`"),
         Requirement::all(gitops.iter().map(self::gitops)),
+        Requirement::all(acme.as_deref().map(self::acme)),
         Requirement::all(ai.iter().map(self::ai)),
         Requirement::all(update.iter().map(self::update)),
         Requirement::all(backup.iter().map(self::backup)),
         Requirement::all(observability.as_deref().map(self::observability)),
         Requirement::all(notify.iter().map(self::notify)),
     ])
+}
+
+const ACME: Requirement = Requirement::new(ClusterVersion::V2, "`[acme]`");
+
+fn acme(value: &Acme) -> Requirement {
+    let Acme { eab, dns } = value;
+    let eab = eab.iter().map(|ExternalAccount { key_id: _, hmac_key: _ }| ACME);
+    ACME.max(Requirement::all(eab.chain(dns.iter().map(dns_zone))))
+}
+
+fn dns_zone(value: &DnsZone) -> Requirement {
+    let DnsZone { zone: _, provider, name_servers: _, propagation_timeout: _ } = value;
+    match provider {
+        DnsProvider::Cloudflare { token: _ } | DnsProvider::Exec { program: _ } => ACME,
+        DnsProvider::Rfc2136 { server: _, key_name: _, key_algorithm, key: _ } => match key_algorithm {
+            KeyAlgorithm::HmacSha256 | KeyAlgorithm::HmacSha384 | KeyAlgorithm::HmacSha512 => ACME,
+        },
+    }
 }
 
 fn allowance(value: &Allowance) -> Requirement {

@@ -1,5 +1,7 @@
 //! Validation of the cluster settings in `cluster.toml`.
 
+mod acme;
+
 use super::edge::RATE_MAX;
 use super::syntax::{authority, is_address};
 use super::{KeyPath, Kind, LABELS_MAX, SpecValidator, ValidationError, observability};
@@ -26,6 +28,7 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
         allow_outbound,
         acme_email,
         acme_directory,
+        acme,
         service_cidr,
         xdp: _,
         container_cidr,
@@ -59,6 +62,9 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
             "for example \"https://acme-staging-v02.api.letsencrypt.org/directory\", which issues \
                  test certificates; the default is Let's Encrypt",
         );
+    }
+    if let Some(acme) = acme {
+        acme::check(acme, &mut faults);
     }
     if let Some(problem) = service_cidr.and_then(network::problem) {
         faults.add("network.service_cidr", problem).advise(network::CIDR_HINT);

@@ -129,7 +129,8 @@ impl ProxyRequest<'_> {
     fn destination(&self, backend: &Backend) -> Destination {
         let worker = self.turn.worker();
         let (neighbours, routed) = (Arc::clone(&worker.neighbours), worker.routed.clone());
-        Destination { replica: backend.replica.id, target: backend.target, neighbours, routed }
+        let (port, is_tls) = (backend.replica.port, backend.protocol == Protocol::Https);
+        Destination { replica: backend.replica.id, target: backend.target, port, is_tls, neighbours, routed }
     }
 
     /// Sends the request over a shared HTTP/2 connection.
@@ -157,7 +158,9 @@ impl ProxyRequest<'_> {
         })?;
         self.hold.goes_on();
         // Both sides of a gRPC call may be idle for long periods. This is never allowed for other requests.
-        self.turn.converse(Call::of(&outgoing.head.headers).is_some());
+        let call = Call::of(&outgoing.head.headers);
+        self.turn.converse(call.is_some());
+        let response_timeout = service.call_timeout(call.and_then(|call| call.timeout));
         let reused = place.is_reused();
         let gone = || AttemptError::Broken { reused, error: io::ErrorKind::BrokenPipe.into() };
         let body = outgoing.take_body().ok_or_else(gone)?;
@@ -167,7 +170,7 @@ impl ProxyRequest<'_> {
         let head = h2::head(outgoing.method.clone(), &outgoing.head.uri, headers);
         let aside = self.turn.aside().filter(|_| outgoing.takes_interim).map(|(aside, _)| aside);
         let exchanged = place.exchange(head, body, aside);
-        match self.turn.in_time(service.response_timeout, exchanged).await.ok_or(AttemptError::Late)? {
+        match self.turn.in_time(response_timeout, exchanged).await.ok_or(AttemptError::Late)? {
             Ok(mut response) => {
                 if replica.succeeded() {
                     worker.reachable.notify_waiters();

@@ -123,7 +123,7 @@ impl ProxyRequest<'_> {
                 attempts.next_round();
             }
             // The table may have changed during the wait, so select from the current one.
-            service = worker.table().services.get(&service.name).cloned().ok_or(Refusal::NoRoute)?;
+            service = worker.table().current(&service).ok_or(Refusal::NoRoute)?;
         }
     }
 }

@@ -69,9 +69,14 @@ impl ProxyRequest<'_> {
         let path = resolve(path).map_err(Refusal::Path)?;
         let mut service = {
             let table = worker.table();
-            if let (Security::None, Some(proof)) = (&client.security, table.proof(&path)) {
+            // Also served over TLS, because a CDN may redirect the CA to HTTPS.
+            if let Some(proof) = table.proof(&path) {
                 self.exchange.diverted("acme_challenge");
                 return Ok(ProxyResponse::ours(Response::new(Body::whole(proof.to_owned()))));
+            }
+            if let Some(response) = table.health(&path, parts.method == Method::HEAD) {
+                self.exchange.diverted("health_check");
+                return Ok(ProxyResponse::ours(response));
             }
             let found = |path: &[u8]| table.find(host.as_deref(), path);
             let service = found(&path);
@@ -101,6 +106,10 @@ impl ProxyRequest<'_> {
             HttpsDecision::Pass | HttpsDecision::PassAndTell => {}
             // A gRPC client cannot follow a redirect.
             HttpsDecision::Redirect if Call::of(&parts.headers).is_some() => return Err(Refusal::TlsNeeded),
+            HttpsDecision::Redirect if https::would_loop(&parts.headers) => {
+                self.exchange.routed(&service);
+                return Err(Refusal::RedirectLoop);
+            }
             HttpsDecision::Redirect => {
                 if let Some(response) =
                     self.url(host.as_deref(), &parts.uri, raw.as_deref()).and_then(|url| redirect(&url))
@@ -113,8 +122,13 @@ impl ProxyRequest<'_> {
             HttpsDecision::Misdirected => return Err(Refusal::TlsNeeded),
         }
         self.exchange.routed(&service);
+        if service.is_in_maintenance {
+            self.service = Some(service);
+            return Err(Refusal::Maintenance);
+        }
 
         let mut headers = parts.headers;
+        let mut user = None;
         let is_trusted = client.is_trusted;
         let rules = service.rules.clone();
         let mut address = client.peer;
@@ -127,9 +141,9 @@ impl ProxyRequest<'_> {
             rules.admit(address, self.exchange.arrived())?;
             if rules.asks_for_login() {
                 // Boxed, to keep the future small for other requests.
-                Box::pin(rules.log_in(address, &mut headers)).await?;
+                user = Box::pin(rules.log_in(address, &parts.method, &mut headers)).await?;
                 // The table may have changed during the wait, so select from the current one.
-                service = worker.table().services.get(&service.name).cloned().ok_or(Refusal::NoRoute)?;
+                service = worker.table().current(&service).ok_or(Refusal::NoRoute)?;
             }
             rules.takes(body.size_hint().exact())?;
         }
@@ -166,6 +180,17 @@ impl ProxyRequest<'_> {
             id: self.id.clone(),
             host: authority.map(|authority| told.host.unwrap_or(authority)),
         };
+        if let Some(rules) = &rules {
+            rules.identify(user, &mut headers);
+            if let Some(auth) = rules.forward_auth.as_ref().filter(|_| !rules.exempts(&parts.method, &headers)) {
+                // Boxed, to keep the future small for other requests.
+                let authorized = Box::pin(self.authorize(auth, &service, (&parts.method, &uri), &mut headers, &ours));
+                if let Some(denial) = authorized.await? {
+                    return Ok(denial);
+                }
+                service = worker.table().current(&service).ok_or(Refusal::NoRoute)?;
+            }
+        }
         let is_head = parts.method == Method::HEAD;
         let asker = rules.as_ref().map(|rules| rules.asker(address, is_head, ours.proto == "https", &headers));
         let body = match &rules {
@@ -177,7 +202,7 @@ impl ProxyRequest<'_> {
         let delivered = self.deliver(service, &mut outgoing, asker.as_ref()).await;
         self.is_unasked = outgoing.is_unasked();
         match asker {
-            Some(asker) => delivered.map(|passed| self.under_rules(passed, &asker)),
+            Some(asker) => delivered.map(|passed| self.under_rules(passed, &asker, outgoing.head.stripped_prefix())),
             None => delivered,
         }
     }
@@ -240,12 +265,15 @@ impl ProxyRequest<'_> {
     }
 
     /// Applies the service's rules to a response.
-    fn under_rules(&self, passed: ProxyResponse, asker: &ClientInfo) -> ProxyResponse {
+    fn under_rules(&self, passed: ProxyResponse, asker: &ClientInfo, stripped: Option<&str>) -> ProxyResponse {
         let Some(rules) = self.service.as_ref().and_then(|service| service.rules.as_ref()) else { return passed };
         let replica = self.exchange.replica();
         match passed {
             ProxyResponse::Response(response) => {
                 let (mut head, mut content) = response.into_parts();
+                if let Some(prefix) = stripped {
+                    asker.restore_prefix(prefix, &mut head.headers);
+                }
                 rules.apply_to_response(&mut head.headers);
                 if let Some(replica) = replica {
                     rules.keep_session(asker, replica, &mut head.headers);
