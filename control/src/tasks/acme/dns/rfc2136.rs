@@ -91,5 +91,6 @@ impl Rfc2136 {
 }
 
 fn record(name: &str, value: &str, ttl: u32) -> Result<Record, String> {
-    Ok(Record::from_rdata(absolute(name)?, ttl, RData::TXT(TXT::new(vec![value.to_owned()]))))
+    let text = TXT::try_new([value.as_bytes()].into_iter()).map_err(|error| error.to_string())?;
+    Ok(Record::from_rdata(absolute(name)?, ttl, RData::TXT(text)))
 }

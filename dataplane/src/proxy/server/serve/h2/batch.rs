@@ -18,8 +18,10 @@ const BATCH_BYTES_MIN: usize = 16 << 10;
 
 /// A client's socket and its unwritten output. `h2` reads and writes through a shared reference, so that the
 /// connection's task can still [write the batch](BatchedSocket::poll_send).
+#[derive(Debug)]
 pub struct BatchedSocket<S>(RefCell<State<S>>);
 
+#[derive(Debug)]
 struct State<S> {
     end: End<S>,
     /// Has no allocation while it is empty.
