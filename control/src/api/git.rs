@@ -211,7 +211,7 @@ impl Mirror {
     }
 
     async fn locate(&self, last: Option<&str>, pushed: Option<&str>) -> Result<Fetched, GitError> {
-        let commit = self.head().await?;
+        let commit = self.commit(REFERENCE).await?;
         let relation = self.relation(last, &commit.id).await?;
         let has_pushed = match self.relation(pushed, &commit.id).await? {
             Relation::First | Relation::Same | Relation::Follows => true,
@@ -362,9 +362,17 @@ impl Mirror {
         self.directory.with_file_name("known_hosts")
     }
 
-    async fn head(&self) -> Result<Commit, GitError> {
+    /// The IDs of the branch's latest fetched commits. Each precedes its ancestors, whatever the commit times.
+    pub async fn history(&self) -> Result<Vec<String>, GitError> {
+        let count = format!("--max-count={}", DEPTHS[DEPTHS.len() - 1]);
+        let listed = self.run(&["rev-list", "--topo-order", &count, REFERENCE, "--"]).await?;
+        Ok(String::from_utf8_lossy(&listed).lines().map(str::to_owned).collect())
+    }
+
+    /// The details of a fetched commit, given its ID or a ref.
+    pub async fn commit(&self, revision: &str) -> Result<Commit, GitError> {
         let format = "--format=%H%x00%an%x00%s%x00%ct";
-        let told = self.run(&["log", "-1", "--no-show-signature", format, REFERENCE, "--"]).await?;
+        let told = self.run(&["log", "-1", "--no-show-signature", format, revision, "--"]).await?;
         let told = String::from_utf8_lossy(&told).into_owned();
         let mut parts = told.trim_end().split('\0');
         let mut next = || parts.next().unwrap_or_default();
@@ -374,7 +382,7 @@ impl Mirror {
     }
 
     /// The relation of `head` to `last` in the part of the history that was fetched.
-    pub async fn relation(&self, last: Option<&str>, head: &str) -> Result<Relation, GitError> {
+    async fn relation(&self, last: Option<&str>, head: &str) -> Result<Relation, GitError> {
         let Some(last) = last else { return Ok(Relation::First) };
         if last == head {
             return Ok(Relation::Same);

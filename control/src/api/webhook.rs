@@ -272,7 +272,7 @@ pub async fn deliver_push(
     let state = core.read().await?;
     let webhook = addressed(&state, id)?;
     // An ignored push creates no log entry.
-    if let Err(ignored) = webhook.judge(delivery.as_deref(), &push, now(), state.version) {
+    if let Err(ignored) = state.judge_push(webhook, delivery.as_deref(), &push, now()) {
         return Ok(Err(ignored));
     }
     let commit = push.commit.clone();

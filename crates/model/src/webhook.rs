@@ -351,10 +351,8 @@ impl Progress {
 
     /// Completes the work that was pending since this time, unless newer work has arrived. Returns false if there is
     /// nothing new to report.
-    pub fn finish(&mut self, since: Option<Timestamp>, handled: Handled) -> bool {
-        if self.pending.as_ref().is_some_and(|pending| Some(pending.since) == since) {
-            self.pending = None;
-        }
+    pub fn finish(&mut self, since: Option<Timestamp>, handled: Handled, version: ClusterVersion) -> bool {
+        let finished = self.pending.take_if(|pending| Some(pending.since) == since);
         self.expire_awaited(handled.at);
         // An image does not identify its commit, and a push may pull the image of the previous one. Each new image
         // therefore completes only the oldest commit, so the newest stays open until its own image can have arrived.
@@ -367,8 +365,15 @@ impl Progress {
                 self.head = Some(commit.id.clone());
                 self.head_failed = handled.ending == PushOutcome::Failed;
             }
-            // The delivery may have more details about the commit than Git, or fewer.
-            if self.newest.as_ref().is_none_or(|newest| newest.at <= commit.at) {
+            // Git chose the commit, and no delivery has arrived since. Commit times can tie or run backwards.
+            let is_from_git = self.pending.is_none()
+                && finished.map_or(since.is_none(), |it| it.commit.is_none_or(|pushed| pushed.id != commit.id));
+            let replaces = |newest: &Commit| match version >= ClusterVersion::V2 {
+                // The delivery may have more details about the commit than Git, or fewer.
+                true => is_from_git || newest.id == commit.id,
+                false => newest.at <= commit.at,
+            };
+            if self.newest.as_ref().is_none_or(replaces) {
                 self.newest = Some(commit.clone());
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use orca_model::id::Label;
 use orca_model::spec::build::BuildRepo;
-use orca_model::webhook::Relation;
+use orca_model::webhook::Progress;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::repo::Scheme;
 use orca_wire::cause::chain;
@@ -18,6 +18,8 @@ use crate::api::{Core, failed, invalid, secret};
 #[derive(Debug)]
 pub struct Checkout {
     pub commit: Commit,
+    /// An announced commit that the branch does not have. `commit` was checked out instead.
+    pub missing: Option<Commit>,
     pub(super) tree: Arc<Tree>,
     _mirror: Scratch,
 }
@@ -25,10 +27,10 @@ pub struct Checkout {
 /// Selects a commit of the branch. The default is its head.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WantedCommit<'a> {
-    pub pushed: Option<&'a Commit>,
-    /// The newest commit that the webhook knows, judging by commit times. It replaces `pushed` if the history agrees,
-    /// because CI may report on a commit after the next one was pushed.
-    pub newest: Option<&'a Commit>,
+    /// The commit that the branch must have, and the progress of the webhook that accepted it.
+    pub pushed: Option<(&'a Commit, &'a Progress)>,
+    /// The caller will not wait any longer for the host to serve that commit.
+    pub is_last_attempt: bool,
 }
 
 impl Checkout {
@@ -51,28 +53,35 @@ impl Checkout {
         let scratch = Scratch(directory(core).join(format!("build-{:x}", rand::random::<u64>())));
         let mirror = Mirror::at(scratch.0.clone());
         let request = FetchRequest { repo: url, branch, credential: credential.as_ref(), rules: &rules };
-        let WantedCommit { pushed, newest } = wanted;
-        let newest = newest.filter(|newest| pushed.is_some_and(|pushed| pushed.id != newest.id));
-        let (pushed_id, newest_id) = (pushed.map(|it| it.id.as_str()), newest.map(|it| it.id.as_str()));
-        let fetched = Box::pin(mirror.fetch(request, newest_id, pushed_id)).await.map_err(refusal)?;
-        let mut later = None;
-        if let (Some(pushed), Some(newest), Relation::Same | Relation::Follows) = (pushed, newest, fetched.relation) {
-            let relation = Box::pin(mirror.relation(pushed_id, &newest.id)).await.map_err(refusal)?;
-            later = is_superseded(pushed, newest, fetched.has_pushed.then_some(relation)).then_some(newest);
-        }
-        let commit = later.or(pushed).cloned().unwrap_or(fetched.commit);
-        if !fetched.has_pushed && later.is_none() {
-            return Err(failed(format!("the branch {branch} of {url} does not have the commit {}", commit.short())));
+        let pushed_id = wanted.pushed.map(|(pushed, _)| pushed.id.as_str());
+        let fetched = Box::pin(mirror.fetch(request, None, pushed_id)).await.map_err(refusal)?;
+        let (mut commit, mut missing) = (fetched.commit, None);
+        if let Some((pushed, progress)) = wanted.pushed {
+            let history = Box::pin(mirror.history()).await.map_err(refusal)?;
+            commit = match choose(&history, progress, fetched.has_pushed, wanted.is_last_attempt) {
+                Some(id) if id == pushed.id => pushed.clone(),
+                Some(id) => Box::pin(mirror.commit(id)).await.map_err(refusal)?,
+                None => {
+                    let short = pushed.short();
+                    return Err(failed(format!("the branch {branch} of {url} does not have the commit {short}")));
+                }
+            };
+            missing = (!fetched.has_pushed).then(|| pushed.clone());
         }
         let tree = Arc::new(Box::pin(mirror.check_out(&commit, url)).await.map_err(refusal)?);
-        Ok(Checkout { commit, tree, _mirror: scratch })
+        Ok(Checkout { commit, missing, tree, _mirror: scratch })
     }
 }
 
-/// `relation` is that of `newest` to `pushed`, if the branch has both. Otherwise a force push has removed `pushed`, or the
-/// host does not serve it yet.
-fn is_superseded(pushed: &Commit, newest: &Commit, relation: Option<Relation>) -> bool {
-    relation.map_or(pushed.at < newest.at, |relation| relation == Relation::Follows)
+/// The latest commit of the branch that the webhook knows. Each delivery replaces the pending one, and neither their order
+/// nor commit times show which commit is later, so only this choice includes every accepted push.
+///
+/// If the branch lacks the pushed commit, the host is late or a force push has removed it. The last attempt then builds
+/// the push that its delivery may have replaced, unless that one was built already.
+fn choose<'a>(history: &'a [String], progress: &Progress, has_pushed: bool, is_last_attempt: bool) -> Option<&'a str> {
+    let latest = history.iter().find(|id| progress.commits.contains(id))?;
+    let is_due = has_pushed || (is_last_attempt && progress.head.as_ref() != Some(latest));
+    is_due.then_some(latest.as_str())
 }
 
 fn refusal(error: GitError) -> Refused {
@@ -94,15 +103,42 @@ fn refusal(error: GitError) -> Refused {
 #[cfg(test)]
 mod tests {
     use orca_model::time::Timestamp;
+    use orca_model::webhook::delivery::Push;
+    use orca_model::webhook::repo::Branch;
 
     use super::*;
 
+    /// Commit 4 is the head, and no delivery announces it.
+    fn history() -> [String; 4] {
+        ["4", "3", "2", "1"].map(|digit| digit.repeat(40))
+    }
+
+    /// The progress after workflows for these commits, which all have the same time.
+    fn reported(digits: &str) -> Progress {
+        let mut progress = Progress::default();
+        for digit in digits.chars() {
+            let commit = Commit::new(&digit.to_string().repeat(40), "", "", Timestamp(1)).unwrap();
+            let push = Push { branch: Branch::default(), repo: None, before: None, commit, with: Vec::new() };
+            progress.take(None, push, Timestamp(2));
+        }
+        progress
+    }
+
     #[test]
-    fn the_history_decides_between_two_commits_whatever_their_times() {
-        let commit = |digit: &str, at| Commit::new(&digit.repeat(40), "", "", Timestamp(at)).unwrap();
-        let (early, late) = (commit("1", 1), commit("2", 2));
-        assert!(is_superseded(&late, &early, Some(Relation::Follows)));
-        assert!(!is_superseded(&early, &late, Some(Relation::Precedes)));
-        assert!(is_superseded(&early, &late, None) && !is_superseded(&late, &early, None));
+    fn the_latest_announced_commit_is_built_in_any_order_of_deliveries() {
+        let history = history();
+        for order in ["123", "132", "213", "231", "312", "321", "232", "3121"] {
+            assert_eq!(choose(&history, &reported(order), true, false), Some(history[1].as_str()), "{order}");
+        }
+        assert_eq!(choose(&history[2..], &reported("232"), true, false), Some(history[2].as_str()), "after a reset");
+    }
+
+    #[test]
+    fn a_commit_that_is_not_on_the_branch_does_not_discard_the_push_before_it() {
+        let (history, mut progress) = (history(), reported("39"));
+        assert_eq!(choose(&history, &progress, false, false), None, "the host may be late");
+        assert_eq!(choose(&history, &progress, false, true), Some(history[1].as_str()));
+        progress.head = Some(history[1].clone());
+        assert_eq!(choose(&history, &progress, false, true), None);
     }
 }

@@ -170,45 +170,54 @@ pub fn has_build(state: &State, name: &ServiceName) -> bool {
     state.services.get(name).is_some_and(|deployed| deployed.spec().build.is_some())
 }
 
-/// Builds this commit of the service's repository, or the head of its branch, and deploys the image.
+/// Builds the latest announced commit of the service's repository, or the head of its branch, and deploys the image.
 async fn rebuild(core: &Core, id: &TokenId, hook: &Webhook, name: &ServiceName, pushed: Option<&Commit>) -> Handled {
-    let (builder, wanted) = (caller(id, hook, pushed), WantedCommit { pushed, newest: hook.progress.newest.as_ref() });
-    let (commit, result) = match Box::pin(build_commit(core, &builder, name, wanted)).await {
-        Ok((commit, built)) => {
+    // CI may have reported on an earlier commit again since the last push.
+    let pushed = pushed.map(|pushed| hook.progress.newest.as_ref().unwrap_or(pushed));
+    let builder = caller(id, hook, pushed);
+    let wanted = WantedCommit { pushed: pushed.map(|pushed| (pushed, &hook.progress)), is_last_attempt: false };
+    let (commit, missing, result) = match Box::pin(build_commit(core, &builder, name, wanted)).await {
+        Ok((commit, missing, built)) => {
             let deployer = caller(id, hook, Some(&commit));
-            (Some(commit), Box::pin(deploy_image(core, &deployer, name, &built)).await)
+            (Some(commit), missing, Box::pin(deploy_image(core, &deployer, name, &built)).await)
         }
-        Err(refused) => (pushed.cloned(), Err(refused)),
+        Err(refused) => (pushed.cloned(), None, Err(refused)),
     };
     let (ending, outcome) = match result {
         Ok(true) => (PushOutcome::Done, format!("built and deployed {name}")),
         Ok(false) => (PushOutcome::Done, format!("the source of {name} is unchanged")),
         Err(refused) => (PushOutcome::Failed, format!("{name} was not deployed: {}", one_line(&refused))),
     };
+    let (ending, outcome) = match missing {
+        Some(it) => (PushOutcome::Failed, format!("{outcome}; the branch does not have the commit {}", it.short())),
+        None => (ending, outcome),
+    };
     let prefix = commit.as_ref().map(|commit| format!("{}: ", commit.short())).unwrap_or_default();
     handled(commit.as_ref(), ending, format!("{prefix}{outcome}"))
 }
 
-/// Returns the commit, and the service's current specification with the new image.
+/// Returns the commit, the announced commit if the branch lacks it, and the service's current specification with
+/// the new image.
 async fn build_commit(
     core: &Core,
     caller: &Caller,
     name: &ServiceName,
     wanted: WantedCommit<'_>,
-) -> Result<(Commit, Service), Refused> {
+) -> Result<(Commit, Option<Commit>, Service), Refused> {
     let mut service = current_spec(&core.raft.state(), name)?;
     let build = Build::of(core, caller, &name.project, &service, false).await?;
     let mut build = build.ok_or_else(|| invalid("it no longer has a build".to_owned(), None))?;
     let mut pauses = READ_PAUSES.into_iter();
     let checkout = loop {
         // A host may not serve a commit that it has just announced yet, or may be briefly unreachable.
-        match (build.check_out(wanted).await, pauses.next()) {
+        let pause = pauses.next();
+        match (build.check_out(WantedCommit { is_last_attempt: pause.is_none(), ..wanted }).await, pause) {
             (Err(Refused { reason: Reason::Failed | Reason::NoQuorum, .. }), Some(pause)) => sleep(pause).await,
             (result, _) => break result?,
         }
     };
     service.source = spec::Source::Image(Box::pin(build.commit(&checkout)).await?.image);
-    Ok((checkout.commit.clone(), service))
+    Ok((checkout.commit.clone(), checkout.missing.clone(), service))
 }
 
 /// Changes only the image, so that a deploy during the build is not reverted. Returns whether it changed.

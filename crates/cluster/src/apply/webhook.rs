@@ -26,11 +26,12 @@ impl Change<'_> {
                 // A commit dated in the future would make all later commits appear older.
                 push.commit.at = push.commit.at.min(wall);
                 let awaits_image = version >= ClusterVersion::V2 && self.follows_tag(&id);
-                let webhook = self.webhook(&id)?;
+                let webhook = self.state.webhooks.hooks.get(&id).ok_or_else(|| Refusal::NoWebhook(id.to_string()))?;
                 // Of two concurrent pushes, the second is checked against the result of the first.
-                if webhook.judge(delivery.as_deref(), &push, wall, version).is_err() {
+                if self.state.judge_push(webhook, delivery.as_deref(), &push, wall).is_err() {
                     return Ok(None);
                 }
+                let webhook = self.webhook(&id)?;
                 if awaits_image {
                     webhook.progress.await_image(push.commit.id.clone(), wall);
                 }
@@ -110,7 +111,7 @@ impl Change<'_> {
         handled: Handled,
     ) -> Result<Option<Detail>, Refusal> {
         let handled = Handled { at: self.wall(), ..handled };
-        let text = handled.outcome.clone();
+        let (text, version) = (handled.outcome.clone(), self.state.version);
         let kind = if handled.ending == PushOutcome::Failed { EventKind::PushFailed } else { EventKind::Pushed };
         let (progress, name): (&mut Progress, String) = match id {
             // It may have been removed meanwhile.
@@ -123,7 +124,7 @@ impl Change<'_> {
                 None => return Ok(None),
             },
         };
-        if progress.finish(since, handled) {
+        if progress.finish(since, handled, version) {
             self.say(kind, None, format!("{name}: {text}"));
         }
         Ok(Some(Detail::None))

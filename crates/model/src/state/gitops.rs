@@ -1,11 +1,32 @@
-//! The repository that the cluster polls.
+//! The repository that the cluster polls, and the pushes that its webhooks accept.
 
 use crate::event::Actor;
 use crate::secret::Role;
 use crate::state::State;
-use crate::webhook::{POLLED, Polled, Webhook, WebhookTarget};
+use crate::time::Timestamp;
+use crate::webhook::delivery::Push;
+use crate::webhook::{Ignored, POLLED, Polled, Webhook, WebhookTarget};
 
 impl State {
+    /// Whether the webhook accepts this push ([`Webhook::judge`]). A build orders commits by the Git history, so it does
+    /// not ignore a commit because of its time.
+    pub fn judge_push(
+        &self,
+        webhook: &Webhook,
+        delivery: Option<&str>,
+        push: &Push,
+        now: Timestamp,
+    ) -> Result<(), Ignored> {
+        let is_built = match &webhook.target {
+            WebhookTarget::Redeploy(name) => self.services.get(name).is_some_and(|it| it.spec().build.is_some()),
+            WebhookTarget::Infra { .. } => false,
+        };
+        match webhook.judge(delivery, push, now, self.version) {
+            Err(Ignored::Older) if is_built => Ok(()),
+            verdict => verdict,
+        }
+    }
+
     /// The `[gitops]` repository, represented as a webhook that receives no deliveries.
     pub fn polled(&self) -> Option<Webhook> {
         let gitops = self.settings.gitops.as_ref()?;

@@ -222,6 +222,38 @@ fn pushes_that_arrive_in_another_order_end_with_the_newest() {
 }
 
 #[test]
+fn finishing_an_earlier_commit_does_not_make_it_the_newest() {
+    for time in [commit(3).at, Timestamp(MINUTE)] {
+        let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
+        let first = Push { commit: Commit { at: time, ..commit(2) }, ..push(1, 2) };
+        let newest = |world: &World| world.webhook().progress.newest.clone().unwrap().id;
+        assert!(world.take(MINUTE, "push 2", first.clone()));
+        assert!(world.take(2 * MINUTE, "push 3", push(2, 3)));
+        let commit = Some(first.commit.clone());
+        let handled = Handled { at: Timestamp(0), commit, ending: PushOutcome::Failed, outcome: String::new() };
+        let (id, since) = (Some(world.id.clone()), Some(Timestamp(MINUTE)));
+        world.apply(3 * MINUTE, WebhookUpdate::Finish { id, since, handled });
+        assert_eq!(newest(&world), hex(3));
+        assert!(world.take(4 * MINUTE, "workflow 2", Push { before: None, with: Vec::new(), ..first }));
+        assert_eq!(newest(&world), hex(3));
+        world.finish(5 * MINUTE, PushOutcome::Done);
+        assert_eq!(newest(&world), hex(3));
+    }
+}
+
+#[test]
+fn a_service_with_a_build_accepts_a_new_commit_with_an_older_time() {
+    let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
+    assert!(world.take(MINUTE, "a", push(4, 5)));
+    let workflow = Push { before: None, with: Vec::new(), ..push(1, 2) };
+    assert!(!world.take(2 * MINUTE, "b", workflow.clone()));
+    let deployed = world.state.services.get_mut(&"shop/api".parse().unwrap()).unwrap();
+    deployed.revisions.values_mut().for_each(|record| record.spec.build = Some(Box::default()));
+    assert!(world.take(3 * MINUTE, "c", workflow));
+    assert!(world.webhook().progress.commits.contains(&hex(5)), "the build chooses between the two");
+}
+
+#[test]
 fn a_push_to_another_branch_or_repository_does_nothing() {
     let mut world = World::new();
     assert!(!world.take(MINUTE, "a", Push { branch: "other".parse().unwrap(), ..push(1, 2) }));
