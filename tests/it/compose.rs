@@ -192,7 +192,7 @@ fn a_compose_project_starts_with_its_data_its_files_and_its_host_access() {
     let old_directory =
         docker(&["volume", "inspect", "--format", "{{.Mountpoint}}", &docker(&["volume", "create", &old])]);
     fs::write(Path::new(&old_directory).join("rows"), "old rows").unwrap();
-    let photo = write("uploads/photo", "a photo");
+    let photo = write("uploads/photo", "an outdated photo");
     fs::set_permissions(&photo, fs::Permissions::from_mode(0o604)).unwrap();
     std::os::unix::fs::chown(&photo, Some(1234), Some(5678)).unwrap();
     symlink("photo", photo.with_file_name("link")).unwrap();
@@ -201,13 +201,13 @@ fn a_compose_project_starts_with_its_data_its_files_and_its_host_access() {
     let created = host.path().join("new/directory");
     let text = format!(
         "name: {}
-volumes: {{db: {{name: {old}}}}}
+volumes: {{wal: {{name: {old}}}}}
 services:
   api:
     image: orca-test/app:1
     expose: [8080]
     labels: ['traefik.http.routers.api.rule=Host(`api.test`)', traefik.http.services.api.loadbalancer.server.port=8080]
-    volumes: ['db:/db', './uploads:/uploads', './conf:/conf:ro', '{}:/host']
+    volumes: ['wal:/db', './uploads:/uploads', './conf:/conf:ro', '{}:/host']
     sysctls: [net.core.somaxconn=321]
     devices: ['/dev/null:/dev/other']
   setup:
@@ -232,7 +232,9 @@ services:
         &format!("{old}:/db"),
         "orca-test/app:1",
     ]);
-    node.orca(&deploy).exited(1).says(&["still uses", "docker compose stop"]);
+    node.orca(&deploy).exited(1).says(&["copied", "still uses", "docker compose stop"]);
+    // The first volume was copied before the second one failed. The next deploy copies both.
+    write("uploads/photo", "a photo");
     docker(&["rm", "--force", &old]);
     node.orca(&deploy).succeeded();
     for (path, content) in [

@@ -62,6 +62,7 @@ impl Apply for State {
         match result {
             Ok(Some(detail)) => {
                 self.allocate_overlay();
+                volume::protect_mounted_seeds(self);
                 self.generation.0 += 1;
                 Applied::Done { generation: self.generation, detail }
             }

@@ -21,6 +21,9 @@ use crate::time::Timestamp;
 /// How long the image volume of a replaced replica is kept.
 pub const REPLACED_KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
+/// The generation of a volume that was filled with existing data, until a service mounts it. Another seed may replace it.
+pub const UNUSED_SEED: u32 = 0;
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {
     /// Never reused: a volume that is deleted and created again under the same name has another one.
@@ -28,7 +31,7 @@ pub struct VolumeRecord {
     pub kind: VolumeKind,
     pub node: NodeId,
     pub location: Location,
-    /// Starts at 1, and increases when another copy becomes the current one.
+    /// Starts at 1, and increases when another copy becomes the current one. See also [`UNUSED_SEED`].
     pub generation: u32,
     pub status: VolumeStatus,
     pub created: Timestamp,
@@ -105,6 +108,11 @@ pub enum RetainedReason {
 }
 
 impl VolumeRecord {
+    /// Whether the volume has only the data that it was filled with, so that replacing it loses nothing.
+    pub fn is_unused_seed(&self) -> bool {
+        self.generation == UNUSED_SEED && self.status == VolumeStatus::Ready
+    }
+
     /// The current copy as its node's desired state lists it.
     pub fn copy_desired_state(&self) -> DesiredCopy {
         let delete = self.status == VolumeStatus::Deleting;

@@ -1,7 +1,8 @@
 //! Creates a volume with initial content, from the client or from another Docker volume on a node.
 //!
 //! The content is written to a Docker volume with a unique name, and one log entry then makes it the volume's first copy,
-//! unless the volume exists by then. No container can therefore see a partial copy, and no data is replaced.
+//! unless the volume exists by then. Only an earlier seed that no service has mounted is replaced. No container can
+//! therefore see a partial copy, and no written data is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -79,7 +80,7 @@ async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Strea
     }
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
-    if state.current_volume(volume).is_some() {
+    if state.current_volume(volume).is_some_and(|record| !record.is_unused_seed()) {
         return Err(conflict(format!("volume {volume} already exists"), "deploy again to use its current data"));
     }
     let from = source.as_ref().map(|source| node::named(&state, &source.node)).transpose()?;

@@ -15,10 +15,22 @@ use orca_model::command::volume::{NewCopy, VolumeRefusal, VolumeUpdate};
 use orca_model::command::{Detail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::NodeId;
+use orca_model::state::State;
 use orca_model::time::Timestamp;
-use orca_model::volume::{Location, RetainedCopy, RetainedReason, VolumeKind, VolumeStatus};
+use orca_model::volume::{Location, RetainedCopy, RetainedReason, UNUSED_SEED, VolumeKind, VolumeStatus};
 
 use super::Change;
+
+/// Gives each seeded volume that a service mounts its first generation, so that no seed replaces it. This runs after every
+/// change, and therefore before any container can write to the volume.
+pub(super) fn protect_mounted_seeds(state: &mut State) {
+    let seeds = state.volumes.iter().filter(|(_, record)| record.generation == UNUSED_SEED).map(|(name, _)| name);
+    let mounted: Vec<VolumeName> = seeds.filter(|name| !state.services_mounting(name).is_empty()).cloned().collect();
+    for name in mounted {
+        let record = state.volumes.get_mut(&name).expect("it was listed above");
+        record.generation = record.retained.iter().map(|copy| copy.generation).max().unwrap_or(0) + 1;
+    }
+}
 
 impl Change<'_> {
     pub(super) fn update_volumes(&mut self, update: VolumeUpdate) -> Result<Option<Detail>, Refusal> {
@@ -57,10 +69,27 @@ impl Change<'_> {
         }
         let since = self.wall();
         if is_complete {
-            if self.state.current_volume(volume).is_some() {
+            if self.state.current_volume(volume).is_some_and(|record| !record.is_unused_seed()) {
                 return Err(VolumeRefusal::Changed(volume.clone()).into());
             }
+            if self.state.active_move().is_some_and(|active| active.destinations.contains_key(volume)) {
+                return Err(VolumeRefusal::MoveInProgress.into());
+            }
+            // An earlier deploy failed after this copy, and the source may have changed since.
+            if let Some(record) = self.state.volumes.get_mut(volume).filter(|record| record.is_unused_seed()) {
+                record.status = VolumeStatus::Absent;
+                record.retained.push(RetainedCopy {
+                    node: record.node,
+                    location: record.location.clone(),
+                    generation: UNUSED_SEED,
+                    reason: RetainedReason::Incomplete,
+                    since,
+                    expires: None,
+                    deleting: true,
+                });
+            }
             self.state.put_volume(volume, (node, location), VolumeKind::Named, VolumeStatus::Ready, since);
+            self.state.volumes.get_mut(volume).expect("it was just created").generation = UNUSED_SEED;
             self.state.update_homes();
             let text = format!("volume {volume} was created on {} from existing data", self.state.node_name(node));
             self.say(EventKind::VolumeAdopted, None, text);

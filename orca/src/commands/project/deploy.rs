@@ -232,6 +232,7 @@ pub async fn deploy(
     let asked = DeployTarget::of(&written, options)?;
     let (index, outcome) = asked.plan(session).await.map_err(|failure| written.place(failure))?;
     let is_there = !builds.is_needed()
+        && options.seeds.is_empty()
         && !outcome.changes_anything()
         && outcome.services.values().all(|what| rollout::awaited(what).is_none());
     if output.json {

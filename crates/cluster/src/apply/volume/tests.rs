@@ -199,7 +199,7 @@ volume = [{ host = "/srv/shared", path = "/shared" }, { host = "/srv/own", path 
 }
 
 #[test]
-fn only_a_complete_seed_creates_a_volume_and_none_replaces_it() {
+fn only_a_complete_seed_creates_a_volume_and_none_replaces_one_that_was_mounted() {
     let mut state = State { version: ClusterVersion::V2, ..State::default() };
     apply(&mut state, Command::Admit(NewNode::server("a", "", SealingPublicKey(Opaque(vec![]))))).unwrap();
     let docker = |name: &str| Location::Docker(name.to_owned());
@@ -209,12 +209,19 @@ fn only_a_complete_seed_creates_a_volume_and_none_replaces_it() {
     };
     seed(&mut state, "partial", false).unwrap();
     assert!(state.current_volume(&data()).is_none());
+    seed(&mut state, "outdated", true).unwrap();
+    seed(&mut state, "failed", false).unwrap();
+    assert_eq!(state.volumes[&data()].location, docker("outdated"));
     seed(&mut state, "whole", true).unwrap();
     // A server that has not learned the result of its first entry.
     seed(&mut state, "whole", false).unwrap();
+    assert!(state.volumes[&data()].is_unused_seed());
+    deploy(&mut state, "shop", FILE);
     seed(&mut state, "late", true).unwrap_err();
+    assert!(state.services.remove(&db()) && state.services.remove(&"shop/report".parse().unwrap()));
+    seed(&mut state, "after the removal of its services", true).unwrap_err();
     let record = &state.volumes[&data()];
     assert_eq!((&record.location, record.status), (&docker("whole"), VolumeStatus::Ready));
     let retained: Vec<_> = record.retained.iter().map(|copy| (copy.location.clone(), copy.deleting)).collect();
-    assert_eq!(retained, [(docker("partial"), true)]);
+    assert_eq!(retained, ["partial", "failed", "outdated"].map(|name| (docker(name), true)));
 }

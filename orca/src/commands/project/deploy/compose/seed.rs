@@ -10,7 +10,7 @@ use orca_compose::SeedSource;
 use orca_model::backup::VolumeName;
 use orca_model::id::Label;
 use orca_model::spec::Service;
-use orca_model::volume::VolumeStatus;
+use orca_model::volume::{UNUSED_SEED, VolumeStatus};
 use orca_wire::Stream;
 use orca_wire::message::client::{Deploy, Request, Response};
 use orca_wire::message::seed::SeedMessage;
@@ -27,7 +27,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
 const STOP: &str = "stop the containers that use the data (`docker compose stop`), then deploy again";
 const PRIVILEGES: &str = "if only root can read the files, run the deploy with `sudo -E`";
-const SKIP: &str = "to start with empty volumes instead, pass --no-seed";
+const SKIP: &str = "to start the volumes that were not copied empty, pass --no-seed";
 
 /// A volume that the deploy creates with content.
 #[derive(Debug, Clone)]
@@ -39,9 +39,50 @@ pub struct PlannedSeed {
 
 #[derive(Debug, Clone)]
 enum Origin {
-    Directory { path: PathBuf, is_data: bool },
-    LocalVolume { name: String, subpath: String },
+    Directory {
+        path: PathBuf,
+        is_data: bool,
+    },
+    LocalVolume {
+        name: String,
+        subpath: String,
+    },
     Node(NodeVolume),
+    /// The search for this Docker volume is incomplete, so it may have data. The deploy fails.
+    Unknown {
+        name: String,
+        reason: String,
+    },
+}
+
+/// The result of the search for Compose's Docker volumes.
+#[derive(Debug, Default)]
+struct Search {
+    /// The nodes that have each volume.
+    on_nodes: BTreeMap<String, Vec<String>>,
+    node_errors: BTreeSet<String>,
+    local: BTreeSet<String>,
+    local_error: Option<String>,
+}
+
+impl Search {
+    /// The source of a Docker volume's data, or `None` if it is certain that there is none.
+    fn origin(&self, name: String, subpath: String) -> Result<Option<Origin>, Failure> {
+        // A server's volume takes precedence over one on a workstation.
+        Ok(match self.on_nodes.get(&name).map(Vec::as_slice).unwrap_or_default() {
+            [] if !self.node_errors.is_empty() => {
+                let errors: Vec<&str> = self.node_errors.iter().map(String::as_str).collect();
+                Some(Origin::Unknown { name, reason: errors.join("; ") })
+            }
+            [] if self.local.contains(&name) => Some(Origin::LocalVolume { name, subpath }),
+            [] => self.local_error.clone().map(|reason| Origin::Unknown { name, reason }),
+            [node] => Some(Origin::Node(NodeVolume { node: node.clone(), name, subpath })),
+            nodes => {
+                let message = format!("the Docker volume {name} exists on several nodes: {}", nodes.join(", "));
+                return Err(Failure::input(message).fix("keep it on only the node with the right data").fix(SKIP));
+            }
+        })
+    }
 }
 
 impl PlannedSeed {
@@ -61,6 +102,7 @@ impl fmt::Display for PlannedSeed {
             Origin::Directory { path, .. } => write!(f, "{}", path.display()),
             Origin::LocalVolume { name, .. } => write!(f, "the Docker volume {name} of this machine"),
             Origin::Node(NodeVolume { node, name, .. }) => write!(f, "the Docker volume {name} on {node}"),
+            Origin::Unknown { name, .. } => write!(f, "the Docker volume {name}"),
         }?;
         write!(f, " to volume {}", self.volume)
     }
@@ -89,7 +131,10 @@ pub async fn plan(
         Ok(other) => return Err(unexpected(&other)),
         Err(failure) => return Err(failure.fix(SKIP)),
     };
-    for existing in listed.iter().filter(|it| it.status != VolumeStatus::Absent) {
+    // A deploy that failed left these. They are copied again, because their sources may have changed since.
+    let unused = listed.iter().filter(|it| it.generation == UNUSED_SEED && it.status == VolumeStatus::Ready);
+    let unused: BTreeSet<&VolumeName> = unused.map(|it| &it.name).collect();
+    for existing in listed.iter().filter(|it| it.status != VolumeStatus::Absent && !unused.contains(&it.name)) {
         let (volume, Some(source)) = (&existing.name, wanted.remove(&existing.name)) else { continue };
         if existing.status == VolumeStatus::Deleting {
             let message = format!("volume {volume} is being deleted");
@@ -119,62 +164,54 @@ pub async fn plan(
         SeedSource::Directory { .. } => None,
     });
     let docker_names: BTreeSet<String> = docker_names.collect();
-    let (on_nodes, local) = search(session, output, &docker_names).await?;
+    let found = search(session, &docker_names).await?;
     let mut seeds = Vec::new();
     for (volume, source) in wanted {
         let origin = match source.clone() {
             SeedSource::Directory { path, is_data } => Origin::Directory { path: path.into(), is_data },
-            // A server's volume takes precedence over one on a workstation.
-            SeedSource::Docker { name, subpath } => match on_nodes.get(&name).map(Vec::as_slice).unwrap_or_default() {
-                [] if local.contains(&name) => Origin::LocalVolume { name, subpath },
-                [] => {
-                    let text = format!("Volume {volume} starts empty: no Docker volume {name} was found.");
+            SeedSource::Docker { name, subpath } => {
+                let Some(origin) = found.origin(name.clone(), subpath)? else {
+                    let result = if unused.contains(&volume) { "keeps its earlier copy" } else { "starts empty" };
+                    let text = format!("Volume {volume} {result}: no Docker volume {name} was found.");
                     output.notice(&Text::of(TextStyle::Dim, text));
                     continue;
-                }
-                [node] => Origin::Node(NodeVolume { node: node.clone(), name, subpath }),
-                nodes => {
-                    let message = format!("the Docker volume {name} exists on several nodes: {}", nodes.join(", "));
-                    return Err(Failure::input(message).fix("keep it on only the node with the right data").fix(SKIP));
-                }
-            },
+                };
+                origin
+            }
         };
         let seed = PlannedSeed { services: colocated(all, &volume.volume), volume, origin };
-        output.notice(&Text::plain(format!("The deploy copies {seed}.")));
+        if let Origin::Unknown { reason, .. } = &seed.origin {
+            output.warn(&format!("cannot copy {seed}, so a deploy without --no-seed fails: {reason}"));
+        } else {
+            output.notice(&Text::plain(format!("The deploy copies {seed}.")));
+        }
         seeds.push(seed);
     }
     Ok(seeds)
 }
 
-/// The nodes that have each of these Docker volumes, and the volumes that this machine has.
-async fn search(
-    session: &Session,
-    output: &Output,
-    names: &BTreeSet<String>,
-) -> Result<(BTreeMap<String, Vec<String>>, BTreeSet<String>), Failure> {
-    let (mut on_nodes, mut local) = (BTreeMap::<String, Vec<String>>::new(), BTreeSet::new());
+/// Looks for these Docker volumes on every node and on this machine.
+async fn search(session: &Session, names: &BTreeSet<String>) -> Result<Search, Failure> {
+    let mut search = Search::default();
     if names.is_empty() {
-        return Ok((on_nodes, local));
+        return Ok(search);
     }
-    let mut errors = BTreeSet::new();
     let mut results = session.follow(&Request::Volume(VolumeRequest::Find { names: names.clone() })).await?;
     while let Some(found) = results.next::<FoundVolumes>().await.map_err(|error| error.into_failure(session))? {
         match found.names {
-            Ok(names) => names.into_iter().for_each(|name| on_nodes.entry(name).or_default().push(found.node.clone())),
-            Err(reason) => drop(errors.insert(reason)),
+            Ok(names) => {
+                names.into_iter().for_each(|name| search.on_nodes.entry(name).or_default().push(found.node.clone()));
+            }
+            Err(reason) => _ = search.node_errors.insert(reason),
         }
     }
     if socket_from_environment().exists() {
         match engine().existing_volumes(names).await {
-            Ok(found) => local = found,
-            Err(error) => drop(errors.insert(format!("this machine: {error}"))),
+            Ok(found) => search.local = found,
+            Err(error) => search.local_error = Some(format!("this machine: {error}")),
         }
     }
-    if !errors.is_empty() {
-        let errors = Vec::from_iter(errors).join("; ");
-        output.warn(&format!("new volumes may start empty, because the search for Compose's is incomplete: {errors}"));
-    }
-    Ok((on_nodes, local))
+    Ok(search)
 }
 
 /// The services that mount a volume, and those that must run on their node because of other volumes.
@@ -218,6 +255,7 @@ pub async fn run(session: &Session, output: &Output, seeds: &[PlannedSeed]) -> R
         let directory = local_directory(seed).await?;
         let source = match &seed.origin {
             Origin::Node(source) => Some(source.clone()),
+            Origin::Unknown { .. } => continue,
             Origin::Directory { .. } | Origin::LocalVolume { .. } if directory.is_none() => continue,
             Origin::Directory { .. } | Origin::LocalVolume { .. } => None,
         };
@@ -247,13 +285,25 @@ pub async fn run(session: &Session, output: &Output, seeds: &[PlannedSeed]) -> R
             }
         }
     }
+    // This comes last, so that a deploy with --no-seed then has the data that could be copied.
+    check_complete(seeds)
+}
+
+/// A volume that starts empty is never filled later, so an incomplete search must stop the deploy.
+fn check_complete(seeds: &[PlannedSeed]) -> Result<(), Failure> {
+    for seed in seeds {
+        if let Origin::Unknown { reason, .. } = &seed.origin {
+            let failure = seed.failure(format!("the search for it is incomplete: {reason}"));
+            return Err(failure.fix("deploy again as an admin, when Docker responds on every machine").fix(SKIP));
+        }
+    }
     Ok(())
 }
 
 /// The directory that this machine sends, if there is one. Fails while a container uses it.
 async fn local_directory(seed: &PlannedSeed) -> Result<Option<PathBuf>, Failure> {
     match &seed.origin {
-        Origin::Node(_) => Ok(None),
+        Origin::Node(_) | Origin::Unknown { .. } => Ok(None),
         Origin::LocalVolume { name, subpath } => {
             let refused = |error: DockerError| seed.failure(error.to_string()).fix(STOP).fix(PRIVILEGES).fix(SKIP);
             engine().seed_directory(name, subpath).await.map_err(refused)
@@ -302,6 +352,26 @@ mod tests {
     use orca_config::toml::{SourceFile, project};
 
     use super::*;
+
+    #[test]
+    fn a_volume_starts_empty_only_after_a_complete_search() {
+        let origin = |search: &Search| search.origin("db".to_owned(), String::new()).unwrap();
+        let failure = |search: &Search| {
+            let (volume, origin) = ("shop/db".parse().unwrap(), origin(search).unwrap());
+            check_complete(&[PlannedSeed { volume, services: Vec::new(), origin }]).unwrap_err().why.concat()
+        };
+        let mut search = Search::default();
+        assert!(origin(&search).is_none());
+        search.local_error = Some("permission denied".to_owned());
+        assert!(failure(&search).contains("permission denied"));
+        search.local_error = None;
+        search.local.insert("db".to_owned());
+        assert!(matches!(origin(&search), Some(Origin::LocalVolume { .. })));
+        search.node_errors.insert("n2 has not responded".to_owned());
+        assert!(failure(&search).contains("n2 has not responded"), "its volume would take precedence");
+        search.on_nodes.insert("db".to_owned(), vec!["n1".to_owned()]);
+        assert!(matches!(origin(&search), Some(Origin::Node(_))));
+    }
 
     #[test]
     fn services_are_tied_through_all_their_volumes() {
