@@ -613,7 +613,10 @@ impl State {
         let uses = |service: &ServiceName, deployed: &Deployed| {
             let means = self.secret(&service.project, name.name()).is_some_and(|(meant, _)| meant == *name);
             let mut records = deployed.records_at_stake();
-            means && deployed.removal.is_none() && records.any(|record| record.spec.secrets().contains(name.name()))
+            let refers = |record: &RevisionRecord| {
+                record.spec.secrets().contains(name.name()) || record.spec.build_secrets().contains(name.name())
+            };
+            means && deployed.removal.is_none() && records.any(refers)
         };
         let using = self.services.iter().filter(|(service, deployed)| uses(service, deployed));
         using.map(|(service, _)| service.clone()).collect()

@@ -145,6 +145,8 @@ mod tests {
     use orca_model::command::{Applied, Command, Entry};
     use orca_model::event::Actor;
     use orca_model::secret::{Ciphertext, Opaque, Scope};
+    use orca_model::spec::build::{BuildRepo, BuildSpec};
+    use orca_model::spec::repo::Branch;
     use orca_model::state::State;
     use orca_model::time::Timestamp;
 
@@ -209,6 +211,15 @@ mod tests {
         // The entry as an earlier version wrote it.
         assert!(matches!(apply(&mut state.clone(), remove(false)), Applied::Done { .. }));
         settle(&mut state);
+        let url = "shop/web".parse().unwrap();
+        let repo = Some(BuildRepo { url, branch: Branch::default(), credential: Some("KEY".to_owned()) });
+        let secrets = [("npmrc".to_owned(), "KEY".to_owned())].into();
+        for build in [BuildSpec { secrets, ..BuildSpec::default() }, BuildSpec { repo, ..BuildSpec::default() }] {
+            let mut built = state.clone();
+            let deployed = built.services.get_mut(&web()).unwrap();
+            deployed.revisions.get_mut(&deployed.target).unwrap().spec.build = Some(Box::new(build));
+            assert_eq!(apply(&mut built, remove(true)), in_use, "the next build needs it");
+        }
         assert!(matches!(apply(&mut state, remove(true)), Applied::Done { .. }));
     }
 }
