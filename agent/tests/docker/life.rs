@@ -24,6 +24,13 @@ fn container(desired: &mut orca_model::desired::DesiredReplica) -> &mut orca_mod
     }
 }
 
+/// A replica that mounts the named volume `data`.
+fn with_data_volume(bed: &Bed) -> orca_model::desired::DesiredReplica {
+    let source = VolumeSource::Named(Label::new("data").unwrap());
+    let volume = Volume { source, path: "/data".to_owned(), subpath: None, backup: None, read_only: false };
+    bed.desired_with(|desired, _| container(desired).volumes.push(volume))
+}
+
 #[tokio::test]
 async fn a_replica_is_created_started_stopped_and_removed_and_each_twice_is_once() {
     requires_docker!();
@@ -326,16 +333,7 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
     requires_docker!();
     let bed = Bed::new("pause");
     let volume = Label::new("data").unwrap();
-    let desired = bed.desired_with(|desired, _| {
-        let source = VolumeSource::Named(volume.clone());
-        container(desired).volumes.push(Volume {
-            source,
-            path: "/data".to_owned(),
-            subpath: None,
-            backup: None,
-            read_only: false,
-        });
-    });
+    let desired = with_data_volume(&bed);
     bed.up(R1, &desired).await;
     let volume = orca_model::backup::VolumeName { project: bed.project.clone(), volume };
     let probe = ["/orca-test-app", "exit", "0"].map(str::to_owned);
@@ -370,16 +368,7 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
 async fn named_volumes_outlive_the_container_and_go_only_when_erased() {
     requires_docker!();
     let bed = Bed::new("volumes");
-    let desired = bed.desired_with(|desired, _| {
-        let source = VolumeSource::Named(Label::new("data").unwrap());
-        container(desired).volumes.push(Volume {
-            source,
-            path: "/data".to_owned(),
-            subpath: None,
-            backup: None,
-            read_only: false,
-        });
-    });
+    let desired = with_data_volume(&bed);
     let volume = format!("orca-{}.data", bed.project);
     let exists = || run("docker", &["volume", "inspect", &volume]).is_ok();
     bed.up(R1, &desired).await;

@@ -18,7 +18,7 @@ use crate::docker::{Docker, error, words};
 /// A tar archive without files.
 static EMPTY_ARCHIVE: [u8; 1024] = [0; 1024];
 
-/// What happens to an image that has tags of this cluster and is no longer needed.
+/// The cleanup action for an unused image that has tags of this cluster.
 #[derive(Debug, PartialEq, Eq)]
 enum Removal {
     /// The markers are removed after the names, so that an interrupted removal is found again.
