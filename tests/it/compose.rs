@@ -232,7 +232,7 @@ services:
         &format!("{old}:/db"),
         "orca-test/app:1",
     ]);
-    node.orca(&deploy).exited(1).says(&["copied", "still uses", "docker compose stop"]);
+    node.orca(&deploy).exited(1).says(&["Copying", "still uses", "docker compose stop"]);
     // The first volume was copied before the second one failed. The next deploy copies both.
     write("uploads/photo", "a photo");
     docker(&["rm", "--force", &old]);
