@@ -7,20 +7,18 @@ pub mod propagation;
 mod rfc2136;
 mod transport;
 
-use std::sync::Arc;
-
 use orca_model::spec::acme::{DnsProvider, DnsZone};
 use orca_model::spec::template::Template;
 use orca_outbound::Client;
-use tokio::runtime::Handle;
 use tracing::warn;
 use zeroize::Zeroizing;
 
 use self::cloudflare::Cloudflare;
 use self::rfc2136::Rfc2136;
 
-/// The lowest TTL that Cloudflare accepts on every plan.
-const TTL: u32 = 120;
+/// The TTL for dynamic updates. It is short because a domain and its wildcard are validated in sequence under one record
+/// name, and the CA must not use a cached value.
+const TTL: u32 = 1;
 
 /// A provider with its credentials.
 pub enum Provider {
@@ -49,7 +47,7 @@ impl Provider {
 
     async fn add(&self, name: &str, value: &str) -> Result<(), String> {
         match self {
-            Provider::Cloudflare(api) => Box::pin(api.add(name, value, TTL)).await,
+            Provider::Cloudflare(api) => Box::pin(api.add(name, value)).await,
             Provider::Rfc2136(server) => Box::pin(server.add(name, value, TTL)).await,
             Provider::Exec(program) => Box::pin(exec::run(program, "present", name, value)).await,
         }
@@ -67,10 +65,10 @@ impl Provider {
     }
 }
 
-/// The record of one challenge. If its order is cancelled, it is removed in the background.
+/// The record of one challenge. It stays in the zone if its order is cancelled: the CA usually gives the next leader
+/// the same pending challenge, and a late removal would delete the record that the new order depends on.
 pub struct TxtRecord {
-    /// `None` once the record is removed.
-    provider: Option<Arc<Provider>>,
+    provider: Provider,
     /// Without a final dot.
     pub name: String,
     pub value: String,
@@ -79,33 +77,20 @@ pub struct TxtRecord {
 impl TxtRecord {
     pub async fn add(provider: Provider, host: &str, value: String) -> Result<TxtRecord, String> {
         let name = format!("_acme-challenge.{}", host.trim_start_matches("*."));
-        let provider = Arc::new(provider);
-        // A request that fails or times out may still have created the record.
-        let record = TxtRecord { provider: Some(Arc::clone(&provider)), name, value };
-        let added = provider.add(&record.name, &record.value).await;
+        let record = TxtRecord { provider, name, value };
+        let added = record.provider.add(&record.name, &record.value).await;
         match added {
             Ok(()) => Ok(record),
             Err(error) => {
                 let message = format!("cannot create the TXT record {}: {error}", record.name);
+                // A request that fails or times out may still have created the record.
                 record.remove().await;
                 Err(message)
             }
         }
     }
 
-    pub async fn remove(mut self) {
-        if let Some(provider) = self.provider.clone() {
-            provider.remove(&self.name, &self.value).await;
-        }
-        self.provider = None;
-    }
-}
-
-impl Drop for TxtRecord {
-    fn drop(&mut self) {
-        if let (Some(provider), Ok(runtime)) = (self.provider.take(), Handle::try_current()) {
-            let (name, value) = (self.name.clone(), self.value.clone());
-            runtime.spawn(async move { provider.remove(&name, &value).await });
-        }
+    pub async fn remove(self) {
+        self.provider.remove(&self.name, &self.value).await;
     }
 }

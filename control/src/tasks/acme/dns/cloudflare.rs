@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
-use hyper::{Method, Request};
+use hyper::{Method, Request, StatusCode};
 use orca_outbound::{Client, Limits};
 use orca_wire::cause::chain;
 use serde_json::{Value, json};
@@ -12,6 +12,10 @@ use zeroize::Zeroizing;
 
 const API: &str = "https://api.cloudflare.com/client/v4";
 const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 1 << 20 };
+/// The lowest TTL that every plan accepts.
+const TTL: u32 = 60;
+/// The error codes for a record that already exists with the same content.
+const DUPLICATE: [u64; 2] = [81_057, 81_058];
 
 pub struct Cloudflare {
     client: Client,
@@ -20,19 +24,32 @@ pub struct Cloudflare {
     token: Zeroizing<String>,
 }
 
+struct ApiError {
+    /// Cloudflare's error code, if it responded with one.
+    code: Option<u64>,
+    message: String,
+}
+
+impl From<ApiError> for String {
+    fn from(error: ApiError) -> String {
+        error.message
+    }
+}
+
 impl Cloudflare {
     pub fn new(client: Client, zone: &str, token: Zeroizing<String>) -> Cloudflare {
         Cloudflare { client, api: API.to_owned(), zone: zone.to_owned(), token }
     }
 
-    pub async fn add(&self, name: &str, value: &str, ttl: u32) -> Result<(), String> {
+    pub async fn add(&self, name: &str, value: &str) -> Result<(), String> {
         let records = self.records_path().await?;
-        // An interrupted order may have left the same record, and a duplicate is refused.
-        if self.find(&records, name, value).await?.is_empty() {
-            let record = json!({ "type": "TXT", "name": name, "content": format!("\"{value}\""), "ttl": ttl });
-            self.call(Method::POST, &records, Bytes::from(record.to_string())).await?;
+        let record = json!({ "type": "TXT", "name": name, "content": format!("\"{value}\""), "ttl": TTL });
+        match self.call(Method::POST, &records, Bytes::from(record.to_string())).await {
+            Ok(_) => Ok(()),
+            // An interrupted order may have left the same record.
+            Err(error) if error.code.is_some_and(|code| DUPLICATE.contains(&code)) => Ok(()),
+            Err(error) => Err(error.message),
         }
-        Ok(())
     }
 
     pub async fn remove(&self, name: &str, value: &str) -> Result<(), String> {
@@ -45,15 +62,21 @@ impl Cloudflare {
 
     async fn records_path(&self) -> Result<String, String> {
         let zones = self.call(Method::GET, &format!("/zones?name={}", self.zone), Bytes::new()).await?;
-        match zones[0]["id"].as_str() {
+        // Another account may have a pending or moved zone of the same name, which serves no queries.
+        let active = zones.as_array().into_iter().flatten().find(|zone| zone["status"] == "active");
+        match active.unwrap_or(&zones[0])["id"].as_str() {
             Some(id) => Ok(format!("/zones/{id}/dns_records")),
-            None => Err(format!("Cloudflare has no zone {} that the token can read", self.zone)),
+            None => Err(format!(
+                "Cloudflare has no zone {} that the token can read; `zone` must be the name in its dashboard",
+                self.zone
+            )),
         }
     }
 
-    /// The IDs of the TXT records with this name and value.
+    /// The IDs of the TXT records with this name and value. The filter on the value keeps the result to one page.
     async fn find(&self, records: &str, name: &str, value: &str) -> Result<Vec<String>, String> {
-        let found = self.call(Method::GET, &format!("{records}?type=TXT&name={name}"), Bytes::new()).await?;
+        let path = format!("{records}?type=TXT&name.exact={name}&content.contains={value}");
+        let found = self.call(Method::GET, &path, Bytes::new()).await?;
         let has_value =
             |record: &&Value| record["content"].as_str().is_some_and(|text| text.trim_matches('"') == value);
         let matching = found.as_array().into_iter().flatten().filter(has_value);
@@ -61,22 +84,34 @@ impl Cloudflare {
     }
 
     /// Returns the `result` of a successful request.
-    async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Value, String> {
+    async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Value, ApiError> {
+        let failed = |message: String| ApiError { code: None, message };
         let request = Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.api))
             .header(AUTHORIZATION, format!("Bearer {}", self.token.as_str()))
             .header(CONTENT_TYPE, "application/json")
             .body(body)
-            .map_err(|_| "the Cloudflare token contains invalid characters".to_owned())?;
-        let response = self.client.send(request, LIMITS).await.map_err(|error| chain(&error))?;
+            .map_err(|_| failed("the Cloudflare token contains invalid characters".to_owned()))?;
+        let response = self.client.send(request, LIMITS).await.map_err(|error| failed(chain(&error)))?;
         let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         if response.status().is_success() && body["success"].as_bool() != Some(false) {
             return Ok(body["result"].clone());
         }
-        let reason = body["errors"][0]["message"].as_str().unwrap_or("no reason was given");
-        Err(format!("Cloudflare responded with {}: {reason}", response.status()))
+        Err(refusal(response.status(), &body["errors"][0]))
     }
+}
+
+fn refusal(status: StatusCode, error: &Value) -> ApiError {
+    let reason = error["message"].as_str().unwrap_or("no reason was given");
+    let cause = error["error_chain"][0]["message"].as_str().map(|cause| format!(": {cause}")).unwrap_or_default();
+    let hint = match status.as_u16() {
+        401 | 403 => "; use an API token with the permissions Zone Read and DNS Edit",
+        429 => "; its API limit was reached, which blocks the account for up to 5 minutes",
+        _ => "",
+    };
+    let message = format!("Cloudflare responded with {status}: {reason}{cause}{hint}");
+    ApiError { code: error["code"].as_u64(), message }
 }
 
 #[cfg(test)]
@@ -84,18 +119,35 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use axum::Router;
-    use hyper::{HeaderMap, StatusCode, Uri};
+    use hyper::{HeaderMap, Uri};
     use tokio::net::TcpListener;
 
     use super::*;
 
-    fn respond(records: &mut Vec<Value>, method: &Method, uri: &Uri, body: &[u8]) -> Value {
-        match (method.as_str(), uri.to_string().as_str()) {
-            ("GET", "/zones?name=example.test") => json!([{ "id": "z1" }]),
-            ("GET", "/zones/z1/dns_records?type=TXT&name=_acme-challenge.example.test") => Value::from(records.clone()),
-            ("GET", _) => json!([]),
+    const NAME: &str = "_acme-challenge.example.test";
+
+    fn failure(status: StatusCode, code: u64, message: &str) -> (StatusCode, Value) {
+        (status, json!({ "success": false, "errors": [{ "code": code, "message": message }] }))
+    }
+
+    fn respond(records: &mut Vec<Value>, method: &Method, uri: &Uri, body: &[u8]) -> (StatusCode, Value) {
+        let query = uri.query().unwrap_or_default();
+        let result = match (method.as_str(), uri.path()) {
+            ("GET", "/zones") if query == "name=example.test" => {
+                json!([{ "id": "z0", "status": "moved" }, { "id": "z1", "status": "active" }])
+            }
+            ("GET", "/zones") => json!([]),
+            ("GET", "/zones/z1/dns_records") => {
+                let filter = format!("type=TXT&name.exact={NAME}&content.contains=");
+                let part = query.strip_prefix(filter.as_str()).unwrap();
+                let found = records.iter().filter(|record| record["content"].as_str().unwrap().contains(part));
+                Value::Array(found.cloned().collect())
+            }
             ("POST", "/zones/z1/dns_records") => {
                 let mut record: Value = serde_json::from_slice(body).unwrap();
+                if records.iter().any(|other| other["content"] == record["content"]) {
+                    return failure(StatusCode::BAD_REQUEST, 81_058, "An identical record already exists.");
+                }
                 record["id"] = Value::from(format!("r{}", records.len()));
                 records.push(record.clone());
                 record
@@ -106,20 +158,19 @@ mod tests {
                 json!({ "id": id })
             }
             other => panic!("unexpected request: {other:?}"),
-        }
+        };
+        (StatusCode::OK, json!({ "success": true, "result": result }))
     }
 
     #[tokio::test]
     async fn a_record_is_added_once_and_removed_by_value() {
-        const NAME: &str = "_acme-challenge.example.test";
         let records = Arc::new(Mutex::new(Vec::<Value>::new()));
         let shared = Arc::clone(&records);
         let handler = move |method: Method, uri: Uri, headers: HeaderMap, body: Bytes| {
             let (status, reply) = if headers[AUTHORIZATION] == "Bearer good" {
-                let result = respond(&mut shared.lock().unwrap(), &method, &uri, &body);
-                (StatusCode::OK, json!({ "success": true, "result": result }))
+                respond(&mut shared.lock().unwrap(), &method, &uri, &body)
             } else {
-                (StatusCode::FORBIDDEN, json!({ "success": false, "errors": [{ "message": "Invalid access token" }] }))
+                failure(StatusCode::FORBIDDEN, 9109, "Invalid access token")
             };
             std::future::ready((status, reply.to_string()))
         };
@@ -134,16 +185,25 @@ mod tests {
         };
 
         let good = provider("example.test", "good");
-        for value in ["one", "two", "two"] {
-            good.add(NAME, value, 120).await.unwrap();
+        for value in ["one", "one-more", "one-more"] {
+            good.add(NAME, value).await.unwrap();
         }
         good.remove(NAME, "one").await.unwrap();
-        let expected = json!({ "id": "r1", "type": "TXT", "name": NAME, "content": "\"two\"", "ttl": 120 });
-        assert_eq!(*records.lock().unwrap(), [expected]);
+        let expected = json!({ "id": "r1", "type": "TXT", "name": NAME, "content": "\"one-more\"", "ttl": 60 });
+        let remaining: Vec<Value> = records.lock().unwrap().clone();
+        assert_eq!(remaining, [expected]);
 
-        let refused = provider("example.test", "bad").add(NAME, "one", 120).await.unwrap_err();
-        assert_eq!(refused, "Cloudflare responded with 403 Forbidden: Invalid access token");
-        let unknown = provider("other.test", "good").add(NAME, "one", 120).await.unwrap_err();
-        assert_eq!(unknown, "Cloudflare has no zone other.test that the token can read");
+        let refused = provider("example.test", "bad").add(NAME, "one").await.unwrap_err();
+        assert!(refused.starts_with("Cloudflare responded with 403 Forbidden: Invalid access token; use"), "{refused}");
+        let unknown = provider("other.test", "good").add(NAME, "one").await.unwrap_err();
+        assert!(unknown.starts_with("Cloudflare has no zone other.test that the token can read"), "{unknown}");
+    }
+
+    #[test]
+    fn an_error_includes_its_cause() {
+        let error = json!({ "message": "Invalid request headers", "error_chain": [{ "message": "Invalid format" }] });
+        let expected = "Cloudflare responded with 400 Bad Request: Invalid request headers: Invalid format";
+        assert_eq!(refusal(StatusCode::BAD_REQUEST, &error).message, expected);
+        assert!(refusal(StatusCode::TOO_MANY_REQUESTS, &Value::Null).message.contains("API limit"));
     }
 }

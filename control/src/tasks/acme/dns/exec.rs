@@ -1,6 +1,7 @@
 //! Runs the operator's program to change a record. The arguments are those of lego's `exec` provider, so that existing
 //! scripts work.
 
+use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -10,6 +11,8 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// How long the error output is still read after a failure.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of the end of the error output is kept.
 const OUTPUT_MAX: usize = 4096;
 
@@ -27,10 +30,21 @@ pub async fn run(program: &str, action: &str, name: &str, value: &str) -> Result
     let mut stderr = child.stderr.take().expect("it is piped");
     let mut output: Vec<u8> = Vec::new();
     let finished = async {
-        while stderr.read_buf(&mut output).await.is_ok_and(|count| count > 0) {
-            output.drain(..output.len().saturating_sub(OUTPUT_MAX));
+        let mut reading = pin!(async {
+            while stderr.read_buf(&mut output).await.is_ok_and(|count| count > 0) {
+                output.drain(..output.len().saturating_sub(OUTPUT_MAX));
+            }
+        });
+        // A background process, such as a shared SSH connection, may keep the pipe open after the program exits.
+        let exited = tokio::select! {
+            () = &mut reading => None,
+            status = child.wait() => Some(status),
+        };
+        let Some(status) = exited else { return child.wait().await };
+        if !status.as_ref().is_ok_and(|status| status.success()) {
+            let _ = timeout(OUTPUT_TIMEOUT, reading).await;
         }
-        child.wait().await
+        status
     };
     let outcome = timeout(TIMEOUT, finished).await;
     let status = outcome.map_err(|_| format!("{program} did not finish within {} s", TIMEOUT.as_secs()))?;
@@ -55,8 +69,9 @@ mod tests {
         let path = directory.path().join("hook");
         let program = path.to_str().unwrap();
         assert!(run(program, "present", "a.test", "v").await.unwrap_err().starts_with("cannot run"));
-        let script =
-            "#!/bin/sh\n[ \"$1\" = present ] && exit\necho first >&2\necho \"$* [$CARGO_PKG_NAME]\" >&2\nexit 3\n";
+        // For `present`, it leaves a process behind that holds the pipe until the test ends.
+        let script = "#!/bin/sh\nif [ \"$1\" = present ]; then tail -f /dev/null --pid=$PPID & exit 0; fi\n\
+                      echo first >&2\necho \"$* [$CARGO_PKG_NAME]\" >&2\nexit 3\n";
         std::fs::write(&path, script).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700)).unwrap();
         assert_eq!(run(program, "present", "a.test", "v").await, Ok(()));

@@ -12,6 +12,8 @@ use tokio::time::{sleep, timeout};
 use super::transport::{PORT, absolute, query, with_port};
 
 const INTERVAL: Duration = Duration::from_secs(2);
+/// DNS providers serve one address from many sites, and the site that the CA reaches may get the record later.
+const ANYCAST_DELAY: Duration = Duration::from_secs(10);
 
 /// Returns when every server has the record, or with the reason after the zone's timeout.
 pub async fn wait(zone: &DnsZone, name: &str, value: &str) -> Result<(), String> {
@@ -35,10 +37,18 @@ pub async fn wait(zone: &DnsZone, name: &str, value: &str) -> Result<(), String>
     let outcome = timeout(zone.propagation_timeout(), polling).await;
     let seconds = zone.propagation_timeout().as_secs();
     match (outcome, servers.last()) {
-        (Ok(()), _) => Ok(()),
+        (Ok(()), _) => {
+            sleep(delay(zone)).await;
+            Ok(())
+        }
         (Err(_), Some(server)) => Err(format!("{server} did not return the TXT record within {seconds} s")),
         (Err(_), None) => Err(format!("no name servers were found for zone {}", zone.zone)),
     }
+}
+
+/// The additional wait after every server has returned the record. Servers that the operator lists need none.
+fn delay(zone: &DnsZone) -> Duration {
+    if zone.name_servers.is_empty() { ANYCAST_DELAY } else { Duration::ZERO }
 }
 
 /// The servers in the zone's NS records, as `host:port`.
@@ -81,9 +91,43 @@ mod tests {
     use orca_tests::knot::{KEY, KEY_NAME, Knot};
 
     use super::super::rfc2136::Rfc2136;
+    use super::super::{Provider, TxtRecord};
     use super::*;
 
     const NAME: &str = "_acme-challenge.example.test";
+
+    fn zone_on(server: &str) -> DnsZone {
+        DnsZone {
+            zone: "example.test".to_owned(),
+            provider: DnsProvider::Exec { program: String::new() },
+            name_servers: vec![server.to_owned()],
+            propagation_timeout: Some(Duration::from_secs(10)),
+        }
+    }
+
+    #[test]
+    fn only_discovered_servers_get_additional_time() {
+        let listed = zone_on("192.0.2.1");
+        assert_eq!(delay(&listed), Duration::ZERO);
+        assert_eq!(delay(&DnsZone { name_servers: Vec::new(), ..listed }), ANYCAST_DELAY);
+    }
+
+    #[tokio::test]
+    async fn records_of_cancelled_orders_stay_and_do_not_hide_a_new_one() {
+        let knot = Knot::start("example.test", Ipv4Addr::LOCALHOST);
+        let server = knot.address().to_string();
+        // Together they exceed the size of a UDP response.
+        let values = ["a", "b", "c"].map(|letter| letter.repeat(200));
+        for value in &values {
+            let updater = Rfc2136::new(&server, "example.test", KEY_NAME, KeyAlgorithm::HmacSha256, KEY).unwrap();
+            let provider = Provider::Rfc2136(Box::new(updater));
+            let record = TxtRecord::add(provider, "*.example.test", value.clone()).await.unwrap();
+            assert_eq!(record.name, NAME);
+        }
+        for value in &values {
+            assert_eq!(wait(&zone_on(&server), NAME, value).await, Ok(()));
+        }
+    }
 
     #[tokio::test]
     async fn signed_updates_change_only_their_own_record() {
@@ -95,12 +139,7 @@ mod tests {
             updater.add(NAME, value, 60).await.unwrap();
         }
         updater.remove(NAME, "one").await.unwrap();
-        let zone = DnsZone {
-            zone: "example.test".to_owned(),
-            provider: DnsProvider::Exec { program: String::new() },
-            name_servers: vec![server.clone()],
-            propagation_timeout: None,
-        };
+        let zone = zone_on(&server);
         assert_eq!(wait(&zone, NAME, "two").await, Ok(()));
         let brief = DnsZone { propagation_timeout: Some(Duration::from_millis(100)), ..zone };
         let missing = wait(&brief, NAME, "one").await.unwrap_err();

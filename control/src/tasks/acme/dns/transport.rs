@@ -25,7 +25,7 @@ pub fn with_port(server: &str) -> String {
     if server.ends_with(']') || !server.contains(':') { format!("{server}:{PORT}") } else { server.to_owned() }
 }
 
-/// Sends a query over UDP.
+/// Sends a query over UDP, and again over TCP if the response is truncated.
 pub async fn query(server: SocketAddr, name: &Name, kind: RecordType) -> io::Result<Message> {
     let mut request = Message::query();
     request.metadata.recursion_desired = true;
@@ -37,7 +37,11 @@ pub async fn query(server: SocketAddr, name: &Name, kind: RecordType) -> io::Res
     socket.send(&bytes).await?;
     let mut response = vec![0; 4096];
     let length = timeout(QUERY_TIMEOUT, socket.recv(&mut response)).await??;
-    response_to(&request, &response[..length])
+    let response = response_to(&request, &response[..length])?;
+    if response.metadata.truncation {
+        return Box::pin(exchange(&server.to_string(), &request)).await;
+    }
+    Ok(response)
 }
 
 /// Sends a message over TCP.
