@@ -7,6 +7,7 @@ use orca_model::certificate::{
 use orca_model::command::{Detail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::Generation;
+use orca_model::secret::SecretName;
 use orca_model::spec::Settings;
 use orca_model::time::Timestamp;
 
@@ -100,6 +101,17 @@ impl Change<'_> {
             }
             // This does not trigger an order for a valid certificate.
             record.asked |= !record.failures.is_empty();
+        }
+    }
+
+    /// Ends the backoff of failed orders when a secret of `[acme]` has been set.
+    pub(super) fn retry_certificates_with(&mut self, secret: &SecretName) {
+        if !self.state.secret_settings(secret).iter().any(|table| table == "[acme]") {
+            return;
+        }
+        for record in self.state.certificates.hosts.values_mut() {
+            let has_failed = record.last_failure().is_some_and(|failure| failure.problem == Problem::Other);
+            record.asked |= has_failed;
         }
     }
 }

@@ -36,7 +36,8 @@ pub fn wanted(state: &State) -> BTreeSet<String> {
     for (name, deployed) in services().filter(|(_, deployed)| deployed.spec().edge.tls == Tls::Auto) {
         let hosts = deployed.spec().routes.iter().map(|route| &route.host).filter(|host| !own.contains(host));
         let subjects = hosts.map(|host| subject(state, &name.project, host));
-        names.extend(subjects.filter(|host| can_order(settings, host)).map(|host| host.to_string()));
+        let subjects = subjects.filter(|host| can_order(settings, host) && !own.contains(host));
+        names.extend(subjects.map(|host| host.to_string()));
     }
     names
 }
@@ -214,6 +215,24 @@ pub fn protected_until(state: &State, host: &str) -> Option<Timestamp> {
     exact.or_else(|| hosts.get(&wildcard_of(host)?))?.protected_until(state.settings.acme_directory())
 }
 
+/// Whether a valid certificate that is not from a staging environment is served for this host.
+pub fn has_trusted(state: &State, host: &str, wall: Timestamp) -> bool {
+    let names = [Some(host.to_owned()), wildcard_of(host)];
+    let served = names.iter().flatten().find_map(|name| state.certificates.hosts.get(name)?.issued.as_ref());
+    served.is_some_and(|issued| !issued.is_staging() && wall < issued.not_after)
+}
+
+/// Warnings for a plan about an `[acme]` table that cannot work yet.
+pub fn warnings(state: &State, settings: &Settings) -> Vec<String> {
+    let Some(acme) = &settings.acme else { return Vec::new() };
+    let missing: BTreeSet<&str> = acme.secrets().filter(|name| state.settings_secret(name).is_none()).collect();
+    let missing = missing.into_iter().map(|name| {
+        format!("cluster.toml: [acme] needs the secret {name}, which is not set: `orca secrets set {name} --settings`")
+    });
+    let unused = "cluster.toml: [acme] has no effect: no certificate is ordered without `acme_email`";
+    missing.chain(settings.acme_email.is_none().then(|| unused.to_owned())).collect()
+}
+
 /// Whether every proxy serves this host's challenge. Validation is requested only then, because the CA checks only
 /// once.
 pub fn is_shown(view: View<'_>, host: &str) -> bool {
@@ -228,7 +247,7 @@ mod tests {
     use orca_model::command::{Command, Entry};
     use orca_model::event::Actor;
     use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedValue};
-    use orca_model::spec::acme::{Acme, DnsProvider, DnsZone};
+    use orca_model::spec::acme::{Acme, DnsProvider, DnsZone, ExternalAccount};
     use orca_model::state::preview::{LIFETIME, Preview};
 
     use super::*;
@@ -334,8 +353,11 @@ mod tests {
         assert_eq!(minute(&state), 900, "even on request");
         assert_eq!(order_at(&state, "x.b.test", Timestamp(0)), Some(Timestamp(600 * 60_000)));
         assert_eq!(order_at(&state, "new.test", Timestamp(0)), Some(Timestamp(0)));
+        assert!(has_trusted(&state, "a.test", Timestamp(0)) && has_trusted(&state, "x.b.test", Timestamp(0)));
+        assert!(!has_trusted(&state, "x.b.test", Timestamp(600 * 60_000)));
         issue(&mut state, "a.test", 900);
         assert_eq!(minute(&state), 0, "a staging certificate is replaced");
+        assert!(!has_trusted(&state, "a.test", Timestamp(0)));
     }
 
     #[test]
@@ -375,6 +397,44 @@ mod tests {
         assert!(forgotten(&state, Timestamp(1)).is_empty());
         issue(&mut state, "*.a.test", 900);
         assert_eq!(forgotten(&state, Timestamp(1)), ["pr-1.a.test"]);
+
+        // No wildcard is ordered if a service supplies it.
+        let own = "[[service]]\nname = \"own\"\nimage = \"a\"\nport = 1\ndomain = \"*.a.test\"\n\
+                   tls = { cert = \"${secrets.C}\", key = \"${secrets.K}\" }\n";
+        let command = Command::PutServices(put("blog", own));
+        state.apply(2, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+        assert_eq!(wanted(&state).into_iter().collect::<Vec<_>>(), ["pr-1.b.test"]);
+    }
+
+    #[test]
+    fn a_plan_warns_about_a_missing_secret_and_a_missing_address() {
+        let eab = ExternalAccount { key_id: "1".to_owned(), hmac_key: "${secrets.EAB}".parse().unwrap() };
+        let acme = Some(Box::new(Acme { eab: Some(eab), dns: Vec::new() }));
+        let found = warnings(&State::default(), &Settings { acme, ..Settings::default() });
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert!(found[0].contains("orca secrets set EAB --settings") && found[1].contains("`acme_email`"), "{found:?}");
+        let mut complete = ordering(vec![], "");
+        add_zone(&mut complete, "a.test");
+        assert!(warnings(&complete, &complete.settings).is_empty());
+    }
+
+    /// Let's Encrypt pauses a name after 1,152 consecutive failures, and forgives one per day.
+    #[test]
+    fn a_host_that_never_validates_is_not_paused_by_the_ca() {
+        const DAY: u64 = 24 * 3_600_000;
+        let mut record = HostCertificate::default();
+        let mut starts: Vec<u64> = Vec::new();
+        while starts.len() < 1_500 {
+            let at = record.order_at(Settings::ACME_DIRECTORY, Timestamp(u64::MAX)).unwrap();
+            starts.push(at.0);
+            assert!((starts.len() as u64) < 1_152 + at.0 / DAY, "order {}", starts.len());
+            record.failures.push_back(CertificateFailure { at, ..failed(0, Problem::Dns) });
+            if record.failures.len() > FAILURES_KEPT {
+                record.failures.pop_front();
+            }
+        }
+        assert!(starts.iter().filter(|at| **at < DAY).count() >= 24, "the first day has hourly orders");
+        assert!(starts.windows(2).all(|pair| pair[1] - pair[0] < 2 * DAY));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::time::Timestamp;
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The delays after the first failed validations, in minutes. Later ones are an hour.
+/// The delays after the first failed validations, in minutes. Later ones are at least an hour.
 const FIRST_DELAYS: [u32; 4] = [1, 2, 5, 15];
 /// The longest delay that a CA can impose, equal to the window of Let's Encrypt's rate limits.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -44,7 +44,7 @@ impl HostCertificate {
     pub fn has_another_port(&self) -> bool {
         let Some(last) = self.failures.back().filter(|last| last.problem == Problem::Connection) else { return false };
         match alike(self) {
-            // The count no longer changes, but the orders are now an hour apart.
+            // The count no longer changes, but the orders are now at least an hour apart.
             FAILURES_KEPT => last.at.since(Timestamp::default()).as_secs() / HOUR.as_secs() % 2 == 1,
             count => count % 2 == 1,
         }
@@ -88,12 +88,25 @@ fn pause_ends(record: &HostCertificate) -> Timestamp {
             let counted = record.failures.iter().filter(|failure| is_counted(failure)).count();
             let without_delay = count(Problem::Interrupted) + count(Problem::Connection).min(1);
             let earlier_delays = counted.saturating_sub(without_delay + 1);
-            FIRST_DELAYS.get(earlier_delays).map_or(HOUR, |minutes| MINUTE * *minutes)
+            FIRST_DELAYS.get(earlier_delays).map_or_else(|| long_delay(record), |minutes| MINUTE * *minutes)
         }
     };
     // Several more attempts must fit before the certificate expires.
     let remaining = record.issued.as_ref().map(|issued| issued.not_after.since(last.at)).filter(|left| !left.is_zero());
     last.at + remaining.map_or(pause, |remaining| pause.min(remaining / 4).max(MINUTE))
+}
+
+/// The delay after the first ones: an hour, growing over months to about a day. Let's Encrypt pauses a name after 1,152
+/// consecutive failures and forgives one per day. Older failures are not kept, so the delay is derived from the
+/// shortest interval between the recent ones. An early order therefore resets it.
+fn long_delay(record: &HostCertificate) -> Duration {
+    let pairs = record.failures.iter().zip(record.failures.iter().skip(1));
+    let shortest = pairs.map(|(earlier, later)| later.at.since(earlier.at)).min().unwrap_or_default();
+    if record.failures.len() < FAILURES_KEPT || shortest < HOUR {
+        return HOUR;
+    }
+    // An odd number of hours keeps the ports alternating.
+    shortest.saturating_add(shortest / 32).min(DAY + HOUR)
 }
 
 /// The earliest time at which another failure would stay within the limit.

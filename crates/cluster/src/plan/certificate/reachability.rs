@@ -17,6 +17,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// The interval once a host has been failing for [`SLOW_AFTER`].
 const SLOW_INTERVAL: Duration = Duration::from_secs(60);
 const SLOW_AFTER: Duration = Duration::from_secs(30 * 60);
+/// The delay before a second early order. The CA's resolver may have had the previous address during the first.
+const SECOND_ORDER_AFTER: Duration = Duration::from_secs(5 * 60);
 const CONCURRENT_CHECKS: usize = 8;
 
 /// The checks of one term of leadership. Times are monotonic.
@@ -32,6 +34,8 @@ struct Check {
     /// `None` while the check is running.
     next: Option<Timestamp>,
     passed: bool,
+    /// When to order once more if the check still passes.
+    second_order: Option<Timestamp>,
 }
 
 impl Reachability {
@@ -41,7 +45,8 @@ impl Reachability {
         let failing: BTreeSet<&String> = failing(state).filter(|host| wanted.contains(*host)).collect();
         self.checks.retain(|host, _| failing.contains(host));
         for host in failing {
-            self.checks.entry(host.clone()).or_insert(Check { since: now, next: Some(now + INTERVAL), passed: false });
+            let check = Check { since: now, next: Some(now + INTERVAL), passed: false, second_order: None };
+            self.checks.entry(host.clone()).or_insert(check);
         }
         let has_returned = self.dead.iter().any(|id| state.nodes.get(id).is_some_and(|node| !node.dead));
         self.dead = state.nodes.iter().filter(|(_, node)| node.dead).map(|(id, _)| *id).collect();
@@ -61,8 +66,8 @@ impl Reachability {
         self.checks.values().filter_map(|check| check.next).min().filter(|_| running < CONCURRENT_CHECKS)
     }
 
-    /// Records the result of a check, and returns whether to order now. Only a change to success counts, because a
-    /// firewall may block the CA and not this node.
+    /// Records the result of a check, and returns whether to order now. A change to success starts at most two
+    /// orders, because a firewall may block the CA and not this node.
     pub fn handle_result(&mut self, state: &State, host: &str, passed: bool, now: Timestamp) -> bool {
         let Some(check) = self.checks.get_mut(host) else { return false };
         check.next = Some(now + if now.since(check.since) < SLOW_AFTER { INTERVAL } else { SLOW_INTERVAL });
@@ -71,7 +76,11 @@ impl Reachability {
             return false;
         }
         let had_passed = std::mem::replace(&mut check.passed, passed);
-        passed && !had_passed
+        if passed && !had_passed {
+            check.second_order = Some(now + SECOND_ORDER_AFTER);
+            return true;
+        }
+        passed && check.second_order.take_if(|at| *at <= now).is_some()
     }
 
     /// Whether the host has passed a check that no order has followed yet, so that the order should use port 80.
@@ -178,6 +187,14 @@ mod tests {
         assert_eq!(checks.poll_check(Timestamp(0)), None);
         let orders = [false, true, true, false, true].map(|passed| check(&mut checks, &state, passed));
         assert_eq!(orders, [false, true, false, false, true]);
+    }
+
+    #[test]
+    fn a_failed_early_order_is_repeated_once() {
+        let (state, mut checks) = (failed(Problem::Dns), Reachability::default());
+        checks.handle_state(&state, &wanted(), Timestamp(0));
+        let orders: Vec<usize> = (0..200).filter(|_| check(&mut checks, &state, true)).collect();
+        assert_eq!(orders, [0, 60]);
     }
 
     #[test]
