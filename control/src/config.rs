@@ -27,6 +27,9 @@ pub struct Config {
     pub names: Vec<String>,
     /// A PEM file with additional root CAs for verifying the ACME server's certificate, besides the system roots.
     pub acme_root: Option<PathBuf>,
+    /// The address that reachability checks connect to, instead of port 80 of a host's addresses. Tests set it, because
+    /// they control neither DNS nor that port.
+    pub acme_check_address: Option<SocketAddr>,
 }
 
 /// The source of the unseal key.

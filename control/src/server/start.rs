@@ -139,8 +139,13 @@ impl Control {
             blobs,
         };
         let overview = published.subscribe();
-        let certifier =
-            AcmeIssuer { raft: raft.clone(), vault: vault.clone(), overview, root: config.acme_root.clone() };
+        let certifier = AcmeIssuer {
+            raft: raft.clone(),
+            vault: vault.clone(),
+            overview,
+            root: config.acme_root.clone(),
+            check_address: config.acme_check_address,
+        };
         let notifier = Notifier { raft: raft.clone(), vault: vault.clone(), overview: published.subscribe() };
         let driver = Driver { raft, vault, cluster, inbox, sessions, published };
         let stop = CancellationToken::new();

@@ -12,6 +12,7 @@ mod dns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,6 +91,8 @@ pub struct AcmeIssuer {
     pub overview: watch::Receiver<Arc<Overview>>,
     /// A file with additional root CAs to trust for ACME requests, such as a company's private CA.
     pub root: Option<PathBuf>,
+    /// Replaces the addresses of a host in reachability checks.
+    pub check_address: Option<SocketAddr>,
 }
 
 /// The reason that an order failed.
@@ -139,9 +142,9 @@ impl AcmeIssuer {
                     None => self.client().await,
                 };
                 check_client = Some(client.clone());
-                let state = state.clone();
+                let (state, target) = (state.clone(), self.check_address);
                 checks.spawn(async move {
-                    let passed = Box::pin(check::passes(&client.0, &state, &host)).await;
+                    let passed = Box::pin(check::passes(&client.0, &state, &host, target)).await;
                     (host, passed)
                 });
             }
@@ -296,7 +299,7 @@ impl AcmeIssuer {
         let directory = state.settings.acme_directory().to_owned();
         let issued = Issued { chain: pem, key, directory, issuer, not_before, not_after, renew_at };
         // The directory URL does not reveal a staging CA behind a proxy.
-        if issued.is_staging() && before.is_some_and(|before| !before.is_staging() && now() < before.not_after) {
+        if issued.is_staging() && certificate::has_trusted(&state, host, now()) {
             return Err(OrderFailure::other("the CA issued a staging certificate; the trusted one is kept".to_owned()));
         }
         Ok(issued)

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use orca_cluster::plan::certificate::reachability::CHECK_HOST;
+use orca_control::Config;
 use orca_model::certificate::{HostCertificate, KeyName, Problem};
 use orca_model::desired::DesiredState;
 use orca_model::event::EventKind;
@@ -26,7 +27,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use crate::support::{Agent, Node, written};
+use crate::support::{Agent, Node, config, written};
 
 const HOST: &str = "shop.example.test";
 
@@ -204,6 +205,36 @@ async fn a_name_that_leads_elsewhere_is_told_in_words_and_not_tried_again_soon()
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() {
+    let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let address = socket.local_addr().unwrap();
+    let http = || TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
+    let root = Arc::new(tempfile::tempdir().unwrap());
+    let checking = Config { acme_check_address: Some(address), ..config(root.path()) };
+    let node = Node::with(root, checking).await.unwrap();
+    let agent = node.agent().await;
+    let tls = listener().await;
+    let setup = Setup { address: Ipv4Addr::LOCALHOST, http: address.port(), tls: port(&tls), bad_nonces: 0 };
+    let pebble = Pebble::start(setup);
+    node.trust(&pebble.root());
+
+    // At first, another server responds at the host's address.
+    let other = tokio::spawn(answer_http(http(), watch::channel(DesiredState::default()).1));
+    deploy(&node, pebble.directory()).await;
+    let record = failed(&node, 1).await;
+    assert_eq!(record.failures[0].problem, Problem::WrongAnswer);
+    let scheduled = record.order_at(&pebble.directory(), crate::support::now()).unwrap();
+    other.abort();
+    assert!(other.await.unwrap_err().is_cancelled());
+
+    let _edge = Edge::on(http(), tls, agent.desired_states.clone());
+    issued(&node).await;
+    assert!(crate::support::now() < scheduled);
+    node.stop().await;
+}
+
 async fn retry(node: &Node) {
     let asked = node.admin().await.ask(Request::RetryCertificates { host: Some(HOST.to_owned()) }).await;
     assert!(matches!(asked, Response::Done { .. }), "{asked:?}");
@@ -315,11 +346,15 @@ async fn an_account_is_bound_to_an_external_one() {
     deploy_with(&node, pebble.directory(), Some(Acme { eab: Some(eab), dns: Vec::new() })).await;
     let failure = failed(&node, 1).await.failures[0].clone();
     assert_eq!(failure.detail, "secret EAB is not set; run `orca secrets set EAB --settings`");
+    let settings = node.until("the settings", |state| state.settings.acme.is_some()).await.settings.clone();
+    let planned = node.admin().await.ask(Request::PlanSettings(settings)).await;
+    let Response::Planned { outcome, .. } = planned else { panic!("no plan") };
+    assert!(outcome.warnings.iter().any(|text| text.contains("secret EAB")), "{:?}", outcome.warnings);
     let name = "EAB".parse::<orca_model::secret::SecretName>().unwrap().in_settings();
     let secrets = vec![SetSecret { name, value: format!("{KEY}=\n") }];
     let set = node.admin().await.ask(Request::SetSecrets { secrets }).await;
     assert!(matches!(set, Response::Done { .. }), "{set:?}");
-    retry(&node).await;
+    // Setting the secret ends the backoff.
     issued(&node).await;
     node.stop().await;
 }

@@ -53,6 +53,7 @@ pub fn config(root: &Path) -> Config {
         advertise: ANY_PORT.to_string(),
         names: Vec::new(),
         acme_root: Some(root.join(ACME_ROOT)),
+        acme_check_address: None,
     }
 }
 

@@ -16,9 +16,12 @@ use tokio::time::timeout;
 const LIMITS: Limits = Limits { within: Duration::from_secs(5), bytes: 16 << 10 };
 const ADDRESSES_MAX: usize = 32;
 
-/// Whether every address of the host serves this cluster's check.
-pub async fn passes(client: &Client, state: &State, host: &str) -> bool {
+/// Whether every address of the host serves this cluster's check. With `target`, only that address is checked.
+pub async fn passes(client: &Client, state: &State, host: &str, target: Option<SocketAddr>) -> bool {
     let Some(challenge) = reachability::challenge(state) else { return false };
+    if let Some(target) = target {
+        return all_serve(client, host, &[target], &challenge).await;
+    }
     let addresses = resolve(host).await;
     // Any deployer can choose a domain, which must not direct requests to other hosts of the private network.
     let is_node = |address: IpAddr| state.nodes.values().any(|node| reachability::address(node) == Some(address));
@@ -48,11 +51,9 @@ async fn all_serve(client: &Client, host: &str, addresses: &[SocketAddr], challe
     let path = format!("/.well-known/acme-challenge/{}", challenge.token);
     for address in addresses {
         let mut response = get(client, format!("http://{address}{path}"), Some(host)).await;
-        // A CDN may redirect to HTTPS. No other target is followed.
-        let secure = format!("https://{host}{path}");
         let location = response.as_ref().and_then(|response| response.headers().get(hyper::header::LOCATION));
-        if location.is_some_and(|location| location.as_bytes() == secure.as_bytes()) {
-            response = get(client, secure, None).await;
+        if location.is_some_and(|location| is_https_redirect(location.as_bytes(), host, &path)) {
+            response = get(client, format!("https://{host}{path}"), None).await;
         }
         let is_ours = |response: Response<Bytes>| {
             response.status() == StatusCode::OK && response.body().trim_ascii() == challenge.authorization.as_bytes()
@@ -62,6 +63,11 @@ async fn all_serve(client: &Client, host: &str, addresses: &[SocketAddr], challe
         }
     }
     !addresses.is_empty()
+}
+
+/// Whether a redirect changes only the scheme. No other target is followed. Some load balancers include the port.
+fn is_https_redirect(location: &[u8], host: &str, path: &str) -> bool {
+    ["", ":443"].into_iter().any(|port| location == format!("https://{host}{port}{path}").as_bytes())
 }
 
 async fn get(client: &Client, url: String, host: Option<&str>) -> Option<Response<Bytes>> {
@@ -89,6 +95,13 @@ mod tests {
         let router: Router = Router::new().route("/.well-known/acme-challenge/check", get(respond));
         tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
         address
+    }
+
+    #[test]
+    fn only_a_redirect_to_https_on_the_same_host_is_followed() {
+        let locations = ["https://a.test/p", "https://a.test:443/p", "https://a.test:8443/p", "https://b.test/p"];
+        let followed = locations.map(|location| is_https_redirect(location.as_bytes(), "a.test", "/p"));
+        assert_eq!(followed, [true, true, false, false]);
     }
 
     #[tokio::test]
