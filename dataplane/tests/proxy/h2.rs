@@ -1,7 +1,9 @@
 //! Tests HTTP/2 clients with HTTP/1.1 replicas.
 
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::time::Duration;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
@@ -447,4 +449,54 @@ async fn an_upload_that_is_reset_without_an_error_is_not_forwarded_as_complete()
     body.send_reset(Reason::NO_ERROR);
     until("the replica's connection is closed", || rest.get().is_some()).await;
     assert!(!rest.get().unwrap().contains(&b'0'), "the last chunk must not be sent");
+}
+
+/// curl 7.88 discards a response that arrives together with RST_STREAM(NO_ERROR), which makes `git push` fail.
+#[tokio::test]
+async fn a_stream_is_not_reset_immediately_after_an_early_response() {
+    let address = raw(|mut stream| async move {
+        read_head(&mut stream).await.unwrap();
+        stream.write_all(b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 2\r\n\r\nno").await.unwrap();
+        let _ = stream.read_u8().await;
+    })
+    .await;
+    let plane = proxy(&[(1, address)]).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    let began = Instant::now();
+    let (response, mut body) = upload(&mut speaker, "/");
+    let (status, _, text) = whole(response.await.unwrap()).await;
+    assert_eq!((status, text.as_str()), (StatusCode::UNAUTHORIZED, "no"));
+    send(&mut body, "0000").await;
+    let reset = tokio::time::timeout(DEADLINE, poll_fn(|context| body.poll_reset(context))).await;
+    assert_eq!(reset.expect("an unfinished request is reset").unwrap(), Reason::NO_ERROR);
+    assert!(began.elapsed() >= Duration::from_secs(1));
+}
+
+#[tokio::test]
+async fn a_connection_times_out_if_its_last_response_ends_without_a_window() {
+    let (finish, finished) = tokio::sync::watch::channel(false);
+    let address = raw(move |mut stream| {
+        let mut finished = finished.clone();
+        async move {
+            read_head(&mut stream).await.unwrap();
+            stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n").await.unwrap();
+            finished.wait_for(|finished| *finished).await.unwrap();
+            stream.write_all(b"0\r\n\r\n").await.unwrap();
+            let _ = stream.read_u8().await;
+        }
+    })
+    .await;
+    let plane = start(1, Limits { send_idle_time_max: Duration::from_millis(300), ..limits() });
+    plane.apply(tables(&[(1, address)])).await;
+    let socket = TcpStream::connect(plane.addresses()[0]).await.unwrap();
+    let handshake = h2::client::Builder::new().initial_window_size(2).handshake::<_, Bytes>(socket);
+    let (mut client, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let mut body = client.send_request(request("/"), true).unwrap().0.await.unwrap().into_body();
+    assert_eq!(body.data().await.unwrap().unwrap(), "ha");
+    finish.send(true).unwrap();
+    until("the client receives GOAWAY", || {
+        matches!(client.poll_ready(&mut Context::from_waker(Waker::noop())), Poll::Ready(Err(_)))
+    })
+    .await;
 }

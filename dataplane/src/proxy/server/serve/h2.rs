@@ -6,6 +6,7 @@
 //! others.
 
 mod batch;
+mod linger;
 mod stream;
 
 use std::future::poll_fn;
@@ -22,13 +23,12 @@ use h2::server::Builder;
 use tokio::task::spawn_local;
 
 use self::batch::BatchedSocket;
-use self::stream::AcceptedStream;
+use self::stream::{AcceptedStream, SharedState};
 use crate::config::Limits;
 use crate::proxy::server::connection::Connection;
 use crate::proxy::server::worker::Permit;
 use crate::proxy::telemetry::metrics::RequestSource;
 use crate::proxy::transport::activity::ActivityTracker;
-use crate::proxy::transport::side_channel::OutputProgress;
 use crate::proxy::transport::socket::{End, Socket};
 use crate::proxy::transport::window::{ReceiveWindow, STREAM_BYTES_MAX};
 
@@ -60,7 +60,7 @@ struct Driver<'a> {
     connection: Rc<Connection>,
     socket: &'a BatchedSocket<Socket>,
     pulse: Arc<ActivityTracker>,
-    outflow: Rc<OutputProgress>,
+    shared: Rc<SharedState>,
     window: ReceiveWindow,
     permits: StreamPermits,
     /// Held while new streams are accepted.
@@ -81,18 +81,17 @@ struct StreamPermits {
 pub async fn serve(connection: Rc<Connection>, end: End<Socket>, chooser: RequestSource) {
     let worker = Rc::clone(&connection.worker);
     let socket = BatchedSocket::new(end);
+    let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let mut driver = Driver {
         connection,
         socket: &socket,
         pulse: Arc::new(ActivityTracker::new(worker.clock())),
-        outflow: Rc::default(),
+        shared: Rc::new(SharedState::new(waker.clone())),
         window: worker.window(),
         permits: StreamPermits::default(),
         chooser: Some(chooser),
         leaving: None,
     };
-    let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-    driver.outflow.written_by(waker.clone());
     let _watch = worker.watch(Arc::clone(&driver.pulse), waker);
     let mut codec: Codec<'_> = {
         let mut handshake = settings(&worker.limits).handshake::<_, Bytes>(&socket);
@@ -146,6 +145,7 @@ impl Driver<'_> {
         if self.is_due_to_close() {
             self.leave(codec);
         }
+        self.shared.lingering.release_expired(context);
         let is_open = self.poll_streams(codec, context).is_pending();
         if !self.send(context) || !is_open {
             return Poll::Ready(());
@@ -159,7 +159,7 @@ impl Driver<'_> {
         let is_busy = self.connection.is_busy() || self.permits.pending_count() > 0;
         let was_busy = self.pulse.busy.swap(is_busy, Ordering::Relaxed);
         // Streams time out individually while they have a task. The end of a response may remain unsent after that.
-        let is_blocked = !is_busy && (self.outflow.is_blocked.get() || codec.has_streams());
+        let is_blocked = !is_busy && (self.shared.outflow.is_blocked.get() || codec.has_streams());
         self.pulse.blocked.store(is_blocked, Ordering::Relaxed);
         // A client that has no request under way is idle, whatever else it sends.
         if was_busy || is_busy {
@@ -196,7 +196,7 @@ impl Driver<'_> {
             }
             let pending = Rc::clone(&self.permits.pending);
             if let Some(accepted) = AcceptedStream::new(request, respond, &self.window, pending) {
-                spawn_local(stream::run(Rc::clone(&self.connection), Rc::clone(&self.outflow), accepted));
+                spawn_local(stream::run(Rc::clone(&self.connection), Rc::clone(&self.shared), accepted));
             }
         }
         Poll::Ready(())
@@ -205,9 +205,9 @@ impl Driver<'_> {
     /// Writes the collected frames. Returns `false` if the socket has failed.
     fn send(&self, context: &mut Context<'_>) -> bool {
         let sent = self.socket.poll_send(context);
-        self.outflow.is_blocked.set(sent.is_pending());
+        self.shared.outflow.is_blocked.set(sent.is_pending());
         if sent.is_ready() {
-            self.outflow.flushed();
+            self.shared.outflow.flushed();
         }
         !matches!(sent, Poll::Ready(Err(_)))
     }

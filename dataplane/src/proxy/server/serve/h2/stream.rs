@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Poll, Waker};
 use std::time::SystemTime;
 
 use base64::Engine as _;
@@ -18,6 +18,7 @@ use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body::Body as _;
 use tokio::sync::oneshot;
 
+use super::linger::LingeringStreams;
 use crate::proxy::protocol::body::ClientBody;
 use crate::proxy::protocol::header::strip;
 use crate::proxy::server::connection::Connection;
@@ -32,6 +33,23 @@ use crate::proxy::transport::window::{ReceiveStream, ReceiveWindow};
 /// The fields that HTTP/2 forbids in a response (RFC 9113, section 8.2.2).
 const CONNECTION_FIELDS: [&str; 6] =
     ["connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
+
+/// The state that a connection's task shares with the tasks of its streams.
+#[derive(Debug)]
+pub struct SharedState {
+    pub outflow: Rc<OutputProgress>,
+    pub lingering: LingeringStreams,
+    /// Wakes the connection's task.
+    driver: Waker,
+}
+
+impl SharedState {
+    pub fn new(driver: Waker) -> SharedState {
+        let outflow = Rc::<OutputProgress>::default();
+        outflow.written_by(driver.clone());
+        SharedState { outflow, lingering: LingeringStreams::default(), driver }
+    }
+}
 
 /// A stream that was admitted and has not started.
 pub struct AcceptedStream {
@@ -72,7 +90,7 @@ impl AcceptedStream {
 }
 
 /// Runs a stream until it completes, times out or is aborted by a shutdown.
-pub async fn run(connection: Rc<Connection>, outflow: Rc<OutputProgress>, stream: AcceptedStream) {
+pub async fn run(connection: Rc<Connection>, shared: Rc<SharedState>, stream: AcceptedStream) {
     let worker = Rc::clone(&connection.worker);
     let _open = worker.open();
     // Held while the request may still be sent to a replica.
@@ -80,9 +98,10 @@ pub async fn run(connection: Rc<Connection>, outflow: Rc<OutputProgress>, stream
     let pulse = Arc::new(ActivityTracker::of_stream(worker.clock()));
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let _watch = worker.watch(Arc::clone(&pulse), waker.clone());
-    let carrier = Rc::new(RequestChannel::new(connection, pulse, None, ChannelKind::Http2(Rc::clone(&outflow), waker)));
+    let kind = ChannelKind::Http2(Rc::clone(&shared.outflow), waker);
+    let carrier = Rc::new(RequestChannel::new(connection, pulse, None, kind));
     // Boxed, because spawning a task copies its future several times.
-    let mut serving = Box::pin(serve(&carrier, &outflow, stream));
+    let mut serving = Box::pin(serve(&carrier, &shared, stream));
     poll_fn(|context| {
         if worker.is_cut() {
             return Poll::Ready(());
@@ -99,11 +118,14 @@ pub async fn run(connection: Rc<Connection>, outflow: Rc<OutputProgress>, stream
         polled
     })
     .await;
+    // The connection's timeouts apply again. `h2` does not wake its task if the stream has output but no window.
+    shared.driver.wake_by_ref();
 }
 
 /// Forwards the request and sends the response. Returning before the response is complete cancels the stream.
-async fn serve(carrier: &Rc<RequestChannel>, outflow: &OutputProgress, stream: AcceptedStream) {
+async fn serve(carrier: &Rc<RequestChannel>, shared: &SharedState, stream: AcceptedStream) {
     let AcceptedStream { mut request, websocket, mut respond, pending } = stream;
+    let is_upload = !request.body().is_end_stream();
     join_cookies(request.headers_mut());
     if is_without_length(&request) {
         request.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
@@ -142,12 +164,15 @@ async fn serve(carrier: &Rc<RequestChannel>, outflow: &OutputProgress, stream: A
     match (respond.send_response(Response::from_parts(head, ()), is_complete), websocket) {
         // The relay has already ended if the receiver is gone.
         (Ok(send), Some((receive, upgraded))) => drop(upgraded.send(Box::new(H2Stream::new(receive, send)))),
-        (Ok(send), None) if has_body => send_body(body, send, &carrier.pulse, outflow).await,
+        (Ok(send), None) if has_body => send_body(body, send, &carrier.pulse, &shared.outflow).await,
         (Ok(_), None) => {}
         (Err(error), _) => {
             tracing::debug!(%error, "failed to send a response head");
             respond.send_reset(Reason::INTERNAL_ERROR);
         }
+    }
+    if is_upload {
+        shared.lingering.hold(respond);
     }
 }
 
