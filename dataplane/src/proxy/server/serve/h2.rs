@@ -28,7 +28,7 @@ use crate::config::Limits;
 use crate::proxy::server::connection::Connection;
 use crate::proxy::server::worker::Permit;
 use crate::proxy::telemetry::metrics::RequestSource;
-use crate::proxy::transport::activity::ActivityTracker;
+use crate::proxy::transport::activity::{ActivityTracker, Timeouts};
 use crate::proxy::transport::socket::{End, Socket};
 use crate::proxy::transport::window::{ReceiveWindow, STREAM_BYTES_MAX};
 
@@ -50,7 +50,7 @@ const RESETS_MAX: usize = 32;
 const ERRORS_MAX: usize = 64;
 /// How long streams already in transit are accepted after GOAWAY. Later ones are refused without being read.
 const DOOR_OPEN: Duration = Duration::from_secs(1);
-/// How long after GOAWAY the proxy closes a connection without requests, if the client has not.
+/// How long after GOAWAY and the last response the proxy closes a connection, if the client has not.
 const LEAVING_MAX: Duration = Duration::from_secs(5);
 
 type Codec<'a> = h2::server::Connection<&'a BatchedSocket<Socket>, Bytes>;
@@ -67,6 +67,8 @@ struct Driver<'a> {
     chooser: Option<RequestSource>,
     /// When the proxy began to close the connection, by the worker's clock.
     leaving: Option<u64>,
+    /// A request is in progress, or the end of its response is unsent.
+    is_responding: bool,
 }
 
 /// The permits for a connection's requests, in addition to that of the connection.
@@ -91,6 +93,7 @@ pub async fn serve(connection: Rc<Connection>, end: End<Socket>, chooser: Reques
         permits: StreamPermits::default(),
         chooser: Some(chooser),
         leaving: None,
+        is_responding: false,
     };
     let _watch = worker.watch(Arc::clone(&driver.pulse), waker);
     let mut codec: Codec<'_> = {
@@ -117,6 +120,13 @@ pub async fn serve(connection: Rc<Connection>, end: End<Socket>, chooser: Reques
         codec.graceful_shutdown();
     }
     poll_fn(|context| driver.poll(&mut codec, context)).await;
+    drop(codec);
+    drop(driver.chooser.take());
+    if driver.leaving.is_some() && socket.is_shut_down() {
+        // The kernel resets a closed socket that receives a WINDOW_UPDATE, and discards the output that it still has.
+        let closed = poll_fn(|context| if worker.is_cut() { Poll::Ready(()) } else { socket.poll_discard(context) });
+        let _ = tokio::time::timeout(LEAVING_MAX, closed).await;
+    }
 }
 
 fn settings(limits: &Limits) -> Builder {
@@ -162,7 +172,9 @@ impl Driver<'_> {
         let is_blocked = !is_busy && (self.shared.outflow.is_blocked.get() || codec.has_streams());
         self.pulse.blocked.store(is_blocked, Ordering::Relaxed);
         // A client that has no request under way is idle, whatever else it sends.
-        if was_busy || is_busy {
+        let was_responding = self.is_responding;
+        self.is_responding = is_busy || (was_responding && is_blocked);
+        if was_busy || is_busy || was_responding != self.is_responding {
             self.pulse.moved.store(self.pulse.now(), Ordering::Relaxed);
         }
         if self.has_left() { Poll::Ready(()) } else { Poll::Pending }
@@ -216,11 +228,20 @@ impl Driver<'_> {
     fn has_left(&mut self) -> bool {
         let Some(since) = self.leaving else { return false };
         let elapsed = Duration::from_millis(self.connection.worker.now().saturating_sub(since));
-        if elapsed >= DOOR_OPEN && !self.connection.is_asking() {
+        if elapsed >= DOOR_OPEN && !self.connection.is_asking() && self.permits.pending_count() == 0 {
             self.chooser = None;
         }
-        elapsed >= LEAVING_MAX && !self.connection.is_busy()
+        may_drop(&self.pulse, self.connection.worker.patience(), since)
     }
+}
+
+/// Whether a connection that has been closing since the given time can be dropped. The end of a response may be unsent
+/// after its request has finished, and is only given up after the send timeout.
+fn may_drop(pulse: &ActivityTracker, timeouts: Timeouts, since: u64) -> bool {
+    let quiet = pulse.now().saturating_sub(since.max(pulse.moved.load(Ordering::Relaxed)));
+    Duration::from_millis(quiet) >= LEAVING_MAX
+        && !pulse.busy.load(Ordering::Relaxed)
+        && (!pulse.is_blocked() || pulse.overdue(timeouts).is_some())
 }
 
 impl StreamPermits {
@@ -238,5 +259,31 @@ impl StreamPermits {
         let is_admitted = more.is_some();
         self.permits.extend(more);
         is_admitted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicU64;
+
+    use super::*;
+
+    const TIMEOUTS: Timeouts = Timeouts { head: 10_000, idle: 75_000, body: 60_000, send: 300_000, buffers: 1000 };
+
+    #[test]
+    fn a_closing_connection_waits_for_the_end_of_its_last_response() {
+        let clock = Arc::new(AtomicU64::new(20_000));
+        let pulse = ActivityTracker::of_stream(Arc::clone(&clock));
+        let is_dropped_at = |now: u64| {
+            clock.store(now, Ordering::Relaxed);
+            may_drop(&pulse, TIMEOUTS, 1)
+        };
+        assert!(!is_dropped_at(30_000), "a request is in progress");
+        pulse.busy.store(false, Ordering::Relaxed);
+        assert!(!is_dropped_at(24_999), "the kernel may still have output");
+        assert!(is_dropped_at(25_000));
+        pulse.block();
+        assert!(!is_dropped_at(319_999), "the client may still read");
+        assert!(is_dropped_at(320_000));
     }
 }

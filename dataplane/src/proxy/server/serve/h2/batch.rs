@@ -28,11 +28,18 @@ struct State<S> {
     batch: BytesMut,
     /// A write was refused because the batch was full.
     is_writer_waiting: bool,
+    /// All output and the end of the stream have been written.
+    is_shut_down: bool,
 }
 
 impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
     pub fn new(end: End<S>) -> BatchedSocket<S> {
-        BatchedSocket(RefCell::new(State { end, batch: BytesMut::new(), is_writer_waiting: false }))
+        BatchedSocket(RefCell::new(State {
+            end,
+            batch: BytesMut::new(),
+            is_writer_waiting: false,
+            is_shut_down: false,
+        }))
     }
 
     /// Writes the batch and flushes the socket. Pending while the client is not reading.
@@ -46,6 +53,25 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
             return Poll::Pending;
         }
         Pin::new(&mut state.end.stream).poll_flush(context)
+    }
+
+    pub fn is_shut_down(&self) -> bool {
+        self.0.borrow().is_shut_down
+    }
+}
+
+impl<S: AsyncRead + Unpin> BatchedSocket<S> {
+    /// Discards input. Ready when the client has closed the connection, or it has failed.
+    pub fn poll_discard(&self, context: &mut Context<'_>) -> Poll<()> {
+        let mut state = self.0.borrow_mut();
+        let mut bytes = [0; 4096];
+        loop {
+            let mut buffer = ReadBuf::new(&mut bytes);
+            let read = ready!(Pin::new(&mut state.end.stream).poll_read(context, &mut buffer));
+            if read.is_err() || buffer.filled().is_empty() {
+                return Poll::Ready(());
+            }
+        }
     }
 }
 
@@ -115,7 +141,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for &BatchedSocket<S> {
         state.is_writer_waiting = true;
         ready!(state.poll_drain(context))?;
         state.is_writer_waiting = false;
-        Pin::new(&mut state.end.stream).poll_shutdown(context)
+        ready!(Pin::new(&mut state.end.stream).poll_shutdown(context))?;
+        state.is_shut_down = true;
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -174,5 +202,20 @@ mod tests {
         let ((), read) = tokio::join!(write, client.read_to_end(&mut received));
         assert_eq!(read.unwrap(), sent.len());
         assert_eq!(received, sent);
+    }
+
+    #[tokio::test]
+    async fn input_after_a_shutdown_is_discarded_until_the_client_closes() {
+        let (socket, mut client) = pair(100);
+        let (mut writer, mut context) = (&socket, Context::from_waker(Waker::noop()));
+        assert!(!socket.is_shut_down());
+        writer.shutdown().await.unwrap();
+        assert!(socket.is_shut_down());
+        for _ in 0..2 {
+            client.write_all(&[0; 100]).await.unwrap();
+            assert!(socket.poll_discard(&mut context).is_pending());
+        }
+        drop(client);
+        assert!(socket.poll_discard(&mut context).is_ready());
     }
 }
