@@ -500,3 +500,15 @@ async fn a_connection_times_out_if_its_last_response_ends_without_a_window() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_client_that_expects_100_continue_receives_it() {
+    let plane = proxy(&[(1, counting(&Count::default()).await)]).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    let expecting = Request::post("http://a.test/").header("expect", "100-continue").body(()).unwrap();
+    let (mut response, mut body) = speaker.client.send_request(expecting, false).unwrap();
+    let interim = tokio::time::timeout(DEADLINE, poll_fn(|context| response.poll_informational(context))).await;
+    assert_eq!(interim.unwrap().unwrap().unwrap().status(), StatusCode::CONTINUE);
+    body.send_data(Bytes::from_static(b"hello"), true).unwrap();
+    assert_eq!(whole(response.await.unwrap()).await.2, "5");
+}

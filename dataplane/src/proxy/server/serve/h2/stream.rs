@@ -126,6 +126,7 @@ pub async fn run(connection: Rc<Connection>, shared: Rc<SharedState>, stream: Ac
 async fn serve(carrier: &Rc<RequestChannel>, shared: &SharedState, stream: AcceptedStream) {
     let AcceptedStream { mut request, websocket, mut respond, pending } = stream;
     let is_upload = !request.body().is_end_stream();
+    let mut is_expecting = is_upload && expects_continue(request.headers());
     join_cookies(request.headers_mut());
     if is_without_length(&request) {
         request.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
@@ -142,7 +143,16 @@ async fn serve(carrier: &Rc<RequestChannel>, shared: &SharedState, stream: Accep
         let mut forwarding = pin!(forward::serve(turn, request));
         poll_fn(|context| match forwarding.as_mut().poll(context) {
             Poll::Ready(response) => Poll::Ready(Some(response)),
-            Poll::Pending => respond.poll_reset(context).map(|_| None),
+            Poll::Pending => {
+                // A request that the proxy rejects immediately is not asked for its body.
+                if std::mem::take(&mut is_expecting) && respond.poll_reset(context).is_pending() {
+                    let mut interim = Response::new(());
+                    *interim.status_mut() = StatusCode::CONTINUE;
+                    // A client that gets no interim response sends its body after a timeout.
+                    let _ = respond.send_informational(interim);
+                }
+                respond.poll_reset(context).map(|_| None)
+            }
         })
         .await
     };
@@ -174,6 +184,11 @@ async fn serve(carrier: &Rc<RequestChannel>, shared: &SharedState, stream: Accep
     if is_upload {
         shared.lingering.hold(respond);
     }
+}
+
+/// Whether the client waits for `100 Continue`. The field is not forwarded, so no replica sends that response.
+fn expects_continue(headers: &HeaderMap) -> bool {
+    headers.get(header::EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
 }
 
 /// Joins the `Cookie` fields that clients split for better compression (RFC 9113, section 8.2.3).
