@@ -28,6 +28,9 @@ struct State<S> {
     batch: BytesMut,
     /// A write was refused because the batch was full.
     is_writer_waiting: bool,
+    /// A read has returned `Pending` since the last [`BatchedSocket::poll_send`], so the task's waker is registered.
+    /// `h2` reads again for each stream that it accepts, and rustls prepares its buffer for each attempt.
+    is_read_pending: bool,
     /// All output and the end of the stream have been written.
     is_shut_down: bool,
 }
@@ -38,13 +41,16 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
             end,
             batch: BytesMut::new(),
             is_writer_waiting: false,
+            is_read_pending: false,
             is_shut_down: false,
         }))
     }
 
-    /// Writes the batch and flushes the socket. Pending while the client is not reading.
+    /// Writes the batch and flushes the socket. Pending while the client is not reading. The connection's task must call
+    /// this each time before it yields.
     pub fn poll_send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = &mut *self.0.borrow_mut();
+        state.is_read_pending = false;
         ready!(state.poll_drain(context))?;
         state.batch = BytesMut::new();
         if std::mem::take(&mut state.is_writer_waiting) {
@@ -90,9 +96,14 @@ impl<S: AsyncWrite + Unpin> State<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for &BatchedSocket<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.borrow_mut();
-        let End { stream, early } = &mut state.end;
+        let State { end: End { stream, early }, is_read_pending, .. } = &mut *state;
+        if *is_read_pending {
+            return Poll::Pending;
+        }
         if early.is_empty() {
-            return Pin::new(stream).poll_read(context, buffer);
+            let read = Pin::new(stream).poll_read(context, buffer);
+            *is_read_pending = read.is_pending();
+            return read;
         }
         let count = early.len().min(buffer.remaining());
         buffer.put_slice(&early.split_to(count));
@@ -217,5 +228,19 @@ mod tests {
         }
         drop(client);
         assert!(socket.poll_discard(&mut context).is_ready());
+    }
+
+    #[tokio::test]
+    async fn a_pending_read_is_repeated_only_in_the_next_poll() {
+        let (socket, mut client) = pair(100);
+        let is_readable = || {
+            let (mut reader, mut context) = (&socket, Context::from_waker(Waker::noop()));
+            Pin::new(&mut reader).poll_read(&mut context, &mut ReadBuf::new(&mut [0])).is_ready()
+        };
+        assert!(!is_readable());
+        client.write_all(b"x").await.unwrap();
+        assert!(!is_readable());
+        poll_fn(|context| socket.poll_send(context)).await.unwrap();
+        assert!(is_readable());
     }
 }
