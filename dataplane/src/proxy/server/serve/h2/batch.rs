@@ -1,20 +1,22 @@
 //! Batches the output of an HTTP/2 connection. `h2` flushes after almost every DATA frame, which would cost a TLS record
 //! and a system call for each response. Frames are collected instead, and written together once `h2` has no more.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::proxy::transport::socket::End;
 
 /// The most output that is collected. It is the amount that rustls encrypts in one call.
 const BATCH_BYTES_MAX: usize = 64 << 10;
-/// The initial capacity of a batch, which holds several small responses.
-const BATCH_BYTES_MIN: usize = 16 << 10;
+
+thread_local! {
+    /// The buffer of the last batch that was written, for the next connection of this worker that has output.
+    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// A client's socket and its unwritten output. `h2` reads and writes through a shared reference, so that the
 /// connection's task can still [write the batch](BatchedSocket::poll_send).
@@ -25,7 +27,9 @@ pub struct BatchedSocket<S>(RefCell<State<S>>);
 struct State<S> {
     end: End<S>,
     /// Has no allocation while it is empty.
-    batch: BytesMut,
+    batch: Vec<u8>,
+    /// The bytes at the start of the batch that the socket has accepted.
+    written: usize,
     /// A write was refused because the batch was full.
     is_writer_waiting: bool,
     /// A read has returned `Pending` since the last [`BatchedSocket::poll_send`], so the task's waker is registered.
@@ -39,7 +43,8 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
     pub fn new(end: End<S>) -> BatchedSocket<S> {
         BatchedSocket(RefCell::new(State {
             end,
-            batch: BytesMut::new(),
+            batch: Vec::new(),
+            written: 0,
             is_writer_waiting: false,
             is_read_pending: false,
             is_shut_down: false,
@@ -52,7 +57,9 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
         let state = &mut *self.0.borrow_mut();
         state.is_read_pending = false;
         ready!(state.poll_drain(context))?;
-        state.batch = BytesMut::new();
+        if state.batch.capacity() > 0 {
+            SPARE.set(std::mem::take(&mut state.batch));
+        }
         if std::mem::take(&mut state.is_writer_waiting) {
             // More frames are queued, and the socket will not wake the task for them.
             context.waker().wake_by_ref();
@@ -83,12 +90,14 @@ impl<S: AsyncRead + Unpin> BatchedSocket<S> {
 
 impl<S: AsyncWrite + Unpin> State<S> {
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.batch.is_empty() {
-            match ready!(Pin::new(&mut self.end.stream).poll_write(context, &self.batch))? {
+        while self.written < self.batch.len() {
+            match ready!(Pin::new(&mut self.end.stream).poll_write(context, &self.batch[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.batch.advance(written),
+                written => self.written += written,
             }
         }
+        self.batch.clear();
+        self.written = 0;
         Poll::Ready(Ok(()))
     }
 }
@@ -128,8 +137,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for &BatchedSocket<S> {
             state.is_writer_waiting = false;
         }
         let before = state.batch.len();
-        if before == 0 {
-            state.batch.reserve(BATCH_BYTES_MIN);
+        if state.batch.capacity() == 0 {
+            state.batch = SPARE.take();
+            state.batch.reserve_exact(BATCH_BYTES_MAX);
         }
         for slice in slices {
             let count = slice.len().min(BATCH_BYTES_MAX - state.batch.len());
@@ -242,5 +252,21 @@ mod tests {
         assert!(!is_readable());
         poll_fn(|context| socket.poll_send(context)).await.unwrap();
         assert!(is_readable());
+    }
+
+    #[tokio::test]
+    async fn connections_reuse_one_buffer_and_receive_only_their_own_output() {
+        let mut buffers = Vec::new();
+        for frame in [b"one", b"two"] {
+            let (socket, mut client) = pair(100);
+            let mut writer = &socket;
+            writer.write_all(frame).await.unwrap();
+            buffers.push(socket.0.borrow().batch.as_ptr());
+            poll_fn(|context| socket.poll_send(context)).await.unwrap();
+            let mut bytes = [0; 100];
+            let count = client.read(&mut bytes).await.unwrap();
+            assert_eq!(&bytes[..count], frame);
+        }
+        assert_eq!(buffers[0], buffers[1]);
     }
 }
