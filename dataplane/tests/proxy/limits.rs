@@ -136,3 +136,12 @@ async fn an_upload_that_stops_is_ended() {
     until("it is counted", || traffic(&plane).services[&service()].total().requests == 1).await;
     assert_eq!(traffic(&plane).services[&service()].total().cut, 1);
 }
+
+#[tokio::test]
+async fn a_listener_passes_tcp_nodelay_on_to_its_connections() {
+    let plane = proxy(&[(1, named("one").await)]).await;
+    assert_eq!(Client::connect(&plane).await.get("/").await.text(), "one");
+    let listeners = plane.listeners().unwrap().http;
+    // Only the worker that served the request is known to have started.
+    assert!(listeners.iter().any(|listener| socket2::SockRef::from(listener).tcp_nodelay().unwrap()));
+}

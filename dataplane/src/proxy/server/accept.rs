@@ -150,6 +150,10 @@ async fn wait_for_idle(worker: Rc<Worker>, done: oneshot::Sender<()>) {
 }
 
 async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Scheme, limit: Arc<ConnectionLimit>) {
+    // Later connections inherit the option. It is set here, because the listener may come from an earlier release.
+    if let Err(error) = SockRef::from(&listener).set_tcp_nodelay(true) {
+        tracing::warn!(%error, "failed to set TCP_NODELAY on a listening socket; responses may be delayed");
+    }
     // Connections that waited for a restart arrived over a longer time, and would exceed the limit all at once.
     admit_queued(&worker, &listener, scheme);
     let port = listener.local_addr().ok().map(|address| address.port());
@@ -188,8 +192,9 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
 /// Serves the connections in the backlog of a non-blocking listener.
 fn admit_queued(worker: &Rc<Worker>, listener: &std::net::TcpListener, scheme: Scheme) {
     for (stream, peer) in std::iter::from_fn(|| listener.accept().ok()).take(QUEUED_MAX) {
-        let taken = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));
-        if let Ok(stream) = taken {
+        // It may have been queued before the listener had TCP_NODELAY.
+        let configured = stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true));
+        if let Ok(stream) = configured.and_then(|()| TcpStream::from_std(stream)) {
             admit(worker, stream, peer, scheme);
         }
     }
@@ -240,10 +245,6 @@ fn admit_client(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme
     worker.resume();
     // The newest connection is dropped first.
     let Some(permit) = worker.admit(peer) else { return reject(stream) };
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%peer, %error, "a connection closed before it was served");
-        return;
-    }
     spawn(Connection::new(Rc::clone(worker), peer, permit), stream, scheme);
 }
 
