@@ -298,9 +298,13 @@ impl AsyncWrite for H1Io {
             ready!(self.poll_interim(context))?;
         }
         let gate = &mut *self;
+        // hyper has the end of the last response and shuts the socket down next, so the FIN can share its segment.
+        let is_final = gate.aside.is_last() && !gate.pulse.busy.load(Ordering::Relaxed) && gate.violation.is_none();
         let result = match (&mut gate.stream, &gate.bypass) {
             (Socket::Plain(stream), Some(bypass)) => match splice::ahead_of_stand_in(slices) {
-                ahead if ahead.len() == slices.len() => Pin::new(stream).poll_write_vectored(context, slices),
+                ahead if ahead.len() == slices.len() && !is_final => {
+                    Pin::new(stream).poll_write_vectored(context, slices)
+                }
                 [] => bypass.poll_drain(stream, &slices[0], context),
                 ahead => splice::poll_write_more(stream, ahead, context),
             },

@@ -34,6 +34,8 @@ pub struct SideChannel {
     body_of: AtomicU64,
     /// Suppresses hyper's `100 Continue`, because the client has already started sending.
     is_mute: AtomicBool,
+    /// The connection closes after the response to the latest started request.
+    is_last: AtomicBool,
     /// The originals of targets that were altered for hyper, with their request numbers.
     targets: Mutex<VecDeque<(u64, Vec<u8>)>>,
     has_targets: AtomicBool,
@@ -127,6 +129,15 @@ impl SideChannel {
     /// The number of the latest started request.
     pub fn request(&self) -> u64 {
         self.begun.load(Ordering::Relaxed)
+    }
+
+    /// Records that the connection closes after the response to the latest started request.
+    pub fn set_last(&self) {
+        self.is_last.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_last(&self) -> bool {
+        self.is_last.load(Ordering::Relaxed)
     }
 
     /// Pauses reading after this request, because the following bytes may not be HTTP.

@@ -176,7 +176,7 @@ pub fn ahead_of_stand_in<'a, 'b>(slices: &'a [IoSlice<'b>]) -> &'a [IoSlice<'b>]
     &slices[..count]
 }
 
-/// Writes data that spliced bytes follow immediately, so that both can share a segment.
+/// Writes data that spliced bytes or a shutdown follow immediately, so that both can share a segment.
 pub fn poll_write_more(to: &TcpStream, slices: &[IoSlice<'_>], context: &mut Context<'_>) -> Poll<io::Result<usize>> {
     loop {
         ready!(to.poll_write_ready(context))?;

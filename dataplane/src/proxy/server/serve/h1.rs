@@ -15,7 +15,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use http::{Request, StatusCode, Version};
+use http::{Method, Request, StatusCode, Version, header};
+use http_body::Body;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -132,8 +133,16 @@ async fn talk(
     let service = service_fn({
         let carrier = Rc::clone(&carrier);
         move |request: Request<Incoming>| {
+            let is_last = is_last_request(&request);
             let (carrier, request) = (Rc::clone(&carrier), request.map(ClientBody::Http1));
-            async move { Ok::<_, Infallible>(forward::serve(RequestContext::begin(carrier), request).await) }
+            async move {
+                let turn = RequestContext::begin(carrier);
+                // Not before the request has begun: hyper may still be writing the previous response until then.
+                if is_last && let Some((aside, _)) = turn.aside() {
+                    aside.set_last();
+                }
+                Ok::<_, Infallible>(forward::serve(turn, request).await)
+            }
         }
     });
     let served = worker.served();
@@ -234,6 +243,15 @@ async fn talk(
     None
 }
 
+/// Whether hyper is certain to shut the socket down as soon as it has written the response.
+fn is_last_request(request: &Request<impl Body>) -> bool {
+    let headers = request.headers();
+    headers.get(header::CONNECTION).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"))
+        && request.body().is_end_stream()
+        && !headers.contains_key(header::UPGRADE)
+        && request.method() != Method::CONNECT
+}
+
 /// hyper's connection settings.
 fn http(limits: &Limits) -> http1::Builder {
     let mut http = http1::Builder::new();
@@ -275,4 +293,26 @@ async fn linger(stream: &mut Socket, answer: Option<Vec<u8>>) -> io::Result<()> 
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_last(method: &str, fields: &[(&str, &str)], body: &str) -> bool {
+        let request = Request::builder().method(method);
+        let request = fields.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        is_last_request(&request.body(body.to_owned()).unwrap())
+    }
+
+    #[test]
+    fn only_a_complete_request_with_connection_close_is_known_to_be_the_last() {
+        let close = ("connection", "Close");
+        assert!(is_last("GET", &[close], ""));
+        assert!(!is_last("GET", &[], ""));
+        assert!(!is_last("GET", &[("connection", "keep-alive")], ""));
+        assert!(!is_last("POST", &[close], "body"));
+        assert!(!is_last("GET", &[close, ("upgrade", "websocket")], ""));
+        assert!(!is_last("CONNECT", &[close], ""));
+    }
 }
