@@ -36,6 +36,9 @@ const READ_BYTES_MIN: usize = 8 << 10;
 /// Enough for a typical head. Body bytes can be spliced only if they have not been read.
 const HEAD_BYTES_USUAL: usize = 1 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
+/// The first read after a large response that was copied. With the headers that the proxy adds, it fits in rustls's
+/// 64 KiB send buffer.
+const FIRST_READ_BYTES_MAX: usize = 60 << 10;
 
 /// A connection that carries one request at a time.
 #[derive(Debug)]
@@ -167,6 +170,8 @@ impl H1Connection {
     }
 
     fn read_head(&mut self, ask: &ResponseOptions<'_>, context: &mut Context<'_>) -> Poll<Result<Head, H1Error>> {
+        // Leave a large body in the socket if it can be spliced.
+        let most = if ask.bypass.is_some() { self.first_read.min(READ_BYTES_MIN) } else { self.first_read };
         loop {
             if !self.read.is_empty()
                 && let Some(head) =
@@ -174,7 +179,7 @@ impl H1Connection {
             {
                 return Poll::Ready(Ok(head));
             }
-            let error = match ready!(poll_read(&mut self.from, &mut self.read, self.first_read, context)) {
+            let error = match ready!(poll_read(&mut self.from, &mut self.read, most, context)) {
                 Ok(0) => io::ErrorKind::UnexpectedEof.into(),
                 Ok(_) => continue,
                 Err(error) => error,
@@ -200,14 +205,15 @@ impl H1Connection {
             BodyLength::Chunked => Left::Chunked(Chunks::default()),
             BodyLength::Open => Left::Open,
         };
-        let is_worth_it = from.socket().is_some() && matches!(left, Left::Sized(size) if size >= splice::WORTH_IT);
+        let is_large = matches!(left, Left::Sized(size) if size >= splice::WORTH_IT);
+        let is_worth_it = from.socket().is_some() && is_large;
         let bypass = bypass.filter(|_| is_worth_it).cloned();
         // A body that the replica did not ask for is never sent, and the replica may wait for it.
         let is_unasked = upload.is_held();
         let keeps_alive = keeps_alive && !is_unasked;
         let is_over = upload.is_done() || is_unasked;
         let request = if is_over { Request::Sent(to) } else { Request::Going(PendingUpload::new(upload, to)) };
-        let incoming = Incoming { target, lease, from, read, request, left, keeps_alive, bypass, is_unasked };
+        let incoming = Incoming { target, lease, from, read, request, left, keeps_alive, is_large, bypass, is_unasked };
         Ok(UpstreamResponse::Response(status, reason, headers, Box::new(incoming)))
     }
 }
@@ -267,6 +273,8 @@ pub struct Incoming {
     request: Request,
     left: Left,
     keeps_alive: bool,
+    /// The body has a known length that is worth splicing or reading in large chunks.
+    is_large: bool,
     /// Set if the body is large enough to splice.
     bypass: Option<Arc<Bypass>>,
     /// The replica responded without requesting the body that the client was withholding.
@@ -316,6 +324,7 @@ impl Incoming {
         // heads only is reallocated.
         let (read, first_read) = match self.bypass {
             Some(_) => (BytesMut::new(), HEAD_BYTES_USUAL),
+            None if self.is_large => (BytesMut::new(), FIRST_READ_BYTES_MAX),
             None if self.read.capacity() <= READ_BYTES_MIN => (self.read, READ_BYTES_MIN),
             None => (BytesMut::new(), READ_BYTES_MIN),
         };
@@ -420,6 +429,51 @@ impl http_body::Body for Incoming {
             Left::Nothing => SizeHint::with_exact(0),
             Left::Sized(left) => SizeHint::with_exact(left),
             Left::Chunked(_) | Left::Open => SizeHint::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt as _;
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::proxy::protocol::body::Body;
+
+    /// Receives a response with a body of `size` bytes, without splicing, and returns the connection.
+    async fn receive(mut link: H1Connection, server: &mut TcpStream, size: usize) -> H1Connection {
+        let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {size}\r\n\r\n{}", "x".repeat(size));
+        let receiving = async {
+            let ask = ResponseOptions { is_head: false, head_bytes_max: 1 << 10, bypass: None, aside: None };
+            let head = poll_fn(|context| link.read_head(&ask, context)).await.unwrap();
+            let headers = HeaderMap::new();
+            let mut upload = Upload::new(&http::Method::GET, b"/", &headers, std::iter::empty(), Body::empty(), false);
+            poll_fn(|context| upload.poll(&mut link.to, context)).await.unwrap();
+            let Ok(UpstreamResponse::Response(.., mut body)) = link.answer(head, upload, None) else {
+                panic!("no response");
+            };
+            assert_eq!((&mut *body).collect().await.unwrap().to_bytes().len(), size);
+            body.into_link().unwrap()
+        };
+        let (link, sent) = tokio::join!(receiving, server.write_all(response.as_bytes()));
+        sent.unwrap();
+        link
+    }
+
+    #[tokio::test]
+    async fn the_first_read_follows_the_size_of_the_previous_response() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (from, to) = Stream::Socket(TcpStream::connect(address).await.unwrap()).into_split();
+        let (mut server, _) = listener.accept().await.unwrap();
+        let (target, read) = (Target::Address(address), BytesMut::new());
+        let mut link = H1Connection { target, lease: None, from, to, read, first_read: READ_BYTES_MIN, reused: false };
+        for (size, next) in [(100_000, FIRST_READ_BYTES_MAX), (40_000, FIRST_READ_BYTES_MAX), (10, READ_BYTES_MIN)] {
+            link = receive(link, &mut server, size).await;
+            assert_eq!(link.first_read, next);
+            assert!(link.read.capacity() <= READ_BYTES_MIN, "an idle connection keeps no large buffer");
         }
     }
 }
