@@ -56,7 +56,9 @@ async fn an_idle_connection_takes_little_memory_and_serves_again() {
     settle(before, "little memory before the first request").await;
     for _ in 0..2 {
         for client in &mut clients {
-            assert_eq!(client.get("/").await.text(), "one");
+            // A connection that kept a copy of this request would exceed the limit.
+            client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nCookie: {}\r\n\r\n", "x".repeat(BYTES_MAX))).await;
+            assert_eq!(client.reply().await.unwrap().text(), "one");
         }
         settle(before, "little memory between two requests").await;
     }

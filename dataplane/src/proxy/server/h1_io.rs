@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -73,8 +73,8 @@ impl H1Io {
             return Pin::new(&mut self.stream).poll_read(context, buffer);
         }
         let count = self.behind.len().min(buffer.remaining());
-        buffer.put_slice(&self.behind[..count]);
-        self.behind.advance(count);
+        // Unlike `advance`, this releases the allocation with the last byte.
+        buffer.put_slice(&self.behind.split_to(count));
         Poll::Ready(Ok(()))
     }
 
