@@ -13,7 +13,7 @@ use orca_model::certificate::Challenge;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::network::path::covers;
 use orca_model::resource::Memory;
-use orca_model::route::{Absence, Ingress, Tables, Upstream};
+use orca_model::route::{Absence, Ingress, RouteKey, Tables, Upstream};
 use orca_model::spec;
 use orca_model::spec::Protocol;
 use orca_model::spec::edge::PortRoute;
@@ -47,7 +47,9 @@ const API_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Debug, Default)]
 pub struct Table {
-    routes: Routes<Rc<Service>>,
+    routes: Rc<RouteIndex>,
+    /// The service of each route, in the order of [`RouteIndex::keys`].
+    destinations: Vec<Rc<Service>>,
     pub services: HashMap<ServiceName, Rc<Service>>,
     /// The certificates served to clients, if TLS is enabled.
     pub certificates: Option<Arc<Certificates>>,
@@ -55,6 +57,13 @@ pub struct Table {
     challenges: HashMap<String, String>,
     api: Option<Api>,
     pub ingress: Arc<Ingress>,
+}
+
+/// Maps a request to the position of its route. Consecutive tables with the same routes share it.
+#[derive(Debug, Default)]
+struct RouteIndex {
+    keys: Vec<RouteKey>,
+    positions: Routes<usize>,
 }
 
 #[derive(Debug)]
@@ -87,6 +96,8 @@ pub struct Service {
     port: Option<u16>,
     /// The same service at other ports of its replicas.
     port_routes: Vec<(PortRoute, Rc<Service>)>,
+    /// The entry of the tables that it was built from; `None` for the HTTP API.
+    source: Option<Arc<Upstream>>,
 }
 
 pub type Backend = BackendEntry<Rc<Replica>, BackendData>;
@@ -140,7 +151,9 @@ fn head_max(upstream: &Upstream) -> Memory {
 }
 
 impl Table {
-    pub fn new(
+    /// Builds the table that follows this one. Unchanged services and routes are shared.
+    pub fn next(
+        &self,
         tables: &Tables,
         rules: &HashMap<ServiceName, Arc<Rules>>,
         certificates: Option<Arc<Certificates>>,
@@ -153,6 +166,18 @@ impl Table {
         let ingress = tables.ingress.clone().unwrap_or_default();
         for (name, upstream) in &tables.services {
             let rules = rules.get(name);
+            if let Some(service) = self.services.get(name)
+                && service.source.as_ref() == Some(upstream)
+                && service.rules.as_ref().map(Arc::as_ptr) == rules.map(Arc::as_ptr)
+                && service.is_in_maintenance == ingress.maintenance.contains(name)
+            {
+                let other_ports = service.port_routes.iter().flat_map(|(_, other)| &other.backends);
+                for backend in service.backends.iter().chain(other_ports) {
+                    backend.replica.target.set(Some(backend.target));
+                }
+                services.insert(name.clone(), Rc::clone(service));
+                continue;
+            }
             let mut at_port = |route: Option<&PortRoute>| {
                 let port = route.map(|route| route.port);
                 let mut backends = Vec::with_capacity(upstream.backends.len());
@@ -184,6 +209,7 @@ impl Table {
                     is_internal: upstream.endpoint.internal,
                     port,
                     port_routes: Vec::new(),
+                    source: Some(Arc::clone(upstream)),
                 }
             };
             let mut service = at_port(None);
@@ -198,18 +224,26 @@ impl Table {
                 replica.disconnect();
             }
         }
-        let routes = Routes::new(tables.routes.iter().filter_map(|(key, name)| {
+        let resolved = tables.routes.iter().filter_map(|(key, name)| {
             let Some(service) = services.get(name) else {
                 tracing::error!(route = %key.0, service = %name, "a route refers to a service that is not in the routing tables");
                 return None;
             };
             Some((key, Rc::clone(service)))
-        }));
+        });
+        let (keys, destinations): (Vec<&RouteKey>, Vec<Rc<Service>>) = resolved.unzip();
+        let routes = if self.routes.keys.iter().eq(keys.iter().copied()) {
+            Rc::clone(&self.routes)
+        } else {
+            let positions = Routes::new(keys.iter().copied().zip(0_usize..));
+            Rc::new(RouteIndex { keys: keys.into_iter().cloned().collect(), positions })
+        };
         let said = &tables.certificates;
         let challenge = |challenge: &Challenge| (challenge.token.clone(), challenge.authorization.clone());
         let api = said.api_host.clone().zip(api).map(|(host, api)| Api { host, service: Rc::new(api_service(api)) });
         Table {
             routes,
+            destinations,
             services,
             certificates,
             challenges: said.challenges.values().map(challenge).collect(),
@@ -220,16 +254,17 @@ impl Table {
 
     /// Finds the service for a request.
     pub fn find(&self, host: Option<&str>, path: &[u8]) -> Option<&Rc<Service>> {
-        let found = self.routes.find(host, path);
+        let found = self.routes.positions.find(host, path);
         if let Some(api) = &self.api
             && host == Some(&api.host)
             && covers(API_PATH.as_bytes(), path)
             // Only routes for this exact host may override API paths, because their service receives the tokens.
-            && (!self.routes.has_exact(&api.host) || found.is_none_or(|(prefix, _)| prefix.len() < API_PATH.len()))
+            && (!self.routes.positions.has_exact(&api.host) || found.is_none_or(|(prefix, _)| prefix.len() < API_PATH.len()))
         {
             return Some(&api.service);
         }
-        let (_, service) = found?;
+        let (_, position) = found?;
+        let service = &self.destinations[*position];
         let other_port = service.port_routes.iter().find(|(route, _)| {
             route.domain.as_deref().is_none_or(|domain| host == Some(domain)) && covers(route.path.as_bytes(), path)
         });
@@ -293,6 +328,7 @@ fn api_service(replica: &Rc<Replica>) -> Service {
         is_internal: false,
         port: None,
         port_routes: Vec::new(),
+        source: None,
     }
 }
 
@@ -457,7 +493,79 @@ impl Replicas {
 
 #[cfg(test)]
 mod tests {
+    use orca_model::route::{self, Reach};
+
     use super::*;
+
+    fn name(service: &str) -> ServiceName {
+        ServiceName::new(Label::new("shop").unwrap(), Label::new(service).unwrap())
+    }
+
+    fn key(host: &str) -> RouteKey {
+        RouteKey::try_from(format!("{host}/")).unwrap()
+    }
+
+    /// The services `api` and `web`, each with one replica and one host.
+    fn tables() -> Tables {
+        let mut tables = Tables::default();
+        for (id, service) in [(1, "api"), (2, "web")] {
+            let upstream = serde_json::json!({
+                "backends": [],
+                "absence": Absence::Starting,
+                "response_timeout": { "secs": 60, "nanos": 0 },
+                "module": false,
+            });
+            let mut upstream: Upstream = serde_json::from_value(upstream).unwrap();
+            upstream.backends.push(route::Backend {
+                replica: ReplicaId(id),
+                revision: Revision(1),
+                reach: Reach::Here(SocketAddr::from(([127, 0, 0, 1], 1))),
+                routed: None,
+                weight: 1,
+                protocol: Protocol::Http1,
+            });
+            tables.services.insert(name(service), Arc::new(upstream));
+            tables.routes.insert(key(&format!("{service}.test")), name(service));
+        }
+        tables
+    }
+
+    /// The worker's tables before and after a change.
+    fn update(change: impl FnOnce(&mut Tables)) -> (Table, Table) {
+        let (mut replicas, registry, rules) = (Replicas::default(), MetricsRegistry::default(), HashMap::new());
+        let before = Table::default().next(&tables(), &rules, None, None, &mut replicas, &registry);
+        let mut changed = tables();
+        change(&mut changed);
+        let after = before.next(&changed, &rules, None, None, &mut replicas, &registry);
+        (before, after)
+    }
+
+    fn find(table: &Table, host: &str) -> Rc<Service> {
+        Rc::clone(table.find(Some(host), b"/").unwrap())
+    }
+
+    #[test]
+    fn a_readiness_change_rebuilds_only_its_service() {
+        let (before, after) =
+            update(|tables| Arc::make_mut(tables.services.get_mut(&name("web")).unwrap()).backends.clear());
+        assert!(Rc::ptr_eq(&before.routes, &after.routes));
+        assert!(Rc::ptr_eq(&find(&before, "api.test"), &find(&after, "api.test")));
+        assert!(find(&after, "api.test").backends[0].replica.target.get().is_some());
+        assert!(find(&after, "web.test").backends.is_empty());
+        assert!(find(&before, "web.test").backends[0].replica.target.get().is_none());
+    }
+
+    #[test]
+    fn routes_and_maintenance_change_while_the_services_stay_the_same() {
+        let (_, moved) = update(|tables| _ = tables.routes.insert(key("api.test"), name("web")));
+        assert_eq!(find(&moved, "api.test").name, name("web"));
+        let (_, removed) = update(|tables| _ = tables.routes.remove(&key("api.test")));
+        assert!(removed.find(Some("api.test"), b"/").is_none());
+        assert_eq!(find(&removed, "web.test").name, name("web"));
+        let ingress = Ingress { maintenance: [name("web")].into(), ..Ingress::default() };
+        let (_, closed) = update(|tables| tables.ingress = Some(Arc::new(ingress)));
+        assert!(find(&closed, "web.test").is_in_maintenance && !find(&closed, "api.test").is_in_maintenance);
+    }
 
     #[test]
     fn a_grpc_deadline_overrides_only_the_default_timeout() {

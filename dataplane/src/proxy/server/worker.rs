@@ -5,7 +5,7 @@
 //! table, it selects replicas only from that table.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -333,10 +333,9 @@ impl Worker {
             self.tls.take().filter(|tls| certificates.as_ref().is_some_and(|new| Arc::ptr_eq(new, &tls.certificates)));
         self.tls.replace(unchanged.or_else(|| certificates.clone().map(Tls::new)));
         let mut replicas = self.replicas.borrow_mut();
-        let table = Table::new(tables, rules, certificates, self.api.as_ref(), &mut replicas, &self.book);
+        let table = self.table().next(tables, rules, certificates, self.api.as_ref(), &mut replicas, &self.book);
+        self.named.set(replicas.iter().filter(|replica| replica.target.get().is_some()).count());
         drop(replicas);
-        let named = table.services.values().flat_map(|service| &service.backends).map(|backend| backend.replica.id);
-        self.named.set(named.collect::<HashSet<_>>().len());
         drop(self.table.replace(Rc::new(table)));
         self.replicas.borrow().see_off(tables);
         self.prune();
