@@ -54,7 +54,11 @@ impl Compiled {
 }
 
 fn has_same_certificates(before: &Tables, after: &Tables) -> bool {
-    before.certificates == after.certificates && own_certificates(before).eq(own_certificates(after))
+    // Much cheaper than finding the service of every route.
+    let has_own =
+        |tables: &Tables| tables.services.values().any(|upstream| matches!(upstream.edge.tls, Tls::Own { .. }));
+    before.certificates == after.certificates
+        && (!(has_own(before) || has_own(after)) || own_certificates(before).eq(own_certificates(after)))
 }
 
 /// The routes of services that supply their own certificate, with the settings that determine it.

@@ -378,9 +378,9 @@ impl Services {
 impl Table {
     /// Replica state carries over from the previous table.
     fn new(tables: &Tables, before: &Table, registry: &MetricsRegistry, hold_time_max: Duration) -> Table {
-        let mut replicas: HashMap<ReplicaId, Arc<Replica>> = HashMap::new();
+        let mut replicas: HashMap<ReplicaId, Arc<Replica>> = HashMap::with_capacity(before.replicas.len());
         let mut services = HashMap::with_capacity(tables.services.len());
-        let mut here = HashMap::new();
+        let mut here = HashMap::with_capacity(before.here.len());
         for (name, upstream) in &tables.services {
             let mut backends = Vec::with_capacity(upstream.backends.len());
             for backend in &upstream.backends {
