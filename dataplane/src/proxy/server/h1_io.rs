@@ -341,6 +341,6 @@ impl AsyncWrite for H1Io {
 }
 
 /// Recovers the I/O object that hyper releases on an upgrade.
-pub fn socket_of(upgraded: Upgraded) -> Option<H1Io> {
-    Some(upgraded.downcast::<TokioIo<H1Io>>().ok()?.io.into_inner())
+pub fn socket_of(upgraded: Upgraded) -> Option<Box<H1Io>> {
+    Some(upgraded.downcast::<TokioIo<Box<H1Io>>>().ok()?.io.into_inner())
 }

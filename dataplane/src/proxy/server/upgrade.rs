@@ -21,7 +21,7 @@ use tokio::time::timeout_at;
 
 use super::context::PendingUpgrade;
 use super::exchange::Exchange;
-use super::h1_io::{H1Io, socket_of};
+use super::h1_io::socket_of;
 use super::worker::Worker;
 use crate::proxy::protocol::websocket::{Frames, close_to_client, close_to_replica};
 use crate::proxy::routing::table::Replica;
@@ -41,7 +41,7 @@ pub async fn run(client: PendingUpgrade, replica: End<Stream>, websocket_of: Opt
     let worker = Rc::clone(exchange.turn.worker());
     let _open = worker.open();
     let client = match client {
-        PendingUpgrade::Http1(upgrade) => upgrade.await.ok().and_then(socket_of).map(H1Io::into_end),
+        PendingUpgrade::Http1(upgrade) => upgrade.await.ok().and_then(socket_of).map(|io| io.into_end()),
         PendingUpgrade::Http2(upgrade) => {
             upgrade.await.ok().map(|stream| End { stream: Socket::Stream(stream), early: Bytes::new() })
         }

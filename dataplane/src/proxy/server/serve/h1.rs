@@ -73,7 +73,8 @@ pub async fn serve(connection: Rc<Connection>, stream: Socket, chooser: RequestS
     let bypass = matches!(stream, Socket::Plain(_)).then(|| Arc::new(worker.bypass()));
     let aside = Arc::new(SideChannel::default());
     let framing = Framing::new(worker.bounds());
-    let mut gate = H1Io::new(stream, framing, Arc::clone(&pulse), bypass.clone(), Arc::clone(&aside));
+    // Boxed, because it is moved many times, and every future that takes it keeps a copy.
+    let mut gate = Box::new(H1Io::new(stream, framing, Arc::clone(&pulse), bypass.clone(), Arc::clone(&aside)));
     let carrier = Rc::new(RequestChannel::new(connection, Arc::clone(&pulse), bypass, ChannelKind::Http1(aside)));
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let _watch = worker.watch(pulse, waker);
@@ -125,10 +126,10 @@ async fn wait(carrier: &RequestChannel, gate: &mut H1Io) -> bool {
 /// Serves requests until the connection closes or becomes idle. Returns the socket if it is idle.
 async fn talk(
     carrier: Rc<RequestChannel>,
-    gate: H1Io,
+    gate: Box<H1Io>,
     chooser: &mut Option<RequestSource>,
     is_frequent: bool,
-) -> Option<H1Io> {
+) -> Option<Box<H1Io>> {
     let (worker, pulse) = (Rc::clone(&carrier.connection.worker), Arc::clone(&carrier.pulse));
     let service = service_fn({
         let carrier = Rc::clone(&carrier);
@@ -197,7 +198,7 @@ async fn talk(
 
     // Read before the connection is dismantled, which aborts requests in progress.
     let is_through = carrier.is_through();
-    let mut gate: H1Io = match connection.into_parts() {
+    let mut gate: Box<H1Io> = match connection.into_parts() {
         Some(parts) if matches!(end, End::Idle) => {
             let mut gate = parts.io.into_inner();
             gate.rest();
