@@ -64,6 +64,7 @@ fn tables(reach: Reach) -> Result<Tables, Box<dyn std::error::Error>> {
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
         measured: false,
+        follows_deadlines: false,
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

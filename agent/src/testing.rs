@@ -55,6 +55,7 @@ pub fn upstream(endpoint: route::Endpoint, reaches: &[Reach]) -> Arc<Upstream> {
         response_timeout: Duration::from_secs(5),
         response_head_max: None,
         measured: false,
+        follows_deadlines: false,
         rewrites: Default::default(),
         module: false,
         hold: None,

@@ -210,6 +210,7 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
         response_timeout: Duration::from_secs(30),
         response_head_max: None,
         measured: false,
+        follows_deadlines: false,
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

@@ -68,6 +68,7 @@ fn upstream(number: u64) -> Upstream {
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
         measured: false,
+        follows_deadlines: false,
         rewrites: BTreeMap::new(),
         edge: Edge { compress: true, ..Edge::default() },
         secrets: BTreeMap::new(),

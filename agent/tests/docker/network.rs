@@ -32,6 +32,7 @@ fn enable_overlay(bed: &Bed, index: u8) -> Ipv4Net {
         secrets: Default::default(),
         endpoint: Endpoint { address: Some(Ipv4Addr::new(10, 212, 0, 16)), port: None, internal: false },
         measured: false,
+        follows_deadlines: false,
     };
     let services = [(bed.desired().service, Arc::new(upstream))].into();
     let overlay = Overlay {

@@ -1,5 +1,8 @@
 //! Operations on an existing service, and changes to the cluster settings.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use orca_cluster::apply::put::{taken_away, untrusted};
 use orca_cluster::apply::service::{check_rollback, check_scale};
 use orca_cluster::apply::{host, warning};
@@ -7,10 +10,16 @@ use orca_model::command::put::PutOutcome;
 use orca_model::command::{Command, requirement};
 use orca_model::id::{Revision, ServiceName};
 use orca_model::spec::{Settings, change, check};
-use orca_wire::message::client::Response;
+use orca_wire::message::client::{Reason, Response};
+use tokio::time::timeout;
 
-use super::{ApiResult, Core, deploy, invalid, refused, version};
+use super::{ApiResult, Core, deploy, invalid, plain, refused, version};
 use crate::auth::{Caller, Object, Verb};
+use crate::clock::steady;
+use crate::leader::Overview;
+
+/// How long the nodes have to confirm a change of maintenance mode. Clients wait longer for a response.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A dry run of [`set_settings`].
 pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> ApiResult {
@@ -55,8 +64,31 @@ pub async fn start(core: &Core, caller: &Caller, service: ServiceName) -> ApiRes
     operate(core, caller, &service, Command::Start { service: service.clone() }).await
 }
 
+/// Succeeds only when every node that is not dead has applied the mode, because the caller may next start work that
+/// must not overlap with new requests.
 pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName, enabled: bool) -> ApiResult {
-    operate(core, caller, &service, Command::SetMaintenance { service: service.clone(), enabled }).await
+    core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
+    let changed = core.propose(caller, Command::SetMaintenance { service: service.clone(), enabled }).await?;
+    let generation = changed.generation;
+    // A repeated command changes no tables, but the nodes may not have applied the earlier one yet.
+    let awaited = changed.detail.is_some().then_some(generation);
+    let is_applied = |overview: &Arc<Overview>| {
+        overview.term.is_some()
+            && overview.state.generation >= generation
+            && overview.view(steady()).nodes_behind(awaited).is_empty()
+    };
+    let mut overviews = core.overview.clone();
+    let is_confirmed = matches!(timeout(CONFIRMATION_TIMEOUT, overviews.wait_for(is_applied)).await, Ok(Ok(_)));
+    if is_confirmed {
+        return Ok(changed.response());
+    }
+    let overview = Arc::clone(&core.overview.borrow());
+    let behind = overview.view(steady()).nodes_behind(awaited);
+    let names: Vec<String> = behind.into_iter().map(|node| overview.state.node_name(node)).collect();
+    let nodes = if names.is_empty() { "all nodes".to_owned() } else { names.join(", ") };
+    let mode = if enabled { "on" } else { "off" };
+    let message = format!("maintenance mode is {mode} for {service}, but is not yet confirmed by {nodes}");
+    Err(plain(Reason::TimedOut, message, Some("check the nodes with `orca nodes`, then repeat the command")))
 }
 
 pub async fn restart(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {

@@ -912,6 +912,7 @@ mod tests {
             module: false,
             response_head_max: None,
             measured: false,
+            follows_deadlines: false,
             rewrites: Default::default(),
             edge: Default::default(),
             secrets: Default::default(),

@@ -126,6 +126,17 @@ impl View<'_> {
         nodes.peek().is_some() && nodes.all(|node| self.uses(node, generation))
     }
 
+    /// The nodes that may still serve with tables from before this generation or, without one, from before the newest
+    /// tables that they were sent. A node receives a generation only if it changes that node's desired state.
+    pub fn nodes_behind(&self, generation: Option<Generation>) -> Vec<NodeId> {
+        let is_current = |node: NodeId| {
+            let needed = generation.or_else(|| self.sent.get(&node).map(|(_, sent)| *sent));
+            needed.is_some_and(|needed| self.uses(node, needed))
+        };
+        let counting = self.workers().filter(|(id, node)| !node.dead || self.is_back(**id));
+        counting.map(|(id, _)| *id).filter(|node| !is_current(*node)).collect()
+    }
+
     fn uses(&self, node: NodeId, generation: Generation) -> bool {
         self.inventory.observed(node).is_some_and(|seen| seen.acknowledged.1 >= generation)
     }

@@ -19,7 +19,7 @@ use crate::network::overlay::Overlay;
 use crate::network::xdp::XdpMode;
 use crate::resource::Memory;
 use crate::secret::SecretName;
-use crate::spec::edge::HeaderRules;
+use crate::spec::edge::{HeaderRules, PortRoute};
 use crate::spec::{Edge, ExposedPort, Exposure, Host, Protocol, ProxySettings, Route, Service};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -200,6 +200,9 @@ pub struct Upstream {
     /// A canary with `auto_promote` runs. HTTP calls by name go through the proxy, so that they count for its verdict.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub measured: bool,
+    /// The service does not set `response_timeout`, so it does not apply to a gRPC call that has a deadline.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_deadlines: bool,
 }
 
 /// The keys that change a request on its way to a replica, as one revision has them. They follow the replica's revision,
@@ -214,6 +217,9 @@ pub struct Rewrite {
     /// Only the exposed ports for which the target revision has the opposite setting.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub proxy_protocol: BTreeMap<ExposedPort, bool>,
+    /// Absent if they are those of the target revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port_routes: Option<Vec<PortRoute>>,
 }
 
 impl Rewrite {
@@ -223,10 +229,17 @@ impl Rewrite {
         let proxy_protocol: BTreeMap<ExposedPort, bool> =
             ports.filter(|(port, own)| target.expose.get(port).is_some_and(|it| it.proxy_protocol != *own)).collect();
         let (strip_prefix, headers) = (&spec.edge.strip_prefix, &spec.edge.headers.request);
+        let port_routes = (spec.edge.port_routes != target.edge.port_routes).then(|| spec.edge.port_routes.clone());
         let is_same = *strip_prefix == target.edge.strip_prefix
             && *headers == target.edge.headers.request
-            && proxy_protocol.is_empty();
-        (!is_same).then(|| Rewrite { strip_prefix: strip_prefix.clone(), headers: headers.clone(), proxy_protocol })
+            && proxy_protocol.is_empty()
+            && port_routes.is_none();
+        (!is_same).then(|| Rewrite {
+            strip_prefix: strip_prefix.clone(),
+            headers: headers.clone(),
+            proxy_protocol,
+            port_routes,
+        })
     }
 }
 

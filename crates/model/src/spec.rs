@@ -622,6 +622,12 @@ impl Service {
         }
     }
 
+    /// Whether it serves gRPC, and the deadline of a call overrides its response timeout, which is the default.
+    pub fn follows_deadlines(&self) -> bool {
+        let mut protocols = self.edge.port_routes.iter().map(|route| route.protocol).chain([self.edge.protocol]);
+        self.response_timeout.is_none() && protocols.any(|protocol| protocol == Protocol::H2c)
+    }
+
     /// The largest head of a response that the proxy reads from its replicas.
     pub fn response_head_max(&self) -> Memory {
         self.response_head_max.unwrap_or(Service::RESPONSE_HEAD_MAX)

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use http::Response;
 use http_body_util::Full;
 use orca_dataplane::DataPlane;
-use orca_model::id::Label;
-use orca_model::route::{Ingress, Tables, Upstream};
+use orca_model::id::{Label, Revision};
+use orca_model::route::{Absence, Ingress, Rewrite, Tables, Upstream};
 use orca_model::spec::edge::{Edge, ForwardAuth, PortRoute};
 use orca_model::spec::{Protocol, ProxySettings};
 use rustls::ServerConfig;
@@ -254,5 +254,79 @@ async fn responses_without_the_whole_body_vary_like_the_whole_one() {
     for line in ["HEAD /200", "GET /206", "GET /304"] {
         let reply = ask(&plane, line, "Accept-Encoding: gzip\r\n").await;
         assert_eq!((reply.header("vary"), reply.header("content-encoding")), (Some("accept-encoding"), None), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn the_health_path_fails_while_the_proxy_stops() {
+    let settings = ProxySettings { health_path: Some("/up".to_owned()), ..ProxySettings::default() };
+    let plane = started(with_settings(with_edge(named("web").await, Edge::default()), settings)).await;
+    plane.end_keep_alive().await;
+    assert_eq!(ask(&plane, "GET /up", "").await.status, 503);
+    assert_eq!(ask(&plane, "GET /", "").await.text(), "web");
+}
+
+/// Adds `forward_auth` to `edge`, with `shop/auth` as the authorization service.
+fn with_auth(backend: SocketAddr, edge: Edge, verifier: Upstream) -> Tables {
+    let copy_headers = ["authorization".to_owned()].into();
+    let auth = ForwardAuth { project: None, service: Label::new("auth").unwrap(), path: "/".to_owned(), copy_headers };
+    let mut tables = with_edge(backend, Edge { forward_auth: Some(Box::new(auth)), ..edge });
+    tables.services.insert("shop/auth".parse().unwrap(), Arc::new(verifier));
+    tables
+}
+
+#[tokio::test]
+async fn the_authorization_service_receives_the_credentials_and_only_the_real_client_address() {
+    let verifier = serve(|request| async move {
+        let field = |name: &str| request.headers().get(name).map_or("", |value| value.to_str().unwrap()).to_owned();
+        let seen = ["authorization", "x-forwarded-for", "x-real-ip"].map(field).join("|");
+        Response::builder().header("authorization", seen).body(Full::new(Bytes::new())).unwrap()
+    })
+    .await;
+    let tables = with_auth(mirror().await, Edge::default(), upstream(&[(2, verifier)]));
+    let trusted_proxies = ["127.0.0.1/32".parse().unwrap()].into();
+    let plane = started(with_settings(tables, ProxySettings { trusted_proxies, ..ProxySettings::default() })).await;
+    let fields = "Authorization: token\r\nX-Forwarded-For: 10.0.0.1, 192.0.2.7\r\nX-Real-IP: 10.0.0.1\r\n";
+    let reply = ask(&plane, "GET /", fields).await;
+    let received: Vec<&str> = reply.text().lines().filter(|line| line.starts_with("authorization:")).collect();
+    assert_eq!(received, ["authorization: token|192.0.2.7|192.0.2.7"]);
+}
+
+#[tokio::test]
+async fn denials_and_failures_of_forward_auth_have_the_headers_and_pages_of_the_protected_service() {
+    let verifier = serve(|_| async { Response::builder().status(401).body(Full::new(Bytes::new())).unwrap() }).await;
+    let mut edge = Edge { error_pages: [("503".to_owned(), "later".to_owned())].into(), ..Edge::default() };
+    edge.headers.response.set.insert("access-control-allow-origin".to_owned(), "*".to_owned());
+    let web = named("web").await;
+    let plane = started(with_auth(web, edge.clone(), upstream(&[(2, verifier)]))).await;
+    let denied = ask(&plane, "GET /", "").await;
+    assert_eq!((denied.status, denied.header("access-control-allow-origin")), (401, Some("*")));
+
+    plane.apply(Arc::new(with_auth(web, edge, Upstream { absence: Absence::Stopped, ..upstream(&[]) }))).await;
+    let failed = ask(&plane, "GET /", "Accept: text/html\r\n").await;
+    assert_eq!((failed.status, failed.text()), (503, "later"));
+    let failed = ask(&plane, "GET /", "").await;
+    assert!(failed.text().contains("shop/web did not respond (service_stopped)"), "{}", failed.text());
+}
+
+#[tokio::test]
+async fn a_replica_receives_requests_on_the_ports_of_its_own_revision() {
+    let route = |domain: Option<&str>, path: &str, address: SocketAddr| PortRoute {
+        domain: domain.map(str::to_owned),
+        path: path.to_owned(),
+        port: address.port(),
+        protocol: Protocol::Http1,
+    };
+    let (main, old, new) = (named("main").await, named("old").await, named("new").await);
+    let port_routes = vec![route(Some("a"), "/ws", new), route(None, "/new", new)];
+    let edge = Edge { port_routes, ..Edge::default() };
+    let before = Rewrite { port_routes: Some(vec![route(None, "/ws/v1", old)]), ..Rewrite::default() };
+    for (revision, expected) in [(1, ["main", "old", "main", "main"]), (2, ["new", "new", "new", "main"])] {
+        let rewrites = BTreeMap::from([(Revision(1), before.clone())]);
+        let web = Upstream { edge: edge.clone(), rewrites, ..upstream(&[(revision, main)]) };
+        let plane = started(tables_with(web)).await;
+        for (line, expected) in ["GET /ws", "GET /ws/v1/x", "GET /new", "GET /"].into_iter().zip(expected) {
+            assert_eq!(ask(&plane, line, "").await.text(), expected, "{revision} {line}");
+        }
     }
 }

@@ -48,6 +48,7 @@ pub fn upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
         response_timeout: Duration::from_secs(30),
         response_head_max: None,
         measured: false,
+        follows_deadlines: false,
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

@@ -27,6 +27,7 @@ fn upstream(seconds: u64) -> Upstream {
         response_timeout: Duration::from_secs(seconds),
         response_head_max: None,
         measured: false,
+        follows_deadlines: false,
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

@@ -105,6 +105,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
         endpoint: Endpoint { address: Some(Ipv4Addr::BROADCAST), port: Some(u16::MAX), internal: true },
         response_head_max: Some(Memory(u64::MAX)),
         measured: target.spec.deploy.auto_promote.is_some(),
+        follows_deadlines: target.spec.follows_deadlines(),
         edge: target.spec.edge.clone(),
         rewrites: serving.keys().filter_map(rewrite).collect(),
         secrets: target

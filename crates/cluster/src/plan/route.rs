@@ -481,7 +481,7 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, hidden: &[N
     });
     let leaving = leaving.collect();
     let edge = spec.edge.clone();
-    // An older node would ignore these two fields, and nodes would disagree.
+    // An older node would ignore these fields, and nodes would disagree.
     let is_v2 = view.state.version >= ClusterVersion::V2;
     let rewrites = if is_v2 { rewrites(deployed, &old) } else { BTreeMap::new() };
     let measured = is_v2 && is_measured(deployed);
@@ -505,6 +505,7 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, hidden: &[N
         secrets,
         endpoint,
         measured,
+        follows_deadlines: is_v2 && spec.follows_deadlines(),
     }
 }
 
@@ -868,6 +869,45 @@ mod tests {
         assert!(world.tables().ingress.unwrap().maintenance.contains(&service));
         world.apply(Command::SetMaintenance { service, enabled: false });
         assert_eq!(world.tables().ingress, None);
+    }
+
+    #[test]
+    fn old_replicas_keep_their_port_routes_during_a_rollout() {
+        let keys = |port: u16| {
+            format!(
+                "domain = \"a.test\"\nenv = {{ V = \"{port}\" }}\nport_routes = [{{ path = \"/ws\", port = {port} }}]"
+            )
+        };
+        let mut world = World::of_two();
+        world.deploy("shop", &keys(81));
+        world.serve("shop/web");
+        world.deploy("shop", &keys(82));
+        let upstream = Arc::clone(&world.tables().services[&"shop/web".parse().unwrap()]);
+        let old = upstream.rewrites[&upstream.backends[0].revision].port_routes.as_ref().unwrap();
+        assert_eq!((old[0].port, upstream.edge.port_routes[0].port), (81, 82));
+    }
+
+    #[test]
+    fn deadlines_override_the_timeout_only_if_the_service_does_not_set_it() {
+        let mut world = World::of_two();
+        for (timeout, expected) in [("", true), ("response_timeout_secs = 60", false), ("", true)] {
+            world.deploy("shop", &format!("protocol = \"h2c\"\n{timeout}"));
+            assert_eq!(world.tables().services[&"shop/web".parse().unwrap()].follows_deadlines, expected, "{timeout}");
+        }
+    }
+
+    #[test]
+    fn a_node_is_behind_until_it_acknowledges_a_change_or_is_dead() {
+        let mut world = World::of_two();
+        let behind = |world: &World, generation: u64| {
+            world.with_view(|view| view.nodes_behind(Some(orca_model::id::Generation(generation))))
+        };
+        // `NODE` has acknowledged generation 0, and `OTHER` has never reported.
+        assert_eq!(behind(&world, 1), [NODE, OTHER]);
+        assert_eq!(behind(&world, 0), [OTHER]);
+        assert_eq!(world.with_view(|view| view.nodes_behind(None)), [NODE, OTHER], "nothing was sent yet");
+        world.state.nodes.get_mut(&OTHER).unwrap().dead = true;
+        assert!(behind(&world, 0).is_empty());
     }
 
     #[test]

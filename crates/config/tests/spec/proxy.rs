@@ -36,7 +36,14 @@ fn invalid_proxy_settings_are_reported_at_their_line() {
         ("proxy_protocol = [\"0.0.0.0/0\"]", "every client"),
         ("health_path = \"up\"", "cannot be the health path"),
         ("health_path = \"/\"", "cannot be the health path"),
+        ("health_path = 5", "expected a string"),
+        ("proxy_protocol = [\"balancer\"]", "not a network"),
+        ("trusted_proxies = [\"::/0\"]", "every client"),
+        ("header_timeout_secs = 100000", "out of range"),
         ("idle_timeout_secs = 100000", "out of range"),
+        ("body_timeout_secs = 100000", "out of range"),
+        ("send_timeout_secs = 100000", "out of range"),
+        ("connect_timeout_secs = 100000", "out of range"),
     ] {
         let text = format!("[proxy]\n{line}");
         assert_reported(&text, &toml::settings(&file(&text)).unwrap_err(), cause);
@@ -60,6 +67,11 @@ fn invalid_service_keys_are_reported_at_their_line() {
     for (line, cause) in [
         ("rewrite_location = true", "without `strip_prefix`"),
         ("allow_preflight = true", "without `basic_auth`"),
+        ("rewrite_location = \"yes\"", "true or false"),
+        ("allow_preflight = 1", "true or false"),
+        ("protocol = \"h2\"", "is not one of"),
+        ("port_routes = [{ path = \"/ws\", port = 81, protocol = \"grpc\" }]", "is not one of"),
+        ("port_routes = [{ domain = \"*.example.com\", port = 81 }]", "cannot contain `*`"),
         ("forward_auth = { path = \"/\" }", "has no `service`"),
         ("forward_auth = { service = \"web\" }", "its own requests"),
         ("forward_auth = { service = \"auth\" }", "no service `auth`"),

@@ -280,6 +280,14 @@ pub fn change(old: &Service, new: &Service) -> Change {
     change.compare(Effect::Rescale, "replicas", &old.replicas, replicas, u32::to_string);
     change.compare_sets(Effect::Reroute, "route", &old.routes, routes);
     if !(old.is_module() || new.is_module()) {
+        // Writing the default down has an effect only on gRPC calls.
+        if old.response_timeout() == new.response_timeout()
+            && old.response_timeout != new.response_timeout
+            && old.follows_deadlines() != new.follows_deadlines()
+        {
+            let limit = if new.follows_deadlines() { "their deadline" } else { "response_timeout" };
+            change.note(Effect::Reroute, format!("gRPC calls are limited by {limit}"));
+        }
         let [old, new] = [old, new].map(Service::response_timeout);
         change.compare(Effect::Reroute, "response_timeout", &old, &new, |span| format!("{span:?}"));
     }

@@ -58,6 +58,8 @@ pub enum Refusal {
     Maintenance,
     /// The service that `forward_auth` names does not exist, or belongs to another project and is not `internal`.
     NoAuthService,
+    /// The service that `forward_auth` names gave no response, for this reason.
+    AuthFailed(Box<Refusal>),
     /// The request body was truncated.
     Incomplete,
     /// The service has no replica to send requests to.
@@ -85,7 +87,8 @@ impl Refusal {
             }
             Refusal::TlsOff | Refusal::TlsNeeded | Refusal::RedirectLoop => StatusCode::MISDIRECTED_REQUEST,
             Refusal::Maintenance => StatusCode::SERVICE_UNAVAILABLE,
-            Refusal::NoAuthService => StatusCode::BAD_GATEWAY,
+            Refusal::AuthFailed(cause) if cause.status().is_server_error() => cause.status(),
+            Refusal::NoAuthService | Refusal::AuthFailed(_) => StatusCode::BAD_GATEWAY,
             Refusal::Method => StatusCode::METHOD_NOT_ALLOWED,
             Refusal::TooManyFields => Violation::TooManyFields.status(),
             Refusal::NoRoute => StatusCode::NOT_FOUND,
@@ -126,6 +129,7 @@ impl Refusal {
             Refusal::RedirectLoop => "redirect_loop",
             Refusal::Maintenance => "maintenance",
             Refusal::NoAuthService => "auth_service_missing",
+            Refusal::AuthFailed(_) => "auth_service_failed",
             Refusal::Incomplete => "incomplete_request",
             Refusal::Absent(Absence::Starting) => "service_starting",
             Refusal::Absent(Absence::Stopped) => "service_stopped",
@@ -162,6 +166,7 @@ impl Refusal {
             Refusal::RedirectLoop => Rejection::RedirectLoop,
             Refusal::Maintenance => Rejection::Stopped,
             Refusal::NoAuthService => Rejection::Other,
+            Refusal::AuthFailed(cause) => cause.rejection(),
             Refusal::Forbidden => Rejection::AddressDenied,
             Refusal::Limited { .. } => Rejection::RateLimited,
             Refusal::Login => Rejection::LoginRequired,
@@ -218,6 +223,9 @@ impl Refusal {
             Refusal::Maintenance => format!("{service} is down for maintenance; try again later"),
             Refusal::NoAuthService => {
                 format!("the `forward_auth` service of {service} does not exist or is not `internal`")
+            }
+            Refusal::AuthFailed(cause) => {
+                format!("the `forward_auth` service of {service} did not respond ({})", cause.reason())
             }
             Refusal::Incomplete => "the request body is incomplete".to_owned(),
             Refusal::Absent(Absence::Starting) => format!("{service} is starting and is not ready yet; try again soon"),

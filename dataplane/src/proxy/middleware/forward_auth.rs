@@ -1,20 +1,23 @@
 //! The messages of forward authentication: another service receives the head of each request and decides whether it may
 //! pass. The headers that identify the user always come from that service, never from the client.
 
+use std::net::IpAddr;
+
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Uri};
 use orca_model::id::ServiceName;
 use orca_model::spec::edge;
 
 use super::headers::remove_all_spellings;
-use crate::proxy::protocol::header::X_FORWARDED_HOST;
+use crate::proxy::protocol::header::{X_FORWARDED_FOR, X_FORWARDED_HOST};
 
 static X_FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
 static X_FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
+static X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 /// The headers that are not sent to the authorization service. Some describe the body or the requested resource. The
 /// others describe the request, and a trusted proxy may have passed them on from its client.
-static WITHHELD: [HeaderName; 14] = [
+static WITHHELD: [HeaderName; 15] = [
     header::CONTENT_LENGTH,
     header::CONTENT_TYPE,
     header::EXPECT,
@@ -29,6 +32,7 @@ static WITHHELD: [HeaderName; 14] = [
     HeaderName::from_static("x-original-method"),
     HeaderName::from_static("x-original-uri"),
     HeaderName::from_static("x-original-url"),
+    HeaderName::from_static("x-real-ip"),
 ];
 
 /// The `forward_auth` rule of a service.
@@ -40,6 +44,18 @@ pub struct ForwardAuth {
     copied: Vec<HeaderName>,
 }
 
+/// The request that is to be authorized.
+#[derive(Debug)]
+pub struct Subject<'a> {
+    pub method: &'a Method,
+    /// The normalized target.
+    pub uri: &'a Uri,
+    /// The address that `allow` and `deny` use.
+    pub client: IpAddr,
+    /// See [`ForwardAuth::credentials`].
+    pub credentials: HeaderMap,
+}
+
 impl ForwardAuth {
     pub fn new(protected: &ServiceName, auth: &edge::ForwardAuth) -> ForwardAuth {
         ForwardAuth {
@@ -47,6 +63,18 @@ impl ForwardAuth {
             target: auth.path.parse().ok(),
             copied: auth.copy_headers.iter().filter_map(|name| name.parse().ok()).collect(),
         }
+    }
+
+    /// The client's credentials that are among `copy_headers`. The replica must not receive them, but the authorization
+    /// service needs them, for example to exchange a token.
+    pub fn credentials(&self, headers: &HeaderMap) -> HeaderMap {
+        let mut credentials = HeaderMap::new();
+        for name in self.copied.iter().filter(|name| **name == header::AUTHORIZATION || **name == header::COOKIE) {
+            for value in headers.get_all(name) {
+                credentials.append(name.clone(), value.clone());
+            }
+        }
+        credentials
     }
 
     /// Removes the headers or trailers that only the authorization service may set.
@@ -64,9 +92,15 @@ impl ForwardAuth {
     }
 }
 
-/// Turns a copy of a request's headers into those of its authorization request. `uri` is normalized.
-pub fn describe(headers: &mut HeaderMap, method: &Method, uri: &Uri) -> Option<()> {
+/// Turns a copy of a request's headers into those of its authorization request.
+pub fn describe(headers: &mut HeaderMap, subject: Subject<'_>) -> Option<()> {
+    let Subject { method, uri, client, credentials } = subject;
     remove_all_spellings(headers, &WITHHELD);
+    headers.extend(credentials);
+    // Authorization services read the first address of the list, which a client can write behind a trusted proxy.
+    let client = HeaderValue::from_str(&client.to_string()).ok()?;
+    headers.insert(&X_FORWARDED_FOR, client.clone());
+    headers.insert(&X_REAL_IP, client);
     let target = uri.path_and_query().map_or("/", |target| target.as_str());
     headers.insert(&X_FORWARDED_METHOD, HeaderValue::from_str(method.as_str()).ok()?);
     headers.insert(&X_FORWARDED_URI, HeaderValue::from_str(target).ok()?);

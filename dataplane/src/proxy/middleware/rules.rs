@@ -305,6 +305,11 @@ impl Rules {
         self.response.apply_to_page(page.headers_mut());
     }
 
+    /// Adds the configured response headers, such as CORS headers, to a denial from the authorization service.
+    pub fn apply_to_denial(&self, headers: &mut HeaderMap) {
+        self.response.apply_to_page(headers);
+    }
+
     /// Sets the session cookie, unless the client's cookie already identifies this replica.
     pub fn keep_session(&self, asker: &ClientInfo, replica: ReplicaId, headers: &mut HeaderMap) {
         let Some(Sticky::Cookie(sessions)) = &self.sticky else { return };

@@ -7,14 +7,14 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use http::{HeaderMap, Method, Uri};
+use http::{HeaderMap, Method};
 use http_body::Body as _;
 
 use super::forwarded::ProxyHeaders;
 use super::outgoing::OutgoingRequest;
 use super::{ProxyRequest, ProxyResponse};
 use crate::proxy::middleware::error_page::Refusal;
-use crate::proxy::middleware::forward_auth::{ForwardAuth, describe};
+use crate::proxy::middleware::forward_auth::{ForwardAuth, Subject, describe};
 use crate::proxy::middleware::rewrite::Head;
 use crate::proxy::protocol::body::Body;
 use crate::proxy::routing::table::Service;
@@ -29,7 +29,7 @@ impl ProxyRequest<'_> {
         &mut self,
         auth: &ForwardAuth,
         protected: &Rc<Service>,
-        (method, uri): (&Method, &Uri),
+        subject: Subject<'_>,
         headers: &mut HeaderMap,
         ours: &ProxyHeaders,
     ) -> Result<Option<ProxyResponse>, Refusal> {
@@ -38,7 +38,8 @@ impl ProxyRequest<'_> {
         let (service, target) = service.zip(auth.target.clone()).ok_or(Refusal::NoAuthService)?;
         let mut fields = headers.clone();
         fields.extend(ours.fields().map(|(name, value)| (name.clone(), value.clone())));
-        describe(&mut fields, method, uri).ok_or(Refusal::Target)?;
+        let is_head = *subject.method == Method::HEAD;
+        describe(&mut fields, subject).ok_or(Refusal::Target)?;
         let mut request = OutgoingRequest {
             method: Method::GET,
             head: Head::new(target, None, fields),
@@ -53,19 +54,23 @@ impl ProxyRequest<'_> {
         // The ordinary timeout does not run while the client's body is outstanding.
         let time_max = service.response_timeout;
         let delivered = tokio::time::timeout(time_max, self.deliver(service, &mut request, None)).await;
-        let response = match delivered.map_err(|_| Refusal::Late(time_max))?? {
+        // An error page is that of the protected service. The failure still counts for the authorization service.
+        self.service = Some(Rc::clone(protected));
+        let failed = |cause: Refusal| Refusal::AuthFailed(Box::new(cause));
+        let mut response = match delivered.map_err(|_| failed(Refusal::Late(time_max)))?.map_err(failed)? {
             ProxyResponse::Response(response) => response,
-            ProxyResponse::Upgrade { .. } => return Err(Refusal::Broken),
+            ProxyResponse::Upgrade { .. } => return Err(failed(Refusal::Broken)),
         };
         if !response.status().is_success() {
-            let is_head = *method == Method::HEAD;
+            if let Some(rules) = &protected.rules {
+                rules.apply_to_denial(response.headers_mut());
+            }
             let denial = response.map(|content| if is_head { Content::Ours(Body::empty()) } else { content });
             return Ok(Some(ProxyResponse::Response(denial)));
         }
         auth.copy_identity(response.headers(), headers);
         discard(response.into_body(), self.turn.worker().now());
         self.exchange.routed(protected);
-        self.service = Some(Rc::clone(protected));
         Ok(None)
     }
 }
