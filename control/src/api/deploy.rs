@@ -58,7 +58,9 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     outcome.warnings.extend(outdated);
     outcome.warnings.extend(warning::ineffective::of_services(&state, &put));
     if has_settings {
-        outcome.warnings.extend(warning::ineffective::of_settings(put.settings.as_deref().unwrap_or(&state.settings)));
+        let settings = put.settings.as_deref().unwrap_or(&state.settings);
+        outcome.warnings.extend(warning::ineffective::of_settings(settings));
+        outcome.warnings.extend(orca_cluster::plan::certificate::warnings(&state, settings));
     }
     let overview = core.overview().await?;
     let view = overview.view(steady());

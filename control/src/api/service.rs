@@ -28,6 +28,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
     let state = core.read().await?;
     let settings = deploy::new_settings(core, caller, &state, Some(settings))?;
     let ineffective = warning::ineffective::of_settings(settings.as_ref().unwrap_or(&state.settings));
+    let acme = orca_cluster::plan::certificate::warnings(&state, settings.as_ref().unwrap_or(&state.settings));
     let outcome = settings.map(|settings| PutOutcome {
         settings: change::settings(&state.settings, &settings),
         taken_away: taken_away(&state, &settings, None),
@@ -37,6 +38,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
     });
     let mut outcome = outcome.unwrap_or_default();
     outcome.warnings.extend(ineffective);
+    outcome.warnings.extend(acme);
     Ok(Response::Planned { generation: state.generation, outcome })
 }
 

@@ -225,8 +225,8 @@ pub fn convert(
             report.note(Weight::ToDo, &key, port.at, text);
         } else {
             let text = format!(
-                "port {} is exposed directly, because a service has only one HTTP `port`; if it \
-                     also serves HTTP, protect it with a firewall, or use `orca proxy {} {}`",
+                "port {} is exposed directly; if it also serves HTTP, move it from `expose` to `port_routes`, \
+                     protect it with a firewall, or use `orca proxy {} {}`",
                 port.container, around.name, port.container
             );
             report.note(Weight::Changed, &key, port.at, text);

@@ -97,10 +97,10 @@ impl Proxy {
         }
         let backends = objects(service, "services");
         if backends.len() > 1 {
-            return Err("it has several Traefik services, and an Orca service has one HTTP port".to_owned());
+            return Err("it has several Traefik services; write `port_routes` for the other ports".to_owned());
         }
         if backends.values().any(|it| it.get("loadbalancer.server.scheme").is_some_and(|scheme| scheme != "http")) {
-            return Err("Traefik does not connect to it with plain HTTP".to_owned());
+            return Err("Traefik does not connect to it with plain HTTP; set `protocol` to match".to_owned());
         }
         let mut options = backends.values().flatten();
         let is_sticky = options.any(|(key, value)| key.starts_with("loadbalancer.sticky") && value != "false");
@@ -207,6 +207,7 @@ impl Proxy {
                     "stripprefix.prefixes" if rules.strip_prefix.is_none() && list(value).count() == 1 => {
                         rules.strip_prefix = Some(value.trim().trim_end_matches('/').to_owned());
                     }
+                    _ if kind == "forwardauth" => return refuse("must be written as `forward_auth`"),
                     _ if kind == "redirectscheme" => rules.redirects_to_https = true,
                     _ if UNRESTRICTED.contains(&kind) => {
                         omitted.insert(printable(name));

@@ -2,6 +2,7 @@
 
 pub mod backend;
 pub mod balance;
+mod port;
 pub mod retry;
 pub mod route;
 pub mod table;

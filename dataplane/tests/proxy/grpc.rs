@@ -435,6 +435,25 @@ async fn a_call_ends_at_its_deadline_whatever_it_waits_for() {
 }
 
 #[tokio::test]
+async fn a_deadline_overrides_only_the_default_response_timeout() {
+    let slow = replica(&Count::default(), |request, mut answer| async move {
+        let began = Instant::now();
+        read(request.into_body()).await;
+        until("the response timeout has passed", || began.elapsed() >= Duration::from_millis(700)).await;
+        // The proxy has reset the stream if the timeout applied.
+        let _ = answer.send_response(Response::builder().header("grpc-status", "0").body(()).unwrap(), true);
+    })
+    .await;
+    let plane = start(1, limits());
+    let deadline = "grpc-timeout: 9S\r\n";
+    for (follows_deadlines, fields, expected) in [(true, deadline, "0"), (true, "", "4"), (false, deadline, "4")] {
+        let response_timeout = Duration::from_millis(100);
+        plane.apply(Arc::new(tables_with(Upstream { response_timeout, follows_deadlines, ..h2c(&[(1, slow)]) }))).await;
+        assert_eq!(called(&plane, fields).await.1, expected, "{follows_deadlines} {fields}");
+    }
+}
+
+#[tokio::test]
 async fn a_call_that_is_still_sending_is_not_late() {
     let address = replica(&Count::default(), |request, answer| async move {
         assert_eq!(read(request.into_body()).await.0, b"0123456789");

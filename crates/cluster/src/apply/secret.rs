@@ -31,7 +31,8 @@ impl Change<'_> {
         let last_replica = (self.state.version >= ClusterVersion::V2).then_some(ReplicaId(self.state.replicas_made));
         let record = SecretRecord { version, value, at: self.wall(), by: self.actor.clone(), last_replica };
         self.say(EventKind::SecretSet, None, format!("secret {name} set, version {version}"));
-        self.state.secrets.insert(name, record);
+        self.state.secrets.insert(name.clone(), record);
+        self.retry_certificates_with(&name);
         Ok(Some(Detail::None))
     }
 

@@ -16,12 +16,12 @@ use orca_model::resource::Memory;
 use orca_model::route::{Absence, Ingress, RouteKey, Tables, Upstream};
 use orca_model::spec;
 use orca_model::spec::Protocol;
-use orca_model::spec::edge::PortRoute;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::backend::{BackendEntry, ReplicaHandle};
 use super::balance::{Health, Locality, choose};
+use super::port::Scope;
 use super::route::Routes;
 use crate::proxy::middleware::https::{HttpsPolicy, TlsRequirement};
 use crate::proxy::middleware::rewrite::Rewrite;
@@ -92,10 +92,12 @@ pub struct Service {
     pub is_in_maintenance: bool,
     /// Other projects may use it for `forward_auth`.
     pub is_internal: bool,
-    /// The port of an entry in `port_routes`; `None` for the service's own port.
-    port: Option<u16>,
-    /// The same service at other ports of its replicas.
-    port_routes: Vec<(PortRoute, Rc<Service>)>,
+    /// The deadline of a gRPC call overrides `response_timeout`.
+    follows_deadlines: bool,
+    /// The requests that an element of `port_routes` serves; `None` for the service itself.
+    scope: Option<Scope>,
+    /// The same service at other ports of its replicas. The first match applies.
+    port_routes: Vec<Rc<Service>>,
     /// The entry of the tables that it was built from; `None` for the HTTP API.
     source: Option<Arc<Upstream>>,
 }
@@ -171,18 +173,19 @@ impl Table {
                 && service.rules.as_ref().map(Arc::as_ptr) == rules.map(Arc::as_ptr)
                 && service.is_in_maintenance == ingress.maintenance.contains(name)
             {
-                let other_ports = service.port_routes.iter().flat_map(|(_, other)| &other.backends);
+                let other_ports = service.port_routes.iter().flat_map(|other| &other.backends);
                 for backend in service.backends.iter().chain(other_ports) {
                     backend.replica.target.set(Some(backend.target));
                 }
                 services.insert(name.clone(), Rc::clone(service));
                 continue;
             }
-            let mut at_port = |route: Option<&PortRoute>| {
-                let port = route.map(|route| route.port);
+            let mut at_port = |scope: Option<Scope>| {
                 let mut backends = Vec::with_capacity(upstream.backends.len());
                 for backend in &upstream.backends {
                     let target = Target::of(backend);
+                    let route = scope.as_ref().and_then(|scope| scope.route(upstream, backend.revision));
+                    let port = route.map(|route| route.port);
                     if target.is_portless() || (port.is_some() && target == Target::Module) {
                         continue;
                     }
@@ -207,14 +210,15 @@ impl Table {
                     host: None,
                     is_in_maintenance: ingress.maintenance.contains(name),
                     is_internal: upstream.endpoint.internal,
-                    port,
+                    follows_deadlines: upstream.follows_deadlines,
+                    scope,
                     port_routes: Vec::new(),
                     source: Some(Arc::clone(upstream)),
                 }
             };
             let mut service = at_port(None);
-            for route in &upstream.edge.port_routes {
-                service.port_routes.push((route.clone(), Rc::new(at_port(Some(route)))));
+            for scope in Scope::all(upstream) {
+                service.port_routes.push(Rc::new(at_port(Some(scope))));
             }
             services.insert(name.clone(), Rc::new(service));
         }
@@ -265,27 +269,23 @@ impl Table {
         }
         let (_, position) = found?;
         let service = &self.destinations[*position];
-        let other_port = service.port_routes.iter().find(|(route, _)| {
-            route.domain.as_deref().is_none_or(|domain| host == Some(domain)) && covers(route.path.as_bytes(), path)
-        });
-        Some(other_port.map_or(service, |(_, service)| service))
+        Some(service.at_other_port(host, path).unwrap_or(service))
     }
 
-    /// This table's version of a service from an earlier table, at the same port.
+    /// This table's version of a service from an earlier table, for the same requests.
     pub fn current(&self, earlier: &Service) -> Option<Rc<Service>> {
         let service = self.services.get(&earlier.name)?;
-        if earlier.port.is_none() {
-            return Some(Rc::clone(service));
-        }
-        service.port_routes.iter().map(|(_, other)| other).find(|other| other.port == earlier.port).cloned()
+        let scope = earlier.scope.as_ref();
+        let other = scope.and_then(|scope| service.at_other_port(scope.domain.as_deref(), scope.path.as_bytes()));
+        Some(Rc::clone(other.unwrap_or(service)))
     }
 
     /// The response to a load balancer's health check, if `path` is the health path.
-    pub fn health(&self, path: &[u8], is_head: bool) -> Option<Response<Body>> {
+    pub fn health(&self, path: &[u8], is_head: bool, is_stopping: bool) -> Option<Response<Body>> {
         if self.ingress.settings.health_path.as_ref()?.as_bytes() != path {
             return None;
         }
-        let (status, text) = match self.ingress.is_draining {
+        let (status, text) = match self.ingress.is_draining || is_stopping {
             true => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
             false => (StatusCode::OK, "ok\n"),
         };
@@ -326,19 +326,22 @@ fn api_service(replica: &Rc<Replica>) -> Service {
         host: Some(HeaderValue::from_static("localhost")),
         is_in_maintenance: false,
         is_internal: false,
-        port: None,
+        follows_deadlines: false,
+        scope: None,
         port_routes: Vec::new(),
         source: None,
     }
 }
 
 impl Service {
+    fn at_other_port(&self, host: Option<&str>, path: &[u8]) -> Option<&Rc<Service>> {
+        self.port_routes.iter().find(|other| other.scope.as_ref().is_some_and(|scope| scope.contains(host, path)))
+    }
+
     /// The response timeout of a gRPC call. Its deadline, which is enforced separately, overrides the default timeout.
     pub fn call_timeout(&self, deadline: Option<Duration>) -> Duration {
         match deadline {
-            Some(deadline) if self.response_timeout == spec::Service::RESPONSE_TIMEOUT => {
-                deadline.saturating_add(self.response_timeout)
-            }
+            Some(deadline) if self.follows_deadlines => deadline.saturating_add(self.response_timeout),
             Some(_) | None => self.response_timeout,
         }
     }
@@ -571,10 +574,10 @@ mod tests {
     fn a_grpc_deadline_overrides_only_the_default_timeout() {
         let mut service = api_service(&Rc::new(Replica::of_api(SocketAddr::from(([127, 0, 0, 1], 1)))));
         let deadline = Duration::from_secs(600);
-        service.response_timeout = spec::Service::RESPONSE_TIMEOUT;
+        (service.response_timeout, service.follows_deadlines) = (spec::Service::RESPONSE_TIMEOUT, true);
         assert!(service.call_timeout(Some(deadline)) > deadline);
         assert_eq!(service.call_timeout(None), spec::Service::RESPONSE_TIMEOUT);
-        service.response_timeout = Duration::from_secs(5);
-        assert_eq!(service.call_timeout(Some(deadline)), Duration::from_secs(5));
+        service.follows_deadlines = false;
+        assert_eq!(service.call_timeout(Some(deadline)), spec::Service::RESPONSE_TIMEOUT);
     }
 }

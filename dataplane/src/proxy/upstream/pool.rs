@@ -10,7 +10,7 @@ use super::target::Target;
 
 /// The maximum number of idle connections from one worker to one replica. The replica has already accepted that many
 /// concurrently, and unused ones expire.
-const IDLE_MAX: usize = 512;
+const IDLE_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub struct Pool {

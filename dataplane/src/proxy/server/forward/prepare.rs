@@ -16,6 +16,7 @@ use super::forwarded::{ForwardedInfo, ProxyHeaders};
 use super::outgoing::OutgoingRequest;
 use super::{ProxyRequest, ProxyResponse};
 use crate::proxy::middleware::error_page::Refusal;
+use crate::proxy::middleware::forward_auth::Subject;
 use crate::proxy::middleware::https;
 use crate::proxy::middleware::https::{Arrival, HttpsDecision, redirect};
 use crate::proxy::middleware::rewrite::Head;
@@ -74,7 +75,9 @@ impl ProxyRequest<'_> {
                 self.exchange.diverted("acme_challenge");
                 return Ok(ProxyResponse::ours(Response::new(Body::whole(proof.to_owned()))));
             }
-            if let Some(response) = table.health(&path, parts.method == Method::HEAD) {
+            // A process that hands its listeners to a successor stops accepting first, and the node stays healthy.
+            let is_stopping = worker.is_closing() && worker.is_accepting();
+            if let Some(response) = table.health(&path, parts.method == Method::HEAD, is_stopping) {
                 self.exchange.diverted("health_check");
                 return Ok(ProxyResponse::ours(response));
             }
@@ -181,10 +184,13 @@ impl ProxyRequest<'_> {
             host: authority.map(|authority| told.host.unwrap_or(authority)),
         };
         if let Some(rules) = &rules {
+            let auth = rules.forward_auth.as_ref().filter(|_| !rules.exempts(&parts.method, &headers));
+            let auth = auth.map(|auth| (auth, auth.credentials(&headers)));
             rules.identify(user, &mut headers);
-            if let Some(auth) = rules.forward_auth.as_ref().filter(|_| !rules.exempts(&parts.method, &headers)) {
+            if let Some((auth, credentials)) = auth {
+                let subject = Subject { method: &parts.method, uri: &uri, client: address, credentials };
                 // Boxed, to keep the future small for other requests.
-                let authorized = Box::pin(self.authorize(auth, &service, (&parts.method, &uri), &mut headers, &ours));
+                let authorized = Box::pin(self.authorize(auth, &service, subject, &mut headers, &ours));
                 if let Some(denial) = authorized.await? {
                     return Ok(denial);
                 }
