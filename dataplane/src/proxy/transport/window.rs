@@ -128,7 +128,7 @@ impl Reservation {
 
     /// Moves the target as close to `wanted` as the budget allows, after `consumed` bytes of the window were used.
     fn resize(&mut self, wanted: u32, consumed: u32) {
-        if wanted == self.target && (consumed == 0 || self.reserved == self.target) {
+        if wanted == self.target && (consumed == 0 || self.reserved == 0) {
             return;
         }
         let mut total = lock(&self.budget.0);
