@@ -62,7 +62,7 @@ pub enum Task {
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
         seconds: u32,
     },
-    /// Push, copy, pull and remove images with Docker's classic store and the containerd store of Docker 28
+    /// Push, copy, pull, build and remove images with Docker's classic store and the containerd store of Docker 28
     Images,
     /// Test the tunnel with Docker 28 and behind ufw, lookups by musl and Go during restarts, and 250 projects on one
     /// node. Tests the `orca` in ORCA_TEST_BINARY if it is set

@@ -5,6 +5,7 @@
 mod cargo;
 mod ci;
 mod cluster;
+mod conda;
 mod dist;
 mod docker;
 mod ebpf;

@@ -4,9 +4,10 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 
 use crate::cargo::run;
+use crate::conda;
 use crate::docker::{ensure_package, is_installed};
 
 pub fn check(root: &Path) -> Result<()> {
@@ -24,13 +25,5 @@ fn actionlint() -> Result<PathBuf> {
     }
     let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|cache| cache.is_absolute());
     let cache = cache.or_else(|| Some(env::home_dir()?.join(".cache"))).context("HOME is not set")?;
-    let prefix = cache.join("orca-xtask/actionlint");
-    let binary = prefix.join("bin/actionlint");
-    if !binary.is_file() {
-        ensure!(is_installed("micromamba"), "actionlint is not installed; install it, or micromamba to download it");
-        let mut create = Command::new("micromamba");
-        create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"]);
-        run(create.arg(&prefix).arg("actionlint"))?;
-    }
-    Ok(binary)
+    conda::program(&cache.join("orca-xtask/actionlint"), "actionlint", "actionlint")
 }

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 
 use crate::cargo::{cargo, run};
-use crate::docker::is_installed;
+use crate::conda;
 use crate::test::{ORCA, target};
 
 const MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
@@ -25,15 +25,7 @@ pub fn test(root: &Path) -> Result<()> {
 }
 
 fn server(cache: &Path) -> Result<PathBuf> {
-    let prefix = cache.join("llama");
-    let binary = prefix.join("bin/llama-server");
-    if !binary.is_file() {
-        ensure!(is_installed("micromamba"), "cannot download llama.cpp; install micromamba");
-        let mut create = Command::new("micromamba");
-        create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"]);
-        run(create.arg(&prefix).arg("llama.cpp=9222=cpu*"))?;
-    }
-    Ok(binary)
+    conda::program(&cache.join("llama"), "llama.cpp=9222=cpu*", "llama-server")
 }
 
 /// Downloads the model from its publisher and converts it to the format of llama.cpp.

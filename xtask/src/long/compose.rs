@@ -2,12 +2,11 @@
 
 use std::env;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use crate::cargo::{cargo, run};
-use crate::docker::is_installed;
+use crate::conda;
 use crate::test::{ORCA, target};
 
 pub fn test(root: &Path, corpus: &[PathBuf]) -> Result<()> {
@@ -24,13 +23,5 @@ pub fn test(root: &Path, corpus: &[PathBuf]) -> Result<()> {
 
 /// Installs Compose from conda-forge. Debian's package is version 1, which has other rules.
 fn docker_compose(root: &Path) -> Result<PathBuf> {
-    let prefix = root.join(target(root)).join("docker-compose");
-    let program = prefix.join("bin/docker-compose");
-    if !program.is_file() {
-        ensure!(is_installed("micromamba"), "micromamba is needed to download docker-compose; install it");
-        let mut create = Command::new("micromamba");
-        create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"]);
-        run(create.arg(&prefix).arg("docker-compose"))?;
-    }
-    Ok(program)
+    conda::program(&root.join(target(root)).join("docker-compose"), "docker-compose", "docker-compose")
 }

@@ -34,13 +34,14 @@ pub fn test(root: &Path, name: &str, filter: &str) -> Result<()> {
     run(test.arg(filter).env(ORCA, orca).env("ORCA_TEST_DOCKER_ROOT", engine))
 }
 
-/// Unpacks Docker and containerd from Debian unstable, without changing the host's package lists. They run with the C
-/// library and the runc of Debian 12.
+/// Unpacks Docker, buildx and containerd from Debian unstable, without changing the host's package lists. They run with
+/// the C library and the runc of Debian 12.
 fn unpack_docker(cache: &Path) -> Result<PathBuf> {
     let (unpacked, work) = (cache.join("docker"), cache.join("download"));
-    if unpacked.is_dir() {
+    if unpacked.join("usr/libexec/docker/cli-plugins/docker-buildx").is_file() {
         return Ok(unpacked);
     }
+    docker::renew(&unpacked)?;
     docker::renew(&work)?;
     fs::create_dir_all(work.join("lists/partial"))?;
     fs::write(work.join("sources.list"), UNSTABLE)?;
@@ -55,7 +56,7 @@ fn unpack_docker(cache: &Path) -> Result<PathBuf> {
         docker::run(apt.args(arguments)).context("cannot download Docker from Debian unstable")
     };
     apt(&["update"])?;
-    apt(&["download", "docker.io", "containerd"])?;
+    apt(&["download", "docker.io", "containerd", "docker-cli", "docker-buildx"])?;
     let files = work.join("files");
     for package in fs::read_dir(&work)? {
         let package = package?.path();
