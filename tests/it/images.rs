@@ -1,5 +1,5 @@
 //! Images on two machines with their own engines: `n1` has the classic store, and `n2` Docker 28 with the containerd
-//! store. The engine of this machine pushes. `cargo xtask long images` runs the test.
+//! store and buildx. The engine of this machine pushes. `cargo xtask long images` runs the test.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
@@ -22,8 +22,14 @@ use crate::support::{Cluster, Registry, Running, WAIT_TIMEOUT, docker, wait_unti
 
 /// The directory with the unpacked Debian packages of Docker and containerd.
 const DOCKER: &str = "ORCA_TEST_DOCKER_ROOT";
-const DOCKER_PROGRAMS: [&str; 4] =
-    ["usr/sbin/dockerd", "usr/sbin/docker-proxy", "usr/bin/containerd", "usr/bin/containerd-shim-runc-v2"];
+const DOCKER_PROGRAMS: [&str; 6] = [
+    "usr/sbin/dockerd",
+    "usr/sbin/docker-proxy",
+    "usr/bin/containerd",
+    "usr/bin/containerd-shim-runc-v2",
+    "usr/bin/docker",
+    "usr/libexec/docker/cli-plugins/docker-buildx",
+];
 const NODES: [u8; 2] = [1, 2];
 /// No registry listens there.
 const IMAGE: &str = "127.0.0.1:1/web:latest";
@@ -106,6 +112,8 @@ fn images_are_copied_pinned_and_removed_in_both_stores() {
     log("a registry");
     check_cleanup(&cluster);
     log("cleanup");
+    check_build(&cluster);
+    log("a build with buildx");
 }
 
 fn start() -> Cluster {
@@ -117,6 +125,7 @@ fn start() -> Cluster {
     cluster.run(1, &["sh", "-ec", "kill -HUP $(cat /run/docker.pid)"]).succeeded();
     config["features"] = json!({"containerd-snapshotter": true});
     cluster.write(2, "/etc/docker/daemon.json", config.to_string());
+    cluster.shell(2, "mkdir -p /usr/libexec/docker/cli-plugins");
     second.kill(Part::Machine).unwrap();
     for program in DOCKER_PROGRAMS {
         second.replace_file(program, &Path::new(&packages).join(program)).unwrap();
@@ -223,6 +232,43 @@ fn check_cleanup(cluster: &Cluster) {
     }
     let tags = cluster.run(1, &["docker", "images", "--format", "{{.Repository}}:{{.Tag}}"]).succeeded().stdout;
     assert!(tags.contains("orca-test/app:1") && !tags.contains("/used:"), "{tags}");
+}
+
+fn check_build(cluster: &Cluster) {
+    cluster.load_images(&["orca-test/busybox:1"]);
+    cluster.orca_from_here(&["secrets", "set", "TOKEN", "--project", "it"], "a build secret").succeeded();
+    let deploy = |step: &str| {
+        let service = r#"
+            project = "it"
+            [[service]]
+            name = "built"
+            port = 80
+            domain = "built.test"
+            placement.node = "n2"
+            build = { target = "site", args = { GREETING = "hello" }, secrets = { token = "${secrets.TOKEN}" } }
+        "#;
+        let dockerfile = format!(
+            "FROM orca-test/busybox:1 AS site\nARG GREETING\nLABEL version=20\nRUN {step}\n\
+             CMD [\"httpd\", \"-f\", \"-h\", \"/tmp\"]\nFROM orca-test/busybox:1\nRUN false\n"
+        );
+        cluster.write(1, "/srv/built/service.toml", service);
+        cluster.write(1, "/srv/built/Dockerfile", dockerfile);
+        cluster.orca(1, &["deploy", "-y", "-f", "/srv/built"])
+    };
+    let page = || cluster.shell(1, "curl -fsS --noproxy '*' -H 'Host: built.test' http://127.0.0.1/");
+
+    deploy("--mount=type=secret,id=token echo $GREETING $(wc -c </run/secrets/token) >/tmp/index.html").succeeded();
+    assert_eq!(page().trim(), "hello 14");
+    assert_eq!(running(cluster, "built"), [vec![], vec![20]]);
+    assert_ne!(cluster.shell(1, "docker images --quiet --filter label=version=20"), "", "n1 has no copy");
+
+    for (step, cause) in [("false", "exit code: 1"), ("--network=host true", "network")] {
+        let failed = deploy(step);
+        assert!(failed.code != 0 && failed.stderr.contains(cause), "{failed}");
+        assert_eq!(page().trim(), "hello 14");
+    }
+    cluster.orca(1, &["cleanup", "--recent"]).succeeded();
+    assert_eq!(page().trim(), "hello 14");
 }
 
 /// A script that adds a layer of random bytes to an image, and labels the result with its version.
