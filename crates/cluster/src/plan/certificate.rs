@@ -9,6 +9,7 @@ use std::time::Duration;
 use orca_model::certificate::{Account, HostCertificate, InternalCredentials, Issued, Untrusted, wildcard_of};
 use orca_model::id::Label;
 use orca_model::spec;
+use orca_model::spec::acme::is_staging;
 use orca_model::spec::edge::Tls;
 use orca_model::spec::{Service, Settings};
 use orca_model::state::State;
@@ -31,8 +32,8 @@ pub fn wanted(state: &State) -> BTreeSet<String> {
     }
     let services = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
     let own = own_hosts(services().map(|(_, deployed)| deployed.spec()));
-    let mut names: BTreeSet<String> =
-        settings.domain.iter().filter(|host| is_public(host, settings)).cloned().collect();
+    let needs_order = |host: &&String| is_public(host, settings) && protected_wildcard(state, host).is_none();
+    let mut names: BTreeSet<String> = settings.domain.iter().filter(needs_order).cloned().collect();
     for (name, deployed) in services().filter(|(_, deployed)| deployed.spec().edge.tls == Tls::Auto) {
         let hosts = deployed.spec().routes.iter().map(|route| &route.host).filter(|host| !own.contains(host));
         let subjects = hosts.map(|host| subject(state, &name.project, host));
@@ -42,9 +43,24 @@ pub fn wanted(state: &State) -> BTreeSet<String> {
     names
 }
 
-/// The name in the certificate that is ordered for a project's host. Previews share a wildcard where DNS-01 is
-/// available, because a CA limits the certificates per domain and week.
+/// The wildcard of a service's own certificate that a staging certificate for this host would replace.
+pub fn protected_wildcard(state: &State, host: &str) -> Option<spec::Host> {
+    if !is_staging(state.settings.acme_directory()) {
+        return None;
+    }
+    let wildcard = spec::Host::Wildcard(host.split_once('.')?.1.to_owned());
+    let services = state.services.values().filter(|deployed| deployed.removal.is_none());
+    own_hosts(services.map(|deployed| deployed.spec())).contains(&wildcard).then_some(wildcard)
+}
+
+/// The name in the certificate for a project's host. Previews share a wildcard where DNS-01 is available, because a CA
+/// limits the certificates per domain and week.
 pub fn subject(state: &State, project: &Label, host: &spec::Host) -> spec::Host {
+    if let spec::Host::Exact(name) = host
+        && let Some(wildcard) = protected_wildcard(state, name)
+    {
+        return wildcard;
+    }
     if let spec::Host::Exact(name) = host
         && state.previews.contains_key(project)
         && let Some((_, parent)) = name.split_once('.')
@@ -358,6 +374,21 @@ mod tests {
         issue(&mut state, "a.test", 900);
         assert_eq!(minute(&state), 0, "a staging certificate is replaced");
         assert!(!has_trusted(&state, "a.test", Timestamp(0)));
+    }
+
+    #[test]
+    fn a_staging_certificate_never_replaces_a_supplied_wildcard() {
+        let other = "[[service]]\nname = \"other\"\nimage = \"a\"\nport = 1\ndomain = \"*.example.com\"";
+        let mut state =
+            ordering(vec![], &format!("domains = [\"a.example.com\", \"a.b.example.com\"]\ntls = \"auto\"\n{other}"));
+        state.settings.domain = Some("orca.example.com".to_owned());
+        let other = state.services.get_mut(&"shop/other".parse().unwrap()).unwrap();
+        let spec = &mut other.revisions.get_mut(&other.target).unwrap().spec;
+        spec.edge.tls =
+            Tls::Own { certificate: "${secrets.CERT}".parse().unwrap(), key: "${secrets.KEY}".parse().unwrap() };
+        assert_eq!(Vec::from_iter(wanted(&state)), ["a.b.example.com", "a.example.com", "orca.example.com"]);
+        state.settings.acme_directory = Some("https://acme-staging-v02.api.letsencrypt.org/directory".to_owned());
+        assert_eq!(Vec::from_iter(wanted(&state)), ["a.b.example.com"]);
     }
 
     #[test]

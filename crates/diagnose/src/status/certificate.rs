@@ -36,7 +36,8 @@ pub fn certificates(state: &State) -> Vec<CertificateStatus> {
         }
     }
     if let Some(domain) = &state.settings.domain {
-        hosts.entry(Host::Exact(domain.clone())).or_default();
+        let host = certificate::protected_wildcard(state, domain).unwrap_or_else(|| Host::Exact(domain.clone()));
+        hosts.entry(host).or_default();
     }
     let status = |(host, services): (Host, Vec<ServiceName>)| {
         let name = written(&host)?;
