@@ -184,6 +184,16 @@ impl Names<'_> {
         for route in &mut spec.edge.port_routes {
             route.domain = route.domain.as_deref().map(|host| self.host(host));
         }
+        spec.edge.port_routes.retain(|entry| {
+            let Some(domain) = &entry.domain else { return true };
+            let serves =
+                |route: &Route| route.covers(&Route { host: Host::Exact(domain.clone()), path: route.path.clone() });
+            let is_served = spec.routes.iter().any(serves);
+            if !is_served {
+                notes.push(format!("{} is not served at {domain}, so its port {} has no route", spec.name, entry.port));
+            }
+            is_served
+        });
         for redirect in &mut spec.edge.redirects {
             if let RedirectFrom::Host(host) = &mut redirect.from {
                 *host = self.host(host);
@@ -292,6 +302,18 @@ mod tests {
         assert!(copied.project.services[&label("any")].schedules.is_empty());
         assert_eq!(copied.notes.len(), 2, "{:?}", copied.notes);
         assert!(copied.notes.iter().any(|note| note.contains("orca proxy shop-pr-1/db")), "{:?}", copied.notes);
+    }
+
+    #[test]
+    fn a_port_route_for_a_host_that_the_preview_lacks_is_omitted() {
+        let state = shop(
+            "[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\nroutes = [\"/*\"]\n\
+             port_routes = [{ domain = \"console.test\", port = 81 }, { path = \"/ws/*\", port = 82 }]\n",
+        );
+        let copied = copy(&state, &wish()).unwrap();
+        let kept = &copied.project.services[&label("web")].edge.port_routes;
+        assert_eq!(Vec::from_iter(kept.iter().map(|route| route.port)), [82]);
+        assert!(copied.notes.iter().any(|note| note.contains("port 81")), "{:?}", copied.notes);
     }
 
     #[test]
