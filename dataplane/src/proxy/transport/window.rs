@@ -14,13 +14,13 @@ use http::HeaderMap;
 
 /// The initial window of a connection (RFC 9113, section 6.9.2). It does not count against the budget.
 const CONNECTION_BYTES_MIN: u32 = 65_535;
-/// The window of one stream, which limits an upload to 20 MiB/s at a round-trip time of 50 ms.
-pub const STREAM_BYTES_MAX: u32 = 1 << 20;
+/// The window of one stream, which limits an upload to 40 MiB/s at a round-trip time of 50 ms.
+pub const STREAM_BYTES_MAX: u32 = 2 << 20;
 /// The total for all connections of the process.
 const BUDGET_BYTES: u32 = 32 << 20;
 /// A connection gets at most this fraction of the budget that the others leave, so a new upload always gets a part.
 const SHARES: u32 = 8;
-/// The window that a body earns for each byte consumed recently. It reaches the maximum in two round trips.
+/// The window that a body earns for each byte consumed recently. It reaches the maximum in three round trips.
 const GROWTH: u64 = 4;
 /// How often the count of recently consumed bytes is halved, so that a slow, long-lived stream keeps a small window.
 const HALF_LIFE_MS: u64 = 250;
