@@ -206,6 +206,24 @@ async fn a_replica_that_is_late_or_a_client_that_leaves_ends_one_stream_alone() 
 }
 
 #[tokio::test]
+async fn a_download_completes_after_a_pause_that_exceeds_the_idle_timeouts() {
+    const BYTES: usize = 4 << 20;
+    let large = serve(|_| async { Response::new(Full::new(Bytes::from(vec![b'x'; BYTES]))) }).await;
+    let idle = Duration::from_millis(500);
+    let plane = start(1, Limits { idle_time_max: idle, body_idle_time_max: idle, ..limits() });
+    plane.apply(tables(&[(1, large)])).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    let paused = speaker.ask(request("/")).await.unwrap();
+    // The pause lasts until the proxy has closed two other connections as idle, one after the other.
+    for _ in 0..2 {
+        let mut other = Client::connect(&plane).await;
+        assert_eq!(other.get("/").await.status, 200);
+        assert!(other.rest().await.is_empty());
+    }
+    assert_eq!(whole(paused).await.2.len(), BYTES);
+}
+
+#[tokio::test]
 async fn a_client_that_takes_nothing_loses_its_stream() {
     let large = serve(|_| async { Response::new(Full::new(Bytes::from(vec![7; 1 << 20]))) }).await;
     let plane = start(1, Limits { send_idle_time_max: Duration::from_millis(300), ..limits() });
