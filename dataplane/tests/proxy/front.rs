@@ -19,6 +19,9 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::world::*;
 
+const NOT_IN_A_PREFLIGHT: [&str; 3] =
+    ["Content-Length: 2\r\n", "Transfer-Encoding: chunked\r\n", "Connection: upgrade\r\nUpgrade: websocket\r\n"];
+
 fn with_edge(backend: SocketAddr, edge: Edge) -> Tables {
     tables_with(Upstream { edge, ..upstream(&[(1, backend)]) })
 }
@@ -160,6 +163,13 @@ async fn forward_auth_decides_on_each_request_and_is_the_only_source_of_the_iden
         let reply = ask(&plane, line, fields).await;
         assert!(reply.status == 200 && !reply.text().contains("root"), "{}", reply.text());
     }
+    for more in NOT_IN_A_PREFLIGHT {
+        let fields = format!("Origin: https://b\r\nAccess-Control-Request-Method: PUT\r\n{more}");
+        assert_eq!(ask(&plane, "OPTIONS /", &fields).await.status, 302, "{more}");
+    }
+    for (path, status) in [("/a/..%5Cb", 400), ("/a/%2e%2e%2fb", 400), ("/a%2F.%2Fb", 400), ("/a%2F..b", 200)] {
+        assert_eq!(ask(&plane, &format!("GET {path}"), "Cookie: ann\r\n").await.status, status, "{path}");
+    }
 }
 
 #[tokio::test]
@@ -173,6 +183,9 @@ async fn basic_auth_passes_the_user_name_and_exempts_only_preflights() {
     assert_eq!(ask(&plane, "OPTIONS /", preflight).await.status, 200);
     assert_eq!(ask(&plane, "OPTIONS /", "").await.status, 401);
     assert_eq!(ask(&plane, "GET /", preflight).await.status, 401);
+    for more in NOT_IN_A_PREFLIGHT {
+        assert_eq!(ask(&plane, "OPTIONS /", &format!("{preflight}{more}")).await.status, 401, "{more}");
+    }
 }
 
 #[tokio::test]

@@ -21,6 +21,8 @@ pub enum PathProblem {
     Escape,
     #[error("the path contains `%2F` or `%5C` where a `/` would route to another service; write `/` instead")]
     HiddenSeparator,
+    #[error("the path contains `.` or `..` next to `%2F` or `%5C`; remove that segment")]
+    HiddenDotSegment,
 }
 
 /// Normalizes a request path: resolves dot segments and decodes unnecessary escapes. Returns the input if it is already
@@ -51,6 +53,12 @@ pub fn with_separators(path: &[u8]) -> Result<Option<Vec<u8>>, PathProblem> {
     let open = unescape(path, true)?.into_owned();
     let resolved = follow_dots(&open).map_err(|_| PathProblem::HiddenSeparator)?;
     Ok(Some(resolved.unwrap_or(open)))
+}
+
+/// Whether a server that treats escaped slashes or backslashes as separators finds a dot segment in a
+/// [resolved](resolve) path.
+pub fn hides_dot_segment(path: &[u8]) -> bool {
+    unescape(path, true).is_ok_and(|open| open.split(|byte| *byte == b'/').any(|segment| dots(segment) > 0))
 }
 
 /// The common case of a path that needs no normalization: no escape, no backslash, and no segment that starts with a

@@ -217,9 +217,12 @@ impl Rules {
         self.login.is_some()
     }
 
-    /// Whether a request is a CORS preflight that needs no authentication.
-    pub fn exempts(&self, method: &Method, headers: &HeaderMap) -> bool {
+    /// Whether a request is a CORS preflight that needs no authentication. A preflight has no body and no upgrade, so
+    /// call it before the hop-by-hop headers are removed.
+    pub fn exempts(&self, method: &Method, headers: &HeaderMap, is_body_empty: bool) -> bool {
         self.allows_preflight
+            && is_body_empty
+            && !headers.contains_key(header::UPGRADE)
             && *method == Method::OPTIONS
             && headers.contains_key(header::ORIGIN)
             && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
@@ -229,12 +232,12 @@ impl Rules {
     pub async fn log_in(
         &self,
         client: IpAddr,
-        method: &Method,
+        is_exempt: bool,
         headers: &mut HeaderMap,
     ) -> Result<Option<HeaderValue>, Refusal> {
         let Some((users, logins)) = &self.login else { return Ok(None) };
         let authorization = headers.remove(header::AUTHORIZATION);
-        if self.exempts(method, headers) {
+        if is_exempt {
             return Ok(None);
         }
         logins.check(users, authorization.as_ref(), client).await.map_err(|denied| match denied {

@@ -10,7 +10,7 @@ use http::uri::Authority;
 use http::{HeaderMap, Method, Request, Response, Uri, Version};
 use http_body::Body as _;
 use orca_model::id::ServiceName;
-use orca_model::network::path::{PathProblem, resolve, with_separators};
+use orca_model::network::path::{PathProblem, hides_dot_segment, resolve, with_separators};
 
 use super::forwarded::{ForwardedInfo, ProxyHeaders};
 use super::outgoing::OutgoingRequest;
@@ -135,6 +135,7 @@ impl ProxyRequest<'_> {
         let is_trusted = client.is_trusted;
         let rules = service.rules.clone();
         let mut address = client.peer;
+        let mut is_exempt = false;
         if let Some(rules) = &rules {
             // Needed for the service's pages.
             self.service = Some(Rc::clone(&service));
@@ -142,9 +143,14 @@ impl ProxyRequest<'_> {
                 address = spoken_for(client, &headers).unwrap_or(address);
             }
             rules.admit(address, self.exchange.arrived())?;
+            // The authorization service would decide on another path than the one that the replica serves.
+            if rules.forward_auth.is_some() && hides_dot_segment(&path) {
+                return Err(Refusal::Path(PathProblem::HiddenDotSegment));
+            }
+            is_exempt = rules.exempts(&parts.method, &headers, body.is_end_stream());
             if rules.asks_for_login() {
                 // Boxed, to keep the future small for other requests.
-                user = Box::pin(rules.log_in(address, &parts.method, &mut headers)).await?;
+                user = Box::pin(rules.log_in(address, is_exempt, &mut headers)).await?;
                 // The table may have changed during the wait, so select from the current one.
                 service = worker.table().current(&service).ok_or(Refusal::NoRoute)?;
             }
@@ -184,7 +190,7 @@ impl ProxyRequest<'_> {
             host: authority.map(|authority| told.host.unwrap_or(authority)),
         };
         if let Some(rules) = &rules {
-            let auth = rules.forward_auth.as_ref().filter(|_| !rules.exempts(&parts.method, &headers));
+            let auth = rules.forward_auth.as_ref().filter(|_| !is_exempt);
             let auth = auth.map(|auth| (auth, auth.credentials(&headers)));
             rules.identify(user, &mut headers);
             if let Some((auth, credentials)) = auth {
