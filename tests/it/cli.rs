@@ -223,6 +223,10 @@ fn every_command_speaks_json() {
     for arguments in [&["stop", &web][..], &["start", &web]] {
         assert_eq!(result(&run(arguments, ""))["type"], "result");
     }
+    for (mode, is_on) in [("on", true), ("off", false)] {
+        let last = result(&run(&["maintenance", mode, &web], ""));
+        assert_eq!((&last["type"], &last["maintenance"]), (&"change".into(), &is_on.into()), "{last}");
+    }
     node.text("web", "/log?hello");
     for (arguments, kind) in [
         (&["status"][..], "status"),
