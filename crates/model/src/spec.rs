@@ -3,6 +3,7 @@
 //! way to submit a [`Service`]. Values read from the log or a snapshot are not validated again, because a rule that has
 //! become stricter must not prevent a control node from starting. Only [`change`] compares two services.
 
+pub mod acme;
 pub mod ai;
 pub mod backup;
 pub mod build;
@@ -23,6 +24,7 @@ pub mod notify;
 pub mod observability;
 pub mod outbound;
 mod paths;
+pub mod proxy;
 pub mod release;
 pub mod repo;
 pub mod size;
@@ -50,6 +52,7 @@ pub use self::host_limits::HostLimits;
 pub use self::job::{Condition, Job};
 pub use self::notify::{Notify, Receiver};
 pub use self::observability::Observability;
+pub use self::proxy::ProxySettings;
 pub use self::release::Release;
 use self::template::{Template, argument_secrets};
 pub use self::update::Update;
@@ -377,6 +380,9 @@ pub struct Settings {
     /// The directory URL of the ACME authority, if it is not the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acme_directory: Option<String>,
+    /// External account binding and the DNS providers for certificates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub acme: Option<Box<acme::Acme>>,
     /// The host access that an `admin` may grant to a service.
     pub allow_host: BTreeSet<Allowance>,
     /// Private networks in which modules may reach the hosts of their `outbound`.
@@ -401,6 +407,10 @@ pub struct Settings {
     /// The limit on new connections to the HTTP and HTTPS ports, per client address and node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_per_second: Option<u32>,
+    /// Trusted proxies, the PROXY protocol, the health path and the timeouts of the HTTP proxy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Option<BTreeMap<String, serde_json::Value>>"))]
+    pub proxy: Option<Box<ProxySettings>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gitops: Option<GitOps>,
     /// The language model for `orca ask`.
@@ -433,6 +443,7 @@ impl Settings {
         let headers = self.observability.iter().flat_map(|observability| observability.headers.values());
         let mut credentials = self.gitops.iter().filter_map(|gitops| gitops.credential.as_ref());
         let uses = [
+            ("[acme]", self.acme.iter().flat_map(|acme| acme.secrets()).any(is_meant)),
             ("[ai]", ai.any(is_meant)),
             ("[backup]", backup.any(is_meant)),
             ("[gitops]", credentials.any(|credential| credential == secret)),
@@ -454,6 +465,11 @@ impl Settings {
 
     pub fn tunnel_port(&self) -> u16 {
         self.tunnel_port.unwrap_or(DEFAULT_TUNNEL_PORT)
+    }
+
+    /// The zone in which DNS-01 challenges for this host or wildcard are published.
+    pub fn dns_zone(&self, host: &str) -> Option<&acme::DnsZone> {
+        self.acme.as_ref()?.zone_of(host)
     }
 
     pub fn acme_directory(&self) -> &str {
@@ -604,6 +620,12 @@ impl Service {
             Source::Image(_) => self.response_timeout.unwrap_or(Service::RESPONSE_TIMEOUT),
             Source::Module(_) => self.limits.timeout + ModuleLimits::OVERTIME,
         }
+    }
+
+    /// Whether it serves gRPC, and the deadline of a call overrides its response timeout, which is the default.
+    pub fn follows_deadlines(&self) -> bool {
+        let mut protocols = self.edge.port_routes.iter().map(|route| route.protocol).chain([self.edge.protocol]);
+        self.response_timeout.is_none() && protocols.any(|protocol| protocol == Protocol::H2c)
     }
 
     /// The largest head of a response that the proxy reads from its replicas.

@@ -234,6 +234,9 @@ pub struct Deployed {
     /// People were told that none of its replicas is ready, and not yet that one is again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
+    /// `orca maintenance on`: the replicas run, and external requests get the maintenance page.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub maintenance: bool,
 }
 
 /// The progress of a schedule. The leader decides each due time once, by assigning it to a replica or skipping it. That
@@ -610,7 +613,10 @@ impl State {
         let uses = |service: &ServiceName, deployed: &Deployed| {
             let means = self.secret(&service.project, name.name()).is_some_and(|(meant, _)| meant == *name);
             let mut records = deployed.records_at_stake();
-            means && deployed.removal.is_none() && records.any(|record| record.spec.secrets().contains(name.name()))
+            let refers = |record: &RevisionRecord| {
+                record.spec.secrets().contains(name.name()) || record.spec.build_secrets().contains(name.name())
+            };
+            means && deployed.removal.is_none() && records.any(refers)
         };
         let using = self.services.iter().filter(|(service, deployed)| uses(service, deployed));
         using.map(|(service, _)| service.clone()).collect()

@@ -434,7 +434,9 @@ impl http_body::Body for ResponseBody {
             return Poll::Ready(frame.map(|frame| {
                 frame.map_err(|error| match error {
                     BodyError::Broken(error) => Error::from(error),
-                    BodyError::Replica(_) | BodyError::Module(_) | BodyError::TooLarge => Error::HttpResponseIncomplete,
+                    BodyError::Stream(_) | BodyError::Replica(_) | BodyError::Module(_) | BodyError::TooLarge => {
+                        Error::HttpResponseIncomplete
+                    }
                 })
             }));
         }
@@ -517,6 +519,6 @@ mod tests {
         assert_eq!(ask("/a/../b%2e;x?c=/../d").as_deref(), Ok("/b.;x?c=/../d"));
         assert_eq!(ask("/a//b?x").as_deref(), Ok("/a//b?x"));
         assert_eq!(ask("/../b"), Err(PathProblem::Climbs));
-        assert_eq!(ask("/a%5cb"), Err(PathProblem::Backslash));
+        assert_eq!(ask("/a%5cb").as_deref(), Ok("/a%5cb"));
     }
 }

@@ -1,14 +1,16 @@
 //! Tests HTTP/2 clients with HTTP/1.1 replicas.
 
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::time::Duration;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::ext::Protocol;
 use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
-use http_body_util::Full;
+use http_body_util::{BodyExt as _, Full};
 use orca_dataplane::{AccessLog, Config, DataPlane, Limits};
 use orca_model::id::ReplicaId;
 use orca_model::spec::edge::Sticky;
@@ -204,9 +206,27 @@ async fn a_replica_that_is_late_or_a_client_that_leaves_ends_one_stream_alone() 
 }
 
 #[tokio::test]
+async fn a_download_completes_after_a_pause_that_exceeds_the_idle_timeouts() {
+    const BYTES: usize = 4 << 20;
+    let large = serve(|_| async { Response::new(Full::new(Bytes::from(vec![b'x'; BYTES]))) }).await;
+    let idle = Duration::from_millis(500);
+    let plane = start(1, Limits { idle_time_max: idle, body_idle_time_max: idle, ..limits() });
+    plane.apply(tables(&[(1, large)])).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    let paused = speaker.ask(request("/")).await.unwrap();
+    // The pause lasts until the proxy has closed two other connections as idle, one after the other.
+    for _ in 0..2 {
+        let mut other = Client::connect(&plane).await;
+        assert_eq!(other.get("/").await.status, 200);
+        assert!(other.rest().await.is_empty());
+    }
+    assert_eq!(whole(paused).await.2.len(), BYTES);
+}
+
+#[tokio::test]
 async fn a_client_that_takes_nothing_loses_its_stream() {
     let large = serve(|_| async { Response::new(Full::new(Bytes::from(vec![7; 1 << 20]))) }).await;
-    let plane = start(1, Limits { body_idle_time_max: Duration::from_millis(300), ..limits() });
+    let plane = start(1, Limits { send_idle_time_max: Duration::from_millis(300), ..limits() });
     plane.apply(tables(&[(1, large)])).await;
     let mut speaker = Speaker::connect(&plane).await;
     let mut body = speaker.ask(request("/")).await.unwrap().into_body();
@@ -332,4 +352,181 @@ async fn a_session_stays_at_its_replica_over_http2_whose_cookies_come_in_crumbs(
         let (_, headers, text) = whole(speaker.ask(request.body(()).unwrap()).await.unwrap()).await;
         assert_eq!((text, headers.get("set-cookie")), (first.clone(), None));
     }
+}
+
+/// Starts a request whose body has no declared length.
+fn upload(speaker: &mut Speaker, path: &str) -> (ResponseFuture, SendStream<Bytes>) {
+    speaker.client.send_request(Request::post(format!("http://a.test{path}")).body(()).unwrap(), false).unwrap()
+}
+
+/// A server that responds with the length of the request body, and counts its bytes as they arrive. It never reads the
+/// body of `/stall`.
+async fn counting(received: &Count) -> std::net::SocketAddr {
+    let received = received.clone();
+    serve(move |mut request| {
+        let received = received.clone();
+        async move {
+            if request.uri().path() == "/stall" {
+                std::future::pending::<()>().await;
+            }
+            let mut length = 0;
+            while let Some(Ok(frame)) = request.body_mut().frame().await {
+                let bytes = frame.data_ref().map_or(0, Bytes::len) as u64;
+                received.add(bytes);
+                length += bytes;
+            }
+            Response::new(Full::new(Bytes::from(format!("{length}"))))
+        }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn the_window_of_an_upload_grows_beside_idle_connections() {
+    let received = Count::default();
+    let plane = proxy(&[(1, counting(&received).await)]).await;
+    let mut idle = Vec::new();
+    for _ in 0..40 {
+        let mut speaker = Speaker::connect(&plane).await;
+        assert_eq!(speaker.get("/").await.0, 200);
+        idle.push(speaker);
+    }
+    let mut speaker = Speaker::connect(&plane).await;
+    assert_eq!(speaker.get("/").await.0, 200);
+    let (response, mut body) = upload(&mut speaker, "/");
+    body.reserve_capacity(1 << 20);
+    assert!(body.capacity() <= 65_535, "nothing has been consumed yet");
+    let (chunk, mut sent) = (Bytes::from(vec![7; 512 << 10]), 0_u64);
+    until("the window exceeds 256 KiB", || {
+        body.reserve_capacity(1 << 20);
+        let is_large = body.capacity() > 256 << 10;
+        if !is_large && received.get() == sent {
+            body.send_data(chunk.clone(), false).unwrap();
+            sent += chunk.len() as u64;
+        }
+        is_large
+    })
+    .await;
+    body.send_data(Bytes::new(), true).unwrap();
+    assert_eq!(whole(response.await.unwrap()).await.2, sent.to_string());
+}
+
+#[tokio::test]
+async fn a_stalled_upload_does_not_block_the_others_on_its_connection() {
+    const BYTES: usize = 256 << 10;
+    const UPLOADS: usize = 48;
+    let plane = proxy(&[(1, counting(&Count::default()).await)]).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    assert_eq!(speaker.get("/").await.0, 200);
+    let chunk = Bytes::from(vec![7; BYTES]);
+    let (_response, mut stalled) = upload(&mut speaker, "/stall");
+    // The total exceeds the kernel's socket buffers, so the later uploads run beside a full window.
+    for _ in 0..UPLOADS {
+        stalled.send_data(chunk.clone(), false).unwrap();
+        let (response, mut body) = upload(&mut speaker, "/");
+        body.send_data(chunk.clone(), true).unwrap();
+        let response = tokio::time::timeout(DEADLINE, response).await.expect("the upload completes");
+        assert_eq!(whole(response.unwrap()).await.2, BYTES.to_string());
+    }
+}
+
+#[tokio::test]
+async fn a_new_connection_accepts_a_burst_of_small_messages() {
+    let plane = proxy(&[(1, counting(&Count::default()).await)]).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    let (response, mut body) = upload(&mut speaker, "/");
+    for _ in 0..1000 {
+        send(&mut body, "hello").await;
+    }
+    body.send_data(Bytes::new(), true).unwrap();
+    assert_eq!(whole(response.await.unwrap()).await.2, "5000");
+}
+
+#[tokio::test]
+async fn an_upload_that_is_reset_without_an_error_is_not_forwarded_as_complete() {
+    let (started, rest) = (Count::default(), Arc::new(std::sync::OnceLock::<Vec<u8>>::new()));
+    let address = raw({
+        let (started, rest) = (started.clone(), Arc::clone(&rest));
+        move |mut stream| {
+            let (started, rest) = (started.clone(), Arc::clone(&rest));
+            async move {
+                read_head(&mut stream).await.unwrap();
+                let mut client = Client::on(stream);
+                assert_eq!(client.exactly(7).await.unwrap(), b"4\r\nhalf");
+                started.add(1);
+                rest.set(client.rest().await).unwrap();
+            }
+        }
+    })
+    .await;
+    let plane = proxy(&[(1, address)]).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    let (_response, mut body) = upload(&mut speaker, "/");
+    send(&mut body, "half").await;
+    until("the replica has the first chunk", || started.get() == 1).await;
+    body.send_reset(Reason::NO_ERROR);
+    until("the replica's connection is closed", || rest.get().is_some()).await;
+    assert!(!rest.get().unwrap().contains(&b'0'), "the last chunk must not be sent");
+}
+
+/// curl 7.88 discards a response that arrives together with RST_STREAM(NO_ERROR), which makes `git push` fail.
+#[tokio::test]
+async fn a_stream_is_not_reset_immediately_after_an_early_response() {
+    let address = raw(|mut stream| async move {
+        read_head(&mut stream).await.unwrap();
+        stream.write_all(b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 2\r\n\r\nno").await.unwrap();
+        let _ = stream.read_u8().await;
+    })
+    .await;
+    let plane = proxy(&[(1, address)]).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    let began = Instant::now();
+    let (response, mut body) = upload(&mut speaker, "/");
+    let (status, _, text) = whole(response.await.unwrap()).await;
+    assert_eq!((status, text.as_str()), (StatusCode::UNAUTHORIZED, "no"));
+    send(&mut body, "0000").await;
+    let reset = tokio::time::timeout(DEADLINE, poll_fn(|context| body.poll_reset(context))).await;
+    assert_eq!(reset.expect("an unfinished request is reset").unwrap(), Reason::NO_ERROR);
+    assert!(began.elapsed() >= Duration::from_secs(1));
+}
+
+#[tokio::test]
+async fn a_connection_times_out_if_its_last_response_ends_without_a_window() {
+    let (finish, finished) = tokio::sync::watch::channel(false);
+    let address = raw(move |mut stream| {
+        let mut finished = finished.clone();
+        async move {
+            read_head(&mut stream).await.unwrap();
+            stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n").await.unwrap();
+            finished.wait_for(|finished| *finished).await.unwrap();
+            stream.write_all(b"0\r\n\r\n").await.unwrap();
+            let _ = stream.read_u8().await;
+        }
+    })
+    .await;
+    let plane = start(1, Limits { send_idle_time_max: Duration::from_millis(300), ..limits() });
+    plane.apply(tables(&[(1, address)])).await;
+    let socket = TcpStream::connect(plane.addresses()[0]).await.unwrap();
+    let handshake = h2::client::Builder::new().initial_window_size(2).handshake::<_, Bytes>(socket);
+    let (mut client, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let mut body = client.send_request(request("/"), true).unwrap().0.await.unwrap().into_body();
+    assert_eq!(body.data().await.unwrap().unwrap(), "ha");
+    finish.send(true).unwrap();
+    until("the client receives GOAWAY", || {
+        matches!(client.poll_ready(&mut Context::from_waker(Waker::noop())), Poll::Ready(Err(_)))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_client_that_expects_100_continue_receives_it() {
+    let plane = proxy(&[(1, counting(&Count::default()).await)]).await;
+    let mut speaker = Speaker::connect(&plane).await;
+    let expecting = Request::post("http://a.test/").header("expect", "100-continue").body(()).unwrap();
+    let (mut response, mut body) = speaker.client.send_request(expecting, false).unwrap();
+    let interim = tokio::time::timeout(DEADLINE, poll_fn(|context| response.poll_informational(context))).await;
+    assert_eq!(interim.unwrap().unwrap().unwrap().status(), StatusCode::CONTINUE);
+    body.send_data(Bytes::from_static(b"hello"), true).unwrap();
+    assert_eq!(whole(response.await.unwrap()).await.2, "5");
 }

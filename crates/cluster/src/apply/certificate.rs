@@ -7,6 +7,7 @@ use orca_model::certificate::{
 use orca_model::command::{Detail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::Generation;
+use orca_model::secret::SecretName;
 use orca_model::spec::Settings;
 use orca_model::time::Timestamp;
 
@@ -90,7 +91,7 @@ impl Change<'_> {
     pub(super) fn reconsider_certificates(&mut self, before: &Settings) {
         let settings = &self.state.settings;
         let is_other_authority = before.acme_directory() != settings.acme_directory();
-        if !is_other_authority && before.acme_email == settings.acme_email {
+        if !is_other_authority && before.acme_email == settings.acme_email && before.acme == settings.acme {
             return;
         }
         for record in self.state.certificates.hosts.values_mut() {
@@ -100,6 +101,17 @@ impl Change<'_> {
             }
             // This does not trigger an order for a valid certificate.
             record.asked |= !record.failures.is_empty();
+        }
+    }
+
+    /// Ends the backoff of failed orders when a secret of `[acme]` has been set.
+    pub(super) fn retry_certificates_with(&mut self, secret: &SecretName) {
+        if !self.state.secret_settings(secret).iter().any(|table| table == "[acme]") {
+            return;
+        }
+        for record in self.state.certificates.hosts.values_mut() {
+            let has_failed = record.last_failure().is_some_and(|failure| failure.problem == Problem::Other);
+            record.asked |= has_failed;
         }
     }
 }

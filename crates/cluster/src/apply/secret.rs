@@ -31,7 +31,8 @@ impl Change<'_> {
         let last_replica = (self.state.version >= ClusterVersion::V2).then_some(ReplicaId(self.state.replicas_made));
         let record = SecretRecord { version, value, at: self.wall(), by: self.actor.clone(), last_replica };
         self.say(EventKind::SecretSet, None, format!("secret {name} set, version {version}"));
-        self.state.secrets.insert(name, record);
+        self.state.secrets.insert(name.clone(), record);
+        self.retry_certificates_with(&name);
         Ok(Some(Detail::None))
     }
 
@@ -145,6 +146,8 @@ mod tests {
     use orca_model::command::{Applied, Command, Entry};
     use orca_model::event::Actor;
     use orca_model::secret::{Ciphertext, Opaque, Scope};
+    use orca_model::spec::build::{BuildRepo, BuildSpec};
+    use orca_model::spec::repo::Branch;
     use orca_model::state::State;
     use orca_model::time::Timestamp;
 
@@ -209,6 +212,15 @@ mod tests {
         // The entry as an earlier version wrote it.
         assert!(matches!(apply(&mut state.clone(), remove(false)), Applied::Done { .. }));
         settle(&mut state);
+        let url = "shop/web".parse().unwrap();
+        let repo = Some(BuildRepo { url, branch: Branch::default(), credential: Some("KEY".to_owned()) });
+        let secrets = [("npmrc".to_owned(), "KEY".to_owned())].into();
+        for build in [BuildSpec { secrets, ..BuildSpec::default() }, BuildSpec { repo, ..BuildSpec::default() }] {
+            let mut built = state.clone();
+            let deployed = built.services.get_mut(&web()).unwrap();
+            deployed.revisions.get_mut(&deployed.target).unwrap().spec.build = Some(Box::new(build));
+            assert_eq!(apply(&mut built, remove(true)), in_use, "the next build needs it");
+        }
         assert!(matches!(apply(&mut state, remove(true)), Applied::Done { .. }));
     }
 }

@@ -56,9 +56,9 @@ const HOST_BYTES: u64 = (2 << 10) + CHALLENGE_BYTES_MAX as u64;
 
 /// Counts the hosts that have a certificate or need one.
 fn certificate_bytes(state: &State) -> u64 {
-    let known = state.certificates.hosts.keys().map(String::as_str);
-    let hosts: BTreeSet<&str> = wanted(state).into_iter().chain(known).collect();
-    hosts.len() as u64 * (CHAIN_BYTES_MAX as u64 + HOST_BYTES)
+    let known = &state.certificates.hosts;
+    let new = wanted(state).into_iter().filter(|host| !known.contains_key(host)).count();
+    (known.len() + new) as u64 * (CHAIN_BYTES_MAX as u64 + HOST_BYTES)
 }
 
 /// How many replicas a service has of each template.
@@ -105,6 +105,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
         endpoint: Endpoint { address: Some(Ipv4Addr::BROADCAST), port: Some(u16::MAX), internal: true },
         response_head_max: Some(Memory(u64::MAX)),
         measured: target.spec.deploy.auto_promote.is_some(),
+        follows_deadlines: target.spec.follows_deadlines(),
         edge: target.spec.edge.clone(),
         rewrites: serving.keys().filter_map(rewrite).collect(),
         secrets: target

@@ -159,6 +159,7 @@ fn settings_are_read() {
             acme_directory: Some(
                 "https://ca.example.com:14000/dir",
             ),
+            acme: None,
             allow_host: {
                 "/srv/media",
                 "network",
@@ -172,6 +173,7 @@ fn settings_are_read() {
             tunnel: Wireguard,
             tunnel_port: None,
             connections_per_second: None,
+            proxy: None,
             gitops: None,
             ai: Some(
                 Ai {

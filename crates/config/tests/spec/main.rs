@@ -1,12 +1,14 @@
 //! Tests of the configuration files and their error messages.
 
 mod accepted;
+mod acme;
 mod build;
 mod change;
 mod edge;
 mod mistakes;
 mod network;
 mod properties;
+mod proxy;
 
 use orca_config::toml;
 use orca_config::toml::{Problem, SourceFile};

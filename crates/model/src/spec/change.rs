@@ -5,6 +5,7 @@
 mod backup;
 mod container;
 mod edge;
+mod proxy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -53,6 +54,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         log_level,
         acme_email,
         acme_directory,
+        acme,
         allow_host,
         allow_outbound,
         service_cidr: _,
@@ -61,6 +63,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         tunnel,
         tunnel_port: _,
         connections_per_second,
+        proxy,
         gitops,
         ai,
         update,
@@ -85,10 +88,21 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         url.clone().unwrap_or_else(|| "Let's Encrypt".to_owned())
     });
     if old.acme_directory() != new.acme_directory() && old.acme_email.is_some() && acme_email.is_some() {
-        change.note(Effect::Remember, "all certificates will be reissued");
+        let note = if super::acme::is_staging(new.acme_directory()) {
+            "trusted certificates are kept until they expire, and are not renewed"
+        } else {
+            "all certificates will be reissued"
+        };
+        change.note(Effect::Remember, note);
+    }
+    let [old_acme, new_acme] = [&old.acme, acme].map(|acme| acme.as_ref().map(ToString::to_string));
+    change.compare(Effect::Remember, "[acme]", &old_acme, &new_acme, |text| or_none(text.as_deref()));
+    if old_acme == new_acme && old.acme != *acme {
+        change.note(Effect::Remember, "[acme] credentials or DNS provider options");
     }
     change.compare_sets(Effect::Remember, "allow_host", &old.allow_host, allow_host);
     change.compare_sets(Effect::Remember, "allow_outbound", &old.allow_outbound, allow_outbound);
+    proxy::change(&mut change, old.proxy.as_deref(), proxy.as_deref());
     if old.gitops != *gitops {
         let of = |gitops: &Option<GitOps>| gitops.clone().unwrap_or_default();
         let (old, new) = (of(&old.gitops), of(gitops));
@@ -266,6 +280,14 @@ pub fn change(old: &Service, new: &Service) -> Change {
     change.compare(Effect::Rescale, "replicas", &old.replicas, replicas, u32::to_string);
     change.compare_sets(Effect::Reroute, "route", &old.routes, routes);
     if !(old.is_module() || new.is_module()) {
+        // Writing the default down has an effect only on gRPC calls.
+        if old.response_timeout() == new.response_timeout()
+            && old.response_timeout != new.response_timeout
+            && old.follows_deadlines() != new.follows_deadlines()
+        {
+            let limit = if new.follows_deadlines() { "their deadline" } else { "response_timeout" };
+            change.note(Effect::Reroute, format!("gRPC calls are limited by {limit}"));
+        }
         let [old, new] = [old, new].map(Service::response_timeout);
         change.compare(Effect::Reroute, "response_timeout", &old, &new, |span| format!("{span:?}"));
     }

@@ -8,12 +8,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::HeaderValue;
+use http::{HeaderValue, Response, StatusCode, header};
 use orca_model::certificate::Challenge;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::network::path::covers;
 use orca_model::resource::Memory;
-use orca_model::route::{Absence, Tables, Upstream};
+use orca_model::route::{Absence, Ingress, RouteKey, Tables, Upstream};
 use orca_model::spec;
 use orca_model::spec::Protocol;
 use tokio::sync::Notify;
@@ -21,11 +21,13 @@ use tokio::time::Instant;
 
 use super::backend::{BackendEntry, ReplicaHandle};
 use super::balance::{Health, Locality, choose};
+use super::port::Scope;
 use super::route::Routes;
 use crate::proxy::middleware::https::{HttpsPolicy, TlsRequirement};
 use crate::proxy::middleware::rewrite::Rewrite;
 use crate::proxy::middleware::rules::Rules;
 use crate::proxy::middleware::sticky::{Affinity, lot};
+use crate::proxy::protocol::body::Body;
 use crate::proxy::telemetry::metrics;
 use crate::proxy::telemetry::metrics::{MetricsRegistry, ReplicaTraffic, TrafficKind};
 use crate::proxy::tls::certificate::Certificates;
@@ -45,13 +47,23 @@ const API_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Debug, Default)]
 pub struct Table {
-    routes: Routes<Rc<Service>>,
+    routes: Rc<RouteIndex>,
+    /// The service of each route, in the order of [`RouteIndex::keys`].
+    destinations: Vec<Rc<Service>>,
     pub services: HashMap<ServiceName, Rc<Service>>,
     /// The certificates served to clients, if TLS is enabled.
     pub certificates: Option<Arc<Certificates>>,
     /// ACME challenge responses by token (RFC 8555, section 8.3).
     challenges: HashMap<String, String>,
     api: Option<Api>,
+    pub ingress: Arc<Ingress>,
+}
+
+/// Maps a request to the position of its route. Consecutive tables with the same routes share it.
+#[derive(Debug, Default)]
+struct RouteIndex {
+    keys: Vec<RouteKey>,
+    positions: Routes<usize>,
 }
 
 #[derive(Debug)]
@@ -76,6 +88,18 @@ pub struct Service {
     pub https: HttpsPolicy,
     /// Overrides the client's `Host` header in requests to replicas.
     pub host: Option<HeaderValue>,
+    /// External requests get the maintenance page.
+    pub is_in_maintenance: bool,
+    /// Other projects may use it for `forward_auth`.
+    pub is_internal: bool,
+    /// The deadline of a gRPC call overrides `response_timeout`.
+    follows_deadlines: bool,
+    /// The requests that an element of `port_routes` serves; `None` for the service itself.
+    scope: Option<Scope>,
+    /// The same service at other ports of its replicas. The first match applies.
+    port_routes: Vec<Rc<Service>>,
+    /// The entry of the tables that it was built from; `None` for the HTTP API.
+    source: Option<Arc<Upstream>>,
 }
 
 pub type Backend = BackendEntry<Rc<Replica>, BackendData>;
@@ -95,6 +119,8 @@ pub struct Replica {
     /// The replica's location in the current tables. Requests started under earlier tables recheck it before sending,
     /// because another container may have taken over the address.
     pub target: Cell<Option<Target>>,
+    /// Replaces the port of `target`. Each port of a replica has its own pools and health.
+    pub port: Option<u16>,
     pub pool: RefCell<Pool>,
     /// The pool for a service whose replicas use HTTP/2.
     pub shared: H2Pool,
@@ -114,7 +140,7 @@ struct Leaving {
 
 /// The replicas of one worker.
 #[derive(Debug, Default)]
-pub struct Replicas(HashMap<ReplicaId, Rc<Replica>>);
+pub struct Replicas(HashMap<(ReplicaId, Option<u16>), Rc<Replica>>);
 
 impl<T> Default for Routes<T> {
     fn default() -> Routes<T> {
@@ -127,7 +153,9 @@ fn head_max(upstream: &Upstream) -> Memory {
 }
 
 impl Table {
-    pub fn new(
+    /// Builds the table that follows this one. Unchanged services and routes are shared.
+    pub fn next(
+        &self,
         tables: &Tables,
         rules: &HashMap<ServiceName, Arc<Rules>>,
         certificates: Option<Arc<Certificates>>,
@@ -137,28 +165,61 @@ impl Table {
     ) -> Table {
         let mut services = HashMap::with_capacity(tables.services.len());
         let before: Vec<_> = replicas.0.values().map(|replica| (Rc::clone(replica), replica.target.take())).collect();
+        let ingress = tables.ingress.clone().unwrap_or_default();
         for (name, upstream) in &tables.services {
             let rules = rules.get(name);
-            let mut backends = Vec::with_capacity(upstream.backends.len());
-            for backend in upstream.backends.iter().filter(|backend| !Target::of(backend).is_portless()) {
-                let replica = replicas.replica(backend.replica, registry);
-                replica.target.set(Some(Target::of(backend)));
-                let rewrite = rules.and_then(|rules| rules.rewrite(backend.revision)).cloned().map(Rc::new);
-                let data = BackendData { rewrite, cell: registry.revision(name, backend.revision) };
-                backends.push(Backend::new(upstream, backend, replica, data));
+            if let Some(service) = self.services.get(name)
+                && service.source.as_ref() == Some(upstream)
+                && service.rules.as_ref().map(Arc::as_ptr) == rules.map(Arc::as_ptr)
+                && service.is_in_maintenance == ingress.maintenance.contains(name)
+            {
+                let other_ports = service.port_routes.iter().flat_map(|other| &other.backends);
+                for backend in service.backends.iter().chain(other_ports) {
+                    backend.replica.target.set(Some(backend.target));
+                }
+                services.insert(name.clone(), Rc::clone(service));
+                continue;
             }
-            let service = Service {
-                name: name.clone(),
-                backends,
-                absence: upstream.absence,
-                response_timeout: upstream.response_timeout,
-                hold: upstream.hold,
-                response_head_max: usize::try_from(head_max(upstream).0).unwrap_or(usize::MAX),
-                unserved: registry.unserved(name),
-                rules: rules.cloned(),
-                https: HttpsPolicy::of(&upstream.edge),
-                host: None,
+            let mut at_port = |scope: Option<Scope>| {
+                let mut backends = Vec::with_capacity(upstream.backends.len());
+                for backend in &upstream.backends {
+                    let target = Target::of(backend);
+                    let route = scope.as_ref().and_then(|scope| scope.route(upstream, backend.revision));
+                    let port = route.map(|route| route.port);
+                    if target.is_portless() || (port.is_some() && target == Target::Module) {
+                        continue;
+                    }
+                    let replica = replicas.replica(backend.replica, port, registry);
+                    replica.target.set(Some(target));
+                    let rewrite = rules.and_then(|rules| rules.rewrite(backend.revision)).cloned().map(Rc::new);
+                    let data = BackendData { rewrite, cell: registry.revision(name, backend.revision) };
+                    let mut backend = Backend::new(upstream, backend, replica, data);
+                    backend.protocol = route.map_or(backend.protocol, |route| route.protocol);
+                    backends.push(backend);
+                }
+                Service {
+                    name: name.clone(),
+                    backends,
+                    absence: upstream.absence,
+                    response_timeout: upstream.response_timeout,
+                    hold: upstream.hold,
+                    response_head_max: usize::try_from(head_max(upstream).0).unwrap_or(usize::MAX),
+                    unserved: registry.unserved(name),
+                    rules: rules.cloned(),
+                    https: HttpsPolicy::of(&upstream.edge),
+                    host: None,
+                    is_in_maintenance: ingress.maintenance.contains(name),
+                    is_internal: upstream.endpoint.internal,
+                    follows_deadlines: upstream.follows_deadlines,
+                    scope,
+                    port_routes: Vec::new(),
+                    source: Some(Arc::clone(upstream)),
+                }
             };
+            let mut service = at_port(None);
+            for scope in Scope::all(upstream) {
+                service.port_routes.push(Rc::new(at_port(Some(scope))));
+            }
             services.insert(name.clone(), Rc::new(service));
         }
         for (replica, target) in before {
@@ -167,31 +228,71 @@ impl Table {
                 replica.disconnect();
             }
         }
-        let routes = Routes::new(tables.routes.iter().filter_map(|(key, name)| {
+        let resolved = tables.routes.iter().filter_map(|(key, name)| {
             let Some(service) = services.get(name) else {
                 tracing::error!(route = %key.0, service = %name, "a route refers to a service that is not in the routing tables");
                 return None;
             };
             Some((key, Rc::clone(service)))
-        }));
+        });
+        let (keys, destinations): (Vec<&RouteKey>, Vec<Rc<Service>>) = resolved.unzip();
+        let routes = if self.routes.keys.iter().eq(keys.iter().copied()) {
+            Rc::clone(&self.routes)
+        } else {
+            let positions = Routes::new(keys.iter().copied().zip(0_usize..));
+            Rc::new(RouteIndex { keys: keys.into_iter().cloned().collect(), positions })
+        };
         let said = &tables.certificates;
         let challenge = |challenge: &Challenge| (challenge.token.clone(), challenge.authorization.clone());
         let api = said.api_host.clone().zip(api).map(|(host, api)| Api { host, service: Rc::new(api_service(api)) });
-        Table { routes, services, certificates, challenges: said.challenges.values().map(challenge).collect(), api }
+        Table {
+            routes,
+            destinations,
+            services,
+            certificates,
+            challenges: said.challenges.values().map(challenge).collect(),
+            api,
+            ingress,
+        }
     }
 
     /// Finds the service for a request.
     pub fn find(&self, host: Option<&str>, path: &[u8]) -> Option<&Rc<Service>> {
-        let found = self.routes.find(host, path);
+        let found = self.routes.positions.find(host, path);
         if let Some(api) = &self.api
             && host == Some(&api.host)
             && covers(API_PATH.as_bytes(), path)
             // Only routes for this exact host may override API paths, because their service receives the tokens.
-            && (!self.routes.has_exact(&api.host) || found.is_none_or(|(prefix, _)| prefix.len() < API_PATH.len()))
+            && (!self.routes.positions.has_exact(&api.host) || found.is_none_or(|(prefix, _)| prefix.len() < API_PATH.len()))
         {
             return Some(&api.service);
         }
-        found.map(|(_, service)| service)
+        let (_, position) = found?;
+        let service = &self.destinations[*position];
+        Some(service.at_other_port(host, path).unwrap_or(service))
+    }
+
+    /// This table's version of a service from an earlier table, for the same requests.
+    pub fn current(&self, earlier: &Service) -> Option<Rc<Service>> {
+        let service = self.services.get(&earlier.name)?;
+        let scope = earlier.scope.as_ref();
+        let other = scope.and_then(|scope| service.at_other_port(scope.domain.as_deref(), scope.path.as_bytes()));
+        Some(Rc::clone(other.unwrap_or(service)))
+    }
+
+    /// The response to a load balancer's health check, if `path` is the health path.
+    pub fn health(&self, path: &[u8], is_head: bool, is_stopping: bool) -> Option<Response<Body>> {
+        if self.ingress.settings.health_path.as_ref()?.as_bytes() != path {
+            return None;
+        }
+        let (status, text) = match self.ingress.is_draining || is_stopping {
+            true => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
+            false => (StatusCode::OK, "ok\n"),
+        };
+        let mut response = Response::new(if is_head { Body::empty() } else { Body::whole(text.to_owned()) });
+        *response.status_mut() = status;
+        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        Some(response)
     }
 
     /// The response to an ACME challenge for host ownership.
@@ -223,10 +324,28 @@ fn api_service(replica: &Rc<Replica>) -> Service {
         https: HttpsPolicy { tls: TlsRequirement::Always, hsts: None },
         // The API accepts only local host names.
         host: Some(HeaderValue::from_static("localhost")),
+        is_in_maintenance: false,
+        is_internal: false,
+        follows_deadlines: false,
+        scope: None,
+        port_routes: Vec::new(),
+        source: None,
     }
 }
 
 impl Service {
+    fn at_other_port(&self, host: Option<&str>, path: &[u8]) -> Option<&Rc<Service>> {
+        self.port_routes.iter().find(|other| other.scope.as_ref().is_some_and(|scope| scope.contains(host, path)))
+    }
+
+    /// The response timeout of a gRPC call. Its deadline, which is enforced separately, overrides the default timeout.
+    pub fn call_timeout(&self, deadline: Option<Duration>) -> Duration {
+        match deadline {
+            Some(deadline) if self.follows_deadlines => deadline.saturating_add(self.response_timeout),
+            Some(_) | None => self.response_timeout,
+        }
+    }
+
     /// Selects the replica for the next request. A replica in `avoid` is selected only if there is no other, regardless
     /// of affinity.
     pub fn choose(&self, now: u64, random: [u32; 2], avoid: &[ReplicaId], wish: Affinity) -> Option<&Backend> {
@@ -260,14 +379,14 @@ impl Service {
 }
 
 impl Replica {
-    fn new(id: ReplicaId, flight: Arc<ReplicaTraffic>) -> Replica {
+    fn new(id: ReplicaId, port: Option<u16>, flight: Arc<ReplicaTraffic>) -> Replica {
         let (target, pool, shared, health, leaving, left) = Default::default();
-        Replica { id, target, pool, shared, health, flight, leaving, left }
+        Replica { id, target, port, pool, shared, health, flight, leaving, left }
     }
 
     /// The cluster's HTTP API, which is not in any table.
     pub fn of_api(address: SocketAddr) -> Replica {
-        let replica = Replica::new(ReplicaId(u64::MAX), Arc::default());
+        let replica = Replica::new(ReplicaId(u64::MAX), None, Arc::default());
         replica.target.set(Some(Target::Address(address)));
         replica
     }
@@ -347,15 +466,17 @@ impl ReplicaHandle for Rc<Replica> {
 }
 
 impl Replicas {
-    fn replica(&mut self, id: ReplicaId, registry: &MetricsRegistry) -> Rc<Replica> {
-        let new = || Rc::new(Replica::new(id, registry.flight(id)));
-        Rc::clone(self.0.entry(id).or_insert_with(new))
+    fn replica(&mut self, id: ReplicaId, port: Option<u16>, registry: &MetricsRegistry) -> Rc<Replica> {
+        let new = || Rc::new(Replica::new(id, port, registry.flight(id)));
+        Rc::clone(self.0.entry((id, port)).or_insert_with(new))
     }
 
     /// Notifies the replicas that are draining according to `tables`.
     pub fn see_off(&self, tables: &Tables) {
-        for (id, within) in tables.services.values().flat_map(|upstream| &upstream.leaving) {
-            if let Some(replica) = self.0.get(id) {
+        let leaving: HashMap<&ReplicaId, &Duration> =
+            tables.services.values().flat_map(|upstream| &upstream.leaving).collect();
+        for replica in self.0.values() {
+            if let Some(within) = leaving.get(&replica.id).copied() {
                 replica.leave(*within);
             }
         }
@@ -370,5 +491,93 @@ impl Replicas {
 
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Rc<Replica>> {
         self.0.values()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::route::{self, Reach};
+
+    use super::*;
+
+    fn name(service: &str) -> ServiceName {
+        ServiceName::new(Label::new("shop").unwrap(), Label::new(service).unwrap())
+    }
+
+    fn key(host: &str) -> RouteKey {
+        RouteKey::try_from(format!("{host}/")).unwrap()
+    }
+
+    /// The services `api` and `web`, each with one replica and one host.
+    fn tables() -> Tables {
+        let mut tables = Tables::default();
+        for (id, service) in [(1, "api"), (2, "web")] {
+            let upstream = serde_json::json!({
+                "backends": [],
+                "absence": Absence::Starting,
+                "response_timeout": { "secs": 60, "nanos": 0 },
+                "module": false,
+            });
+            let mut upstream: Upstream = serde_json::from_value(upstream).unwrap();
+            upstream.backends.push(route::Backend {
+                replica: ReplicaId(id),
+                revision: Revision(1),
+                reach: Reach::Here(SocketAddr::from(([127, 0, 0, 1], 1))),
+                routed: None,
+                weight: 1,
+                protocol: Protocol::Http1,
+            });
+            tables.services.insert(name(service), Arc::new(upstream));
+            tables.routes.insert(key(&format!("{service}.test")), name(service));
+        }
+        tables
+    }
+
+    /// The worker's tables before and after a change.
+    fn update(change: impl FnOnce(&mut Tables)) -> (Table, Table) {
+        let (mut replicas, registry, rules) = (Replicas::default(), MetricsRegistry::default(), HashMap::new());
+        let before = Table::default().next(&tables(), &rules, None, None, &mut replicas, &registry);
+        let mut changed = tables();
+        change(&mut changed);
+        let after = before.next(&changed, &rules, None, None, &mut replicas, &registry);
+        (before, after)
+    }
+
+    fn find(table: &Table, host: &str) -> Rc<Service> {
+        Rc::clone(table.find(Some(host), b"/").unwrap())
+    }
+
+    #[test]
+    fn a_readiness_change_rebuilds_only_its_service() {
+        let (before, after) =
+            update(|tables| Arc::make_mut(tables.services.get_mut(&name("web")).unwrap()).backends.clear());
+        assert!(Rc::ptr_eq(&before.routes, &after.routes));
+        assert!(Rc::ptr_eq(&find(&before, "api.test"), &find(&after, "api.test")));
+        assert!(find(&after, "api.test").backends[0].replica.target.get().is_some());
+        assert!(find(&after, "web.test").backends.is_empty());
+        assert!(find(&before, "web.test").backends[0].replica.target.get().is_none());
+    }
+
+    #[test]
+    fn routes_and_maintenance_change_while_the_services_stay_the_same() {
+        let (_, moved) = update(|tables| _ = tables.routes.insert(key("api.test"), name("web")));
+        assert_eq!(find(&moved, "api.test").name, name("web"));
+        let (_, removed) = update(|tables| _ = tables.routes.remove(&key("api.test")));
+        assert!(removed.find(Some("api.test"), b"/").is_none());
+        assert_eq!(find(&removed, "web.test").name, name("web"));
+        let ingress = Ingress { maintenance: [name("web")].into(), ..Ingress::default() };
+        let (_, closed) = update(|tables| tables.ingress = Some(Arc::new(ingress)));
+        assert!(find(&closed, "web.test").is_in_maintenance && !find(&closed, "api.test").is_in_maintenance);
+    }
+
+    #[test]
+    fn a_grpc_deadline_overrides_only_the_default_timeout() {
+        let mut service = api_service(&Rc::new(Replica::of_api(SocketAddr::from(([127, 0, 0, 1], 1)))));
+        let deadline = Duration::from_secs(600);
+        (service.response_timeout, service.follows_deadlines) = (spec::Service::RESPONSE_TIMEOUT, true);
+        assert!(service.call_timeout(Some(deadline)) > deadline);
+        assert_eq!(service.call_timeout(None), spec::Service::RESPONSE_TIMEOUT);
+        service.follows_deadlines = false;
+        assert_eq!(service.call_timeout(Some(deadline)), spec::Service::RESPONSE_TIMEOUT);
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::client_limit::ConnectionLimit;
 use super::connection::Connection;
+use super::proxy_protocol;
 use super::serve::{self, Scheme};
 use super::worker::{CLOSE_IDLE_AFTER, Phase, Worker, WorkerConfig};
 use crate::proxy::middleware::rules::Rules;
@@ -149,6 +150,10 @@ async fn wait_for_idle(worker: Rc<Worker>, done: oneshot::Sender<()>) {
 }
 
 async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Scheme, limit: Arc<ConnectionLimit>) {
+    // Later connections inherit the option. It is set here, because the listener may come from an earlier release.
+    if let Err(error) = SockRef::from(&listener).set_tcp_nodelay(true) {
+        tracing::warn!(%error, "failed to set TCP_NODELAY on a listening socket; responses may be delayed");
+    }
     // Connections that waited for a restart arrived over a longer time, and would exceed the limit all at once.
     admit_queued(&worker, &listener, scheme);
     let port = listener.local_addr().ok().map(|address| address.port());
@@ -187,8 +192,9 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
 /// Serves the connections in the backlog of a non-blocking listener.
 fn admit_queued(worker: &Rc<Worker>, listener: &std::net::TcpListener, scheme: Scheme) {
     for (stream, peer) in std::iter::from_fn(|| listener.accept().ok()).take(QUEUED_MAX) {
-        let taken = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));
-        if let Ok(stream) = taken {
+        // It may have been queued before the listener had TCP_NODELAY.
+        let configured = stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true));
+        if let Ok(stream) = configured.and_then(|()| TcpStream::from_std(stream)) {
             admit(worker, stream, peer, scheme);
         }
     }
@@ -201,13 +207,44 @@ fn reject(stream: TcpStream) {
 }
 
 fn admit(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
+    if worker.table().ingress.settings.accepts_proxy_header(peer.ip().to_canonical()) {
+        admit_proxied(worker, stream, peer, scheme);
+    } else {
+        admit_client(worker, stream, peer, scheme);
+    }
+}
+
+/// Reads the PROXY header. The connection counts against the load balancer until then, and against its client afterwards.
+fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
+    worker.resume();
+    let Some(permit) = worker.admit(peer) else { return reject(stream) };
+    let guards = (worker.open(), worker.book.chooser());
+    let time_max = worker.table().ingress.settings.header_timeout.unwrap_or(worker.limits.head_time_max);
+    let worker = Rc::clone(worker);
+    spawn_local(async move {
+        let client = tokio::select! {
+            biased;
+            () = worker.cut() => return,
+            client = proxy_protocol::read_client(&mut stream, time_max) => client,
+        };
+        drop(permit);
+        match client {
+            Ok(client) => admit_client(&worker, stream, client.unwrap_or(peer), scheme),
+            Err(error) => {
+                if error.kind() == io::ErrorKind::InvalidData {
+                    worker.book.refused("bad_proxy_header");
+                }
+                tracing::debug!(%peer, %error, "failed to read a PROXY header");
+            }
+        }
+        drop(guards);
+    });
+}
+
+fn admit_client(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
     worker.resume();
     // The newest connection is dropped first.
     let Some(permit) = worker.admit(peer) else { return reject(stream) };
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%peer, %error, "a connection closed before it was served");
-        return;
-    }
     spawn(Connection::new(Rc::clone(worker), peer, permit), stream, scheme);
 }
 
@@ -226,6 +263,7 @@ fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, callee: Box<ServiceNa
 
 fn spawn(connection: Connection, stream: TcpStream, scheme: Scheme) {
     let (open, chooser) = (connection.worker.open(), connection.worker.book.chooser());
+    let connection = Box::new(connection);
     spawn_local(async move {
         serve::serve(connection, stream, scheme, chooser).await;
         drop(open);

@@ -4,6 +4,7 @@
 //! (one try at one replica). While its service has no replica that accepts connections, it waits in `hold`.
 
 mod attempt;
+mod authorize;
 mod deliver;
 mod forwarded;
 mod hold;
@@ -17,16 +18,14 @@ use std::task::Poll;
 
 use http::header::{self, HeaderValue};
 use http::{HeaderMap, Request, Response, StatusCode};
-use hyper::body::Incoming;
-use hyper::upgrade::OnUpgrade;
 use tokio::time::Instant;
 
 use self::hold::Hold;
-use super::context::RequestContext;
+use super::context::{PendingUpgrade, RequestContext};
 use super::exchange::{Content, CountedBody, Exchange};
 use super::upgrade;
 use crate::proxy::middleware::error_page::{PageFormat, Refusal, page};
-use crate::proxy::protocol::body::Body;
+use crate::proxy::protocol::body::{Body, ClientBody};
 use crate::proxy::protocol::grpc;
 use crate::proxy::protocol::grpc::Call;
 use crate::proxy::routing::table::{Replica, Service};
@@ -54,7 +53,7 @@ enum ProxyResponse {
         headers: HeaderMap,
         replica: Rc<Replica>,
         end: End<Stream>,
-        ours: OnUpgrade,
+        ours: PendingUpgrade,
     },
 }
 
@@ -65,7 +64,7 @@ impl ProxyResponse {
 }
 
 /// Serves one client request.
-pub async fn serve(turn: RequestContext, request: Request<Incoming>) -> Response<CountedBody> {
+pub async fn serve(turn: RequestContext, request: Request<ClientBody>) -> Response<CountedBody> {
     let mut exchange = Exchange::begin(turn.clone(), &request);
     let headers = request.headers();
     let (accept, method) = (headers.get(header::ACCEPT).cloned(), request.method().clone());
@@ -131,7 +130,7 @@ pub async fn serve(turn: RequestContext, request: Request<Incoming>) -> Response
                 page.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             if let Some(rules) = service.as_ref().and_then(|service| service.rules.as_ref()) {
-                rules.apply_to_page(page.headers_mut());
+                rules.apply_to_page(&refusal, &asked.method, &mut page);
             }
             if refusal.is_by_rule() {
                 turn.worker().book.refused(refusal.reason());

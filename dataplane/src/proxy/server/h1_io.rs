@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -73,8 +73,8 @@ impl H1Io {
             return Pin::new(&mut self.stream).poll_read(context, buffer);
         }
         let count = self.behind.len().min(buffer.remaining());
-        buffer.put_slice(&self.behind[..count]);
-        self.behind.advance(count);
+        // Unlike `advance`, this releases the allocation with the last byte.
+        buffer.put_slice(&self.behind.split_to(count));
         Poll::Ready(Ok(()))
     }
 
@@ -298,9 +298,13 @@ impl AsyncWrite for H1Io {
             ready!(self.poll_interim(context))?;
         }
         let gate = &mut *self;
+        // hyper has the end of the last response and shuts the socket down next, so the FIN can share its segment.
+        let is_final = gate.aside.is_last() && !gate.pulse.busy.load(Ordering::Relaxed) && gate.violation.is_none();
         let result = match (&mut gate.stream, &gate.bypass) {
             (Socket::Plain(stream), Some(bypass)) => match splice::ahead_of_stand_in(slices) {
-                ahead if ahead.len() == slices.len() => Pin::new(stream).poll_write_vectored(context, slices),
+                ahead if ahead.len() == slices.len() && !is_final => {
+                    Pin::new(stream).poll_write_vectored(context, slices)
+                }
                 [] => bypass.poll_drain(stream, &slices[0], context),
                 ahead => splice::poll_write_more(stream, ahead, context),
             },
@@ -336,15 +340,7 @@ impl AsyncWrite for H1Io {
     }
 }
 
-/// The client side of an upgraded connection. hyper has seen none of the bytes after the request.
-pub fn end_of(upgraded: Upgraded) -> End<Socket> {
-    match upgraded.downcast::<TokioIo<H1Io>>() {
-        Ok(parts) => parts.io.into_inner().into_end(),
-        Err(upgraded) => End { stream: Socket::Stream(TokioIo::new(upgraded)), early: Bytes::new() },
-    }
-}
-
 /// Recovers the I/O object that hyper releases on an upgrade.
-pub fn socket_of(upgraded: Upgraded) -> Option<H1Io> {
-    Some(upgraded.downcast::<TokioIo<H1Io>>().ok()?.io.into_inner())
+pub fn socket_of(upgraded: Upgraded) -> Option<Box<H1Io>> {
+    Some(upgraded.downcast::<TokioIo<Box<H1Io>>>().ok()?.io.into_inner())
 }

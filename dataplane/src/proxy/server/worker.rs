@@ -5,7 +5,7 @@
 //! table, it selects replicas only from that table.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::route::Tables;
+use orca_model::spec::ProxySettings;
 use rustls::ServerConfig;
 use tokio::sync::Notify;
 
@@ -31,6 +32,7 @@ use crate::proxy::tls::certificate::Certificates;
 use crate::proxy::tls::handshake::Tls;
 use crate::proxy::transport::activity::{ActivityTracker, Timeouts};
 use crate::proxy::transport::splice::{Bypass, Pipes};
+use crate::proxy::transport::window::{ReceiveWindow, WindowBudget};
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
 
@@ -39,18 +41,15 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// How long an idle connection stays open once the worker is closing. A client that is about to send learns from the
 /// response that it is the last; closing immediately could lose its request.
 pub const CLOSE_IDLE_AFTER: Duration = Duration::from_secs(1);
-/// The HTTP/2 receive window of one connection: enough for an 80 Mbit/s upload at 100 ms latency.
-const WINDOW_BYTES_MAX: u32 = 1 << 20;
-/// The least that HTTP/2 allows.
-const WINDOW_BYTES_MIN: u32 = 65_535;
-/// The total for all connections of the process. Beyond it, new connections get the minimum window.
-const WINDOWS_BYTES_MAX: usize = 32 << 20;
 /// The copy buffer size for upgraded connections.
 const SCRATCH_BYTES: usize = 64 << 10;
 /// How long an idle connection keeps hyper's two 8 KiB buffers.
 const BUFFERS_KEPT: Duration = Duration::from_secs(1);
 /// Above this many connections with buffers, each frees them as soon as it is idle.
 const SERVED_MANY: usize = 256;
+/// The same limit for a connection whose requests are infrequent. The allocator rarely returns freed buffers to the
+/// system, so a burst of such connections must not hold many at once.
+const SERVED_FEW: usize = 16;
 /// The minimum interval between log messages about refused connections.
 const REFUSALS_SAID_MS: u64 = 60_000;
 
@@ -80,6 +79,8 @@ pub struct Worker {
     pub book: Arc<MetricsRegistry>,
     sources: Arc<ConnectionCounts>,
     pub https_port: Option<u16>,
+    timeouts: Cell<Timeouts>,
+    connect_time_max: Cell<Duration>,
     tls: RefCell<Option<Tls>>,
     api: Option<Rc<Replica>>,
     table: RefCell<Rc<Table>>,
@@ -153,6 +154,8 @@ impl Worker {
     pub fn new(parts: WorkerConfig) -> Worker {
         Worker {
             pacing: Pacing::new(parts.limits.paced_max, parts.limits.paced_time_max),
+            timeouts: Cell::new(timeouts(&parts.limits, &ProxySettings::default())),
+            connect_time_max: Cell::new(parts.limits.connect_time_max),
             limits: parts.limits,
             trusted_proxies: parts.trusted_proxies,
             modules: parts.modules,
@@ -191,6 +194,7 @@ impl Worker {
 
     pub fn trusts(&self, peer: IpAddr) -> bool {
         self.trusted_proxies.iter().any(|network| network.contains(&peer))
+            || self.table.borrow().ingress.settings.trusts(peer)
     }
 
     pub fn table(&self) -> Rc<Table> {
@@ -221,12 +225,12 @@ impl Worker {
     }
 
     pub fn patience(&self) -> Timeouts {
-        Timeouts {
-            head: millis(self.limits.head_time_max),
-            idle: millis(self.limits.idle_time_max),
-            body: millis(self.limits.body_idle_time_max),
-            buffers: millis(BUFFERS_KEPT),
-        }
+        self.timeouts.get()
+    }
+
+    /// The time in which a replica must accept a connection.
+    pub fn connect_time_max(&self) -> Duration {
+        self.connect_time_max.get()
     }
 
     pub fn watch(self: &Rc<Worker>, pulse: Arc<ActivityTracker>, waker: Waker) -> Watch {
@@ -288,8 +292,8 @@ impl Worker {
         scratch
     }
 
-    pub fn window(&self) -> Window {
-        ConnectionCounts::window(&self.sources)
+    pub fn window(&self) -> ReceiveWindow {
+        ReceiveWindow::new(Arc::clone(&self.sources.windows))
     }
 
     pub fn bypass(&self) -> Bypass {
@@ -321,12 +325,17 @@ impl Worker {
         certificates: Option<Arc<Certificates>>,
         rules: &HashMap<ServiceName, Arc<Rules>>,
     ) {
-        self.tls.replace(certificates.clone().map(Tls::new));
+        let defaults = ProxySettings::default();
+        let settings = tables.ingress.as_ref().map_or(&defaults, |ingress| &ingress.settings);
+        self.timeouts.set(timeouts(&self.limits, settings));
+        self.connect_time_max.set(settings.connect_timeout.unwrap_or(self.limits.connect_time_max));
+        let unchanged =
+            self.tls.take().filter(|tls| certificates.as_ref().is_some_and(|new| Arc::ptr_eq(new, &tls.certificates)));
+        self.tls.replace(unchanged.or_else(|| certificates.clone().map(Tls::new)));
         let mut replicas = self.replicas.borrow_mut();
-        let table = Table::new(tables, rules, certificates, self.api.as_ref(), &mut replicas, &self.book);
+        let table = self.table().next(tables, rules, certificates, self.api.as_ref(), &mut replicas, &self.book);
+        self.named.set(replicas.iter().filter(|replica| replica.target.get().is_some()).count());
         drop(replicas);
-        let named = table.services.values().flat_map(|service| &service.backends).map(|backend| backend.replica.id);
-        self.named.set(named.collect::<HashSet<_>>().len());
         drop(self.table.replace(Rc::new(table)));
         self.replicas.borrow().see_off(tables);
         self.prune();
@@ -433,6 +442,16 @@ impl Worker {
     }
 }
 
+fn timeouts(limits: &Limits, settings: &ProxySettings) -> Timeouts {
+    Timeouts {
+        head: millis(settings.header_timeout.unwrap_or(limits.head_time_max)),
+        idle: millis(settings.idle_timeout.unwrap_or(limits.idle_time_max)),
+        body: millis(settings.body_timeout.unwrap_or(limits.body_idle_time_max)),
+        send: millis(settings.send_timeout.unwrap_or(limits.send_idle_time_max)),
+        buffers: millis(BUFFERS_KEPT),
+    }
+}
+
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1)
 }
@@ -451,8 +470,9 @@ impl Drop for ShutdownGuard {
 pub struct ServedGuard(Rc<Worker>);
 
 impl ServedGuard {
-    pub fn are_many(&self) -> bool {
-        self.0.served.get() > SERVED_MANY
+    /// Whether the connection should free its buffers as soon as it is idle.
+    pub fn are_many(&self, is_frequent: bool) -> bool {
+        self.0.served.get() > if is_frequent { SERVED_MANY } else { SERVED_FEW }
     }
 }
 
@@ -468,8 +488,8 @@ impl Drop for ServedGuard {
 pub struct ConnectionCounts {
     total: AtomicUsize,
     by_address: Mutex<HashMap<IpAddr, u32>>,
-    /// The total HTTP/2 receive window reserved, in bytes.
-    windows: AtomicUsize,
+    /// The budget for HTTP/2 receive windows.
+    windows: Arc<WindowBudget>,
 }
 
 /// Slots in [`ConnectionCounts`] for a connection or for its additional concurrent requests.
@@ -480,31 +500,7 @@ pub struct Permit {
     count: u32,
 }
 
-/// A reservation of HTTP/2 receive window.
-#[derive(Debug)]
-pub struct Window {
-    sources: Arc<ConnectionCounts>,
-    pub bytes: u32,
-}
-
-impl Drop for Window {
-    fn drop(&mut self) {
-        self.sources.windows.fetch_sub(self.bytes as usize, Ordering::Relaxed);
-    }
-}
-
 impl ConnectionCounts {
-    /// Reserves a large window for one connection, or a small one if the budget is exhausted.
-    fn window(sources: &Arc<ConnectionCounts>) -> Window {
-        let before = sources.windows.fetch_add(WINDOW_BYTES_MAX as usize, Ordering::Relaxed);
-        let mut window = Window { sources: Arc::clone(sources), bytes: WINDOW_BYTES_MAX };
-        if before + WINDOW_BYTES_MAX as usize > WINDOWS_BYTES_MAX {
-            sources.windows.fetch_sub((WINDOW_BYTES_MAX - WINDOW_BYTES_MIN) as usize, Ordering::Relaxed);
-            window.bytes = WINDOW_BYTES_MIN;
-        }
-        window
-    }
-
     fn admit(sources: &Arc<ConnectionCounts>, source: IpAddr, limits: &Limits, more: u32) -> Option<Permit> {
         let places = more as usize;
         if sources.total.fetch_add(places, Ordering::Relaxed) + places > limits.connections_max {
@@ -541,6 +537,8 @@ mod tests {
     use std::pin::pin;
     use std::task::Context;
 
+    use orca_model::route::Ingress;
+
     use super::*;
     use crate::mesh::NoMesh;
     use crate::proxy::upstream::wasm::NoModules;
@@ -562,6 +560,18 @@ mod tests {
 
     fn has_resumed(worker: &Worker) -> bool {
         pin!(worker.resumed()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[test]
+    fn timeouts_in_the_tables_apply_until_they_are_removed() {
+        let (worker, time) = (worker(), Some(Duration::from_secs(7)));
+        let settings = ProxySettings { send_timeout: time, connect_timeout: time, ..ProxySettings::default() };
+        let ingress = Some(Arc::new(Ingress { settings, ..Ingress::default() }));
+        let current = || (worker.patience().send, worker.patience().body, worker.connect_time_max().as_secs());
+        worker.apply(&Tables { ingress, ..Tables::default() }, None, &HashMap::new());
+        assert_eq!(current(), (7_000, 60_000, 7));
+        worker.apply(&Tables::default(), None, &HashMap::new());
+        assert_eq!(current(), (300_000, 60_000, 1));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use super::{ClusterVersion, Requirement};
 use crate::event::EventKind;
 use crate::resource::Resources;
 use crate::secret::Scope;
+use crate::spec::acme::{Acme, DnsProvider, DnsZone, ExternalAccount, KeyAlgorithm};
 use crate::spec::ai::Ai;
 use crate::spec::backup::{Repository, RetentionPolicy};
 use crate::spec::container::{File, LogLimits, Owner, PullPolicy, Ulimit};
@@ -27,6 +28,7 @@ pub fn settings(value: &Settings) -> Requirement {
         log_level: _,
         acme_email: _,
         acme_directory: _,
+        acme,
         allow_host,
         allow_outbound,
         service_cidr: _,
@@ -35,6 +37,7 @@ pub fn settings(value: &Settings) -> Requirement {
         tunnel,
         tunnel_port,
         connections_per_second,
+        proxy,
         gitops,
         ai,
         update,
@@ -48,15 +51,35 @@ pub fn settings(value: &Settings) -> Requirement {
         Requirement::when(!tunnel.is_default(), ClusterVersion::V2, "`[network] tunnel`"),
         Requirement::when(tunnel_port.is_some(), ClusterVersion::V2, "`[network] tunnel_port`"),
         Requirement::when(connections_per_second.is_some(), ClusterVersion::V2, "`[network] connections_per_second`"),
+        Requirement::when(proxy.is_some(), ClusterVersion::V2, "`[proxy]`"),
         Requirement::all(allow_host.iter().map(allowance)),
         Requirement::when(!allow_outbound.is_empty(), ClusterVersion::V2, "`[policy] allow_outbound`"),
         Requirement::all(gitops.iter().map(self::gitops)),
+        Requirement::all(acme.as_deref().map(self::acme)),
         Requirement::all(ai.iter().map(self::ai)),
         Requirement::all(update.iter().map(self::update)),
         Requirement::all(backup.iter().map(self::backup)),
         Requirement::all(observability.as_deref().map(self::observability)),
         Requirement::all(notify.iter().map(self::notify)),
     ])
+}
+
+const ACME: Requirement = Requirement::new(ClusterVersion::V2, "`[acme]`");
+
+fn acme(value: &Acme) -> Requirement {
+    let Acme { eab, dns } = value;
+    let eab = eab.iter().map(|ExternalAccount { key_id: _, hmac_key: _ }| ACME);
+    ACME.max(Requirement::all(eab.chain(dns.iter().map(dns_zone))))
+}
+
+fn dns_zone(value: &DnsZone) -> Requirement {
+    let DnsZone { zone: _, provider, name_servers: _, propagation_timeout: _ } = value;
+    match provider {
+        DnsProvider::Cloudflare { token: _ } | DnsProvider::Exec { program: _ } => ACME,
+        DnsProvider::Rfc2136 { server: _, key_name: _, key_algorithm, key: _ } => match key_algorithm {
+            KeyAlgorithm::HmacSha256 | KeyAlgorithm::HmacSha384 | KeyAlgorithm::HmacSha512 => ACME,
+        },
+    }
 }
 
 fn allowance(value: &Allowance) -> Requirement {
@@ -327,6 +350,7 @@ fn scheme(value: &Scheme) -> Requirement {
 fn protocol(value: &Protocol) -> Requirement {
     match value {
         Protocol::Http1 | Protocol::H2c => Requirement::NONE,
+        Protocol::Https => Requirement::new(ClusterVersion::V2, "`protocol = \"https\"`"),
     }
 }
 
@@ -419,6 +443,11 @@ fn edge(value: &Edge) -> Requirement {
         max_body: _,
         sticky,
         rate_limit,
+        rewrite_location,
+        allow_preflight,
+        forward_auth,
+        error_pages,
+        port_routes,
     } = value;
     Requirement::all([
         self::protocol(protocol),
@@ -427,6 +456,11 @@ fn edge(value: &Edge) -> Requirement {
         self::headers(headers),
         self::sticky(sticky),
         Requirement::all(rate_limit.iter().map(self::rate_limit)),
+        Requirement::when(*rewrite_location, ClusterVersion::V2, "`rewrite_location`"),
+        Requirement::when(*allow_preflight, ClusterVersion::V2, "`allow_preflight`"),
+        Requirement::when(forward_auth.is_some(), ClusterVersion::V2, "`forward_auth`"),
+        Requirement::when(!error_pages.is_empty(), ClusterVersion::V2, "`error_pages`"),
+        Requirement::when(!port_routes.is_empty(), ClusterVersion::V2, "`port_routes`"),
     ])
 }
 

@@ -1,5 +1,7 @@
 //! Validation of the cluster settings in `cluster.toml`.
 
+mod acme;
+
 use super::edge::RATE_MAX;
 use super::syntax::{authority, is_address};
 use super::{KeyPath, Kind, LABELS_MAX, SpecValidator, ValidationError, observability};
@@ -26,12 +28,14 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
         allow_outbound,
         acme_email,
         acme_directory,
+        acme,
         service_cidr,
         xdp: _,
         container_cidr,
         tunnel: _,
         tunnel_port,
         connections_per_second,
+        proxy,
         gitops,
         ai,
         update,
@@ -59,6 +63,9 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
                  test certificates; the default is Let's Encrypt",
         );
     }
+    if let Some(acme) = acme {
+        acme::check(acme, &mut faults);
+    }
     if let Some(problem) = service_cidr.and_then(network::problem) {
         faults.add("network.service_cidr", problem).advise(network::CIDR_HINT);
     }
@@ -75,6 +82,9 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     }
     if let Some(limit) = connections_per_second.filter(|limit| !(1..=RATE_MAX).contains(limit)) {
         faults.push("network.connections_per_second", format!("{limit} is out of range: 1 to {RATE_MAX}"));
+    }
+    if let Some(proxy) = proxy {
+        faults.proxy_settings(proxy);
     }
     if let Some(gitops) = gitops {
         check_gitops(gitops, &mut faults);

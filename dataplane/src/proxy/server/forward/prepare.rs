@@ -9,19 +9,19 @@ use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderMap, Method, Request, Response, Uri, Version};
 use http_body::Body as _;
-use hyper::body::Incoming;
 use orca_model::id::ServiceName;
-use orca_model::network::path::{PathProblem, resolve, with_separators};
+use orca_model::network::path::{PathProblem, hides_dot_segment, resolve, with_separators};
 
 use super::forwarded::{ForwardedInfo, ProxyHeaders};
 use super::outgoing::OutgoingRequest;
 use super::{ProxyRequest, ProxyResponse};
 use crate::proxy::middleware::error_page::Refusal;
+use crate::proxy::middleware::forward_auth::Subject;
 use crate::proxy::middleware::https;
 use crate::proxy::middleware::https::{Arrival, HttpsDecision, redirect};
 use crate::proxy::middleware::rewrite::Head;
 use crate::proxy::middleware::rules::ClientInfo;
-use crate::proxy::protocol::body::Body;
+use crate::proxy::protocol::body::{Body, ClientBody};
 use crate::proxy::protocol::grpc::Call;
 use crate::proxy::protocol::header::{
     Hop, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID, strip_request,
@@ -33,7 +33,7 @@ use crate::proxy::server::connection::Security;
 use crate::proxy::server::exchange::spoken_for;
 
 impl ProxyRequest<'_> {
-    pub(super) async fn go(&mut self, mut request: Request<Incoming>) -> Result<ProxyResponse, Refusal> {
+    pub(super) async fn go(&mut self, mut request: Request<ClientBody>) -> Result<ProxyResponse, Refusal> {
         let (client, worker) = (self.turn.connection(), self.turn.worker());
         if request.method() == Method::CONNECT {
             return Err(Refusal::Method);
@@ -70,9 +70,16 @@ impl ProxyRequest<'_> {
         let path = resolve(path).map_err(Refusal::Path)?;
         let mut service = {
             let table = worker.table();
-            if let (Security::None, Some(proof)) = (&client.security, table.proof(&path)) {
+            // Also served over TLS, because a CDN may redirect the CA to HTTPS.
+            if let Some(proof) = table.proof(&path) {
                 self.exchange.diverted("acme_challenge");
                 return Ok(ProxyResponse::ours(Response::new(Body::whole(proof.to_owned()))));
+            }
+            // A process that hands its listeners to a successor stops accepting first, and the node stays healthy.
+            let is_stopping = worker.is_closing() && worker.is_accepting();
+            if let Some(response) = table.health(&path, parts.method == Method::HEAD, is_stopping) {
+                self.exchange.diverted("health_check");
+                return Ok(ProxyResponse::ours(response));
             }
             let found = |path: &[u8]| table.find(host.as_deref(), path);
             let service = found(&path);
@@ -102,6 +109,10 @@ impl ProxyRequest<'_> {
             HttpsDecision::Pass | HttpsDecision::PassAndTell => {}
             // A gRPC client cannot follow a redirect.
             HttpsDecision::Redirect if Call::of(&parts.headers).is_some() => return Err(Refusal::TlsNeeded),
+            HttpsDecision::Redirect if https::would_loop(&parts.headers) => {
+                self.exchange.routed(&service);
+                return Err(Refusal::RedirectLoop);
+            }
             HttpsDecision::Redirect => {
                 if let Some(response) =
                     self.url(host.as_deref(), &parts.uri, raw.as_deref()).and_then(|url| redirect(&url))
@@ -114,11 +125,17 @@ impl ProxyRequest<'_> {
             HttpsDecision::Misdirected => return Err(Refusal::TlsNeeded),
         }
         self.exchange.routed(&service);
+        if service.is_in_maintenance {
+            self.service = Some(service);
+            return Err(Refusal::Maintenance);
+        }
 
         let mut headers = parts.headers;
+        let mut user = None;
         let is_trusted = client.is_trusted;
         let rules = service.rules.clone();
         let mut address = client.peer;
+        let mut is_exempt = false;
         if let Some(rules) = &rules {
             // Needed for the service's pages.
             self.service = Some(Rc::clone(&service));
@@ -126,11 +143,16 @@ impl ProxyRequest<'_> {
                 address = spoken_for(client, &headers).unwrap_or(address);
             }
             rules.admit(address, self.exchange.arrived())?;
+            // The authorization service would decide on another path than the one that the replica serves.
+            if rules.forward_auth.is_some() && hides_dot_segment(&path) {
+                return Err(Refusal::Path(PathProblem::HiddenDotSegment));
+            }
+            is_exempt = rules.exempts(&parts.method, &headers, body.is_end_stream());
             if rules.asks_for_login() {
                 // Boxed, to keep the future small for other requests.
-                Box::pin(rules.log_in(address, &mut headers)).await?;
+                user = Box::pin(rules.log_in(address, is_exempt, &mut headers)).await?;
                 // The table may have changed during the wait, so select from the current one.
-                service = worker.table().services.get(&service.name).cloned().ok_or(Refusal::NoRoute)?;
+                service = worker.table().current(&service).ok_or(Refusal::NoRoute)?;
             }
             rules.takes(body.size_hint().exact())?;
         }
@@ -167,6 +189,20 @@ impl ProxyRequest<'_> {
             id: self.id.clone(),
             host: authority.map(|authority| told.host.unwrap_or(authority)),
         };
+        if let Some(rules) = &rules {
+            let auth = rules.forward_auth.as_ref().filter(|_| !is_exempt);
+            let auth = auth.map(|auth| (auth, auth.credentials(&headers)));
+            rules.identify(user, &mut headers);
+            if let Some((auth, credentials)) = auth {
+                let subject = Subject { method: &parts.method, uri: &uri, client: address, credentials };
+                // Boxed, to keep the future small for other requests.
+                let authorized = Box::pin(self.authorize(auth, &service, subject, &mut headers, &ours));
+                if let Some(denial) = authorized.await? {
+                    return Ok(denial);
+                }
+                service = worker.table().current(&service).ok_or(Refusal::NoRoute)?;
+            }
+        }
         let is_head = parts.method == Method::HEAD;
         let asker = rules.as_ref().map(|rules| rules.asker(address, is_head, ours.proto == "https", &headers));
         let body = match &rules {
@@ -178,7 +214,7 @@ impl ProxyRequest<'_> {
         let delivered = self.deliver(service, &mut outgoing, asker.as_ref()).await;
         self.is_unasked = outgoing.is_unasked();
         match asker {
-            Some(asker) => delivered.map(|passed| self.under_rules(passed, &asker)),
+            Some(asker) => delivered.map(|passed| self.under_rules(passed, &asker, outgoing.head.stripped_prefix())),
             None => delivered,
         }
     }
@@ -189,7 +225,7 @@ impl ProxyRequest<'_> {
         &mut self,
         callee: &ServiceName,
         parts: Parts,
-        body: Incoming,
+        body: ClientBody,
     ) -> Result<ProxyResponse, Refusal> {
         self.exchange.named(self.id.to_str().unwrap_or_default(), None);
         let service = self.turn.worker().table().services.get(callee).cloned().ok_or(Refusal::NoRoute)?;
@@ -241,12 +277,15 @@ impl ProxyRequest<'_> {
     }
 
     /// Applies the service's rules to a response.
-    fn under_rules(&self, passed: ProxyResponse, asker: &ClientInfo) -> ProxyResponse {
+    fn under_rules(&self, passed: ProxyResponse, asker: &ClientInfo, stripped: Option<&str>) -> ProxyResponse {
         let Some(rules) = self.service.as_ref().and_then(|service| service.rules.as_ref()) else { return passed };
         let replica = self.exchange.replica();
         match passed {
             ProxyResponse::Response(response) => {
                 let (mut head, mut content) = response.into_parts();
+                if let Some(prefix) = stripped {
+                    asker.restore_prefix(prefix, &mut head.headers);
+                }
                 rules.apply_to_response(&mut head.headers);
                 if let Some(replica) = replica {
                     rules.keep_session(asker, replica, &mut head.headers);

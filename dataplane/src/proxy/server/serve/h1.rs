@@ -15,7 +15,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use http::{StatusCode, Version};
+use http::{Method, Request, StatusCode, Version, header};
+use http_body::Body;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -24,9 +26,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use crate::config::Limits;
 use crate::now;
 use crate::proxy::middleware::error_page;
+use crate::proxy::protocol::body::ClientBody;
 use crate::proxy::protocol::framing::Framing;
 use crate::proxy::server::connection::{Connection, Security};
-use crate::proxy::server::context::{ChannelKind, RequestChannel, RequestContext};
+use crate::proxy::server::context::{ChannelKind, PendingUpgrade, RequestChannel, RequestContext};
 use crate::proxy::server::forward;
 use crate::proxy::server::h1_io::{H1Io, socket_of};
 use crate::proxy::telemetry::access_log::LogEntry;
@@ -64,29 +67,33 @@ pub struct H2Handoff {
 }
 
 /// Serves one connection until it closes or is handed off to HTTP/2.
-pub async fn serve(connection: Connection, stream: Socket, chooser: RequestSource) -> Option<H2Handoff> {
+pub async fn serve(connection: Rc<Connection>, stream: Socket, chooser: RequestSource) -> Option<H2Handoff> {
     let worker = Rc::clone(&connection.worker);
     let pulse = Arc::new(ActivityTracker::new(worker.clock()));
     let bypass = matches!(stream, Socket::Plain(_)).then(|| Arc::new(worker.bypass()));
     let aside = Arc::new(SideChannel::default());
     let framing = Framing::new(worker.bounds());
-    let mut gate = H1Io::new(stream, framing, Arc::clone(&pulse), bypass.clone(), Arc::clone(&aside));
-    let carrier =
-        Rc::new(RequestChannel::new(Rc::new(connection), Arc::clone(&pulse), bypass, ChannelKind::Http1(aside)));
+    // Boxed, because it is moved many times, and every future that takes it keeps a copy.
+    let mut gate = Box::new(H1Io::new(stream, framing, Arc::clone(&pulse), bypass.clone(), Arc::clone(&aside)));
+    let carrier = Rc::new(RequestChannel::new(connection, Arc::clone(&pulse), bypass, ChannelKind::Http1(aside)));
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let _watch = worker.watch(pulse, waker);
     let mut chooser = Some(chooser);
     // The serving future is boxed, so that an idle connection does not keep its memory.
     let mut is_new = carrier.connection.security == Security::None;
+    // When the buffers were last freed.
+    let mut released: Option<u64> = None;
     while wait(&carrier, &mut gate).await {
         if std::mem::take(&mut is_new) && gate.begins_http2() {
             let connection = Rc::clone(&carrier.connection);
             return Some(H2Handoff { connection, end: gate.into_end(), chooser: chooser.take()? });
         }
-        match Box::pin(talk(Rc::clone(&carrier), gate, &mut chooser)).await {
+        let is_frequent = released.is_some_and(|at| worker.now().saturating_sub(at) < worker.patience().buffers);
+        match Box::pin(talk(Rc::clone(&carrier), gate, &mut chooser, is_frequent)).await {
             Some(idle) => gate = idle,
             None => return None,
         }
+        released = Some(worker.now());
     }
     if let Socket::Tls(stream) = &mut gate.stream {
         // Some clients treat a close without a shutdown as an error. The shutdown is tried only once, without waiting
@@ -117,13 +124,26 @@ async fn wait(carrier: &RequestChannel, gate: &mut H1Io) -> bool {
 }
 
 /// Serves requests until the connection closes or becomes idle. Returns the socket if it is idle.
-async fn talk(carrier: Rc<RequestChannel>, gate: H1Io, chooser: &mut Option<RequestSource>) -> Option<H1Io> {
+async fn talk(
+    carrier: Rc<RequestChannel>,
+    gate: Box<H1Io>,
+    chooser: &mut Option<RequestSource>,
+    is_frequent: bool,
+) -> Option<Box<H1Io>> {
     let (worker, pulse) = (Rc::clone(&carrier.connection.worker), Arc::clone(&carrier.pulse));
     let service = service_fn({
         let carrier = Rc::clone(&carrier);
-        move |request| {
-            let carrier = Rc::clone(&carrier);
-            async move { Ok::<_, Infallible>(forward::serve(RequestContext::begin(carrier), request).await) }
+        move |request: Request<Incoming>| {
+            let is_last = is_last_request(&request);
+            let (carrier, request) = (Rc::clone(&carrier), request.map(ClientBody::Http1));
+            async move {
+                let turn = RequestContext::begin(carrier);
+                // Not before the request has begun: hyper may still be writing the previous response until then.
+                if is_last && let Some((aside, _)) = turn.aside() {
+                    aside.set_last();
+                }
+                Ok::<_, Infallible>(forward::serve(turn, request).await)
+            }
         }
     });
     let served = worker.served();
@@ -161,7 +181,7 @@ async fn talk(carrier: Rc<RequestChannel>, gate: H1Io, chooser: &mut Option<Requ
             (Poll::Ready(_), _) => Poll::Ready(End::Finished),
             (Poll::Pending, Some(overdue)) => Poll::Ready(End::Overdue(overdue)),
             (Poll::Pending, None) => {
-                let is_let_go = pulse.is_hoarding(worker.patience()) || served.are_many() && pulse.is_idle();
+                let is_let_go = pulse.is_hoarding(worker.patience()) || served.are_many(is_frequent) && pulse.is_idle();
                 if is_let_go && !is_closing { Poll::Ready(End::Idle) } else { Poll::Pending }
             }
         }
@@ -178,7 +198,7 @@ async fn talk(carrier: Rc<RequestChannel>, gate: H1Io, chooser: &mut Option<Requ
 
     // Read before the connection is dismantled, which aborts requests in progress.
     let is_through = carrier.is_through();
-    let mut gate: H1Io = match connection.into_parts() {
+    let mut gate: Box<H1Io> = match connection.into_parts() {
         Some(parts) if matches!(end, End::Idle) => {
             let mut gate = parts.io.into_inner();
             gate.rest();
@@ -190,7 +210,7 @@ async fn talk(carrier: Rc<RequestChannel>, gate: H1Io, chooser: &mut Option<Requ
         Some(parts) => parts.io.into_inner(),
         // The socket has been taken over, and the connection continues in another protocol.
         None => {
-            let upgrade = carrier.take_upgrade()?;
+            let PendingUpgrade::Http1(upgrade) = carrier.take_upgrade()? else { return None };
             upgrade.await.ok().and_then(socket_of)?
         }
     };
@@ -222,6 +242,15 @@ async fn talk(carrier: Rc<RequestChannel>, gate: H1Io, chooser: &mut Option<Requ
     };
     let _ = tokio::time::timeout(LINGER_TIME_MAX, linger(&mut gate.stream, answer)).await;
     None
+}
+
+/// Whether hyper is certain to shut the socket down as soon as it has written the response.
+fn is_last_request(request: &Request<impl Body>) -> bool {
+    let headers = request.headers();
+    headers.get(header::CONNECTION).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"))
+        && request.body().is_end_stream()
+        && !headers.contains_key(header::UPGRADE)
+        && request.method() != Method::CONNECT
 }
 
 /// hyper's connection settings.
@@ -265,4 +294,26 @@ async fn linger(stream: &mut Socket, answer: Option<Vec<u8>>) -> io::Result<()> 
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_last(method: &str, fields: &[(&str, &str)], body: &str) -> bool {
+        let request = Request::builder().method(method);
+        let request = fields.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        is_last_request(&request.body(body.to_owned()).unwrap())
+    }
+
+    #[test]
+    fn only_a_complete_request_with_connection_close_is_known_to_be_the_last() {
+        let close = ("connection", "Close");
+        assert!(is_last("GET", &[close], ""));
+        assert!(!is_last("GET", &[], ""));
+        assert!(!is_last("GET", &[("connection", "keep-alive")], ""));
+        assert!(!is_last("POST", &[close], "body"));
+        assert!(!is_last("GET", &[close, ("upgrade", "websocket")], ""));
+        assert!(!is_last("CONNECT", &[close], ""));
+    }
 }
