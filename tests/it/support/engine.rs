@@ -2,6 +2,8 @@
 //! does not touch the packet filter, but has its own directories, socket and addresses.
 
 use std::fs::{self, File};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -12,13 +14,32 @@ use super::node::signal;
 use super::ran::Running;
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
-/// Outside Docker's default pools, so that no networks overlap.
-const ADDRESSES: &str = "base=10.213.0.0/16,size=24";
+/// Addresses outside Docker's default pools that no other test engine uses. Two engines with one pool can choose the
+/// same subnet at the same moment, and the containers of one of them are then unreachable.
+#[derive(Debug)]
+struct AddressPool {
+    /// The value for `--default-address-pool`.
+    option: String,
+    /// The kernel releases its name when the process exits.
+    _lock: UnixListener,
+}
+
+impl AddressPool {
+    fn claim() -> AddressPool {
+        let claim = |index: u8| {
+            let name = SocketAddr::from_abstract_name(format!("orca-test-engine-{index}")).unwrap();
+            let lock = UnixListener::bind_addr(&name).ok()?;
+            Some(AddressPool { option: format!("base=10.213.{}.0/20,size=24", index * 16), _lock: lock })
+        };
+        (0..16).find_map(claim).expect("fewer than 16 test engines run")
+    }
+}
 
 #[derive(Debug)]
 pub struct Engine {
     /// Short: a socket's path has 107 bytes at most.
     directory: TempDir,
+    addresses: AddressPool,
     keeps_containers: bool,
     process: Option<Child>,
 }
@@ -29,7 +50,7 @@ impl Engine {
     #[track_caller]
     pub fn start(keeps_containers: bool) -> Engine {
         let directory = tempfile::Builder::new().prefix("engine-").tempdir().unwrap();
-        let mut engine = Engine { directory, keeps_containers, process: None };
+        let mut engine = Engine { directory, addresses: AddressPool::claim(), keeps_containers, process: None };
         // Without its own key, the engine would have the identity of the default one.
         let key = engine.path("key.json");
         fs::write(engine.path("daemon.json"), format!("{{\"deprecated-key-path\":{key:?}}}")).unwrap();
@@ -57,7 +78,7 @@ impl Engine {
         command.arg("--config-file").arg(self.path("daemon.json"));
         command.arg("--data-root").arg(self.path("data")).arg("--exec-root").arg(self.path("exec"));
         command.arg("--pidfile").arg(self.path("docker.pid")).args(["--host", &self.host()]);
-        command.args(["--bridge", "none", "--default-address-pool", ADDRESSES]);
+        command.args(["--bridge", "none", "--default-address-pool", &self.addresses.option]);
         command.args(["--iptables=false", "--ip6tables=false", "--ip-forward=false"]);
         command.arg(format!("--live-restore={}", self.keeps_containers));
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).process_group(0);
@@ -144,4 +165,10 @@ fn tail(path: &Path) -> String {
     let text = fs::read_to_string(path).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(60)..].join("\n")
+}
+
+#[test]
+fn concurrent_engines_have_different_address_pools() {
+    let (first, second) = (AddressPool::claim(), AddressPool::claim());
+    assert_ne!(first.option, second.option);
 }
