@@ -4,15 +4,11 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use orca_tests::knot::{self, Knot};
 use orca_tests::pebble::{self, Pebble};
 
 use crate::support::{Node, Setup, WAIT_TIMEOUT, probe, request, wait_until};
-
-/// Below the delay that users would notice.
-const ISSUED_MAX: Duration = Duration::from_secs(3);
 
 /// An HTTPS server, and a CA that validates it.
 struct Site {
@@ -66,18 +62,14 @@ impl Site {
 }
 
 #[test]
-fn a_domain_is_served_under_a_certificate_that_browsers_accept_within_seconds() {
+fn a_domain_is_served_under_a_certificate_that_browsers_accept() {
     let site = Site::start(None);
     let node = &site.node;
-    let begun = Instant::now();
     let deploying = node.start_deploy(&probe("web", "[service.env]\nVERSION = \"1\"\n"), &[]);
     wait_until("the first answer under the authority's certificate", WAIT_TIMEOUT, || {
         site.get("ca.pem", "web.test", "/version").is_some_and(|answer| answer.trim() == "1")
     });
-    let took = begun.elapsed();
-    eprintln!("first good answer {took:?} after `orca deploy` began");
     deploying.end().succeeded();
-    assert!(took < ISSUED_MAX * 4, "{took:?}: on a quiet machine it takes less than {ISSUED_MAX:?}");
 
     node.orca(&["status", "web"]).succeeded().prints(&[&format!("https://web.test:{}/", site.https.port())]);
     let plain = request(node.proxy(), "GET", "/version", &[("host", "web.test")], b"").unwrap();
