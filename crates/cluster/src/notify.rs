@@ -124,10 +124,8 @@ impl Delivery {
         if self.sending.is_some() || now < self.again {
             return Vec::new();
         }
-        // Events are in the order of their indices.
-        let begin = state.events.partition_point(|event| event.index <= self.done);
         let newer =
-            state.events.range(begin..).filter(|event| target.wants(event.kind) && wall.since(event.at) < AGE_MAX);
+            state.events.after(self.done).filter(|event| target.wants(event.kind) && wall.since(event.at) < AGE_MAX);
         let events: Vec<_> = newer.take(target.at_once()).cloned().collect();
         self.sending = events.last().map(|event| event.index);
         self.is_idle = events.is_empty();

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Generation;
 use crate::secret::SealedValue;
+use crate::shared::CowMap;
 use crate::spec::acme::is_staging;
 use crate::time::Timestamp;
 
@@ -32,7 +33,7 @@ pub struct Certificates {
     pub own: Option<InternalCredentials>,
     /// With the authority that the settings name.
     pub account: Option<Account>,
-    pub hosts: BTreeMap<String, HostCertificate>,
+    pub hosts: CowMap<String, HostCertificate>,
 }
 
 /// The proxies' internal TLS credentials, which are the same on every node.

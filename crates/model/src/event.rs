@@ -1,13 +1,15 @@
 //! Events: the history that `orca events` shows, and the audit trail. `apply` writes each event, so an event exists if
 //! and only if its change was applied.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fmt;
+use std::iter::Map;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::id::{ReplicaId, ServiceName};
+use crate::shared::chunked::{ChunkedMap, Entries, Entry};
 use crate::time::Timestamp;
 
 /// How many events are kept; the oldest goes when one more comes.
@@ -18,6 +20,21 @@ const CHANGES_KEPT: usize = EVENTS_MAX / 2;
 
 /// The index of the last event that was processed for each external receiver.
 pub type DeliveryCursors = BTreeMap<String, (u64, u32)>;
+
+/// The retained events, in the order of their indices. Consecutive states share them. They are stored and compared as a
+/// plain list.
+#[derive(Debug, Clone, Default)]
+pub struct Events {
+    /// The keys are consecutive numbers, which are not stored.
+    all: ChunkedMap<u64, Event>,
+    next: u64,
+    /// The number of events that are [changes](Event::is_change).
+    changes: usize,
+    /// All events with a lower key are changes, so an eviction does not scan them again.
+    others_from: u64,
+}
+
+pub type EventIter<'a> = Map<Entries<'a, u64, Event>, fn(&'a Entry<u64, Event>) -> &'a Arc<Event>>;
 
 /// The originator of a change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -157,20 +174,89 @@ impl Event {
     }
 }
 
+impl Events {
+    /// Oldest first.
+    pub fn iter(&self) -> EventIter<'_> {
+        self.all.entries().map(|(_, event)| event)
+    }
+
+    /// The events with a greater index than this one, oldest first.
+    pub fn after(&self, index: (u64, u32)) -> EventIter<'_> {
+        let older = self.all.iter().rev().find(|(_, event)| event.index <= index);
+        let start = older.map_or(0, |(number, _)| number + 1);
+        self.all.entries_in(start..).map(|(_, event)| event)
+    }
+
+    pub fn back(&self) -> Option<&Arc<Event>> {
+        self.iter().next_back()
+    }
+
+    pub fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub fn clear(&mut self) {
+        *self = Events::default();
+    }
+
+    /// Adds an event regardless of [`EVENTS_MAX`]; see [`keep`].
+    pub fn push_back(&mut self, event: Arc<Event>) {
+        self.changes += usize::from(event.is_change());
+        self.all.insert_shared(self.next, event);
+        self.next += 1;
+    }
+
+    /// The oldest event that is not a change, with its number.
+    fn oldest_other(&self) -> Option<(&u64, &Event)> {
+        self.all.range(self.others_from..).find(|(_, event)| !event.is_change())
+    }
+
+    fn evict(&mut self) {
+        let other = if self.changes > CHANGES_KEPT { None } else { self.oldest_other().map(|(number, _)| *number) };
+        self.others_from = other.unwrap_or(self.others_from);
+        let Some(number) = other.or_else(|| self.all.keys().next().copied()) else { return };
+        self.changes -= usize::from(self.all.remove(&number).is_some_and(|event| event.is_change()));
+    }
+}
+
 /// Adds the newest event, for which an old one goes.
-pub fn keep(events: &mut VecDeque<Arc<Event>>, event: Event) {
+pub fn keep(events: &mut Events, event: Event) {
     if events.len() >= EVENTS_MAX {
-        let changes = events.iter().filter(|event| event.is_change()).count();
-        let oldest = if changes > CHANGES_KEPT { None } else { events.iter().position(|event| !event.is_change()) };
-        events.remove(oldest.unwrap_or(0));
+        events.evict();
     }
     events.push_back(Arc::new(event));
 }
 
 /// Since when all that happened by itself is there; all of it ever, if none of it had to go yet.
-pub fn complete_since(events: &VecDeque<Arc<Event>>) -> Option<Timestamp> {
-    let oldest = events.iter().find(|event| !event.is_change()).or(events.front());
-    oldest.filter(|_| events.len() >= EVENTS_MAX).map(|event| event.at)
+pub fn complete_since(events: &Events) -> Option<Timestamp> {
+    let oldest = events.oldest_other().or_else(|| events.all.iter().next());
+    oldest.filter(|_| events.len() >= EVENTS_MAX).map(|(_, event)| event.at)
+}
+
+impl PartialEq for Events {
+    fn eq(&self, other: &Events) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Serialize for Events {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.iter())
+    }
+}
+
+impl<'de> Deserialize<'de> for Events {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Events, D::Error> {
+        let mut events = Events::default();
+        for event in Vec::<Arc<Event>>::deserialize(deserializer)? {
+            events.push_back(event);
+        }
+        Ok(events)
+    }
 }
 
 impl fmt::Display for EventKind {
@@ -265,7 +351,7 @@ mod tests {
             text: String::new(),
         };
         let alice = || Actor::Token { id: "1".to_owned(), name: "alice".to_owned() };
-        let mut events = VecDeque::new();
+        let mut events = Events::default();
         keep(&mut events, at(0, alice(), EventKind::SecretSet));
         assert_eq!(complete_since(&events), None);
         for index in 1..=20_000 {
@@ -273,7 +359,8 @@ mod tests {
                 if index % 2 == 0 { (alice(), EventKind::Refused) } else { (Actor::Orca, EventKind::ReplicaExited) };
             keep(&mut events, at(index, noise.0, noise.1));
         }
-        assert_eq!((events.len(), events[0].kind, events[1].index.0), (EVENTS_MAX, EventKind::SecretSet, 15_002));
+        let kept: Vec<_> = events.iter().collect();
+        assert_eq!((kept.len(), kept[0].kind, kept[1].index.0), (EVENTS_MAX, EventKind::SecretSet, 15_002));
         assert_eq!(complete_since(&events), Some(Timestamp(15_002)));
         // Frequent user changes evict older user changes and leave room for other events.
         for index in 20_001..=40_000 {
@@ -282,6 +369,36 @@ mod tests {
             keep(&mut events, at(index, what.0, what.1));
         }
         let changes = events.iter().filter(|event| event.is_change()).count();
-        assert!(changes > CHANGES_KEPT && changes < EVENTS_MAX && events[0].index.0 > 20_000, "{changes}");
+        assert!(changes > CHANGES_KEPT && changes < EVENTS_MAX, "{changes}");
+        assert!(events.iter().all(|event| event.index.0 > 20_000));
+    }
+
+    #[test]
+    fn eviction_matches_a_plain_list_also_after_the_events_are_stored() {
+        let (mut events, mut list) = (Events::default(), Vec::<Event>::new());
+        let mut changes = 0;
+        for index in 0..20_000_u64 {
+            // Changes are alternately the majority and a minority.
+            let is_change = index.is_multiple_of(5) == (index / 4_000).is_multiple_of(2);
+            let actor = if is_change { Actor::Token { id: String::new(), name: String::new() } } else { Actor::Orca };
+            let (kind, at, text) = (EventKind::Deployed, Timestamp(index), String::new());
+            let event = Event { index: (index, 0), at, actor, source: None, kind, service: None, replica: None, text };
+            if list.len() == EVENTS_MAX {
+                let oldest = if changes > CHANGES_KEPT { None } else { list.iter().position(|it| !it.is_change()) };
+                changes -= usize::from(list.remove(oldest.unwrap_or(0)).is_change());
+            }
+            changes += usize::from(is_change);
+            list.push(event.clone());
+            keep(&mut events, event);
+            if (index + 1).is_multiple_of(EVENTS_MAX as u64) {
+                let stored = serde_json::to_string(&events).unwrap();
+                assert!(stored == serde_json::to_string(&list).unwrap(), "after event {index}");
+                let read: Events = serde_json::from_str(&stored).unwrap();
+                assert!(read == events);
+                events = read;
+            }
+        }
+        let newer: Vec<u64> = events.after((19_997, 0)).map(|event| event.index.0).collect();
+        assert_eq!(newer, [19_998, 19_999]);
     }
 }

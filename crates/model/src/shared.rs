@@ -1,0 +1,75 @@
+//! Maps that consecutive states share. Every log entry creates a new state while readers keep the previous one, so a
+//! copy of the state must not cost time in proportion to the size of the cluster.
+//!
+//! A [`CowMap`] is copied completely by its first change, and suits data that few commands change. A
+//! [`ChunkedMap`](chunked::ChunkedMap) copies only the entries near a change. Both are stored and compared as plain maps.
+
+pub mod chunked;
+
+use std::collections::{BTreeMap, btree_map};
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// A copy-on-write [`BTreeMap`]. Any mutable access copies a map that is shared.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(transparent)]
+pub struct CowMap<K, V>(Arc<BTreeMap<K, V>>);
+
+impl<K, V> CowMap<K, V> {
+    /// Whether one is an unchanged copy of the other.
+    pub fn is_shared_with(&self, other: &CowMap<K, V>) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl<K, V> Default for CowMap<K, V> {
+    fn default() -> CowMap<K, V> {
+        CowMap(Arc::default())
+    }
+}
+
+impl<K, V> Deref for CowMap<K, V> {
+    type Target = BTreeMap<K, V>;
+
+    fn deref(&self) -> &BTreeMap<K, V> {
+        &self.0
+    }
+}
+
+impl<K: Clone, V: Clone> DerefMut for CowMap<K, V> {
+    fn deref_mut(&mut self) -> &mut BTreeMap<K, V> {
+        Arc::make_mut(&mut self.0)
+    }
+}
+
+impl<'a, K, V> IntoIterator for &'a CowMap<K, V> {
+    type Item = (&'a K, &'a V);
+    type IntoIter = btree_map::Iter<'a, K, V>;
+
+    fn into_iter(self) -> btree_map::Iter<'a, K, V> {
+        self.0.iter()
+    }
+}
+
+impl<'de, K: Deserialize<'de> + Ord, V: Deserialize<'de>> Deserialize<'de> for CowMap<K, V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<CowMap<K, V>, D::Error> {
+        Ok(CowMap(Arc::new(BTreeMap::deserialize(deserializer)?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_shared_until_it_changes() {
+        let original: CowMap<u32, u32> = serde_json::from_str(r#"{"1":2}"#).unwrap();
+        let mut copy = original.clone();
+        assert!(copy.contains_key(&1) && copy.is_shared_with(&original));
+        copy.insert(3, 4);
+        assert!(!copy.is_shared_with(&original));
+        assert_eq!(serde_json::to_string(&(original, copy)).unwrap(), r#"[{"1":2},{"1":2,"3":4}]"#);
+    }
+}
