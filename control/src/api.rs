@@ -15,6 +15,7 @@ pub(crate) mod git;
 pub mod health;
 pub mod image;
 pub mod logs;
+pub mod metrics;
 pub mod node;
 pub mod notify;
 pub mod preview;
@@ -31,12 +32,14 @@ pub mod webhook;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use orca_cluster::apply::limited::exceeded_limit;
 use orca_cluster::apply::put::{allow, conflicts_of};
+use orca_cluster::limit::ServiceSizes;
+use orca_cluster::metrics::MetricRecorder;
 use orca_model::command::volume::VolumeRefusal;
 use orca_model::command::{Applied, Command, Detail, Entry, Refusal};
 use orca_model::event::Actor;
@@ -103,6 +106,8 @@ pub struct Core {
     pub sessions: Sessions,
     pub inbox: Arc<Inbox>,
     pub overview: watch::Receiver<Arc<Overview>>,
+    pub metrics: std::sync::Mutex<MetricRecorder>,
+    pub service_sizes: std::sync::Mutex<ServiceSizes>,
     pub refusals: Arc<Refusals>,
     pub data_dir: PathBuf,
     pub disk: Disk,
@@ -219,7 +224,7 @@ impl Core {
         // For a push, the commit is the relevant source.
         let source = caller.push.is_none().then(|| caller.source.to_string());
         // All other refusals are decided when the command is applied from the log.
-        if let Some(refusal @ Refusal::TooMuch(_)) = exceeded_limit(&Limits::OURS, &self.raft.state(), &command) {
+        if let Err(refusal) = self.check_limits(&self.raft.state(), &command) {
             return Ok(Err(refusal));
         }
         let command = Limits::IN_ENTRIES.hold(command);
@@ -240,6 +245,15 @@ impl Core {
             Applied::Unchanged { generation } => Ok(Changed { generation, detail: None }),
             Applied::Refused(refusal) => Err(refusal),
         })
+    }
+
+    /// Refuses a command that would exceed one of the cluster's limits.
+    pub fn check_limits(&self, state: &State, command: &Command) -> Result<(), Refusal> {
+        let mut sizes = self.service_sizes.lock().unwrap_or_else(PoisonError::into_inner);
+        match exceeded_limit(&Limits::OURS, state, command, &mut sizes) {
+            Some(refusal @ Refusal::TooMuch(_)) => Err(refusal),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Resolves shortly after this node has lost leadership. The next leader then commits or discards its proposals.
@@ -413,6 +427,7 @@ async fn answer(
         }
         Request::Why { service } => status::why(core, caller, service).await,
         Request::History { service } => status::history(core, caller, service).await,
+        Request::Metrics { subject } => metrics::history(core, caller, subject).await,
         Request::Nodes => status::nodes(core, caller).await,
         Request::Events(query) => {
             let events = status::events::events(core, caller, query).await;

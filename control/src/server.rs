@@ -39,7 +39,7 @@ use crate::notify::Notifier;
 use crate::raft::{Fatal, health};
 use crate::session::AgentPlane;
 use crate::tasks::acme::AcmeIssuer;
-use crate::tasks::{backup, gitops, images, membership, monitor};
+use crate::tasks::{backup, gitops, images, membership, metrics, monitor};
 use crate::{clock, http};
 
 /// How long in-flight requests may take to finish when the control plane stops. A request whose write has failed gets
@@ -115,6 +115,7 @@ impl Control {
             () = marked_as_clone(layout.node().join(CLONE_MARKER)) => Err(RunError::Cloned),
             never = notifier.run() => match never {},
             never = monitor::run(core.clone()) => match never {},
+            never = Box::pin(metrics::run(core.clone())) => match never {},
             never = announce(core.clone(), refused) => match never {},
             never = membership::look_after(raft.clone()) => match never {},
             never = health::compare_periodically(raft.clone(), core.peers.clone()) => match never {},

@@ -5,5 +5,6 @@ pub mod backup;
 pub(crate) mod gitops;
 pub(crate) mod images;
 pub mod membership;
+pub(crate) mod metrics;
 pub(crate) mod monitor;
 pub(crate) mod notify;

@@ -121,6 +121,8 @@ impl Control {
             sessions: sessions.clone(),
             inbox: inbox.clone(),
             overview: published.subscribe(),
+            metrics: std::sync::Mutex::default(),
+            service_sizes: std::sync::Mutex::default(),
             refusals,
             disk: disk::Disk::of(&config.data_dir),
             data_dir: config.data_dir.clone(),

@@ -20,6 +20,7 @@ pub mod notify;
 pub mod preview;
 
 pub mod inventory;
+pub mod metrics;
 pub mod view;
 
 pub mod attempts;

@@ -18,6 +18,7 @@ use orca_model::state::preview::PreviewParams;
 use orca_model::state::{Availability, NodeRole, Receipt, Role};
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::certificate::CertificateStatus;
+use orca_model::status::metrics::{MetricHistory, MetricSubject};
 use orca_model::status::moves::{MovePlan, MoveStatus};
 use orca_model::status::rebalance::Rebalance;
 use orca_model::status::volume::ListedVolume;
@@ -80,6 +81,10 @@ pub enum Request {
     },
     History {
         service: ServiceName,
+    },
+    /// The last hour of traffic and resource use. It has no HTTP route.
+    Metrics {
+        subject: MetricSubject,
     },
     Nodes,
     Events(EventsQuery),
@@ -300,6 +305,7 @@ impl Request {
             | Request::Status { .. }
             | Request::Why { .. }
             | Request::History { .. }
+            | Request::Metrics { .. }
             | Request::Attempts { .. }
             | Request::Nodes
             | Request::PlanRebalance
@@ -599,6 +605,8 @@ pub enum Response {
         revisions: Vec<RevisionInfo>,
         receipts: Vec<Receipt>,
     },
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    Metrics(Box<MetricHistory>),
     Nodes {
         nodes: Vec<NodeStatus>,
     },

@@ -19,6 +19,9 @@ impl Request {
             Request::Attach { service: _, attempt: _, resume: _ } => ATTACH,
             Request::PushImage { name: _ } | Request::Cleanup { dry_run: _, recent: _ } => IMAGE_COMMANDS,
             Request::Build(_) => BUILDS,
+            Request::Metrics { subject: _ } => {
+                Requirement::new(orca_model::version::ClusterVersion::V2, "the metric history")
+            }
             Request::SetMaintenance { service: _, enabled: _ } => orca_model::command::requirement::MAINTENANCE,
             Request::SetSecrets { secrets } => {
                 Requirement::all(secrets.iter().map(|secret| spec::secret_scope(&secret.name.scope())))

@@ -1,0 +1,27 @@
+//! Samples the nodes' reports for the [metric history](orca_cluster::metrics).
+
+use std::convert::Infallible;
+use std::sync::{Arc, PoisonError};
+
+use orca_cluster::metrics::MetricRecorder;
+use tokio::time::sleep;
+
+use crate::api::Core;
+use crate::clock::steady;
+
+/// Runs whenever this node is the leader, until dropped. The history outlives a term.
+pub async fn run(core: Arc<Core>) -> Infallible {
+    core.raft.while_leading(|| sample_periodically(&core)).await
+}
+
+async fn sample_periodically(core: &Core) {
+    loop {
+        let now = steady();
+        sleep(MetricRecorder::next_sample(now).since(now)).await;
+        let overview = Arc::clone(&core.overview.borrow());
+        let view = overview.view(steady());
+        if overview.term.is_some() && view.is_informed() {
+            core.metrics.lock().unwrap_or_else(PoisonError::into_inner).record(view);
+        }
+    }
+}
