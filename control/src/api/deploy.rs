@@ -6,14 +6,13 @@ pub mod replication;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use orca_cluster::apply::put::{CallerScope, conflicts_of, forbidden, preview, preview_within};
+use orca_cluster::apply::put::{CallerScope, conflicts_of, forbidden, preview};
 use orca_cluster::apply::{secret_warning, warning};
 use orca_cluster::network;
 use orca_diagnose::unplaced::unplaced;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::command::{Command, Detail, Refusal};
 use orca_model::id::{Label, ServiceName};
-use orca_model::limit::Limits;
 use orca_model::spec::{Allowance, Host, Route, Service, Settings, Source, change, check};
 use orca_model::state::{Deployed, State};
 use orca_model::version::ClusterVersion;
@@ -46,7 +45,7 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     let settings = allowing(&state, put.settings.take().map(|settings| *settings), &allow_host);
     put.settings = new_settings(core, caller, &state, settings)?.map(Box::new);
     look_at_images(core, &state, &mut put).await;
-    let previewed = preview_within(&state, &put, reach(caller), &Limits::OURS);
+    let previewed = preview(&state, &put, reach(caller));
     let mut outcome = allowed(core, caller, &state, &put, previewed)?.0;
     certificate::check_services(core, &state, &put.project, &put.services)?;
     outcome.warnings = warning::of_services(&state, &put, reach(caller), !is_picked);
@@ -68,7 +67,18 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     if view.is_informed() {
         outcome.unplaced = unplaced(view, &put, &outcome);
     }
+    check_planned_limits(core, &state, put, &outcome)?;
     Ok(Response::Planned { generation: state.generation, outcome: told(outcome, is_picked) })
+}
+
+/// Tries the put on a copy of the state. Settled services add no usage, and are omitted unless that would prune them.
+fn check_planned_limits(core: &Core, state: &State, mut put: PutServices, outcome: &PutOutcome) -> Result<(), Refused> {
+    if !put.prune {
+        for (name, _) in outcome.services.iter().filter(|(_, what)| what.is_settled()) {
+            put.services.remove(&name.service);
+        }
+    }
+    core.check_limits(state, &Command::PutServices(put)).map_err(refused)
 }
 
 pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {

@@ -17,6 +17,7 @@ use orca_model::secret::{Scope, SecretName};
 use orca_model::state::State;
 use serde::Serialize;
 
+pub use self::desired::ServiceSizes;
 use self::desired::desired_state_bytes;
 
 /// The current usage of the limited resources.
@@ -33,7 +34,8 @@ pub struct Usage {
 
 impl Usage {
     pub fn of(state: &State) -> Usage {
-        Usage { desired_state_bytes: desired_state_bytes(state), ..Usage::without_desired_states(state) }
+        let desired_state_bytes = desired_state_bytes(state, &mut ServiceSizes::default());
+        Usage { desired_state_bytes, ..Usage::without_desired_states(state) }
     }
 
     fn without_desired_states(state: &State) -> Usage {
@@ -107,16 +109,44 @@ pub fn json_bytes(value: &impl Serialize) -> u64 {
 
 /// Checks the change from `before` to `after`. Usage that exceeds its limit must not have grown.
 pub(crate) fn check(limits: &Limits, before: &State, after: &State) -> Result<(), Excess> {
-    let now = usage(limits, after);
+    // Most commands add no service, secret or token.
+    let may_have_grown = !after.services.has_names_of(&before.services)
+        || !after.secrets.is_shared_with(&before.secrets)
+        || after.tokens.len() > before.tokens.len();
+    if may_have_grown {
+        check_usage(limits, before, after, Usage::without_desired_states)?;
+    }
+    check_desired_state(limits, before, after, &mut ServiceSizes::default())
+}
+
+/// Like [`check`], for the size of a desired state only. It is measured only if it is limited, because that serializes
+/// every service that `sizes` lacks.
+pub(crate) fn check_desired_state(
+    limits: &Limits,
+    before: &State,
+    after: &State,
+    sizes: &mut ServiceSizes,
+) -> Result<(), Excess> {
+    if limits.desired_state_bytes == u64::MAX {
+        return Ok(());
+    }
+    check_usage(limits, before, after, |state| Usage {
+        desired_state_bytes: desired_state_bytes(state, sizes),
+        ..Usage::default()
+    })
+}
+
+fn check_usage(
+    limits: &Limits,
+    before: &State,
+    after: &State,
+    mut measure: impl FnMut(&State) -> Usage,
+) -> Result<(), Excess> {
+    let now = measure(after);
     if now.excess(limits, &Usage::default()).is_none() {
         return Ok(());
     }
-    now.excess(limits, &usage(limits, before)).map_or(Ok(()), Err)
-}
-
-/// Measures desired states only if they are limited, because that serializes every replica.
-fn usage(limits: &Limits, state: &State) -> Usage {
-    if limits.desired_state_bytes == u64::MAX { Usage::without_desired_states(state) } else { Usage::of(state) }
+    now.excess(limits, &measure(before)).map_or(Ok(()), Err)
 }
 
 #[cfg(test)]
@@ -163,11 +193,12 @@ mod tests {
         state: State,
         index: u64,
         limits: Limits,
+        sizes: ServiceSizes,
     }
 
     impl World {
         fn new(limits: Limits) -> World {
-            let mut world = World { state: State::default(), index: 0, limits };
+            let mut world = World { state: State::default(), index: 0, limits, sizes: ServiceSizes::default() };
             let sealing_key = SealingPublicKey(Opaque(vec![]));
             let node = NewNode::server("one", "one:1", sealing_key);
             world.apply(Command::Admit(node)).unwrap();
@@ -183,7 +214,11 @@ mod tests {
             let entry = Entry { at: Timestamp(self.index), actor: Actor::Orca, source: None, command };
             let before = self.state.clone();
             match self.state.apply(self.index, entry) {
-                Applied::Done { .. } | Applied::Unchanged { .. } => Ok(()),
+                Applied::Done { .. } | Applied::Unchanged { .. } => {
+                    let cached = desired_state_bytes(&self.state, &mut self.sizes);
+                    assert_eq!(cached, Usage::of(&self.state).desired_state_bytes, "a cached size is outdated");
+                    Ok(())
+                }
                 Applied::Refused(refusal) => {
                     assert!(self.state == before, "a refused command changed something");
                     Err(refusal)

@@ -13,7 +13,9 @@ pub fn check(state: &State, service: &ServiceName, spec: &Service) -> Result<(),
     // A preview and its original have the same owner.
     let ours = |name: &ServiceName| state.owner(&name.project) == state.owner(&service.project);
     let there = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    for route in &spec.routes {
+    let current = state.services.get(service).filter(|deployed| deployed.removal.is_none()).map(Deployed::spec);
+    // The service's own routes are skipped first, because a scan for each of them is slow in a large project.
+    for route in spec.routes.iter().filter(|route| current.is_none_or(|current| !current.routes.contains(*route))) {
         if there().any(|(name, deployed)| ours(name) && deployed.spec().routes.contains(route)) {
             continue;
         }

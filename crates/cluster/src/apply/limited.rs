@@ -9,6 +9,7 @@ use orca_model::time::Timestamp;
 
 use super::Change;
 use crate::apply::Apply as _;
+use crate::limit::ServiceSizes;
 
 impl Change<'_> {
     /// Applies the command to a copy, which replaces the state if it is within the limits.
@@ -31,14 +32,19 @@ impl Change<'_> {
 }
 
 /// Tries a user's command on a copy of the state, and returns the refusal if it would exceed a limit.
-pub fn exceeded_limit(limits: &Limits, state: &State, command: &Command) -> Option<Refusal> {
-    let command = limits.hold(command.clone());
+pub fn exceeded_limit(limits: &Limits, state: &State, command: &Command, sizes: &mut ServiceSizes) -> Option<Refusal> {
+    // The size of the desired state is checked below, where the sizes of unchanged services are known.
+    let command = Limits { desired_state_bytes: u64::MAX, ..*limits }.hold(command.clone());
     if !matches!(command, Command::Limited { .. }) {
         return None;
     }
     let entry = Entry { at: Timestamp::default(), actor: Actor::Orca, source: None, command };
-    match state.clone().apply(0, entry) {
+    let mut tried = state.clone();
+    match tried.apply(0, entry) {
         Applied::Refused(refusal) => Some(refusal),
-        Applied::Done { .. } | Applied::Unchanged { .. } => None,
+        Applied::Done { .. } => {
+            crate::limit::check_desired_state(limits, state, &tried, sizes).err().map(Refusal::TooMuch)
+        }
+        Applied::Unchanged { .. } => None,
     }
 }

@@ -25,6 +25,7 @@ use orca_model::version::ClusterVersion;
 use super::service::{busy, next_revision};
 use super::{Change, host};
 use crate::attempts;
+use crate::limit::ServiceSizes;
 use crate::plan::certificate;
 
 /// The scope of the caller's permissions.
@@ -324,11 +325,13 @@ pub fn forbidden(state: &State, put: &PutServices) -> Vec<Refusal> {
     let mut refusals = Vec::new();
     for (label, spec) in &put.services {
         let service = ServiceName::new(put.project.clone(), label.clone());
-        if let Ok(ServiceOutcome::Unchanged { .. }) = preview_service(state, put, &service, spec) {
+        let wanted: Vec<Allowance> = settings.forbids(spec).into_iter().map(Allowance::from).collect();
+        if wanted.is_empty()
+            || matches!(preview_service(state, put, &service, spec), Ok(ServiceOutcome::Unchanged { .. }))
+        {
             continue;
         }
-        let wanted = settings.forbids(spec).into_iter().map(Allowance::from);
-        refusals.extend(wanted.map(|wanted| Refusal::HostForbidden { service: service.clone(), wanted }));
+        refusals.extend(wanted.into_iter().map(|wanted| Refusal::HostForbidden { service: service.clone(), wanted }));
     }
     refusals
 }
@@ -445,7 +448,12 @@ pub fn preview_within(
     limits: &Limits,
 ) -> Result<PutOutcome, Refusal> {
     let outcome = preview(state, put, reach)?;
-    match super::limited::exceeded_limit(limits, state, &Command::PutServices(put.clone())) {
+    match super::limited::exceeded_limit(
+        limits,
+        state,
+        &Command::PutServices(put.clone()),
+        &mut ServiceSizes::default(),
+    ) {
         // The services of a preview are put by another command, whose limits are checked when it is proposed.
         None | Some(Refusal::Preview(_)) => Ok(outcome),
         Some(refusal) => Err(refusal),
@@ -600,7 +608,7 @@ impl Change<'_> {
             awaits: BTreeMap::new(),
         };
         let deployed = Deployed {
-            revisions: BTreeMap::from([(revision, record)]),
+            revisions: [(revision, record)].into(),
             target: revision,
             settled: None,
             rollout: None,
