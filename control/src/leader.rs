@@ -173,23 +173,25 @@ impl Driver {
             let timeout =
                 state_machine.poll_timeout(steady()).map(|(at, why)| (Instant::now() + at.since(steady()), why));
             tokio::select! {
-                changed = states.changed() => {
+                // The state of a proposal is published just before its result. One decision handles both.
+                changed = states.changed(), if proposals.is_empty() => {
                     if changed.is_err() {
                         return;
                     }
-                    read_clock(&mut state_machine);
-                    self.note_voters(&mut state_machine);
-                    state_machine.handle_state(states.borrow_and_update().clone(), steady());
+                    self.take_state(&mut states, &mut state_machine);
                 }
-                () = self.inbox.filled() => self.take_in(term, &mut state_machine),
+                () = self.inbox.filled() => {
+                    self.take_pending_state(&mut states, &mut state_machine);
+                    self.take_in(term, &mut state_machine);
+                }
                 Some(ended) = proposals.join_next() => {
                     ended.expect("a proposal neither panics nor is cancelled");
-                    read_clock(&mut state_machine);
                     // The state machine must see the applied state before it is notified of the result.
-                    state_machine.handle_state(states.borrow_and_update().clone(), steady());
+                    self.take_state(&mut states, &mut state_machine);
                     state_machine.handle_proposed(steady());
                 }
                 () = at(timeout) => {
+                    self.take_pending_state(&mut states, &mut state_machine);
                     read_clock(&mut state_machine);
                     // A node that has nothing to report is not unreachable.
                     self.note_contacts(&mut state_machine);
@@ -197,6 +199,20 @@ impl Driver {
                 }
             }
         }
+    }
+
+    /// Other inputs must not be handled with an older state than is known: a new node's report would be ignored.
+    fn take_pending_state(&self, states: &mut watch::Receiver<Arc<State>>, state_machine: &mut Leader) {
+        if states.has_changed().unwrap_or(false) {
+            self.take_state(states, state_machine);
+        }
+    }
+
+    fn take_state(&self, states: &mut watch::Receiver<Arc<State>>, state_machine: &mut Leader) {
+        read_clock(state_machine);
+        let state = Arc::clone(&states.borrow_and_update());
+        self.note_voters(state_machine);
+        state_machine.handle_state(state, steady());
     }
 
     /// A change of voters is a log entry, so it always comes with a new state.

@@ -153,7 +153,7 @@ pub fn update_source(core: &Core, caller: &Caller) -> ApiResult {
 pub async fn nodes(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
     let overview = core.overview().await?;
-    let mut nodes = status::status(overview.view(steady()), &overview.waiting).nodes;
+    let mut nodes = status::nodes(overview.view(steady()));
     complete_nodes(core, &mut nodes);
     Ok(Response::Nodes { nodes })
 }

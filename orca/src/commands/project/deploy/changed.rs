@@ -1,0 +1,109 @@
+//! Reduces a deploy to the services that its plan does not show as settled. Every server decodes, validates and stores
+//! the services of a deploy, which is most of the cost of changing one service in a large project.
+
+use std::collections::BTreeSet;
+
+use orca_model::command::put::{PutOutcome, ServiceOutcome};
+use orca_model::id::Label;
+use orca_model::spec::Project;
+use orca_wire::message::client::Deploy;
+
+/// The deploy without its settled services, or `None` if it has no others.
+pub fn reduce(mut deploy: Deploy, planned: &PutOutcome) -> Option<Deploy> {
+    let project = &mut deploy.project;
+    let mut outcomes = planned.services.iter().filter(|(name, _)| name.project == project.name);
+    // Pruning needs the complete list, and new settings are checked against every service.
+    if !planned.settings.is_empty() || outcomes.any(|(_, outcome)| *outcome == ServiceOutcome::Removed) {
+        return Some(deploy);
+    }
+    let needed = project.services.iter().filter(|(label, service)| {
+        // A build may produce another image than the plan assumed.
+        let is_needed = |outcome: &ServiceOutcome| !outcome.is_settled() || service.build.is_some();
+        planned.services.get(&project.service_name(label)).is_some_and(is_needed)
+    });
+    let only: Vec<Label> = needed.map(|(label, _)| label.clone()).collect();
+    if only.is_empty() {
+        return None;
+    }
+    let referenced = with_references(project, &only);
+    project.services.retain(|label, _| referenced.contains(label));
+    Some(Deploy { only, prune: false, ..deploy })
+}
+
+/// These services and all that they refer to, without which the project would be invalid.
+fn with_references(project: &Project, services: &[Label]) -> BTreeSet<Label> {
+    let (mut found, mut pending) = (BTreeSet::new(), services.to_vec());
+    while let Some(label) = pending.pop() {
+        let Some(service) = project.services.get(&label) else { continue };
+        if found.insert(label) {
+            let auth = service.edge.forward_auth.as_ref().filter(|auth| auth.project.is_none());
+            pending.extend(service.depends_on.iter().chain(auth.map(|auth| &auth.service)).cloned());
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_config::toml::{self, SourceFile};
+    use orca_model::id::Revision;
+    use orca_model::spec::check;
+
+    use super::*;
+
+    const SERVICES: [(&str, &str); 5] = [
+        ("web", "depends_on = [\"api\"]\nroutes = [\"/*\"]\nforward_auth = { service = \"auth\", path = \"/check\" }"),
+        ("api", "depends_on = [\"db\"]"),
+        ("auth", ""),
+        ("db", ""),
+        ("docs", ""),
+    ];
+
+    fn deploy() -> Deploy {
+        let service = |(name, keys)| format!("[[service]]\nname = \"{name}\"\nimage = \"a\"\nport = 80\n{keys}\n");
+        let file = SourceFile { name: "service.toml".to_owned(), text: SERVICES.map(service).concat() };
+        Deploy {
+            project: toml::project(&file, &"shop".parse().unwrap()).unwrap(),
+            only: Vec::new(),
+            prune: true,
+            replace: false,
+            if_generation: None,
+            settings: None,
+            allow_host: BTreeSet::new(),
+        }
+    }
+
+    /// A plan in which all services except this one are settled.
+    fn plan(name: &str, outcome: ServiceOutcome) -> PutOutcome {
+        let settled = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: true };
+        let all = SERVICES.map(|(name, _)| (format!("shop/{name}").parse().unwrap(), settled.clone()));
+        let mut planned = PutOutcome { services: all.into(), ..PutOutcome::default() };
+        planned.services.insert(name.parse().unwrap(), outcome);
+        planned
+    }
+
+    #[test]
+    fn only_unsettled_services_are_sent_with_the_services_that_they_refer_to() {
+        let created = ServiceOutcome::Created { revision: Revision(1), replicas: 1 };
+        let unproven = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: false };
+        for outcome in [created.clone(), unproven] {
+            let reduced = reduce(deploy(), &plan("shop/web", outcome)).unwrap();
+            assert_eq!(Vec::from_iter(reduced.only.iter().map(Label::as_str)), ["web"]);
+            assert_eq!(
+                Vec::from_iter(reduced.project.services.keys().map(Label::as_str)),
+                ["api", "auth", "db", "web"]
+            );
+            assert!(!reduced.prune && check::project(&reduced.project).is_empty());
+        }
+        assert!(reduce(deploy(), &plan("blog/web", created)).is_none());
+    }
+
+    #[test]
+    fn a_deploy_that_prunes_or_changes_the_settings_is_sent_completely() {
+        let settings = PutOutcome { settings: vec!["log level".to_owned()], ..PutOutcome::default() };
+        for planned in [plan("shop/old", ServiceOutcome::Removed), settings] {
+            let sent = reduce(deploy(), &planned).unwrap();
+            assert!(sent.prune && sent.only.is_empty() && sent.project.services.len() == SERVICES.len());
+        }
+    }
+}
