@@ -1,7 +1,7 @@
 //! The cost of decisions in the largest supported cluster: 20 nodes, 500 services, 2,000 replicas. None of it is on the
 //! request path; it bounds how fast a cluster can change, and the cost of an idle leader.
 //!
-//! `cargo bench -p orca-bench --bench planning`. Targets: a plan in 50 ms, 5,000 commands a second.
+//! `cargo bench -p orca-bench --bench planning`. Targets: a plan in 50 ms, 20,000 commands a second.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,12 +21,14 @@ use orca_model::command::step::Step;
 use orca_model::command::{Applied, Command, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{DesiredStateVersion, Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::limit::Limits;
 use orca_model::report::replica::{Engine, HostFacts, Observed, Phase, ReplicaReport, ReplicaUsage};
 use orca_model::report::traffic::Traffic;
 use orca_model::resource::{Cpu, Memory};
 use orca_model::secret::{Opaque, SealingPublicKey};
 use orca_model::state::{Availability, Placement, State};
 use orca_model::time::Timestamp;
+use orca_model::version::ClusterVersion;
 
 const NODES: u64 = 20;
 const PROJECTS: usize = 10;
@@ -230,31 +232,40 @@ fn applying(criterion: &mut Criterion) {
         let (project, service) = (number as usize % PROJECTS, number as usize / PROJECTS % SERVICES_PER_PROJECT);
         format!("p{project}/s{service}").parse().expect("a name")
     };
-    // Each state has a reader, so every command creates a new one.
-    let (mut state, mut index) = (Arc::new(world.state.clone()), world.index);
-    group.bench_function("scale a service", |bencher| {
-        bencher.iter(|| {
-            index += 1;
-            let reader = Arc::clone(&state);
-            let command = Command::Scale { service: service(index), replicas: 1 + index as u32 % 7 };
-            let entry = Entry { at: world.now, actor: Actor::Orca, source: None, command };
-            let applied = Arc::make_mut(&mut state).apply(index, entry);
-            assert!(!matches!(applied, Applied::Refused(_)), "{applied:?}");
-            drop(reader);
+    let mut measure = |name: &str, actor: Actor, command: &dyn Fn(&State, u64) -> Command| {
+        let mut state = Arc::new(State { version: ClusterVersion::NEWEST, ..world.state.clone() });
+        let mut index = world.index;
+        group.bench_function(name, |bencher| {
+            bencher.iter(|| {
+                index += 1;
+                // Each state has a reader, so every command creates a new one.
+                let reader = Arc::clone(&state);
+                let command = Limits::IN_ENTRIES.hold(command(&state, index));
+                let entry = Entry { at: world.now, actor: actor.clone(), source: None, command };
+                let applied = Arc::make_mut(&mut state).apply(index, entry);
+                assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+                drop(reader);
+            });
         });
+    };
+    let adopt = |state: &State, steps| Command::Adopt { parent: state.generation, steps, announcements: Vec::new() };
+    let user = Actor::Token { id: "1".to_owned(), name: "admin".to_owned() };
+    measure("scale a service", user, &|state, index| {
+        let service = service(index);
+        Command::Scale { replicas: state.services[&service].spec().replicas % 7 + 1, service }
     });
-    let (mut state, mut index) = (Arc::new(world.state.clone()), world.index);
-    group.bench_function("note a replica's image", |bencher| {
-        bencher.iter(|| {
-            index += 1;
-            let reader = Arc::clone(&state);
-            let step = Step::Pin { service: service(index), revision: Revision(1), digest: format!("sha256:{index}") };
-            let command = Command::Adopt { parent: state.generation, steps: vec![step], announcements: Vec::new() };
-            let entry = Entry { at: world.now, actor: Actor::Orca, source: None, command };
-            let applied = Arc::make_mut(&mut state).apply(index, entry);
-            assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
-            drop(reader);
-        });
+    measure("note a replica's image", Actor::Orca, &|state, index| {
+        adopt(
+            state,
+            vec![Step::Pin { service: service(index), revision: Revision(1), digest: format!("sha256:{index}") }],
+        )
+    });
+    measure("replace a replica", Actor::Orca, &|state, _| {
+        let (replica, old) = state.placements.iter().next().expect("there are 2,000");
+        adopt(
+            state,
+            vec![Step::Place { service: old.service.clone(), node: old.node }, Step::Forget { replica: *replica }],
+        )
     });
     group.finish();
 }

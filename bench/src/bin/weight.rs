@@ -81,7 +81,7 @@ fn many(server: &Server, module: &Path, services: usize, minutes: usize) -> Resu
         // The receipt of each is completed before the next.
         std::thread::sleep(SETTLED_AFTER);
     }
-    row(&format!("one changed service among {services}"), &median(changes).to_string(), "≤ 0.3 s");
+    row(&format!("one changed service among {services}"), &median(changes).to_string(), "≤ 0.15 s");
     row("after that, resident", &megabytes(memory()?.resident), "≤ 80 MB");
     Ok(())
 }
@@ -150,13 +150,14 @@ impl std::fmt::Display for Took {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Took { time, server, client } = self;
         let [time, server, client] = [time, server, client].map(Duration::as_secs_f64);
-        write!(f, "{time:.2} s; CPU {server:.2} s in the server, {client:.2} s in the client")
+        write!(f, "{time:.3} s; CPU {server:.2} s in the server, {client:.2} s in the client")
     }
 }
 
 fn deploy(server: &Server, file: &str) -> Result<Took> {
     let file = server.directory.join(file).display().to_string();
-    let (begin, of_server, of_client) = (Instant::now(), used(server.process.id())?, waited_for()?);
+    let (of_server, of_client) = (used(server.process.id())?, waited_for()?);
+    let begin = Instant::now();
     server.orca(&["deploy", "--yes", "--timeout", "10m", "--file", &file])?;
     let time = begin.elapsed();
     Ok(Took {
