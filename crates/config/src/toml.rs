@@ -19,6 +19,7 @@ mod job;
 mod observability;
 mod problem;
 mod release;
+mod scheduling;
 mod service;
 mod settings;
 mod table;

@@ -20,6 +20,7 @@ pub use self::delta::{DesiredStateDelta, MapDelta};
 pub use self::log_destinations::LogDestinations;
 pub use self::volumes::copies_on;
 use crate::certificate::KeyName;
+use crate::gpu::GpuId;
 use crate::id::{DesiredStateVersion, Generation, Label, ReplicaId, Revision, ServiceName};
 use crate::resource::Resources;
 use crate::route::Tables;
@@ -141,6 +142,9 @@ pub struct Container {
     pub init: Option<bool>,
     #[serde(default, skip_serializing_if = "ContainerOptions::is_default")]
     pub options: Box<ContainerOptions>,
+    /// The GPUs that are assigned to it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gpus: Vec<GpuId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

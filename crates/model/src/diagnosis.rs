@@ -119,6 +119,8 @@ pub enum Code {
     RequestsRejected,
     /// It calls a service of another project that is not `internal`.
     CallDenied,
+    /// Its load needs more replicas than `autoscale.max` or the nodes allow.
+    AutoscaleLimited,
 }
 
 impl fmt::Display for Code {

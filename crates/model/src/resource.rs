@@ -1,4 +1,4 @@
-//! Memory and CPU quantities, and the parsing of values such as `"512Mi"`.
+//! Memory and CPU quantities, GPU requests, and the parsing of values such as `"512Mi"`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,6 +21,36 @@ pub struct Cpu(pub u32);
 pub struct Resources {
     pub memory: Option<Memory>,
     pub cpu: Option<Cpu>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu: Option<GpuRequest>,
+}
+
+/// The GPUs of each replica; see [`gpu`](crate::gpu).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuRequest {
+    pub count: u32,
+    pub vendor: Option<GpuVendor>,
+    /// The least video memory of each device.
+    pub vram_min: Option<Memory>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum GpuVendor {
+    Nvidia,
+    Amd,
+}
+
+impl GpuVendor {
+    pub const ALL: [GpuVendor; 2] = [GpuVendor::Nvidia, GpuVendor::Amd];
+
+    /// As written in a file.
+    pub fn name(self) -> &'static str {
+        match self {
+            GpuVendor::Nvidia => "nvidia",
+            GpuVendor::Amd => "amd",
+        }
+    }
 }
 
 /// The minimum memory limit, which is the smallest that Docker accepts.

@@ -56,6 +56,7 @@ pub use self::proxy::ProxySettings;
 pub use self::release::Release;
 use self::template::{Template, argument_secrets};
 pub use self::update::Update;
+use crate::autoscale::Autoscale;
 use crate::id::{Label, ServiceName};
 use crate::network;
 use crate::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT, TunnelKind, overlaps};
@@ -82,7 +83,10 @@ pub struct Service {
     pub command: Vec<String>,
     /// The TCP port the process listens on. Always present for a service with routes.
     pub port: Option<u16>,
+    /// With `autoscale`, its minimum. [`Deployed::wanted`](crate::state::Deployed::wanted) is the count in effect.
     pub replicas: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub autoscale: Option<Box<Autoscale>>,
     /// Where its requests come from: every domain with every path prefix. Empty: not served by the proxy.
     pub routes: BTreeSet<Route>,
     pub env: BTreeMap<String, Template>,
@@ -308,6 +312,19 @@ pub struct Placement {
     pub labels: BTreeMap<String, String>,
     /// The node label over whose values replicas are spread.
     pub spread: Option<String>,
+    #[serde(default, skip_serializing_if = "PlacementStrategy::is_default")]
+    pub strategy: PlacementStrategy,
+}
+
+/// The choice among the nodes that can run a replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PlacementStrategy {
+    /// The node with the fewest replicas of the service, and then with the least load.
+    #[default]
+    Spread,
+    /// The node with the largest share of its resources reserved.
+    Binpack,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -509,6 +526,20 @@ impl Deploy {
     }
 }
 
+impl PlacementStrategy {
+    /// As written in a file.
+    pub fn name(self) -> &'static str {
+        match self {
+            PlacementStrategy::Spread => "spread",
+            PlacementStrategy::Binpack => "binpack",
+        }
+    }
+
+    pub fn is_default(&self) -> bool {
+        *self == PlacementStrategy::default()
+    }
+}
+
 impl HttpRequest {
     fn is_default(&self) -> bool {
         *self == HttpRequest::default()
@@ -564,6 +595,11 @@ impl Service {
     pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
     /// Enough for applications with large cookies that run behind nginx with its usual large buffers.
     pub const RESPONSE_HEAD_MAX: Memory = Memory(64 << 10);
+
+    /// The most replicas that it may have outside a rollout.
+    pub fn replicas_max(&self) -> u32 {
+        self.autoscale.as_ref().map_or(self.replicas, |autoscale| autoscale.max)
+    }
 
     /// Whether a replica that takes the place of another starts only when that one has ended.
     pub fn is_swapped(&self) -> bool {

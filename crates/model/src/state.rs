@@ -32,9 +32,11 @@ use self::preview::Preview;
 use self::problem::Problem;
 pub use self::services::Services;
 use self::volume_move::VolumeMove;
+use crate::autoscale::Autoscaled;
 use crate::backup::{Backups, VolumeName};
 use crate::certificate::Certificates;
 use crate::event::{Actor, DeliveryCursors, Event};
+use crate::gpu::GpuId;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::report::traffic::{TrafficBaseline, TrafficDelta};
 use crate::route::RouteKey;
@@ -237,6 +239,9 @@ pub struct Deployed {
     /// `orca maintenance on`: the replicas run, and external requests get the maintenance page.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,
+    /// Kept when a revision has no `autoscale`, because its rollout may return to one that has. From cluster version 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub autoscaled: Option<Autoscaled>,
 }
 
 /// The progress of a schedule. The leader decides each due time once, by assigning it to a replica or skipping it. That
@@ -504,6 +509,9 @@ pub struct Placement {
     pub node: NodeId,
     pub since: Timestamp,
     pub state: PlacementState,
+    /// Two placements have the same GPU only while one of them is prepared or has never run. From cluster version 2.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gpus: Vec<GpuId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -832,7 +840,19 @@ impl Deployed {
 
     /// How many replicas are wanted now.
     pub fn wanted(&self) -> u32 {
-        if self.stopped || self.removal.is_some() || self.spec().job.is_some() { 0 } else { self.spec().replicas }
+        if self.stopped || self.removal.is_some() || self.spec().job.is_some() {
+            0
+        } else {
+            self.replicas_of(self.spec())
+        }
+    }
+
+    /// The replica count of one of its revisions, after autoscaling.
+    pub fn replicas_of(&self, spec: &Service) -> u32 {
+        match (&spec.autoscale, self.autoscaled) {
+            (Some(autoscale), Some(autoscaled)) => autoscale.bound(autoscaled.replicas),
+            (None, _) | (_, None) => spec.replicas,
+        }
     }
 
     /// Whether its schedules count.
@@ -856,6 +876,12 @@ impl Deployed {
     /// Whether what is wanted now would run as replicas of the settled revision, which are known to get ready.
     pub fn is_proven(&self) -> bool {
         self.settled_record().is_some_and(|record| record.template == self.template())
+    }
+}
+
+impl Placement {
+    pub fn shares_gpu_with(&self, other: &Placement) -> bool {
+        self.node == other.node && self.gpus.iter().any(|gpu| other.gpus.contains(gpu))
     }
 }
 

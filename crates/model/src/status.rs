@@ -15,8 +15,10 @@ use serde::{Deserialize, Serialize};
 
 use self::backup::VolumeBackup;
 use self::volume::PinnedBy;
+use crate::autoscale::AutoscaleStatus;
 use crate::diagnosis::Diagnosis;
 use crate::diagnosis::health::Health;
+use crate::gpu::GpuId;
 use crate::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::report::network::{PeerPath, PortPath};
 use crate::report::port_traffic::PortsTraffic;
@@ -83,6 +85,10 @@ pub struct NodeStatus {
     /// The paths that the node's traffic takes.
     #[serde(default, skip_serializing_if = "NodePaths::is_empty")]
     pub paths: NodePaths,
+    /// The replica of each assigned GPU, by the ID in `facts.gpus`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schemars(with = "BTreeMap<String, ReplicaId>"))]
+    pub assigned_gpus: BTreeMap<GpuId, ReplicaId>,
 }
 
 /// The paths that a node last reported.
@@ -132,6 +138,9 @@ pub struct ServiceStatus {
     pub strategy: Strategy,
     pub wanted: u32,
     pub ready: u32,
+    /// Present if the autoscaler sets `wanted`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub autoscale: Option<AutoscaleStatus>,
     pub replicas: Vec<ReplicaStatus>,
     /// Routes such as `shop.example.com/api/*`. `/*` matches any host.
     pub routes: Vec<String>,

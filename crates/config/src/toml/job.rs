@@ -11,8 +11,9 @@ use super::table::Table;
 use super::{service, timezone};
 
 /// Service keys that do not apply to a container that runs to completion.
-const NOT_OF_JOBS: [&str; 18] = [
+const NOT_OF_JOBS: [&str; 19] = [
     "aliases",
+    "autoscale",
     "basic_auth",
     "deploy",
     "domain",

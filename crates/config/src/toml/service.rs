@@ -11,13 +11,13 @@ use orca_model::spec::expose::{PortError, PortMapping};
 use orca_model::spec::template::Template;
 use orca_model::spec::{
     AutoPromote, Check, Deploy, ExposedPort, Exposure, Host, HostAccess, HostLimits, HttpRequest, Module, ModuleLimits,
-    Placement, PortLimits, Probe, Registry, Route, Schedule, Scheme, SecretsAs, Service, Source, Strategy, Transport,
-    Volume, VolumeSource, check, path_prefix,
+    Placement, PlacementStrategy, PortLimits, Probe, Registry, Route, Schedule, Scheme, SecretsAs, Service, Source,
+    Strategy, Transport, Volume, VolumeSource, check, path_prefix,
 };
 
 use super::table::{Item, Part, Table};
 use super::value::{amount, arguments};
-use super::{backup, build, container, depends_on, edge, release, timezone};
+use super::{backup, build, container, depends_on, edge, release, scheduling, timezone};
 use crate::env_file;
 
 /// A service as far as it could be read.
@@ -95,12 +95,14 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
     }
     let (depends_on, conditions) = depends_on::read(table);
     let aliases = aliases(table);
+    let autoscale = scheduling::autoscale(table);
     let mut service = Service {
         name,
         source,
         command: arguments(table, "command"),
         port: port(table),
-        replicas: replicas(table),
+        replicas: scheduling::replicas(table, autoscale.as_ref()),
+        autoscale: autoscale.map(Box::new),
         routes: claims.iter().map(|(route, _)| route.clone()).collect(),
         env,
         secrets_as,
@@ -154,7 +156,6 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         service.main_domain = first;
     }
     service.deploy = deploy(table, service.is_exclusive());
-    later(table);
     let draft = ServiceDraft {
         service,
         name: is_right,
@@ -440,17 +441,7 @@ fn resources(table: &mut Table<'_>) -> Resources {
     table.table("resources", |resources| {
         let memory = resources.get("memory").and_then(|item| amount(&item));
         let cpu = resources.get("cpu").and_then(|item| cpu(&item));
-        if let Some(gpu) = resources.get("gpu")
-            && gpu.table().is_some()
-        {
-            resources.table("gpu", |gpu| {
-                gpu.count("count");
-                gpu.get("vendor").map(|item| item.word(&["nvidia", "amd", "intel"]));
-                gpu.get("vram_min").map(|item| amount(&item));
-            });
-            gpu.unsupported_key("`gpu`", "remove it: containers cannot use GPUs yet");
-        }
-        Resources { memory, cpu }
+        Resources { memory, cpu, gpu: scheduling::gpu(resources) }
     })
 }
 
@@ -764,17 +755,6 @@ fn port(table: &mut Table<'_>) -> Option<u16> {
     }
 }
 
-fn replicas(table: &mut Table<'_>) -> u32 {
-    let count = table.get("replicas").and_then(|item| {
-        if item.value.as_str() == Some("auto") {
-            item.unsupported("replicas = \"auto\"", "specify a number; change it at any time with `orca scale`");
-            return None;
-        }
-        item.count()
-    });
-    count.unwrap_or(1)
-}
-
 fn deploy(table: &mut Table<'_>, is_exclusive: bool) -> Deploy {
     table.table("deploy", |deploy| {
         let strategy = deploy.get("strategy");
@@ -832,6 +812,10 @@ fn placement(table: &mut Table<'_>) -> Placement {
             texts.filter_map(|(key, item)| Some((key.to_owned(), item.free_text()?.to_owned()))).collect()
         }),
         spread: placement.string("spread").map(str::to_owned),
+        strategy: match placement.get("strategy").and_then(|item| item.word(&["spread", "binpack"])) {
+            Some("binpack") => PlacementStrategy::Binpack,
+            Some(_) | None => PlacementStrategy::Spread,
+        },
     })
 }
 
@@ -900,24 +884,6 @@ fn host_access(table: &mut Table<'_>) -> HostAccess {
     HostAccess {
         privileged: table.flag("privileged").unwrap_or_default(),
         network: table.get("network").is_some_and(|item| item.word(&["host"]).is_some()),
-    }
-}
-
-/// Keys reserved for a later version. Their syntax is checked, so that a value rejected only as unsupported will work
-/// then.
-fn later(table: &mut Table<'_>) {
-    if let Some(item) = table.get("autoscale")
-        && item.table().is_some()
-    {
-        table.table("autoscale", |scale| {
-            for key in ["min", "max", "cpu", "requests_per_second"] {
-                scale.count(key);
-            }
-        });
-        item.unsupported_key(
-            "`autoscale`",
-            "remove it and set `replicas = 3`; change it at any time with `orca scale`",
-        );
     }
 }
 

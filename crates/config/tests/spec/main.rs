@@ -9,6 +9,7 @@ mod mistakes;
 mod network;
 mod properties;
 mod proxy;
+mod scheduling;
 
 use orca_config::toml;
 use orca_config::toml::{Problem, SourceFile};

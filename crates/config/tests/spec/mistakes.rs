@@ -1783,12 +1783,12 @@ fn fifteen_mistakes_at_once() {
                | ^^^^^^
                = hint: a service must have exactly one of `image`, `module`, `build` and `template`
 
-            error: not supported yet: replicas = "auto"
+            error: replicas = "auto" needs `[service.autoscale]`
               --> service.toml:31:12
                |
             31 | replicas = "auto"
                |            ^^^^^^
-               = hint: specify a number; change it at any time with `orca scale`
+               = hint: add `autoscale = { max = 10, cpu = 70 }`, or specify a number
 
             error: there is no service `dbb` in this project
               --> service.toml:32:15
@@ -1998,15 +1998,7 @@ fn what_a_later_version_will_do() {
 name = "a"
 build = { repo = "git@example.com:org/app.git", branch = "main" }
 port = 80
-replicas = "auto"
 internal = true
-
-[service.resources]
-gpu = { count = 1, vendor = "nvidia", vram_min = "24Gi" }
-
-[service.autoscale]
-min = 1
-max = 10
 
 [[service.volume]]
 name = "data"
@@ -2025,59 +2017,38 @@ template = "postgres"
     check(
         text,
         expect![[r#"
-            error: not supported yet: replicas = "auto"
-             --> service.toml:6:12
-              |
-            6 | replicas = "auto"
-              |            ^^^^^^
-              = hint: specify a number; change it at any time with `orca scale`
-
-            error: not supported yet: `gpu`
-              --> service.toml:10:1
-               |
-            10 | gpu = { count = 1, vendor = "nvidia", vram_min = "24Gi" }
-               | ^^^
-               = hint: remove it: containers cannot use GPUs yet
-
-            error: not supported yet: `autoscale`
-              --> service.toml:12:10
-               |
-            12 | [service.autoscale]
-               |          ^^^^^^^^^
-               = hint: remove it and set `replicas = 3`; change it at any time with `orca scale`
-
             error: not supported yet: `size` of a volume
-              --> service.toml:19:8
+              --> service.toml:11:8
                |
-            19 | size = "10Gi"
+            11 | size = "10Gi"
                |        ^^^^^^
                = hint: remove it: a volume can grow as large as its disk
 
             error: not supported yet: a module from a registry
-              --> service.toml:23:10
+              --> service.toml:15:10
                |
-            23 | module = "ghcr.io/org/fn:1"
+            15 | module = "ghcr.io/org/fn:1"
                |          ^^^^^^^^^^^^^^^^^^
                = hint: download the component, and specify its path: `module = "./api.wasm"`
 
             error: not supported yet: a trigger `queue:`
-              --> service.toml:24:13
+              --> service.toml:16:13
                |
-            24 | triggers = ["queue:emails", "event:deploy.*"]
+            16 | triggers = ["queue:emails", "event:deploy.*"]
                |             ^^^^^^^^^^^^^^
                = hint: use `http:` or `cron:`
 
             error: not supported yet: a trigger `event:`
-              --> service.toml:24:29
+              --> service.toml:16:29
                |
-            24 | triggers = ["queue:emails", "event:deploy.*"]
+            16 | triggers = ["queue:emails", "event:deploy.*"]
                |                             ^^^^^^^^^^^^^^^^
                = hint: use `http:` or `cron:`
 
             error: not supported yet: `template`
-              --> service.toml:28:12
+              --> service.toml:20:12
                |
-            28 | template = "postgres"
+            20 | template = "postgres"
                |            ^^^^^^^^^^
                = hint: specify the `image` and its settings; `orca init` prints complete files
         "#]],
@@ -2087,7 +2058,7 @@ template = "postgres"
 #[test]
 fn what_a_later_version_will_do_in_a_wrong_form() {
     check_key(
-        "build = { repo = \"x\", path = \".\" }\nautoscale.min = \"one\"",
+        "build = { repo = \"x\", path = \".\" }",
         expect![[r#"
             error: `web` has both `image` and `build`
              --> service.toml:5:1
@@ -2101,19 +2072,6 @@ fn what_a_later_version_will_do_in_a_wrong_form() {
               |
             5 | build = { repo = "x", path = "." }
               |                  ^^^
-
-            error: not supported yet: `autoscale`
-             --> service.toml:6:1
-              |
-            6 | autoscale.min = "one"
-              | ^^^^^^^^^
-              = hint: remove it and set `replicas = 3`; change it at any time with `orca scale`
-
-            error: expected a whole number, found a string
-             --> service.toml:6:17
-              |
-            6 | autoscale.min = "one"
-              |                 ^^^^^
         "#]],
     );
 }

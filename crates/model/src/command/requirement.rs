@@ -17,7 +17,9 @@ use crate::version::{ClusterVersion, Requirement};
 use crate::{backup, certificate, webhook};
 
 pub const ATTACH: Requirement = Requirement::new(ClusterVersion::V2, "attaching to a job or a command");
+pub const AUTOSCALE: Requirement = Requirement::new(ClusterVersion::V2, "`autoscale`");
 pub const BUILDS: Requirement = Requirement::new(ClusterVersion::V2, "building images");
+pub const GPUS: Requirement = Requirement::new(ClusterVersion::V2, "`resources.gpu`");
 pub const IMAGE_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "copying and removing images");
 pub const MAINTENANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca maintenance`");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
@@ -90,6 +92,8 @@ fn step(value: &Step) -> Requirement {
     match value {
         Step::Begin { service: _, baseline } => self::baseline(baseline),
         Step::StartMove { service: _, replica: _ } | Step::EndMove { service: _, replica: _, failure: _ } => REBALANCE,
+        Step::AssignGpus { gpus: _ } => GPUS,
+        Step::Autoscale { service: _, replicas: _, load: _ } => AUTOSCALE,
         Step::Cut { replica: _, connections: _ } => Requirement::new(ClusterVersion::V2, "counting cut connections"),
         Step::Volume { volume: _, step: _ } => Requirement::new(ClusterVersion::V2, "volume records"),
         Step::SetTunnelKey { node: _, key: _ } => Requirement::new(ClusterVersion::V2, "tunnel keys"),

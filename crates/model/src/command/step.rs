@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::autoscale::ReplicaLoad;
 use crate::backup::VolumeName;
+use crate::gpu::GpuId;
 use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::network::overlay::WireguardKey;
 use crate::route::RouteKey;
@@ -31,6 +33,16 @@ pub enum Step {
     PlaceSettled {
         service: ServiceName,
         node: NodeId,
+    },
+    /// Assigns GPUs to the replica that the preceding step placed.
+    AssignGpus {
+        gpus: Vec<GpuId>,
+    },
+    /// Sets the count of an autoscaled service.
+    Autoscale {
+        service: ServiceName,
+        replicas: u32,
+        load: ReplicaLoad,
     },
     /// Starts a prepared replica.
     Start {
@@ -245,6 +257,8 @@ impl Step {
             | Step::StartMove { .. }
             | Step::Forget { .. } => true,
             Step::Begin { .. }
+            | Step::AssignGpus { .. }
+            | Step::Autoscale { .. }
             | Step::Cut { .. }
             | Step::EndMove { .. }
             | Step::Pin { .. }

@@ -9,6 +9,7 @@ mod proxy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,8 @@ use super::{
     Observability, Placement, Probe, Registry, Release, Scheme, SecretsAs, Service, Settings, Source, Strategy, Update,
     Volume, VolumeSource,
 };
+use crate::autoscale::Autoscale;
+use crate::human::count;
 use crate::network::overlay::{CONTAINER_CIDR, TunnelKind};
 use crate::resource::{Memory, Resources};
 
@@ -238,6 +241,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
         // Compared by its effective value, which also depends on the exposed ports.
         port: _,
         replicas,
+        autoscale,
         routes,
         env,
         secrets_as,
@@ -277,7 +281,11 @@ pub fn change(old: &Service, new: &Service) -> Change {
     });
     let [old_port, new_port] = [old, new].map(|service| service.listens_on().map(|(port, _)| port));
     change.compare(Effect::Replace, "port", &old_port, &new_port, or_none);
-    change.compare(Effect::Rescale, "replicas", &old.replicas, replicas, u32::to_string);
+    if autoscale.is_none() && old.autoscale.is_none() {
+        change.compare(Effect::Rescale, "replicas", &old.replicas, replicas, u32::to_string);
+    } else {
+        autoscale_change(&mut change, old, new);
+    }
     change.compare_sets(Effect::Reroute, "route", &old.routes, routes);
     if !(old.is_module() || new.is_module()) {
         // Writing the default down has an effect only on gRPC calls.
@@ -302,20 +310,23 @@ pub fn change(old: &Service, new: &Service) -> Change {
         SecretsAs::Env => "env".to_owned(),
         SecretsAs::Files => "files".to_owned(),
     });
-    let Resources { memory, cpu } = resources;
+    let Resources { memory, cpu, gpu } = resources;
     // A module's memory is one of its limits, and the reservation does not affect running instances.
     let effect = if new.is_module() { Effect::Remember } else { Effect::Replace };
     change.compare(effect, "memory", &old.resources.memory, memory, or_none);
     change.compare(Effect::Replace, "cpu", &old.resources.cpu, cpu, or_none);
+    change.compare(Effect::Replace, "gpu", &old.resources.gpu, gpu, or_none);
     host_change(&mut change, old, new);
     probe_change(&mut change, "liveness", old.liveness.as_ref(), liveness.as_ref());
     probe_change(&mut change, "readiness", old.readiness.as_ref(), readiness.as_ref());
     change.compare_sets(Effect::Remember, "depends_on", &old.depends_on, depends_on);
     deploy_change(&mut change, &old.deploy, deploy);
-    let Placement { node, labels, spread } = placement;
+    let Placement { node, labels, spread, strategy } = placement;
     change.compare(Effect::Replace, "node", &old.placement.node, node, or_none);
     change.compare_maps(Effect::Replace, "node label", &old.placement.labels, labels);
     change.compare(Effect::Replace, "spread", &old.placement.spread, spread, or_none);
+    change
+        .compare(Effect::Remember, "placement strategy", &old.placement.strategy, strategy, |it| it.name().to_owned());
     volumes_change(&mut change, &old.volumes, volumes);
     let crons = |schedules: &[super::Schedule]| schedules.iter().map(|schedule| schedule.cron.clone()).collect();
     let (old_crons, new_crons): (BTreeSet<String>, BTreeSet<String>) = (crons(&old.schedules), crons(schedules));
@@ -336,6 +347,22 @@ pub fn change(old: &Service, new: &Service) -> Change {
     backup::service(&mut change, old, volumes, backup.as_ref());
     build_change(&mut change, old.build.as_deref(), build.as_deref());
     change
+}
+
+/// The change of the count of a service that has `autoscale` in at least one specification.
+fn autoscale_change(change: &mut Change, old: &Service, new: &Service) {
+    let scale = |service: &Service| match &service.autoscale {
+        Some(autoscale) => autoscale.to_string(),
+        None => count(service.replicas, "replica"),
+    };
+    change.compare(Effect::Rescale, "autoscale", &scale(old), &scale(new), String::clone);
+    if let (Some(old), Some(new)) = (old.autoscale.as_deref(), new.autoscale.as_deref()) {
+        // The bounds and targets are part of the text above.
+        let Autoscale { min: _, max: _, cpu: _, requests_per_second: _, scale_up_after, scale_down_after } = new;
+        let span = |span: &Duration| format!("{span:?}");
+        change.compare(Effect::Remember, "scale_up_after", &old.scale_up_after, scale_up_after, span);
+        change.compare(Effect::Remember, "scale_down_after", &old.scale_down_after, scale_down_after, span);
+    }
 }
 
 /// A change that affects the result of the build also changes the image name, which replaces the replicas.

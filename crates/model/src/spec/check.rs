@@ -15,6 +15,7 @@ mod probe;
 mod process;
 mod project;
 mod proxy;
+mod scheduling;
 mod settings;
 mod syntax;
 mod volume;
@@ -40,6 +41,8 @@ pub use crate::spec::cron::check as cron;
 pub const SERVICES_MAX: usize = 500;
 /// Maximum replicas per service: 25 on each of 20 servers.
 pub const REPLICAS_MAX: u32 = 500;
+/// Maximum GPUs per replica: twice as many as the largest common servers have.
+pub const GPUS_MAX: u32 = 16;
 /// Bounds of `response_head_max`. The minimum fits a status and a few fields, and the maximum limits memory per
 /// connection.
 pub const RESPONSE_HEAD_MIN: Memory = Memory(4 << 10);
@@ -284,6 +287,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
         command,
         port: _,
         replicas,
+        autoscale,
         routes: _,
         env,
         secrets_as,
@@ -331,7 +335,9 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     faults.port(service);
     faults.response_timeout(service, *response_timeout);
     faults.response_head_max(service, *response_head_max);
-    if *replicas > REPLICAS_MAX {
+    if let Some(autoscale) = autoscale {
+        faults.autoscale(service, autoscale);
+    } else if *replicas > REPLICAS_MAX {
         faults.add("replicas", format!("a service can have at most {REPLICAS_MAX} replicas, not {replicas}"));
     }
     faults.routes(service);
@@ -342,6 +348,9 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     }
     faults.env(env, service.is_module());
     faults.resources(resources, limits, service.is_module());
+    if let Some(gpu) = resources.gpu {
+        faults.gpu(service, gpu);
+    }
     for (key, probe) in [("liveness", liveness), ("readiness", readiness)] {
         if let Some(probe) = probe {
             faults.probe(key, probe, service);
@@ -354,6 +363,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     faults.at_most("aliases", aliases.len(), ALIASES_MAX, "aliases");
     faults.deploy(service, deploy);
     faults.placement(placement);
+    faults.placement_strategy(service);
     faults.volumes(volumes, *secrets_as);
     faults.schedules(service);
     faults.limits(limits);

@@ -145,7 +145,7 @@ mod tests {
     fn placement(service: u8) -> Placement {
         let service = format!("app/s{service}").parse().unwrap();
         let (revision, node, since) = (Revision(1), NodeId(1), Timestamp(0));
-        Placement { service, revision, node, since, state: PlacementState::Serve }
+        Placement { service, revision, node, since, state: PlacementState::Serve, gpus: Vec::new() }
     }
 
     proptest! {

@@ -120,7 +120,7 @@ impl VolumeKind {
 impl Service {
     /// Whether the content of an image's `VOLUME` at this path passes from each replica to its successor.
     pub fn keeps_image_path(&self, path: &str) -> bool {
-        self.replicas <= 1
+        self.replicas_max() <= 1
             && !self.is_module()
             && !self.container.ephemeral_paths.contains(path)
             && !self.container.tmpfs.contains_key(path)
@@ -141,7 +141,7 @@ impl Service {
         let own = self
             .volumes
             .iter()
-            .filter(move |volume| self.replicas <= 1 && !volume.read_only && !is_declared(&volume.path));
+            .filter(move |volume| self.replicas_max() <= 1 && !volume.read_only && !is_declared(&volume.path));
         own.filter_map(|volume| match &volume.source {
             VolumeSource::Host(host) => Some(host),
             VolumeSource::Named(_) => None,

@@ -48,6 +48,8 @@ pub enum RebalanceObstacle {
     Volume(Label),
     HostPath(String),
     Pinned,
+    /// Its placement strategy is `binpack`.
+    Packed,
     /// The old replica would have to stop before the new one starts.
     Recreate,
     Rollout,
@@ -72,6 +74,7 @@ impl fmt::Display for RebalanceObstacle {
             RebalanceObstacle::Volume(name) => write!(f, "its volume `{name}` is on this node"),
             RebalanceObstacle::HostPath(path) => write!(f, "it mounts the host path {path}"),
             RebalanceObstacle::Pinned => f.write_str("it is pinned to this node"),
+            RebalanceObstacle::Packed => f.write_str("its placement strategy is \"binpack\""),
             RebalanceObstacle::Recreate => {
                 f.write_str("it must stop before its successor starts, which would interrupt it")
             }

@@ -1,9 +1,10 @@
 //! The cluster version that each key of `cluster.toml` and `service.toml` needs. No pattern here has `..` or a `_` arm:
 //! see [`version`](crate::version) for what to do when a new field or variant stops the build.
 
-use super::{ClusterVersion, Requirement};
+use super::{AUTOSCALE, ClusterVersion, GPUS, Requirement};
+use crate::autoscale::Autoscale;
 use crate::event::EventKind;
-use crate::resource::Resources;
+use crate::resource::{GpuRequest, GpuVendor, Resources};
 use crate::secret::Scope;
 use crate::spec::acme::{Acme, DnsProvider, DnsZone, ExternalAccount, KeyAlgorithm};
 use crate::spec::ai::Ai;
@@ -15,9 +16,9 @@ use crate::spec::notify::Email;
 use crate::spec::template::Template;
 use crate::spec::{
     Allowance, AutoPromote, BackupSettings, Check, Condition, ContainerOptions, Deploy, Edge, ExposedPort, Exposure,
-    Host, HostAccess, HttpRequest, Job, Module, ModuleLimits, Notify, Observability, Placement, PortLimits,
-    Preparation, Probe, Protocol, Receiver, Registry, Release, Route, Schedule, Scheme, SecretsAs, Service, Settings,
-    Source, Strategy, Transport, Update, Volume, VolumeSource,
+    Host, HostAccess, HttpRequest, Job, Module, ModuleLimits, Notify, Observability, Placement, PlacementStrategy,
+    PortLimits, Preparation, Probe, Protocol, Receiver, Registry, Release, Route, Schedule, Scheme, SecretsAs, Service,
+    Settings, Source, Strategy, Transport, Update, Volume, VolumeSource,
 };
 
 /// The requirement of `cluster.toml`.
@@ -235,6 +236,7 @@ pub fn service(value: &Service) -> Requirement {
         command: _,
         port: _,
         replicas: _,
+        autoscale,
         routes,
         env: _,
         secrets_as,
@@ -266,6 +268,7 @@ pub fn service(value: &Service) -> Requirement {
     } = value;
     Requirement::all([
         self::source(source),
+        Requirement::all(autoscale.as_deref().map(self::autoscale)),
         Requirement::all(routes.iter().map(route)),
         self::secrets_as(secrets_as),
         Requirement::all(value.templates().iter().map(template)),
@@ -320,8 +323,20 @@ fn secrets_as(value: &SecretsAs) -> Requirement {
 }
 
 fn resources(value: &Resources) -> Requirement {
-    let Resources { memory: _, cpu: _ } = value;
-    Requirement::NONE
+    let Resources { memory: _, cpu: _, gpu } = value;
+    Requirement::all(gpu.iter().map(self::gpu))
+}
+
+fn gpu(value: &GpuRequest) -> Requirement {
+    let GpuRequest { count: _, vendor, vram_min: _ } = value;
+    match vendor {
+        Some(GpuVendor::Nvidia | GpuVendor::Amd) | None => GPUS,
+    }
+}
+
+fn autoscale(value: &Autoscale) -> Requirement {
+    let Autoscale { min: _, max: _, cpu: _, requests_per_second: _, scale_up_after: _, scale_down_after: _ } = value;
+    AUTOSCALE
 }
 
 fn probe(value: &Probe) -> Requirement {
@@ -383,8 +398,11 @@ fn auto_promote(value: &AutoPromote) -> Requirement {
 }
 
 fn placement(value: &Placement) -> Requirement {
-    let Placement { node: _, labels: _, spread: _ } = value;
-    Requirement::NONE
+    let Placement { node: _, labels: _, spread: _, strategy } = value;
+    match strategy {
+        PlacementStrategy::Spread => Requirement::NONE,
+        PlacementStrategy::Binpack => Requirement::new(ClusterVersion::V2, "`placement.strategy`"),
+    }
 }
 
 fn volume(value: &Volume) -> Requirement {

@@ -80,7 +80,7 @@ impl SpecValidator {
                 .advise("use strategy \"recreate\" (the default with volumes), or keep the data in another service")
                 .given(&["volume"]);
             }
-            if service.replicas > 1 {
+            if service.replicas > 1 && service.autoscale.is_none() {
                 self.add("replicas", format!("{} replicas cannot all use the volume `{volume}`", service.replicas))
                     .advise("use 1 replica, or keep the data in a separate service")
                     .given(&["volume"]);
@@ -93,7 +93,7 @@ impl SpecValidator {
     }
 
     pub(super) fn placement(&mut self, placement: &Placement) {
-        let Placement { node, labels, spread } = placement;
+        let Placement { node, labels, spread, strategy: _ } = placement;
         if node.as_ref().is_some_and(|node| !is_label(node)) {
             self.push("placement.node", "this is not a valid node name".to_owned());
         }

@@ -27,6 +27,7 @@ impl SpecValidator {
         }
         let has_no = [
             ("aliases", !service.aliases.is_empty()),
+            ("autoscale", service.autoscale.is_some()),
             ("port", service.port.is_some()),
             ("routes", !service.routes.is_empty()),
             ("expose", !service.expose.is_empty()),

@@ -80,7 +80,7 @@ impl SpecValidator {
     }
 
     pub(super) fn resources(&mut self, resources: &Resources, limits: &ModuleLimits, is_module: bool) {
-        let Resources { memory, cpu } = *resources;
+        let Resources { memory, cpu, gpu: _ } = *resources;
         for amount in memory.into_iter().chain([limits.memory]) {
             if amount < MEMORY_MIN {
                 self.add("resources.memory", format!("{amount} of memory is below the minimum of {MEMORY_MIN}"));
