@@ -94,6 +94,7 @@ pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
             host: spec.host,
             init: spec.init,
             options: Box::new(spec.container.clone()),
+            gpus: Vec::new(),
         }),
         Source::Module(module) => Workload::Module(DesiredModule {
             path: module.path.clone(),

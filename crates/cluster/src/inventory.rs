@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_model::id::{NodeId, ReplicaId};
+use orca_model::autoscale::Evaluation;
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::peers::LinkStatus;
 use orca_model::report::replica::{Observed, ReplicaReport};
 use orca_model::report::traffic::Traffic;
@@ -57,6 +58,8 @@ pub struct Inventory {
     voters: Option<BTreeSet<NodeId>>,
     /// For each draining replica, the time since which no reachable proxy has sent it new traffic.
     unrouted: BTreeMap<ReplicaId, Timestamp>,
+    /// The autoscaler's last evaluation of each service.
+    evaluations: Arc<BTreeMap<ServiceName, Evaluation>>,
     /// The leader's wall clock.
     clock: WallClock,
 }
@@ -88,8 +91,8 @@ struct ReceivedReport {
 
 impl Inventory {
     pub fn new(began: Timestamp) -> Inventory {
-        let (nodes, contacts, restarts, supports, voters, unrouted, clock) = Default::default();
-        Inventory { began, nodes, contacts, restarts, supports, voters, unrouted, clock }
+        let (nodes, contacts, restarts, supports, voters, unrouted, evaluations, clock) = Default::default();
+        Inventory { began, nodes, contacts, restarts, supports, voters, unrouted, evaluations, clock }
     }
 
     /// Records the current reading of the leader's wall clock.
@@ -220,6 +223,15 @@ impl Inventory {
     /// The start of this replica's drain time.
     pub fn unrouted_since(&self, replica: ReplicaId) -> Option<Timestamp> {
         self.unrouted.get(&replica).copied()
+    }
+
+    /// Replaces the autoscaler's evaluations.
+    pub fn note_evaluations(&mut self, evaluations: BTreeMap<ServiceName, Evaluation>) {
+        self.evaluations = Arc::new(evaluations);
+    }
+
+    pub fn evaluation(&self, service: &ServiceName) -> Option<Evaluation> {
+        self.evaluations.get(service).copied()
     }
 
     /// The time of the last contact with the node, if any.

@@ -32,6 +32,7 @@ use orca_model::volume::scan::DesiredVolumes;
 
 use crate::desired::{attach_timeout, desired_attempt, desired_replica};
 use crate::inventory::{Inventory, Restart};
+use crate::plan::autoscale::{Autoscaler, Decision};
 use crate::plan::cause::Explain;
 use crate::plan::outage::Outages;
 use crate::plan::{cron, job, plan, preview, rollout, route, version, volume};
@@ -83,6 +84,7 @@ pub struct Leader {
     decided: Timestamp,
     waiting: BTreeMap<ServiceName, Vec<Waiting>>,
     outages: Outages,
+    autoscaler: Autoscaler,
     announced: BTreeMap<ReplicaId, Announced>,
     /// The announcements of the proposal in flight, and the announced state before it.
     announcing: Option<(Vec<Announcement>, BTreeMap<ReplicaId, Announced>)>,
@@ -141,6 +143,7 @@ impl Leader {
             decided: Timestamp::default(),
             waiting: BTreeMap::new(),
             outages: Outages::default(),
+            autoscaler: Autoscaler::default(),
             announced: BTreeMap::new(),
             announcing: None,
             orders: VecDeque::new(),
@@ -269,6 +272,7 @@ impl Leader {
             preview::deadline(view),
             version::deadline(view),
             self.outages.deadline(now),
+            self.autoscaler.deadline(now),
         ]
         .into_iter()
         .flatten()
@@ -322,6 +326,12 @@ impl Leader {
             return;
         }
         self.recent = Arc::new(self.measure_recent());
+        if let Some(command) = self.autoscale(now) {
+            // The next plan uses the new counts.
+            self.proposing = true;
+            self.orders.push_back(LeaderAction::Propose(command));
+            return;
+        }
         let made = plan(self.view(&self.recent, now), &tables, self.explain);
         if !made.is_partial {
             self.waiting = made.waiting;
@@ -343,6 +353,16 @@ impl Leader {
         };
         self.proposing = true;
         self.orders.push_back(LeaderAction::Propose(command));
+    }
+
+    /// The command that changes the counts of autoscaled services, if an evaluation is due and changes any.
+    fn autoscale(&mut self, now: Timestamp) -> Option<Command> {
+        let mut autoscaler = std::mem::take(&mut self.autoscaler);
+        let decision = autoscaler.next(self.view(&self.recent, now));
+        self.autoscaler = autoscaler;
+        let Decision { steps, evaluations } = decision?;
+        self.inventory.note_evaluations(evaluations);
+        (!steps.is_empty()).then(|| Command::Adopt { parent: self.state.generation, steps, announcements: Vec::new() })
     }
 
     fn is_informed(&mut self, now: Timestamp) -> bool {
@@ -512,6 +532,7 @@ impl Leader {
             if let Some(attempt) = attempt {
                 container.omit_volumes(&attempt.omitted_volumes);
             }
+            container.gpus.clone_from(&placement.gpus);
             container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
             let is_command = matches!(purpose, Some(AttemptPurpose::Command { .. })) && deployed.spec().job.is_none();
             container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);
@@ -702,7 +723,9 @@ mod tests {
             let id = ReplicaId(self.state.replicas_made);
             let (service, revision) = ("shop/web".parse().unwrap(), Revision(1));
             let state = PlacementState::Serve;
-            self.state.placements.insert(id, Placement { service, revision, node: NODE, since: self.now, state });
+            self.state
+                .placements
+                .insert(id, Placement { service, revision, node: NODE, since: self.now, state, gpus: Vec::new() });
             id
         }
 

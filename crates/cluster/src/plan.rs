@@ -5,6 +5,7 @@
 //! [`rollout`] computes the steps for one service, [`schedule`] chooses nodes, and [`route`] builds the routing tables.
 //! The other submodules each plan one feature. [`adopt`](crate::apply::adopt) applies the steps.
 
+pub mod autoscale;
 pub mod backup;
 pub mod cause;
 pub mod certificate;

@@ -827,6 +827,7 @@ mod tests {
             host: HostAccess::default(),
             init: None,
             options: Default::default(),
+            gpus: Vec::new(),
         });
         DesiredReplica { workload, ..job(&[]) }
     }

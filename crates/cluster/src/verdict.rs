@@ -230,6 +230,7 @@ pub(crate) mod tests {
             rollout: None,
             waiting: Vec::new(),
             pinned_by: Vec::new(),
+            autoscale: None,
             outdated_secrets: Vec::new(),
             why: None,
             recent: Window::default(),

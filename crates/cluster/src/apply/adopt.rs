@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::autoscale::{Autoscaled, ReplicaLoad, ScalingChange};
 use orca_model::command::step::Step;
 use orca_model::command::{Announcement, Detail, Refusal};
 use orca_model::event::EventKind;
+use orca_model::gpu::GpuId;
 use orca_model::human::count;
 use orca_model::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::network::overlay::WireguardKey;
@@ -48,6 +50,8 @@ impl Change<'_> {
             Step::Place { service, node } => self.place(&service, node, PlacementState::Serve),
             Step::Prepare { service, node } => self.place(&service, node, PlacementState::Prepare),
             Step::PlaceSettled { service, node } => self.place_settled(&service, node),
+            Step::AssignGpus { gpus } => self.assign_gpus(gpus),
+            Step::Autoscale { service, replicas, load } => self.autoscale(&service, replicas, load),
             Step::Start { replica } => self.start(replica),
             Step::Erase { service, node } => self.erase(&service, node),
             Step::Volume { volume, step } => self.take_volume_step(&volume, step),
@@ -114,6 +118,21 @@ impl Change<'_> {
         self.say(EventKind::RolloutStep, Some(service), format!("{replica} ({revision}) placed on {name}"));
     }
 
+    fn assign_gpus(&mut self, gpus: Vec<GpuId>) -> Option<()> {
+        let newest = ReplicaId(self.state.replicas_made);
+        self.state.placements.get_mut(&newest)?.gpus = gpus;
+        Some(())
+    }
+
+    fn autoscale(&mut self, service: &ServiceName, replicas: u32, load: ReplicaLoad) -> Option<()> {
+        let at = self.wall();
+        let deployed = self.deployed(service)?;
+        let change = ScalingChange { at, from: deployed.wanted(), to: replicas, load };
+        deployed.autoscaled = Some(Autoscaled { replicas, last_change: Some(change) });
+        self.say(EventKind::Scaled, Some(service), change.to_string());
+        Some(())
+    }
+
     fn start(&mut self, replica: ReplicaId) -> Option<()> {
         let placement = self.state.placements.get_mut(&replica)?;
         placement.state = PlacementState::Serve;
@@ -148,13 +167,19 @@ impl Change<'_> {
         self.note_placement_during_move(service);
         self.state.replicas_made += 1;
         let replica = ReplicaId(self.state.replicas_made);
-        let placement = Placement { service: service.clone(), revision, node, since: self.at, state };
+        let placement = Placement { service: service.clone(), revision, node, since: self.at, state, gpus: Vec::new() };
         self.state.placements.insert(replica, placement);
         replica
     }
 
     fn drain(&mut self, replica: ReplicaId) -> Option<()> {
-        let has_exclusive_data = self.state.has_exclusive_data(&self.state.placements.get(&replica)?.service);
+        let placement = self.state.placements.get(&replica)?;
+        let has_exclusive_data = self.state.has_exclusive_data(&placement.service);
+        let others = || self.state.placements_of(&placement.service).filter(|(id, _)| *id != replica);
+        // No replica serves until the successor has its GPUs, so requests are held.
+        let yields_last_gpus = !placement.gpus.is_empty()
+            && others().any(|(_, other)| other.shares_gpu_with(placement))
+            && others().all(|(_, other)| other.state != PlacementState::Serve);
         let placement = self.state.placements.get_mut(&replica)?;
         let deployed = self.state.services.get_mut(&placement.service)?;
         // The generation that this command produces. Tables built from it no longer list the replica.
@@ -162,7 +187,7 @@ impl Change<'_> {
         placement.state = PlacementState::Drain { since, at: self.at };
         let (service, revision) = (placement.service.clone(), placement.revision);
         let template = deployed.template();
-        let is_swapped = deployed.spec().is_swapped() || has_exclusive_data;
+        let is_swapped = deployed.spec().is_swapped() || has_exclusive_data || yields_last_gpus;
         if let Some(rollout) = deployed.rollout.as_mut().filter(|_| is_swapped && revision != template) {
             rollout.left = rollout.left.or(Some(self.at));
         }

@@ -98,7 +98,8 @@ mod tests {
     fn place(state: &mut State, number: u64, to: PlacementState) {
         state.replicas_made = state.replicas_made.max(number);
         let since = Timestamp(state.generation.0);
-        let placement = Placement { service: web(), revision: Revision(1), node: NodeId(1), since, state: to };
+        let placement =
+            Placement { service: web(), revision: Revision(1), node: NodeId(1), since, state: to, gpus: Vec::new() };
         state.placements.insert(ReplicaId(number), placement);
     }
 

@@ -13,6 +13,9 @@ use orca_model::version::ClusterVersion;
 
 use super::Change;
 
+/// Why `orca scale` is refused for an autoscaled service.
+const AUTOSCALED: &str = "the autoscaler sets its count; change `min` and `max` in [service.autoscale], and deploy it";
+
 impl Change<'_> {
     pub(super) fn scale(&mut self, name: &ServiceName, replicas: u32) -> Result<Option<Detail>, Refusal> {
         let scaled = self.state.version >= ClusterVersion::V2;
@@ -240,6 +243,11 @@ impl Change<'_> {
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
         let revision = next_revision(deployed);
         let same = record.template == deployed.template();
+        if record.spec.autoscale.is_some() {
+            // The autoscaler continues from the count in effect, also if the previous revision had a fixed one.
+            let replicas = deployed.replicas_of(deployed.spec());
+            deployed.autoscaled.get_or_insert_default().replicas = replicas;
+        }
         deployed.revisions.insert(revision, record);
         deployed.target = revision;
         match &mut deployed.rollout {
@@ -314,6 +322,9 @@ pub(super) fn next_revision(deployed: &Deployed) -> Revision {
 pub fn check_scale(state: &State, service: &ServiceName, replicas: u32) -> Result<(), Refusal> {
     // The command itself reports a missing service.
     let Some(deployed) = state.services.get(service) else { return Ok(()) };
+    if deployed.spec().autoscale.is_some() {
+        return Err(Refusal::CannotScale { service: service.clone(), replicas, reason: AUTOSCALED.to_owned() });
+    }
     let spec = Service { replicas, ..deployed.spec().clone() };
     match check::service(&spec).into_iter().next() {
         Some(fault) => Err(Refusal::CannotScale { service: service.clone(), replicas, reason: fault.message }),
@@ -343,6 +354,9 @@ pub fn check_rollback(state: &State, service: &ServiceName, to: Option<Revision>
 fn cannot_scale(spec: &Service) -> Option<String> {
     if spec.job.is_some() {
         return Some("a job has no replicas".to_owned());
+    }
+    if spec.autoscale.is_some() {
+        return Some(AUTOSCALED.to_owned());
     }
     const REPLICAS_MAX: u32 = 500;
     let replicas = spec.replicas;
@@ -498,6 +512,28 @@ pub(crate) mod tests {
         for to in [None, Some(deployed(&mut state).target), Some(Revision(9))] {
             assert_eq!(check_rollback(&state, &web(), to), Ok(()));
         }
+    }
+
+    #[test]
+    fn deploys_and_rollbacks_keep_the_autoscaled_count_within_their_bounds() {
+        let mut state = State { version: ClusterVersion::V2, ..State::default() };
+        let wanted = |state: &mut State, tag: u32, keys: &str| {
+            deploy(state, "shop", &format!("[[service]]\nname = \"web\"\nimage = \"web:{tag}\"\n{keys}\n"));
+            settle(state);
+            deployed(state).wanted()
+        };
+        assert_eq!(wanted(&mut state, 1, "replicas = 8"), 8);
+        assert_eq!(wanted(&mut state, 2, "autoscale = { max = 10, cpu = 70 }"), 8);
+        assert_eq!(wanted(&mut state, 3, "autoscale = { max = 5, cpu = 70 }"), 5);
+        assert_eq!(wanted(&mut state, 4, "autoscale = { min = 2, max = 20, cpu = 70 }"), 5);
+        apply(&mut state, Command::Rollback { service: web(), to: Some(Revision(2)) });
+        settle(&mut state);
+        assert_eq!(deployed(&mut state).wanted(), 5);
+
+        assert!(check_scale(&state, &web(), 3).unwrap_err().to_string().contains("[service.autoscale]"));
+        let scaled = apply(&mut state, Command::Scale { service: web(), replicas: 3 });
+        assert!(matches!(scaled, Applied::Refused(Refusal::CannotScale { .. })), "{scaled:?}");
+        assert_eq!(wanted(&mut state, 5, "replicas = 2"), 2);
     }
 
     fn served(revision: Revision) -> Receipt {

@@ -38,7 +38,7 @@ pub fn of_services(state: &State, put: &PutServices, reach: CallerScope, is_comp
 /// Services with several replicas and data that Orca neither pins nor gives to the next replica.
 pub fn of_replicas(view: View<'_>, put: &PutServices) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (label, spec) in put.services.iter().filter(|(_, spec)| spec.replicas > 1) {
+    for (label, spec) in put.services.iter().filter(|(_, spec)| spec.replicas_max() > 1) {
         let name = ServiceName::new(put.project.clone(), label.clone());
         let mut reported = Vec::new();
         for (id, placement) in view.state.placements_of(&name) {

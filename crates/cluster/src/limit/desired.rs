@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use orca_model::certificate::{CHAIN_BYTES_MAX, CHALLENGE_BYTES_MAX};
 use orca_model::desired::{DesiredPhase, Workload};
+use orca_model::gpu::GpuId;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::resource::Memory;
 use orca_model::route::{Absence, Backend, Endpoint, Exposed, Reach, Rewrite, RouteKey, Upstream};
@@ -79,7 +80,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
         let count = serving.entry(record.template).or_default();
         // One-off containers are counted in addition.
         let once = record.spec.release.is_some() || record.spec.job.is_some();
-        *count = (*count).max(u64::from(record.spec.replicas) + u64::from(once));
+        *count = (*count).max(u64::from(record.spec.replicas_max()) + u64::from(once));
     }
     let mut bytes = 0;
     for (template, count) in serving.iter().chain(&leaving) {
@@ -142,6 +143,8 @@ fn replica_bytes(name: &ServiceName, deployed: &Deployed, template: Revision, ke
             // The first replica resolves the digest.
             container.digest = Some(format!("sha256:{}", "0".repeat(64)));
             container.pull = false;
+            let gpus = made_from.spec.resources.gpu.map_or(0, |request| request.count as usize);
+            container.gpus = vec![GpuId("0".repeat(GpuId::LENGTH_MAX)); gpus];
         }
         json_bytes(&(ReplicaId(u64::MAX), desired))
     };

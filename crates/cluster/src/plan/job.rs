@@ -7,6 +7,7 @@
 //! A job runs on its schedule (`plan/cron.rs`), on request, and once after each change if it has `run_on_deploy` or a
 //! service depends on it. A failed run is retried with a growing delay, up to the job's retry limit.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use orca_model::command::step::Step;
@@ -85,8 +86,16 @@ impl<'a> Pass<'a> {
         if let Some((volume, _)) = self.view.state.unavailable_volume(self.name, &record.spec) {
             return self.next.waiting.push(Waiting::ForVolume { volume: volume.clone() });
         }
-        match room.place(self.name, &record.spec) {
-            Ok(node) => self.next.steps.push(Step::PlaceAttempt { service, number, node }),
+        let mut spec = Cow::Borrowed(&record.spec);
+        // A release command or a one-off command would wait forever for the GPUs that the service's replicas have.
+        if spec.job.is_none() && spec.resources.gpu.is_some() {
+            spec.to_mut().resources.gpu = None;
+        }
+        match room.place(self.name, &spec) {
+            Ok(node) => {
+                self.next.steps.push(Step::PlaceAttempt { service, number, node });
+                self.next.steps.extend(room.gpu_step());
+            }
             Err(refused) => self.next.waiting.push(Waiting::ForRoom { refused }),
         }
     }

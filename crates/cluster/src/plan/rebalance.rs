@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
-use orca_model::spec::{Service, VolumeSource};
+use orca_model::spec::{PlacementStrategy, Service, VolumeSource};
 use orca_model::state::{Availability, Deployed, Placement, PlacementState};
 use orca_model::status::rebalance::{Fixed, NodeReplicas, PlannedMove, Rebalance, RebalanceObstacle};
 
@@ -88,6 +88,8 @@ fn obstacle(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<R
     };
     let obstacles = [
         (spec.placement.node.is_some(), RebalanceObstacle::Pinned),
+        // Packed replicas would follow the spread ones that leave their node, and the plan would not end.
+        (spec.placement.strategy == PlacementStrategy::Binpack, RebalanceObstacle::Packed),
         (spec.is_swapped(), RebalanceObstacle::Recreate),
         (deployed.removal.is_some(), RebalanceObstacle::Removal),
         (deployed.rollout.is_some(), RebalanceObstacle::Rollout),

@@ -5,7 +5,7 @@
 //! Invariants: the rollout never reduces the ready replicas below the desired count minus `max_unavailable`. A replica
 //! stops only after every proxy has acknowledged its removal from the routing tables and its requests have finished, or
 //! its drain timeout has expired since then. A revision that does not become ready never removes a replica of the
-//! previous revision.
+//! previous revision. A rolling update without a spare GPU is the exception to the first and the last; see `gpus`.
 //!
 //! TCP connections and UDP flows are drained only while another replica serves. Clients never close pooled connections,
 //! so without another replica the drain would only extend the outage; the process closes them at its stop signal.
@@ -19,6 +19,7 @@
 //! has its data.
 
 mod capacity;
+mod gpus;
 mod moves;
 mod volumes;
 
@@ -30,7 +31,7 @@ use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Phase, ReplicaReport};
 use orca_model::report::waiting::Waiting;
 use orca_model::route::Tables;
-use orca_model::spec::{AutoPromote, Service, Strategy};
+use orca_model::spec::{AutoPromote, PlacementStrategy, Service, Strategy};
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::state::dependencies::AwaitedRevision;
 use orca_model::state::{
@@ -548,6 +549,7 @@ impl<'a> Pass<'a> {
         let wanted = self.deployed.wanted() as usize;
         let strategy = self.strategy();
         self.start_prepared();
+        self.release_gpus();
         if let Strategy::Canary { weight } = strategy
             && self.is_canary(rollout)
         {
@@ -586,6 +588,7 @@ impl<'a> Pass<'a> {
                 let limit = wanted.max(self.stale.len()) + surge;
                 self.retire_stale_safely(wanted, self.least(wanted), limit);
                 self.place_up_to(wanted, limit, room);
+                self.take_over_gpus(room);
             }
         }
         self.retire_excess(wanted);
@@ -705,6 +708,7 @@ impl<'a> Pass<'a> {
         let is_left_over = !self.stale.is_empty();
         self.stale.extend(self.fresh.extract_if(.., |standing| standing.drained));
         self.start_prepared();
+        self.release_gpus();
         match self.excludes() {
             true if is_left_over || wanted == 0 || self.could_replace(wanted) => self.retire_all_stale(),
             true => {}
@@ -713,6 +717,9 @@ impl<'a> Pass<'a> {
             false => self.retire_stale_safely(wanted, wanted, usize::MAX),
         }
         self.place_up_to(wanted, usize::MAX, room);
+        if is_left_over {
+            self.take_over_gpus(room);
+        }
         self.retire_excess(wanted);
         self.wait_for_fresh();
         let all_ready = self.fresh.len() == wanted && self.fresh.iter().all(PlacedReplica::is_ready);
@@ -740,7 +747,7 @@ impl<'a> Pass<'a> {
         let missing = wanted - self.fresh.len();
         for _ in 0..missing.min(limit.saturating_sub(serving)) {
             match room.place(self.name, self.spec) {
-                Ok(node) => self.step(Step::Place { service: self.name.clone(), node }),
+                Ok(node) => self.place(Step::Place { service: self.name.clone(), node }, room),
                 Err(refused) => {
                     self.wait(Waiting::ForRoom { refused });
                     return;
@@ -763,8 +770,8 @@ impl<'a> Pass<'a> {
         for _ in self.fresh.len()..wanted {
             match without.place(self.name, self.spec) {
                 Ok(node) => {
-                    room.set_aside(node, self.name, self.spec);
-                    self.step(Step::Prepare { service: self.name.clone(), node });
+                    room.set_aside_as(&without, node, self.name, self.spec);
+                    self.place(Step::Prepare { service: self.name.clone(), node }, room);
                 }
                 Err(refused) => {
                     self.wait(Waiting::ForRoom { refused });
@@ -784,7 +791,8 @@ impl<'a> Pass<'a> {
         if self.must_wait() {
             return;
         }
-        for replica in self.fresh.iter().filter(|s| s.is_prepared()).map(|s| s.id).collect::<Vec<_>>() {
+        let startable = self.fresh.iter().filter(|s| s.is_prepared() && !self.awaits_gpus(s));
+        for replica in startable.map(|s| s.id).collect::<Vec<_>>() {
             self.step(Step::Start { replica });
         }
     }
@@ -834,7 +842,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Retires surplus replicas: unready ones first, then those on a drained node or the node with the most replicas,
-    /// then the newest.
+    /// then the newest. A packed service instead empties the node with the fewest of its replicas.
     fn retire_excess(&mut self, wanted: usize) {
         let excess = self.fresh.len().saturating_sub(wanted);
         let mut fresh = self.fresh.clone();
@@ -843,7 +851,12 @@ impl<'a> Pass<'a> {
                 |other: &&PlacedReplica<'_>| other.placement.node == one.placement.node && other.id < one.id;
             self.fresh.iter().filter(is_beside).count()
         };
-        fresh.sort_by_key(|s| (s.is_ready(), Reverse((s.drained, older_beside(s), s.id))));
+        if self.spec.placement.strategy == PlacementStrategy::Binpack && self.spec.placement.spread.is_none() {
+            let on = |node| self.fresh.iter().filter(|other| other.placement.node == node).count();
+            fresh.sort_by_key(|s| (s.is_ready(), !s.drained, on(s.placement.node), Reverse((s.placement.node, s.id))));
+        } else {
+            fresh.sort_by_key(|s| (s.is_ready(), Reverse((s.drained, older_beside(s), s.id))));
+        }
         for standing in fresh.into_iter().take(excess) {
             let replica = standing.id;
             self.step(match standing.is_prepared() {
@@ -940,6 +953,12 @@ impl<'a> Pass<'a> {
 
     fn step(&mut self, step: Step) {
         self.next.steps.push(step);
+    }
+
+    /// Adds a step that places the replica for which `room` has just reserved capacity.
+    fn place(&mut self, step: Step, room: &Capacity<'_>) {
+        self.next.steps.push(step);
+        self.next.steps.extend(room.gpu_step());
     }
 
     fn wait(&mut self, waiting: Waiting) {

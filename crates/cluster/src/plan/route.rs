@@ -599,7 +599,8 @@ mod tests {
             self.state.replicas_made += 1;
             let id = ReplicaId(self.state.replicas_made);
             let state = PlacementState::Serve;
-            let placement = Placement { service: service.clone(), revision, node: NODE, since: NOW, state };
+            let placement =
+                Placement { service: service.clone(), revision, node: NODE, since: NOW, state, gpus: Vec::new() };
             self.state.placements.insert(id, placement);
             self.ready.insert(id, Arc::new(ready(service, revision, id)));
         }

@@ -6,16 +6,20 @@
 //! share of its memory plus the share of its CPU that its replicas reserve. Every replica counts with a minimum of
 //! both, so that services without `resources` are spread too.
 //!
+//! With the strategy `binpack`, the node with the largest share of its resources reserved is chosen instead.
+//!
 //! A witness is not a candidate. A placed replica moves only if its node is declared dead or drained, or by `orca rebalance`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_model::backup::VolumeName;
+use orca_model::command::step::Step;
+use orca_model::gpu::{GpuId, GpuShortage};
 use orca_model::id::{Label, NodeId, ServiceName};
-use orca_model::report::replica::{Engine, Observed};
+use orca_model::report::replica::{Engine, Observed, Phase};
 use orca_model::report::waiting::NodeRejection;
-use orca_model::resource::{Cpu, Memory};
-use orca_model::spec::{Service, Source, VolumeSource};
+use orca_model::resource::{Cpu, GpuRequest, Memory, Resources};
+use orca_model::spec::{PlacementStrategy, Service, Source, VolumeSource};
 use orca_model::state::{Availability, Placement, PlacementState};
 use orca_model::volume::Location;
 
@@ -37,12 +41,16 @@ pub struct Capacity<'a> {
     nodes: BTreeMap<NodeId, Used<'a>>,
     /// The nodes to which this plan has assigned new volumes, by project and name.
     volumes: BTreeMap<(Label, Label), NodeId>,
+    /// The GPUs of the last reservation.
+    assigned: Vec<&'a GpuId>,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Used<'a> {
     memory: u64,
     cpu: u64,
+    /// The assigned GPUs. A device is listed twice while a prepared replica waits for it.
+    gpus: Vec<&'a GpuId>,
     /// The node's total memory and CPU, as last reported.
     capacity: (Memory, Cpu),
     /// The load of the replicas that stay, and of old ones that have no successor yet.
@@ -72,6 +80,8 @@ struct Rank {
     apart: bool,
     /// Replicas with the same value of that label.
     beside: u32,
+    /// With `binpack`, the share of the node that stays unreserved. Otherwise zero.
+    unreserved: u64,
     here: u32,
     /// The load including this replica.
     load: u64,
@@ -111,6 +121,7 @@ impl<'a> Capacity<'a> {
                     continue;
                 };
                 used.take(name, spec, stays);
+                used.gpus.extend(&placement.gpus);
                 match placement.state {
                     _ if stays => missing = missing.saturating_sub(1),
                     PlacementState::Serve => old.push((placement.node, used.load_of(spec))),
@@ -127,7 +138,7 @@ impl<'a> Capacity<'a> {
                 count.outgoing_load += load;
             }
         }
-        Capacity { view, nodes, volumes: BTreeMap::new() }
+        Capacity { view, nodes, volumes: BTreeMap::new(), assigned: Vec::new() }
     }
 
     /// Releases the capacity of this replica.
@@ -135,6 +146,11 @@ impl<'a> Capacity<'a> {
         if let (Some(used), Some((spec, stays))) = (self.nodes.get_mut(&placement.node), spec_of(self.view, placement))
         {
             used.give_back(&placement.service, spec, stays);
+            for gpu in &placement.gpus {
+                if let Some(index) = used.gpus.iter().position(|assigned| *assigned == gpu) {
+                    used.gpus.swap_remove(index);
+                }
+            }
         }
     }
 
@@ -247,16 +263,56 @@ impl<'a> Capacity<'a> {
             )
         };
         let records = self.view.state.volumes.iter().filter(|(volume, record)| {
-            spec.replicas <= 1 && is_mounted(&record.location) && volume.project == name.project
+            spec.replicas_max() <= 1 && is_mounted(&record.location) && volume.project == name.project
         });
         records.map(|(_, record)| record.node).collect()
     }
 
     /// Reserves capacity on this node for a replica of this service.
-    pub fn set_aside(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service) {
+    fn set_aside(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service) {
+        let gpus = self.select_gpus(node, spec).unwrap_or_default();
+        self.reserve(node, name, spec, gpus);
+    }
+
+    /// Repeats the last reservation of a trial in which other replicas had released their capacity.
+    pub fn set_aside_as(&mut self, trial: &Capacity<'a>, node: NodeId, name: &'a ServiceName, spec: &Service) {
+        self.reserve(node, name, spec, trial.assigned.clone());
+    }
+
+    /// The step that must follow the placement of the last reservation, if that has GPUs.
+    pub fn gpu_step(&self) -> Option<Step> {
+        (!self.assigned.is_empty()).then(|| Step::AssignGpus { gpus: self.assigned.iter().copied().cloned().collect() })
+    }
+
+    /// Whether the last reservation has one of the GPUs of this replica, which is on the same node.
+    pub fn has_assigned_gpu_of(&self, placement: &Placement) -> bool {
+        self.assigned.iter().any(|gpu| placement.gpus.contains(gpu))
+    }
+
+    /// The GPUs that one more replica of this service would get on this node.
+    fn select_gpus(&self, node: NodeId, spec: &Service) -> Result<Vec<&'a GpuId>, GpuShortage> {
+        let Some(request) = spec.resources.gpu else { return Ok(Vec::new()) };
+        let View { state, inventory, .. } = self.view;
+        let seen = inventory.observed(node);
+        // A node that was declared dead still runs its old replicas when it returns, and their devices are not recorded.
+        let has_orphan = seen.into_iter().flat_map(|seen| &seen.replicas).any(|(id, report)| {
+            let record = || state.services.get(&report.service)?.revisions.get(&report.revision);
+            !matches!(report.phase, Phase::Ended | Phase::Gone)
+                && !state.placements.contains_key(id)
+                && record().is_none_or(|record| record.spec.resources.gpu.is_some())
+        });
+        let is_free = |gpu: &GpuId| {
+            !has_orphan && self.nodes.get(&node).is_some_and(|used| used.gpus.iter().all(|assigned| *assigned != gpu))
+        };
+        request.select(seen.map_or(&[][..], |seen| seen.facts.gpus.as_slice()), is_free)
+    }
+
+    fn reserve(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service, gpus: Vec<&'a GpuId>) {
         if let Some(used) = self.nodes.get_mut(&node) {
             used.take(name, spec, true);
+            used.gpus.extend(gpus.iter().copied());
         }
+        self.assigned = gpus;
         self.release_outgoing(node, name);
         for volume in spec.named_volumes() {
             self.volumes.entry((name.project.clone(), volume.clone())).or_insert(node);
@@ -365,6 +421,7 @@ impl<'a> Capacity<'a> {
                 return Err(NodeRejection::ImageElsewhere { image: image.clone(), on });
             }
         }
+        self.select_gpus(id, spec).map_err(NodeRejection::Gpu)?;
         if let Some(wanted) = spec.resources.memory {
             let (free, total) = (Memory(seen.facts.memory.0.saturating_sub(used.memory)), seen.facts.memory);
             if wanted > free {
@@ -382,6 +439,13 @@ impl<'a> Capacity<'a> {
     }
 }
 
+/// A part of a total, in units of [`LOAD_SCALE`]. An unknown total counts as fully used by any part.
+fn share(part: u64, total: u64) -> u64 {
+    let total = total.max(1);
+    let share = u128::from(part.min(total)) * LOAD_SCALE / u128::from(total);
+    u64::try_from(share).expect("a share is at most LOAD_SCALE")
+}
+
 /// The value of a node's label.
 fn label<'a>(seen: &'a Observed, key: &str) -> Option<&'a str> {
     let architecture =
@@ -392,12 +456,24 @@ fn label<'a>(seen: &'a Observed, key: &str) -> Option<&'a str> {
 impl<'a> Used<'a> {
     /// The load that one replica adds to this node.
     fn load_of(&self, spec: &Service) -> u64 {
-        let share = |part: u64, total: u64| u128::from(part.min(total).max(1)) * LOAD_SCALE / u128::from(total.max(1));
         let memory = spec.resources.memory.map_or(LOAD_MEMORY_MIN.0, |memory| memory.0.max(LOAD_MEMORY_MIN.0));
         let cpu = spec.resources.cpu.map_or(LOAD_CPU_MIN.0, |cpu| cpu.0.max(LOAD_CPU_MIN.0));
         let (Memory(memory_total), Cpu(cpu_total)) = self.capacity;
-        let load = share(memory, memory_total) + share(cpu.into(), cpu_total.into());
-        u64::try_from(load).expect("each share is at most LOAD_SCALE")
+        share(memory, memory_total) + share(cpu.into(), cpu_total.into())
+    }
+
+    /// The shares of this node's memory, CPU and GPUs that stay unreserved with one more replica. GPUs count only for a
+    /// replica that needs some.
+    fn unreserved_with(&self, seen: &Observed, spec: &Service) -> u64 {
+        let Resources { memory, cpu, gpu } = spec.resources;
+        let unreserved = |reserved: u64, total: u64| share(total.saturating_sub(reserved), total);
+        let (Memory(memory_total), Cpu(cpu_total)) = self.capacity;
+        let gpus = |request: GpuRequest| {
+            unreserved(self.gpus.len() as u64 + u64::from(request.count), seen.facts.gpus.len() as u64)
+        };
+        unreserved(self.memory + memory.map_or(0, |memory| memory.0), memory_total)
+            + unreserved(self.cpu + cpu.map_or(0, |cpu| u64::from(cpu.0)), cpu_total.into())
+            + gpu.map_or(0, gpus)
     }
 
     /// For one more replica of this service; `beside` is the result of [`Capacity::spread`].
@@ -413,6 +489,10 @@ impl<'a> Used<'a> {
             unsure: !spec.is_module() && seen.facts.containers == Engine::Unknown,
             apart: value == Some(None),
             beside: value.and_then(|value| beside.get(&value)).copied().unwrap_or(0),
+            unreserved: match spec.placement.strategy {
+                PlacementStrategy::Spread => 0,
+                PlacementStrategy::Binpack => self.unreserved_with(seen, spec),
+            },
             here: count.staying,
             load: self.load - count.outgoing_load + self.transient_load + self.load_of(spec),
             all: count.all,

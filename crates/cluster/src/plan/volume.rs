@@ -128,7 +128,7 @@ fn is_released(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> bool
                 report.unscanned.contains(&id) || report.paths_of(id).any(|(_, it)| it.location == record.location)
             })
     };
-    (spec.replicas > 1 || spec.container.ephemeral_paths.contains(path))
+    (spec.replicas_max() > 1 || spec.container.ephemeral_paths.contains(path))
         && !view.state.placements_of(&service).any(may_use)
 }
 
@@ -148,7 +148,7 @@ fn retained_step(view: View<'_>, record: &VolumeRecord) -> Option<VolumeStep> {
 /// Records for the data of a service's one replica.
 fn adoptions(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Vec<(VolumeName, VolumeStep)> {
     let (state, spec) = (view.state, deployed.spec());
-    if spec.replicas > 1 || deployed.removal.is_some_and(|removal| removal.volumes) {
+    if spec.replicas_max() > 1 || deployed.removal.is_some_and(|removal| removal.volumes) {
         return Vec::new();
     }
     let is_source = source_of_data(state, name, deployed);

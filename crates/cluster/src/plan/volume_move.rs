@@ -134,7 +134,7 @@ pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(
     }
     let mut room = Capacity::new(View { state: &moved, ..view });
     for (name, deployed) in group.services.iter().filter_map(|service| moved.services.get_key_value(service)) {
-        let replicas = if deployed.removal.is_some() { 0 } else { deployed.spec().replicas.max(1) };
+        let replicas = if deployed.removal.is_some() { 0 } else { deployed.replicas_of(deployed.spec()).max(1) };
         for _ in 0..replicas {
             room.place_on(to, name, deployed.spec()).map_err(|reason| unsuitable(Some(name), reason))?;
         }

@@ -60,7 +60,8 @@ impl<'a> Pass<'a> {
             }
             return;
         }
-        let missing = self.retire_surplus(staying, unwanted, least.max(settled.spec.replicas as usize));
+        let missing =
+            self.retire_surplus(staying, unwanted, least.max(self.deployed.replicas_of(&settled.spec) as usize));
         if can_start {
             self.place_settled(settled, missing, room);
         }
@@ -113,7 +114,7 @@ impl<'a> Pass<'a> {
     fn place_settled(&mut self, settled: &RevisionRecord, count: usize, room: &mut Capacity<'a>) {
         for _ in 0..count {
             match room.place_old(self.name, &settled.spec) {
-                Ok(node) => self.step(Step::PlaceSettled { service: self.name.clone(), node }),
+                Ok(node) => self.place(Step::PlaceSettled { service: self.name.clone(), node }, room),
                 // `orca why` explains the first reason, which is the release command while there is one.
                 Err(_) if self.deployed.attempts.going().any(|attempt| attempt.purpose == AttemptPurpose::Release) => {
                     return;

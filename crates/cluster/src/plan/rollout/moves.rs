@@ -53,7 +53,7 @@ impl<'a> Pass<'a> {
         };
         match refusal {
             Some(reason) => self.end_move(one, Some(reason)),
-            None => self.step(Step::StartMove { service: self.name.clone(), replica: one.replica }),
+            None => self.place(Step::StartMove { service: self.name.clone(), replica: one.replica }, room),
         }
     }
 

@@ -1,0 +1,86 @@
+//! A rolling update without a spare GPU. A successor cannot start beside the replica whose GPU it needs, so the two are
+//! exchanged stop-first: the successor is prepared with the same devices, the old replica drains once the preparation has
+//! succeeded, and the successor starts when the old replica is gone. The devices stay assigned throughout, so no other
+//! service takes them.
+//!
+//! A serving replica gives up its GPUs only while every new replica is ready. A revision that fails therefore costs one
+//! exchange, which the rollback reverses.
+
+use std::collections::BTreeMap;
+
+use orca_model::command::step::Step;
+use orca_model::id::NodeId;
+use orca_model::report::waiting::{NodeRejection, Waiting};
+
+use super::{Capacity, Pass, PlacedReplica};
+
+impl<'a> Pass<'a> {
+    /// Whether another replica still has one of this replica's GPUs.
+    pub(super) fn awaits_gpus(&self, standing: &PlacedReplica<'_>) -> bool {
+        self.stale.iter().chain(&self.leaving).any(|other| other.placement.shares_gpu_with(standing.placement))
+    }
+
+    /// Drains the old replicas whose successors are prepared.
+    pub(super) fn release_gpus(&mut self) {
+        if self.excludes() || !self.fresh.iter().all(|standing| standing.is_ready() || standing.is_prepared()) {
+            return;
+        }
+        let is_awaited = |old: &mut PlacedReplica<'a>| {
+            self.fresh.iter().any(|new| new.could_start() && new.placement.shares_gpu_with(old.placement))
+        };
+        let released: Vec<PlacedReplica<'a>> = self.stale.extract_if(.., is_awaited).collect();
+        self.next.steps.extend(released.iter().map(|old| Step::Drain { replica: old.id }));
+        self.leaving.extend(released);
+    }
+
+    /// Prepares one successor with the GPUs of old replicas, if the last placement failed and that would let it succeed.
+    pub(super) fn take_over_gpus(&mut self, room: &mut Capacity<'a>) {
+        if self.spec.resources.gpu.is_none() || self.excludes() {
+            return;
+        }
+        let Some(Waiting::ForRoom { refused }) = self.next.waiting.last() else { return };
+        let mut stale = self.stale.clone();
+        stale.sort_by_key(|standing| (standing.is_ready(), standing.id));
+        let leaving = self.successor(&self.leaving, refused, room);
+        let is_leaving = leaving.is_some();
+        let Some((node, trial)) = leaving.or_else(|| self.successor(&stale, refused, room)) else {
+            // The result may change when their GPUs are free.
+            if self.leaving.iter().any(|standing| !standing.placement.gpus.is_empty()) {
+                self.next.waiting.pop();
+            }
+            return;
+        };
+        // The rollout can continue, so the lack of capacity is not reported.
+        self.next.waiting.pop();
+        let moves = self.next.steps.iter().any(Step::moves_replicas);
+        let is_steady = self.leaving.is_empty() && self.fresh.iter().all(PlacedReplica::is_ready);
+        if !moves && (is_leaving || is_steady) {
+            room.set_aside_as(&trial, node, self.name, self.spec);
+            self.place(Step::Prepare { service: self.name.clone(), node }, room);
+        }
+    }
+
+    /// The node for a successor of the first of these replicas that can have one, and the trial that placed it there. It may
+    /// need the GPUs of several replicas on that node.
+    fn successor(
+        &self,
+        holders: &[PlacedReplica<'a>],
+        refused: &BTreeMap<NodeId, NodeRejection>,
+        room: &Capacity<'a>,
+    ) -> Option<(NodeId, Capacity<'a>)> {
+        holders.iter().enumerate().find_map(|(index, first)| {
+            let node = first.placement.node;
+            if !matches!(refused.get(&node), Some(NodeRejection::Gpu(shortage)) if shortage.is_in_use()) {
+                return None;
+            }
+            let same_node: Vec<_> = holders[index..].iter().filter(|holder| holder.placement.node == node).collect();
+            let mut trial = room.clone();
+            let last = same_node.iter().position(|holder| {
+                trial.give_back(holder.placement);
+                trial.place_on(node, self.name, self.spec).is_ok()
+            })?;
+            // Only a replica that shares a GPU is awaited, so the memory and CPU of any other would be overcommitted.
+            same_node[..=last].iter().all(|holder| trial.has_assigned_gpu_of(holder.placement)).then_some((node, trial))
+        })
+    }
+}
