@@ -12,6 +12,7 @@ mod create;
 mod error;
 mod events;
 mod exec;
+mod gpu;
 mod healthcheck;
 mod image;
 mod lifecycle;

@@ -30,6 +30,7 @@ use crate::docker::{ContainerEvent, Events, Measurements};
 use crate::executor::Executor;
 use crate::fence::{Fence, empty_desired_state};
 use crate::host::facts;
+use crate::host::gpu::HostGpus;
 use crate::mesh::Mesh;
 use crate::network::expose::PortsStatus;
 use crate::network::tunnel::TunnelHandle;
@@ -46,6 +47,7 @@ pub struct Driver {
     pub events: Events,
     pub usage: Measurements,
     pub symptoms: watch::Receiver<Option<Arc<Symptoms>>>,
+    pub gpus: watch::Receiver<HostGpus>,
     pub dataplane: DataPlane,
     pub desired_states: mpsc::Receiver<DesiredState>,
     pub fence: Fence,
@@ -187,7 +189,10 @@ impl Driver {
         let PortsStatus { closed: closed_ports, served: exposes, hooks, traffic: ports } =
             self.executor.exposed().seen();
         let peers = self.mesh.links().borrow().clone();
+        let HostGpus { devices, error: gpu_error } = self.gpus.borrow().clone();
         HostFacts {
+            gpus: devices.into_iter().map(|device| device.gpu).collect(),
+            gpu_error,
             containers: engine.clone(),
             proxy: self.dataplane.addresses(),
             https: self.dataplane.secure_addresses(),
@@ -305,6 +310,7 @@ mod tests {
             events: docker.events(),
             usage: docker.measure(USAGE_INTERVAL),
             symptoms: watch::channel(None).1,
+            gpus: watch::channel(HostGpus::default()).1,
             dataplane,
             desired_states: desired_receiver,
             fence: Fence::default(),

@@ -31,6 +31,7 @@ use crate::executor::run_once::RunOnceMarkers;
 use crate::executor::secret_sets::SecretSets;
 use crate::executor::{Executor, ExecutorConfig};
 use crate::fence::Fence;
+use crate::host::gpu::{self, HostGpus};
 use crate::logs::LogExporter;
 use crate::mesh::{Mesh, MeshConfig};
 use crate::network::discovery::{Direct, Discovery, PreviousProcess, SocketStore};
@@ -282,6 +283,7 @@ impl Agent {
         let (desired_states, desired_receiver) = mpsc::channel(DESIRED_STATES_MAX);
         let (reports, reports_sent) = watch::channel(None);
         let (sampled, symptoms) = watch::channel(None);
+        let (discovered, gpus) = watch::channel(HostGpus::default());
         let sampler = Sampler {
             dataplane: dataplane.clone(),
             docker: docker.clone(),
@@ -303,6 +305,7 @@ impl Agent {
             events: docker.events(),
             usage: docker.measure(USAGE_INTERVAL),
             symptoms,
+            gpus,
             dataplane,
             desired_states: desired_receiver,
             fence,
@@ -324,6 +327,7 @@ impl Agent {
             tasks.spawn(report_as_witness(reports_sent, filtered));
             receiver
         } else {
+            tasks.spawn(gpu::monitor(discovered));
             reports_sent
         };
         tasks.spawn(driver.run());

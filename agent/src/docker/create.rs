@@ -73,6 +73,7 @@ impl Docker {
         if self.has(replica).await? {
             return Ok(ActionResult::Created);
         }
+        let gpus = Box::pin(self.gpu_access(&container.gpus)).await?;
         let naming = self.naming().await;
         let mut endpoint = self.endpoint(desired).await?;
         let mut networks = self.inner.networks.lock().await;
@@ -105,7 +106,7 @@ impl Docker {
                 dns: project.as_ref().and_then(|_| naming.servers()),
                 dns_search: project.as_ref().and_then(|_| naming.search()),
                 dns_options: project.as_ref().and_then(|_| naming.options()),
-                ..host_config(desired, container, project.clone(), mounts, hosts)
+                ..gpus.add_to(host_config(desired, container, project.clone(), mounts, hosts))
             }),
             networking_config: project
                 .map(|project| NetworkingConfig { endpoints_config: Some(HashMap::from([(project, endpoint)])) }),

@@ -366,5 +366,9 @@ fn start_cause(error: &bollard::errors::Error, desired: &DesiredReplica) -> Opti
     if reason.contains("address already in use") || reason.contains("port is already allocated") {
         return Some(Cause::PortTaken { port: desired.port.unwrap_or_default(), by: reason });
     }
+    if reason.contains("could not select device driver") {
+        let reason = format!("{reason}; install the NVIDIA Container Toolkit on the node, and restart Docker");
+        return Some(Cause::Refused { reason });
+    }
     None
 }

@@ -71,6 +71,7 @@ impl Bed {
                 host: HostAccess::default(),
                 init: None,
                 options: Default::default(),
+                gpus: Vec::new(),
             }),
             port: Some(8080),
             env: BTreeMap::new(),
