@@ -8,6 +8,7 @@ pub mod history;
 pub mod progress;
 #[cfg(test)]
 pub mod sample;
+mod scheduling;
 pub mod status;
 pub mod text;
 pub mod why;

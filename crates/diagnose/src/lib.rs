@@ -2,6 +2,7 @@
 //! function of the state and the nodes' reports. Only the control plane and the CLI depend on this crate.
 
 pub mod ask;
+mod autoscale;
 pub mod doctor;
 pub mod health;
 mod line;

@@ -23,7 +23,7 @@ use orca_model::status::{
     NodeCondition, NodePaths, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
 };
 
-use crate::why;
+use crate::{autoscale, why};
 
 /// The full status as of `view.now`, with wall-clock times. `waiting` comes from the leader's last plan.
 pub fn status(view: View<'_>, waiting: &BTreeMap<ServiceName, Vec<Waiting>>) -> Status {
@@ -57,6 +57,13 @@ fn nodes(view: View<'_>) -> Vec<NodeStatus> {
                 (false, Some(_)) => NodeCondition::Alive,
             };
             let replicas = view.state.placements.values().filter(|placement| placement.node == *id).count();
+            // A prepared replica is listed only if no other has the device.
+            let mut assigned_gpus = BTreeMap::new();
+            for (replica, placement) in view.state.placements.iter().filter(|(_, placement)| placement.node == *id) {
+                for gpu in &placement.gpus {
+                    assigned_gpus.entry(gpu.clone()).or_insert(*replica);
+                }
+            }
             let mut facts = view.inventory.observed(*id).map(|seen| seen.facts.clone());
             let network = facts.as_mut().map(|facts| std::mem::take(&mut facts.network)).unwrap_or_default();
             NodeStatus {
@@ -79,6 +86,7 @@ fn nodes(view: View<'_>) -> Vec<NodeStatus> {
                 cluster_version: view.state.version,
                 facts,
                 paths: paths(view, network),
+                assigned_gpus,
             }
         })
         .collect()
@@ -124,6 +132,7 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         pinned_by: volume::pinned_by(view.state, name, deployed),
         outdated_secrets: view.state.outdated_secrets(name).into_iter().collect(),
         wanted: deployed.wanted(),
+        autoscale: autoscale::status(view, name, deployed),
         ready,
         routes: spec.routes.iter().map(ToString::to_string).collect(),
         https_routes: certificate::https_routes(view.state, spec),

@@ -28,14 +28,15 @@ pub fn unplaced<'a>(
             }
             ServiceOutcome::Changed { .. } | ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => continue,
         }
-        let placed = (0..spec.replicas).map(|_| room.place(name, spec)).take_while(Result::is_ok).count();
-        let missing = spec.replicas as usize - placed;
+        let replicas = view.state.services.get(name).map_or(spec.replicas, |deployed| deployed.replicas_of(spec));
+        let placed = (0..replicas).map(|_| room.place(name, spec)).take_while(Result::is_ok).count();
+        let missing = replicas as usize - placed;
         if missing == 0 {
             continue;
         }
         let mut why = why::no_room(view, room.place(name, spec).err().as_ref());
         if placed > 0 {
-            why.cause = format!("{missing} of its {} replicas cannot be placed: {}", spec.replicas, why.cause);
+            why.cause = format!("{missing} of its {replicas} replicas cannot be placed: {}", why.cause);
         }
         unplaced.insert(name.clone(), why);
     }

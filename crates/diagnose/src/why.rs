@@ -7,6 +7,7 @@
 mod attempt;
 mod certificate;
 mod failure;
+mod gpu;
 mod output;
 mod probe;
 mod reboot;
@@ -19,7 +20,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use orca_cluster::plan::schedule::Capacity;
 use orca_cluster::view::View;
+use orca_model::autoscale::ScalingConstraint;
 use orca_model::diagnosis::{Code, Diagnosis, phase_word};
 use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
 use orca_model::report::port_traffic::PortTraffic;
@@ -36,6 +39,7 @@ use orca_model::time::Timestamp;
 pub use self::failure::explain_failure;
 pub use self::output::{needs_logs, with_logs};
 pub use self::replica::replica;
+use crate::autoscale;
 
 /// How long the exit of a replica that serves again is reported.
 const RESTLESS_FOR: Duration = Duration::from_secs(10 * 60);
@@ -58,7 +62,7 @@ pub fn why(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Option<Di
 /// Up to `most` diagnoses of a service, worst first.
 pub fn every(view: View<'_>, name: &ServiceName, waiting: &[Waiting], most: usize) -> Vec<Diagnosis> {
     let Some(deployed) = view.state.services.get(name) else { return Vec::new() };
-    let checks: [&dyn Fn() -> Option<Diagnosis>; 17] = [
+    let checks: [&dyn Fn() -> Option<Diagnosis>; 18] = [
         &|| unready(view, name, waiting),
         &|| in_maintenance(name, deployed),
         &|| certificate::expired(view, &name.project, deployed),
@@ -70,6 +74,7 @@ pub fn every(view: View<'_>, name: &ServiceName, waiting: &[Waiting], most: usiz
         &|| unwatched(view, name),
         &|| undrainable(view, name, deployed, waiting),
         &|| last_mishap(view, name, deployed),
+        &|| autoscale_limited(view, name, deployed),
         &|| schedule_failed(name, deployed),
         &|| attempt::last_run(name, deployed),
         &|| port_closed(view, name, deployed),
@@ -138,6 +143,24 @@ fn scaled_away(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
         let cause = "it is scaled to 0 replicas, so nothing serves its requests";
         Diagnosis::new(Code::Stopped, cause, format!("orca scale {name} 1"))
     })
+}
+
+/// The load needs more replicas than the service may or can have.
+fn autoscale_limited(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    let settings = deployed.spec().autoscale.as_deref().filter(|_| deployed.wanted() > 0)?;
+    let evaluation = view.inventory.evaluation(name)?;
+    let cause = format!("it serves, but {}", autoscale::reason(settings, deployed.wanted(), evaluation));
+    match evaluation.constraint? {
+        ScalingConstraint::Max => {
+            Some(Diagnosis::new(Code::AutoscaleLimited, cause, "raise `max` or the target in [service.autoscale]"))
+        }
+        ScalingConstraint::Capacity => {
+            let refused = Capacity::new(view).place(name, deployed.spec()).err().unwrap_or_default();
+            let each = refused.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
+            Some(Diagnosis::new(Code::AutoscaleLimited, cause, MAKE_ROOM).seen(each))
+        }
+        ScalingConstraint::Min | ScalingConstraint::Stabilization | ScalingConstraint::Rollout => None,
+    }
 }
 
 /// A replica on a drained node that waits for placement elsewhere, if the service has all its replicas.
@@ -782,6 +805,7 @@ fn no_room_for(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> Dia
         NodeRejection::Cpu { wanted, .. } => {
             Diagnosis::new(Code::NoRoom, format!("no node has {wanted} unreserved CPUs"), MAKE_ROOM)
         }
+        NodeRejection::Gpu(shortage) => return gpu::unavailable(view, shortage.wanted, refused),
         NodeRejection::Drained => Diagnosis::new(
             Code::NodeDrained,
             "every node it could run on is drained",
@@ -843,11 +867,13 @@ fn no_room_at(view: View<'_>, node: &str, why: &str, refused: &BTreeMap<NodeId, 
                 false => "bring that node back, or correct `node` in [service.placement]",
             },
         ),
-        Some(reason @ (NodeRejection::Memory { .. } | NodeRejection::Cpu { .. })) => Diagnosis::new(
-            Code::NoRoom,
-            cause(reason),
-            format!("lower [service.resources], or stop something else on `{node}`"),
-        ),
+        Some(reason @ (NodeRejection::Memory { .. } | NodeRejection::Cpu { .. } | NodeRejection::Gpu(_))) => {
+            Diagnosis::new(
+                Code::NoRoom,
+                cause(reason),
+                format!("lower [service.resources], or stop something else on `{node}`"),
+            )
+        }
         Some(reason @ NodeRejection::Architecture { has, .. }) => {
             Diagnosis::new(Code::ImageMissing, cause(reason), format!("build the image with `--platform linux/{has}`"))
         }

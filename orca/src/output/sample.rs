@@ -84,6 +84,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         rollout: None,
         waiting: Vec::new(),
         pinned_by: Vec::new(),
+        autoscale: None,
         outdated_secrets: Vec::new(),
         why: None,
         recent: Window::default(),
@@ -162,6 +163,7 @@ pub fn node() -> NodeStatus {
         keeps: Vec::new(),
         cluster_version: Default::default(),
         paths: Default::default(),
+        assigned_gpus: Default::default(),
         facts: Some(HostFacts {
             cpu: Cpu(8000),
             memory: Memory(16 << 30),

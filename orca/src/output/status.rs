@@ -25,7 +25,7 @@ use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState,
 use orca_wire::message::client::RevisionInfo;
 
 use super::text::{Align, Text, TextStyle, fits, table, table_within};
-use super::{Screen, backup, history, megabytes};
+use super::{Screen, backup, history, megabytes, scheduling};
 use crate::moment;
 
 /// Revisions shown at the end of one service's status; `orca history` has them all.
@@ -342,7 +342,9 @@ pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
     // The last contact is dropped first, since unreachable nodes show it anyway, then the versions. Labels go last,
     // because placement uses them.
     let sides = [Left, Left, Left, Left, Right, Left, Left, Left, Left];
-    table_within(screen.width, 2, &sides, rows.collect(), &[5, 6, 7, 8])
+    let mut lines = table_within(screen.width, 2, &sides, rows.collect(), &[5, 6, 7, 8]);
+    lines.extend(scheduling::gpus(nodes));
+    lines
 }
 
 fn condition(screen: &Screen, node: &NodeStatus) -> Text {
@@ -414,6 +416,9 @@ pub fn service(
     let kind = if service.module { "module" } else { "image" };
     field(kind, Text::plain(service.source.clone()).and(TextStyle::Dim, digest_text(service.digest.as_deref())));
     field("revision", Text::plain(format!("{}, {}", service.revision, strategy_words(service.strategy))));
+    for (at, text) in service.autoscale.iter().flat_map(scheduling::autoscale).enumerate() {
+        field(if at == 0 { "scale" } else { "" }, text);
+    }
     for url in urls(service, nodes) {
         field("url", Text::of(TextStyle::Cyan, url));
     }

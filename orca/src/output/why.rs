@@ -34,6 +34,9 @@ pub fn why(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
             lines.push(Text::of(TextStyle::Cyan, "  note  ").and(TextStyle::Plain, note));
         }
     }
+    for (at, text) in service.autoscale.iter().flat_map(super::scheduling::autoscale).enumerate() {
+        lines.push(Text::of(TextStyle::Cyan, if at == 0 { "  scale " } else { "        " }).then(text));
+    }
     lines.extend(super::backup::remarks(service));
     lines
 }

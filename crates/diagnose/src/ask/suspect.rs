@@ -369,7 +369,7 @@ fn weigh(known: &Known, found: &Diagnosis) -> Option<(u32, bool)> {
         Code::Errors => symptom(45),
         Code::Late | Code::NotListening | Code::ProbeFailing | Code::ProbeTimeout | Code::ProbeExit => symptom(50),
         Code::ProbeStatus if answers_5xx(known) => symptom(48),
-        Code::CertificateNotRenewed | Code::CpuThrottled | Code::RequestsRejected => cause(60),
+        Code::CertificateNotRenewed | Code::CpuThrottled | Code::RequestsRejected | Code::AutoscaleLimited => cause(60),
         Code::LinkBlocked | Code::DnsFailing | Code::CallDenied => cause(85),
         Code::JobFailed | Code::ScheduleFailed => symptom(65),
         Code::NotAlive | Code::BadResponse | Code::PortLimited | Code::EndedWithEngine => cause(78),

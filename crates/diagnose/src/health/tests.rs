@@ -113,7 +113,8 @@ impl World {
         let deployed = self.state.services.get_mut(name).unwrap();
         let (revision, since) = (deployed.target, ago(600));
         (deployed.rollout, deployed.settled) = (None, Some(revision));
-        let placement = Placement { service: name.clone(), revision, node, since, state: PlacementState::Serve };
+        let placement =
+            Placement { service: name.clone(), revision, node, since, state: PlacementState::Serve, gpus: Vec::new() };
         self.state.placements.insert(replica, placement);
         let report = ReplicaReport::bare(name.clone(), revision, Phase::Ready, since);
         self.report(node).replicas.insert(replica, Arc::new(report));

@@ -111,10 +111,11 @@ impl World {
             attempts: Default::default(),
             down: false,
             maintenance: false,
+            autoscaled: None,
         };
         self.state.services.insert(name(service), deployed);
         let state = PlacementState::Serve;
-        let placement = Placement { service: name(service), revision, node: N1, since: NOW, state };
+        let placement = Placement { service: name(service), revision, node: N1, since: NOW, state, gpus: Vec::new() };
         self.state.placements.insert(replica, placement);
         self.report(service, replica, Phase::Ready);
     }

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use orca_model::autoscale::AutoscaleStatus;
 use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::health::HealthCheck;
 use orca_model::id::{Label, ServiceName};
@@ -248,6 +249,8 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
         state: orca_model::status::ServiceState,
         diagnosis: Option<&'a Diagnosis>,
         checks: &'a [HealthCheck],
+        #[serde(skip_serializing_if = "Option::is_none")]
+        autoscale: Option<&'a AutoscaleStatus>,
     }
     let session = session(global).await?;
     for (at, service) in session.aim(&args.service).await?.services().into_iter().enumerate() {
@@ -258,7 +261,13 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
         if output.json {
             output.object(
                 "why",
-                &Why { service: &status.name, state: status.state, diagnosis: diagnosis.as_ref(), checks: &checks },
+                &Why {
+                    service: &status.name,
+                    state: status.state,
+                    diagnosis: diagnosis.as_ref(),
+                    checks: &checks,
+                    autoscale: status.autoscale.as_ref(),
+                },
             );
             continue;
         }

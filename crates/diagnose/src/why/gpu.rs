@@ -1,0 +1,32 @@
+//! Explains why no node has GPUs for a replica.
+
+use std::collections::BTreeMap;
+
+use orca_cluster::view::View;
+use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::id::NodeId;
+use orca_model::report::waiting::NodeRejection;
+use orca_model::resource::GpuRequest;
+
+/// Every reachable node has rejected the replica because of its GPU request.
+pub(super) fn unavailable(view: View<'_>, wanted: GpuRequest, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
+    let is_in_use =
+        refused.values().any(|reason| matches!(reason, NodeRejection::Gpu(shortage) if shortage.is_in_use()));
+    let (cause, fix) = match is_in_use {
+        true => (
+            format!("it needs {wanted}, and the suitable GPUs are assigned to other replicas"),
+            "stop a service that has a GPU (`orca nodes` lists the replicas), or add a GPU; a canary or a blue-green \
+             update needs spare GPUs, and a rolling update does not",
+        ),
+        false => (
+            format!("no node has {wanted}"),
+            "correct `gpu` in [service.resources], or install the GPU's driver; `orca nodes` lists the GPUs",
+        ),
+    };
+    let each = refused.iter().map(|(node, reason)| {
+        let error = view.inventory.observed(*node).and_then(|seen| seen.facts.gpu_error.as_ref());
+        let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
+        format!("{}: {reason}{error}", view.state.node_name(*node))
+    });
+    Diagnosis::new(Code::NoRoom, cause, fix).seen(each)
+}
