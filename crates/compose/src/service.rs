@@ -2,6 +2,7 @@
 
 mod build;
 mod container;
+mod gpu;
 mod health;
 mod scale;
 

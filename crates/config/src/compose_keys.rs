@@ -165,6 +165,8 @@ const MEMORY_ONLY: &str = "only total memory can be limited; set `memory` in `[s
 const DOCKER_DECIDES: &str = "containers use the Docker engine's default, which cannot be changed per service";
 const DNS: &str = "containers use Docker's DNS, which forwards to the host's resolver; configure DNS on the host";
 const DEVICES: &str = "devices can be mapped only by path; list them in the service's `devices`";
+const GPUS: &str = "NVIDIA and AMD GPUs only; `all` becomes one GPU, and `device_ids` become a count";
+const GPU_HINT: &str = "add `gpu = { count = 1 }` to `[service.resources]`";
 const RESERVATION: &str = "a reservation is not imported, because Orca would also enforce it as a limit";
 const ALIAS_HINT: &str = "services reach each other by name; add other names to `aliases`";
 const HOOKS: &str =
@@ -283,7 +285,7 @@ const SERVICE: &[Key] = &[
         .with_hint("copy the keys of the other service into this one"),
     absent("external_links", OTHER_PROJECT),
     same("extra_hosts"),
-    absent("gpus", "containers cannot use GPUs yet; run this service outside Orca"),
+    differs("gpus", "resources.gpu", GPUS).with_hint(GPU_HINT),
     absent(
         "group_add",
         "supplementary groups cannot be set; specify the group in `user`, or add the user to it in the image",
@@ -516,7 +518,12 @@ const DEPLOY: &[Key] = &[
 
 const RESOURCES: &[Key] = &[
     differs("limits", "resources", "each is both the limit and the reservation").with_hint(RESOURCES_HINT),
-    differs("reservations", "", RESERVATION).with_hint(RESOURCES_HINT),
+    differs(
+        "reservations",
+        "",
+        "only GPUs are imported, because Orca would also enforce a memory or CPU reservation as a limit",
+    )
+    .with_hint(RESOURCES_HINT),
 ];
 
 const LIMITS: &[Key] = &[
@@ -528,7 +535,7 @@ const LIMITS: &[Key] = &[
 const RESERVATIONS: &[Key] = &[
     absent("cpus", RESERVATION),
     absent("memory", RESERVATION),
-    absent("devices", DEVICES),
+    differs("devices", "resources.gpu", GPUS).with_hint(GPU_HINT),
     absent("generic_resources", DEVICES),
 ];
 

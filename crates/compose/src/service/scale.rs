@@ -3,6 +3,7 @@
 use orca_config::toml::Kind;
 
 use super::Converter;
+use super::gpu::Gpus;
 use crate::keys::Section;
 use crate::problem::printable;
 use crate::reader::{Fields, Report, Weight};
@@ -34,6 +35,7 @@ impl Converter<'_> {
             deploy.set("stop_grace_secs", number(time.min(SPAN_SECS_MAX)));
         }
         let mut retries = self.restart(fields, is_job);
+        let mut gpu = fields.take("gpus").and_then(|entry| Gpus::read(entry, &fields.key("gpus"), self.report).item());
         if let Some(entry) = fields.take("deploy") {
             let mut inner = Fields::of(&entry.node, Section::Deploy, &fields.key("deploy"), self.report);
             replicas = inner.parse("replicas", self.report, "a number", count).or(replicas);
@@ -53,7 +55,11 @@ impl Converter<'_> {
                 }
                 if let Some(entry) = resources.take("reservations") {
                     let path = resources.key("reservations");
-                    Fields::of(&entry.node, Section::Reservations, &path, self.report).finish(self.report);
+                    let mut reservations = Fields::of(&entry.node, Section::Reservations, &path, self.report);
+                    if let Some(entry) = reservations.take("devices") {
+                        gpu = Gpus::read_reservations(entry, &reservations.key("devices"), self.report).item().or(gpu);
+                    }
+                    reservations.finish(self.report);
                 }
                 resources.finish(self.report);
             }
@@ -91,7 +97,8 @@ impl Converter<'_> {
         }
         let size = size.map(|size| ("memory".to_owned(), memory(size)));
         let cpu = cpu.map(|cpu| ("cpu".to_owned(), number(cpu)));
-        table.set_table("resources", size.into_iter().chain(cpu).collect());
+        let gpu = gpu.map(|gpu| ("gpu".to_owned(), gpu));
+        table.set_table("resources", size.into_iter().chain(cpu).chain(gpu).collect());
     }
 
     /// A job's retry count, if `restart` specifies one.

@@ -136,6 +136,8 @@ fn value(section: Section, name: &str) -> &'static str {
         (Section::Service, "volumes") => "['data:/data']",
         (Section::Service, "links") => "['db:sql']",
         (Section::Service, "devices") => "[/dev/dri]",
+        (Section::Service, "gpus") => "all",
+        (Section::Reservations, "devices") => "[{capabilities: [gpu], count: 1}]",
         (Section::Mount, "volume") => "{nocopy: true}",
         (Section::Service, "depends_on") => "[db]",
         (Section::Service, "extends") => "{file: other.yaml, service: base}",

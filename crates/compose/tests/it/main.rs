@@ -4,6 +4,7 @@ mod access;
 mod conversion;
 mod documentation;
 mod fixtures;
+mod gpus;
 mod mistakes;
 mod networks;
 mod random;
