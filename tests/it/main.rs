@@ -20,6 +20,7 @@ mod env;
 mod expose;
 mod faults;
 mod files;
+mod gpus;
 mod grpc;
 mod https;
 mod init;

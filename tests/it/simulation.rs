@@ -1,6 +1,6 @@
 //! The seeded simulator in the ordinary test run; `cargo xtask test --seeds N` runs more.
 
-use orca_tests::sim::{links, rollouts, run_seed};
+use orca_tests::sim::{autoscale, gpus, links, rollouts, run_seed};
 
 /// Seeds of the ordinary run, in slices so that a test runner can spread them over cores, and small enough for a busy
 /// machine to end each within the runner's time limit.
@@ -45,6 +45,20 @@ fn disturbed_rollouts_end_as_users_chose() {
 fn a_cut_link_to_the_leader_takes_no_service_away_from_other_nodes() {
     for seed in 0..24 {
         links::run_seed(seed);
+    }
+}
+
+#[test]
+fn a_rollout_without_a_spare_gpu_finishes_and_never_shares_a_device() {
+    for seed in 0..18 {
+        gpus::run_seed(seed);
+    }
+}
+
+#[test]
+fn a_tenfold_load_is_served_within_30_seconds_and_the_count_does_not_flap() {
+    for seed in 0..6 {
+        autoscale::run_seed(seed);
     }
 }
 

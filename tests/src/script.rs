@@ -29,7 +29,7 @@ use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 
 use crate::sim::workload::{project, put, rollback};
-use crate::sim::{Faults, Setup, World};
+use crate::sim::{Faults, Setup, World, gpus};
 
 /// How long a story may take to settle.
 const SETTLE_MAX: Duration = Duration::from_secs(600);
@@ -193,6 +193,13 @@ fn step(world: &mut World, command: &str) -> Option<String> {
             let id = node(world, name);
             let node = world.nodes.get_mut(&id).expect("it was found by its name");
             node.labels.insert(key.to_owned(), value.to_owned());
+            return None;
+        }
+        // Gives a node a GPU: `gpu n1 GPU-a`.
+        "gpu" => {
+            let (name, gpu) = rest.split_once(' ').expect("gpu n1 GPU-a");
+            let id = node(world, name);
+            world.nodes.get_mut(&id).expect("it was found by its name").gpus.push(gpus::gpu(gpu));
             return None;
         }
         // The voting servers, as the control plane would report them.
@@ -529,6 +536,8 @@ fn spec(words: &str) -> String {
             "host_path" => writeln!(tables, "[[service.volume]]\nhost = \"{value}\"\npath = \"/data\""),
             "readiness" | "liveness" => writeln!(tables, "[service.{key}]\npath = \"{value}\"\ninterval_secs = 1"),
             "node" | "spread" => writeln!(tables, "[service.placement]\n{key} = \"{value}\""),
+            "placement" => writeln!(tables, "[service.placement]\nstrategy = \"{value}\""),
+            "gpus" => writeln!(tables, "[service.resources]\ngpu.count = {value}"),
             "memory" => writeln!(tables, "[service.resources]\nmemory = \"{value}\""),
             "cpu" => writeln!(tables, "[service.resources]\ncpu = {value}"),
             other => panic!("`{other}` is no word of a deploy"),

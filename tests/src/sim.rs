@@ -5,6 +5,8 @@
 //! delay, or never if leadership is lost meanwhile.
 
 use orca_cluster::apply::Apply as _;
+pub mod autoscale;
+pub mod gpus;
 pub mod invariant;
 pub mod links;
 pub mod rollouts;
@@ -26,6 +28,7 @@ use orca_diagnose::why::explain_failure;
 use orca_model::command::{Applied, Command, Entry, NewNode, requirement};
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_model::event::Actor;
+use orca_model::gpu::Gpu;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::peers::PeerLink;
 use orca_model::report::replica::{Engine, HostFacts, Observed};
@@ -101,6 +104,7 @@ pub struct Node {
     ahead: i64,
     /// The labels set by the operator.
     pub labels: BTreeMap<String, String>,
+    pub gpus: Vec<Gpu>,
     /// The newest cluster version that its binary supports.
     supports: ClusterVersion,
     /// When it announced a restart, until its next agent starts.
@@ -274,6 +278,7 @@ impl World {
                 name,
                 ahead,
                 labels: BTreeMap::new(),
+                gpus: Vec::new(),
                 supports: version,
                 restarting: None,
                 contact: None,
@@ -762,6 +767,7 @@ impl World {
                 true => Engine::Unreachable { reason: "connection refused".to_owned() },
             },
             labels: node.labels.clone(),
+            gpus: node.gpus.clone(),
             cluster_version_max: node.supports,
             mesh: (!node.peers.is_empty()).then(|| links::mesh_address(id)),
             peers: node.peers.clone(),
@@ -1049,6 +1055,7 @@ impl World {
 
     fn check(&mut self) {
         invariant::exclusive_volume::check(self);
+        invariant::gpus::check(self);
         invariant::once::check(self);
         invariant::tables::check(self);
         invariant::served::check(self);

@@ -11,8 +11,9 @@ use crate::cargo::{cargo, run};
 #[derive(Debug, Args)]
 pub struct Arguments {
     /// `general`: random commands and faults; `rollouts`: a single rollout with faults, which is much shorter;
-    /// `links`: a cut link between the leader and a node
-    #[arg(long, default_value = "general", value_parser = ["general", "rollouts", "links"])]
+    /// `links`: a cut link between the leader and a node;
+    /// `gpus`: updates without a spare GPU; `autoscale`: a tenfold load step
+    #[arg(long, default_value = "general", value_parser = ["general", "rollouts", "links", "gpus", "autoscale"])]
     workload: String,
     /// Number of seeds
     #[arg(long, default_value_t = 1_000, conflicts_with = "seed")]

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use orca_tests::sim::{self, World, links, rollouts};
+use orca_tests::sim::{self, World, autoscale, gpus, links, rollouts};
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
@@ -26,8 +26,10 @@ fn main() -> ExitCode {
                 Some("general") => run_seed = sim::run_seed,
                 Some("rollouts") => run_seed = rollouts::run_seed,
                 Some("links") => run_seed = links::run_seed,
+                Some("gpus") => run_seed = gpus::run_seed,
+                Some("autoscale") => run_seed = autoscale::run_seed,
                 Some(_) | None => {
-                    println!("--workload must be `general`, `rollouts` or `links`");
+                    println!("--workload must be `general`, `rollouts`, `links`, `gpus` or `autoscale`");
                     return ExitCode::from(2);
                 }
             },

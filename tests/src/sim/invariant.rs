@@ -22,6 +22,7 @@
 //! | 26 a replica gets requests in the form that its revision expects | [`rewritten`] |
 //! | 27 a cut link to the leader takes no service away from the peers that reach the node | [`linked`] |
 //! | 28 blocks and project indexes are unique, and a routed address is in its replica's subnet | [`routed`] |
+//! | 29 two running containers never have the same GPU | [`gpus`] |
 //! | no deadline is in the past, and no failed action is retried immediately | [`busy`] |
 
 pub mod availability;
@@ -32,6 +33,7 @@ pub mod emptied;
 pub mod exclusive_volume;
 pub mod first_judgement;
 pub mod generation;
+pub mod gpus;
 pub mod intent;
 pub mod linked;
 pub mod once;

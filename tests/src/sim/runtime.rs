@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica, Exited, RuntimeEvent, Task};
 use orca_model::desired::{DesiredPhase, DesiredReplica, Workload};
+use orca_model::gpu::GpuId;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::network::overlay::Overlay;
 use orca_model::report::replica::{Cause, ProbeFailure, Pulled, RunState};
@@ -58,6 +59,7 @@ pub struct Container {
     pub revision: Revision,
     pub image: String,
     pub volumes: Vec<String>,
+    pub gpus: Vec<GpuId>,
     /// It runs in the agent's process and exits with it.
     pub module: bool,
     port: Option<u16>,
@@ -177,6 +179,10 @@ impl Runtime {
                     revision: desired.revision,
                     image: image.clone(),
                     volumes,
+                    gpus: match &desired.workload {
+                        Workload::Container(container) => container.gpus.clone(),
+                        Workload::Module(_) => Vec::new(),
+                    },
                     module: matches!(desired.workload, Workload::Module(_)),
                     port: desired.port,
                     subnet: subnet.map_or(BRIDGE, |subnet| subnet.network()),
@@ -294,6 +300,14 @@ impl Runtime {
         self.requests_begun += 1;
         self.requests.insert(self.requests_begun, Request { service, replica, revision, errs });
         Event::RequestEnds { request: self.requests_begun }
+    }
+
+    /// Counts successful requests without simulating each of them.
+    pub fn count_requests(&mut self, service: &ServiceName, revision: Revision, count: u64) {
+        let counters = Arc::make_mut(self.counted.entry(service.clone()).or_default());
+        let counters = counters.revisions.entry(revision).or_default();
+        counters.requests += count;
+        counters.statuses[1] += count;
     }
 
     /// Whether the replica is on this node and responds with errors.

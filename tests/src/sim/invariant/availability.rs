@@ -25,7 +25,12 @@ pub fn check(world: &World, command: &Command) {
         let name = &placement.service;
         let Some(deployed) = after.services.get(name) else { continue };
         let spec = deployed.spec();
+        // The `gpus` workload checks how many replicas are missing in this case.
+        let yields_gpus = before.placements_of(name).any(|(first, one)| {
+            before.placements_of(name).any(|(second, other)| first != second && one.shares_gpu_with(other))
+        });
         let promised = !spec.is_exclusive()
+            && !yields_gpus
             && !after.has_exclusive_data(name)
             && spec.exclusive_host_paths().next().is_none()
             && deployed.removal.is_none()
@@ -48,7 +53,7 @@ fn adopted(world: &World, command: &Command) -> State {
 }
 
 /// Serving replicas that the leader considers ready, on reachable nodes.
-pub(super) fn ready(world: &World, state: &State, name: &ServiceName) -> u32 {
+pub fn ready(world: &World, state: &State, name: &ServiceName) -> u32 {
     let Some(leader) = &world.leader else { return 0 };
     let count = state
         .placements_of(name)
