@@ -7,6 +7,7 @@ pub mod seed;
 
 use std::sync::Arc;
 
+use orca_cluster::deletion::{DeletionScope, SelectedCopies};
 use orca_cluster::plan::volume_move;
 use orca_cluster::plan::volume_move::{Unsuitable, VolumeMoveObstacle};
 use orca_diagnose::status::volume_list;
@@ -40,6 +41,25 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 pub async fn remove(core: &Core, caller: &Caller, deletion: Deletion) -> ApiResult {
     core.authorise(caller, Verb::Remove, Object::Project(&deletion.volume.project))?;
     Ok(core.propose(caller, Command::Volume(VolumeUpdate::Delete(deletion))).await?.response())
+}
+
+/// Deletes the copies that the scope covers now, for a client that has not listed them.
+pub async fn remove_scope(core: &Core, caller: &Caller, volume: &VolumeName, scope: DeletionScope<'_>) -> ApiResult {
+    core.authorise(caller, Verb::Remove, Object::Project(&volume.project))?;
+    version::require(core, VOLUME_COMMANDS).await?;
+    let volumes = volume_list::list(&*core.read().await?);
+    let missing = |message: String| not_found(message, Some("`orca volume ls` lists all volumes and their copies"));
+    let listed = volumes.iter().find(|listed| listed.name == *volume);
+    let listed = listed.ok_or_else(|| missing(format!("there is no volume {volume}")))?;
+    let selected = SelectedCopies::new(listed, scope);
+    let selected = selected.ok_or_else(|| missing(format!("volume {volume} has no such retained copy")))?;
+    remove(core, caller, selected.deletion()).await
+}
+
+/// The name of the node that the planner would move the volume to.
+pub async fn move_target(core: &Core, caller: &Caller, volume: &VolumeName) -> Result<String, Refused> {
+    core.authorise(caller, Verb::Operate, Object::Project(&volume.project))?;
+    Ok(plan(core, volume, None).await?.to)
 }
 
 pub async fn plan_move(core: &Core, caller: &Caller, volume: &VolumeName, to: Option<&str>) -> ApiResult {

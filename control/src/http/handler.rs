@@ -1,5 +1,8 @@
 //! Route handlers. Each parses the request, calls the API operation and encodes the response.
 
+pub mod job;
+pub mod storage;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -18,6 +21,7 @@ use orca_model::event::Event;
 use orca_model::id::{Generation, Label, ReplicaId, Revision, ServiceName};
 use orca_model::secret::{SecretName, TokenId};
 use orca_model::spec::{Project, Settings};
+use orca_model::state::Availability;
 use orca_model::state::preview::{LIFETIME, PreviewParams};
 use orca_model::time::Timestamp;
 use orca_wire::message::agent::LogLine;
@@ -25,6 +29,7 @@ use orca_wire::message::client::{
     Ask, CreateToken, Deploy, EventsQuery, Generate, LogsQuery, NewWebhook, PreviewRequest, Progress, Refused,
     Response as Message, SetSecret,
 };
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -33,7 +38,7 @@ use super::problem::{Authenticated, PathParams, Problem, QueryParams, json};
 use crate::api;
 use crate::api::status::events;
 use crate::api::{
-    Core, Items, ask, certificate, deploy, doctor, invalid, logs, notify, preview, secret, service, status, token,
+    Core, Items, ask, certificate, deploy, doctor, invalid, logs, node, notify, preview, secret, service, status, token,
     webhook,
 };
 use crate::auth::{Object as Subject, Verb};
@@ -53,6 +58,11 @@ fn content(answer: api::ApiResult) -> JsonResult {
         Value::Object(named) => named.into_iter().next().map_or(Value::Null, |(_, content)| content),
         other => other,
     }))
+}
+
+/// Decodes a body that may be omitted.
+fn optional_json<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, Problem> {
+    if body.is_empty() { Ok(T::default()) } else { json(body) }
 }
 
 /// One JSON document a line, until there are no more or the token is revoked. That it is not all is said as over QUIC.
@@ -291,7 +301,7 @@ pub async fn rollback(
     at: Name,
     BufferedBody(body): BufferedBody,
 ) -> JsonResult {
-    let RollbackBody { to } = if body.is_empty() { RollbackBody::default() } else { json(&body)? };
+    let RollbackBody { to } = optional_json(&body)?;
     content(service::rollback(&core, &caller, name(at), to).await)
 }
 
@@ -469,6 +479,22 @@ pub async fn put_module(
 
 pub async fn nodes(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(status::nodes(&core, &caller).await)
+}
+
+pub async fn drain(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    PathParams(name): PathParams<String>,
+) -> JsonResult {
+    content(node::set_duty(&core, &caller, &name, Availability::Drain).await)
+}
+
+pub async fn undrain(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    PathParams(name): PathParams<String>,
+) -> JsonResult {
+    content(node::set_duty(&core, &caller, &name, Availability::Serve).await)
 }
 
 #[derive(Deserialize)]

@@ -13,6 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{self, MethodRouter};
 
 use super::body::{JSON, LINES, TEXT};
+use super::handler::{job, storage};
 use super::{handler, webhook};
 use crate::api::Core;
 
@@ -106,7 +107,7 @@ pub fn routes() -> Vec<Route> {
     ];
     const PROJECT: &[(&str, &str, &str)] =
         &[("project", "Label", "only this project; if omitted, the global scope or all projects")];
-    vec![
+    let mut routes = vec![
         Route::get("/api/v1/health", "Check that the store works and a leader is known.", handler::health)
             .answers("Health")
             .open(),
@@ -219,6 +220,8 @@ pub fn routes() -> Vec<Route> {
             .takes("a cluster.toml, or settings", &[(TOML, "string"), (JSON, "Settings")])
             .query(&[("dry_run", "boolean", "show the changes without applying them")]),
         Route::get("/api/v1/nodes", "List nodes.", handler::nodes).answers("Nodes"),
+        Route::post("/api/v1/nodes/{node}/drain", "Start moving all replicas off a node.", handler::drain),
+        Route::post("/api/v1/nodes/{node}/undrain", "Let a drained node accept replicas again.", handler::undrain),
         Route::get("/api/v1/events", "List events, oldest first.", handler::read_events)
             .query(&[
                 ("project", "Label", "only events for services of this project"),
@@ -308,5 +311,81 @@ pub fn routes() -> Vec<Route> {
                 &[(JSON, "Wanted")],
             )
             .answers("Generated"),
+    ];
+    routes.extend(job_routes());
+    routes.extend(storage_routes());
+    routes
+}
+
+fn job_routes() -> Vec<Route> {
+    vec![
+        Route::get("/api/v1/jobs", "List jobs, and services that have run a one-off or release command.", job::list)
+            .answers("Jobs"),
+        Route::post("/api/v1/services/{project}/{service}/run", "Start a job or a one-off command.", job::run)
+            .takes("empty for a job, or `{\"command\": [\"./migrate\"]}`", &[(JSON, "NewRun")])
+            .answers("Run"),
+        Route::get(
+            "/api/v1/services/{project}/{service}/attempts",
+            "List the recent attempts of a job or a service, with their results.",
+            job::attempts,
+        )
+        .answers("ServiceAttempts"),
+        Route::post(
+            "/api/v1/services/{project}/{service}/attempts/{attempt}/stop",
+            "Stop an attempt that is active.",
+            job::stop,
+        ),
+    ]
+}
+
+fn storage_routes() -> Vec<Route> {
+    const EXCLUDE: &str = "empty, or `{\"exclude\": [\"cache\"]}`";
+    vec![
+        Route::get("/api/v1/backups", "List backups by volume.", storage::backups).answers("BackupList"),
+        Route::post("/api/v1/backups", "Back up all volumes and the cluster state.", storage::back_up_all)
+            .takes(EXCLUDE, &[(JSON, "NewBackup")])
+            .answers("BackupStep")
+            .in_lines(),
+        Route::post("/api/v1/backups/drill", "Test the restore of all newest backups.", storage::drill_all)
+            .answers("BackupStep")
+            .in_lines(),
+        Route::post("/api/v1/services/{project}/{service}/backups", "Back up a service's volumes.", storage::back_up)
+            .takes(EXCLUDE, &[(JSON, "NewBackup")])
+            .answers("BackupStep")
+            .in_lines(),
+        Route::post(
+            "/api/v1/services/{project}/{service}/backups/drill",
+            "Test the restore of a service's newest backup.",
+            storage::drill,
+        )
+        .answers("BackupStep")
+        .in_lines(),
+        Route::post(
+            "/api/v1/services/{project}/{service}/backups/restore",
+            "Replace a service's volumes with a backup.",
+            storage::restore,
+        )
+        .takes("empty for the newest backup, or `{\"snapshot\": \"4f2a9c1d\"}`", &[(JSON, "NewRestore")])
+        .answers("BackupStep")
+        .in_lines(),
+        Route::get("/api/v1/volumes", "List volumes with their retained copies.", storage::volumes).answers("Volumes"),
+        Route::delete(
+            "/api/v1/volumes/{project}/{volume}",
+            "Delete an unused volume or retained copies, with their data.",
+            storage::remove_volume,
+        )
+        .query(&[
+            ("retained", "boolean", "delete only retained copies"),
+            ("node", "string", "with `retained`: only the copies on this node"),
+            ("generation", "integer", "with `retained`: only the copies of this generation"),
+        ]),
+        Route::post(
+            "/api/v1/volumes/{project}/{volume}/move",
+            "Move a volume to another node, with its services and their other volumes.",
+            storage::move_volume,
+        )
+        .takes("empty, or `{\"to\": \"node-2\"}`", &[(JSON, "NewMove")])
+        .answers("MoveStep")
+        .in_lines(),
     ]
 }

@@ -34,6 +34,9 @@ async fn the_document_and_the_router_have_the_same_routes() {
             .replace("{name}", "A")
             .replace("{id}", "abcdefgh")
             .replace("{host}", "shop.test")
+            .replace("{volume}", "data")
+            .replace("{node}", "one")
+            .replace("{attempt}", "1")
             .replace("{digest}", &"0".repeat(64));
         assert!(!path.contains('{'), "{path}");
         for (method, operation) in item.as_object().unwrap() {
@@ -332,6 +335,7 @@ async fn every_answer_is_as_the_document_says() {
     }
     node.settled("shop/web").await;
     for (method, path, template, body) in [
+        ("POST", "/api/v1/services/shop/web/run", "/api/v1/services/{project}/{service}/run", "{\"command\":[\"ls\"]}"),
         ("POST", "/api/v1/services/shop/web/scale", "/api/v1/services/{project}/{service}/scale", "{\"replicas\":3}"),
         ("PUT", "/api/v1/projects/shop", project, &web("web:2")),
     ] {

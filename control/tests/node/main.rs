@@ -10,6 +10,7 @@ mod build;
 mod deploy;
 mod http;
 mod image;
+mod operations;
 mod preview;
 mod rejoin;
 mod restart;

@@ -33,6 +33,7 @@ pub struct VolumeName {
 
 /// One backup of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Snapshot {
     /// The ID in the repository, in hexadecimal.
     pub id: String,
@@ -46,7 +47,7 @@ pub struct Snapshot {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resized: Vec<String>,
     pub copied: CopyConsistency,
-    /// Why it is not [frozen](CopyConsistency::Frozen), if that was attempted. The repository does not store this.
+    /// Why it is not `frozen`, if that was attempted. The repository does not store this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     /// Absent if an earlier release describes the snapshot, and in the state of a version 1 cluster.
@@ -56,19 +57,21 @@ pub struct Snapshot {
 
 /// The source of a snapshot, from its host name and tags.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Origin {
     /// The cluster's name.
     pub cluster: String,
     /// Absent if the volume had no record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lineage: Option<Lineage>,
-    /// The number of snapshots in its [set]. Absent if an earlier release created it.
+    /// The number of snapshots in its set. Absent if an earlier release created it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<usize>,
 }
 
 /// Distinguishes the data that a volume name has referred to over time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Lineage {
     pub id: VolumeId,
     pub generation: u32,
@@ -77,6 +80,7 @@ pub struct Lineage {
 /// The state of a volume while its files were read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum CopyConsistency {
     /// No container was using the volume.
     AtRest,
@@ -143,6 +147,7 @@ pub struct BackupFailure {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Drill {
     pub at: Timestamp,
     /// The restored snapshot and its creation time.

@@ -78,6 +78,7 @@ described_as!(u64:
     crate::id::NodeId,
     crate::id::ReplicaId,
     crate::id::Revision,
+    crate::id::VolumeId,
     crate::resource::Cpu,
     crate::resource::Memory,
     crate::time::Timestamp,
@@ -119,6 +120,8 @@ described_as!(Value:
     crate::spec::notify::Notify,
     crate::spec::observability::Observability,
     crate::state::ScheduleRecord,
+    crate::status::backup::StateBackups,
     crate::status::backup::VolumeBackup,
+    crate::status::backup::VolumeBackups,
     crate::webhook::WebhookTarget,
 );

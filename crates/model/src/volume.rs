@@ -41,6 +41,7 @@ pub struct VolumeRecord {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum VolumeKind {
     /// Declared by name in a service file.
     Named,
@@ -53,6 +54,7 @@ pub enum VolumeKind {
 /// Where a copy is stored on its node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum Location {
     /// The name of a Docker volume.
     Docker(String),
@@ -62,6 +64,7 @@ pub enum Location {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum VolumeStatus {
     /// Assigned to a node, which may create it empty.
     New,
@@ -96,6 +99,7 @@ pub struct RetainedCopy {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum RetainedReason {
     /// The volume was moved to, or restored on, another node.
     Superseded,

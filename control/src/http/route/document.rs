@@ -5,9 +5,9 @@ use serde_json::{Map, Value, json};
 
 use super::{Route, routes, schema};
 
-const DESCRIPTION: &str = "The cluster's HTTP API. It supports every CLI operation except running a command in a \
-                           replica (`orca exec`), which needs a bidirectional stream. Errors are problem+json. \
-                           Timestamps are milliseconds since the Unix epoch.";
+const DESCRIPTION: &str = "The cluster's HTTP API. Operations that need a bidirectional stream, such as `orca exec`, \
+                           are available only in the CLI. Errors are problem+json. Timestamps are milliseconds since \
+                           the Unix epoch.";
 
 fn document() -> Value {
     let mut paths = json!({});
@@ -65,11 +65,12 @@ fn content(types: &[(&str, &str)]) -> Map<String, Value> {
 
 fn path_parameter(name: &str) -> Value {
     schema::of_type(match name {
-        "project" | "service" => "Label",
+        "project" | "service" | "volume" => "Label",
         "name" => "SecretVariable",
         "id" => "TokenId",
         "digest" => "Digest",
-        "host" => "string",
+        "host" | "node" => "string",
+        "attempt" => "integer",
         other => panic!("add the type of the path parameter {{{other}}}"),
     })
 }

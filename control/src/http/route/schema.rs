@@ -4,7 +4,9 @@ use orca_model::event::Event;
 use orca_model::schema::SecretVariable;
 use orca_model::spec::{Project, Settings};
 use orca_wire::message::agent::LogLine;
+use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{Ask, CreateToken, Generate, NewWebhook, Progress, Response};
+use orca_wire::message::volume::MoveStep;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{Schema, SchemaGenerator};
@@ -22,13 +24,16 @@ const VARIANTS: &[(&str, &[&str])] = &[
     ("Digests", &["missing_modules"]),
     ("Findings", &["doctor"]),
     ("History", &["history"]),
+    ("Jobs", &["attempts"]),
     ("Nodes", &["nodes"]),
     ("Previewed", &["previewed"]),
     ("Previews", &["previews"]),
+    ("Run", &["asked"]),
     ("Secrets", &["secrets"]),
     ("Spec", &["spec"]),
     ("Token", &["token"]),
     ("Tokens", &["tokens"]),
+    ("Volumes", &["volumes"]),
     ("Webhook", &["webhook"]),
     ("WebhookTest", &["webhook_tested"]),
     ("Webhooks", &["webhooks"]),
@@ -68,13 +73,19 @@ fn requests() -> Schemas {
     generator.subschema_for::<handler::NewPreview>();
     generator.subschema_for::<handler::RollbackBody>();
     generator.subschema_for::<handler::Scaling>();
+    generator.subschema_for::<handler::job::NewRun>();
+    generator.subschema_for::<handler::storage::NewBackup>();
+    generator.subschema_for::<handler::storage::NewMove>();
+    generator.subschema_for::<handler::storage::NewRestore>();
     generator.take_definitions(true)
 }
 
 fn responses() -> Schemas {
     let mut generator = generator(SchemaSettings::draft2020_12().for_serialize());
+    generator.subschema_for::<BackupStep>();
     generator.subschema_for::<Event>();
     generator.subschema_for::<LogLine>();
+    generator.subschema_for::<MoveStep>();
     generator.subschema_for::<Progress>();
     generator.subschema_for::<Response>();
     generator.subschema_for::<handler::Health>();

@@ -12,6 +12,7 @@ pub const FILE: &str = "cluster.orca";
 
 /// One backup of one cluster's state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct StateBackup {
     /// The ID in the repository, in hexadecimal.
     pub id: String,

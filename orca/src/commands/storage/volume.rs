@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use orca_cluster::deletion::{DeletionScope, SelectedCopies};
 use orca_cluster::verdict::Awaited;
 use orca_model::backup::VolumeName;
-use orca_model::command::volume::Deletion;
 use orca_model::id::{Generation, ServiceName};
 use orca_model::status::moves::MovePlan;
-use orca_model::status::volume::{ListedCopy, ListedVolume, StoredAt};
+use orca_model::status::volume::{ListedVolume, StoredAt};
 use orca_model::volume::{Location, VolumeStatus};
 use orca_wire::message::client::{Request, Response};
 use orca_wire::message::volume::{MoveStep, Moved, VolumeRequest};
@@ -135,22 +135,19 @@ async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) ->
     let volume = find(&volumes, &args.volume, false)?;
     let name = &volume.name;
     let has_no_data = matches!(volume.status, VolumeStatus::Missing | VolumeStatus::Lost);
-    let current = (!args.retained && is_current(volume)).then_some(volume.status);
+    let scope = match args.retained {
+        true => DeletionScope::Retained { node: args.node.as_deref(), generation: args.generation },
+        false => DeletionScope::Volume,
+    };
+    let Some(selected) = SelectedCopies::new(volume, scope) else {
+        return Err(Failure::new(Exit::NotFound, format!("volume {name} has no such retained copy"))
+            .fix("`orca volume ls` lists all copies"));
+    };
+    let (current, copies) = (selected.current, &selected.retained);
     let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
     if current.is_some() && !has_no_data && !services.is_empty() {
         return Err(Failure::new(Exit::Conflict, format!("volume {name} is in use by {}", services.join(", ")))
             .fix("remove the service or deploy it without the volume; --retained deletes only retained copies"));
-    }
-    // The retained copies of a missing volume may be all that is left of its data.
-    let is_selected = |copy: &&ListedCopy| {
-        (args.retained || !has_no_data)
-            && args.node.as_ref().is_none_or(|node| *node == copy.stored.node)
-            && args.generation.is_none_or(|generation| generation == copy.generation)
-    };
-    let copies: Vec<&ListedCopy> = volume.retained.iter().filter(is_selected).collect();
-    if current.is_none() && copies.is_empty() {
-        return Err(Failure::new(Exit::NotFound, format!("volume {name} has no such retained copy"))
-            .fix("`orca volume ls` lists all copies"));
     }
     let mut parts = Vec::new();
     if current.is_some() {
@@ -162,9 +159,7 @@ async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) ->
     }
     let what = if current.is_some() { format!("volume {name}") } else { format!("retained copies of {name}") };
     output.confirm(&format!("Remove {what}? {}.", parts.join("; ")))?;
-    let copies = copies.iter().map(|copy| (copy.stored.node_id, copy.stored.location.clone())).collect();
-    let deletion = Deletion { volume: name.clone(), id: volume.id, generation: volume.generation, current, copies };
-    let response = session.ask(&Request::Volume(VolumeRequest::Remove(deletion))).await?;
+    let response = session.ask(&Request::Volume(VolumeRequest::Remove(selected.deletion()))).await?;
     changed(output, response, &format!("Removing {what}: {}", parts.join("; ")))
 }
 

@@ -1,0 +1,48 @@
+//! The routes of jobs and one-off commands. A run is started in the background, and its output is in the log.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use orca_model::id::{Label, ServiceName};
+use serde::Deserialize;
+
+use super::{JsonResult, Name, content, name, optional_json};
+use crate::api::{Core, service, status};
+use crate::http::body::BufferedBody;
+use crate::http::problem::{Authenticated, PathParams};
+
+#[derive(Deserialize, Default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewRun {
+    /// A command to run in a new container of the service. Without it, the service must be a job.
+    #[serde(default)]
+    command: Vec<String>,
+}
+
+pub async fn list(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
+    content(status::attempts(&core, &caller, None).await)
+}
+
+pub async fn attempts(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
+    let axum::Json(mut found) = content(status::attempts(&core, &caller, Some(name(at))).await)?;
+    Ok(axum::Json(found["services"][0].take()))
+}
+
+pub async fn run(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    at: Name,
+    BufferedBody(body): BufferedBody,
+) -> JsonResult {
+    let NewRun { command } = optional_json(&body)?;
+    content(service::run_once(&core, &caller, name(at), command, false, None).await)
+}
+
+pub async fn stop(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    PathParams((project, label, attempt)): PathParams<(Label, Label, u64)>,
+) -> JsonResult {
+    content(service::stop_attempt(&core, &caller, ServiceName::new(project, label), attempt).await)
+}

@@ -1,0 +1,242 @@
+//! The routes of backups and volumes. A long operation responds with one line for each step, and its response is complete
+//! only if it succeeded.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use orca_cluster::deletion::DeletionScope;
+use orca_model::backup::VolumeName;
+use orca_model::id::Label;
+use orca_wire::message::backup::BackupStep;
+use orca_wire::message::client::Refused;
+use orca_wire::message::volume::RestoreTarget;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use super::{JsonResult, Name, content, lines, name, optional_json};
+use crate::api::{Core, Items, backup, failed, invalid, volume};
+use crate::auth::Caller;
+use crate::http::body::BufferedBody;
+use crate::http::problem::{Authenticated, PathParams, Problem, QueryParams};
+
+type StepsResult = Result<Response, Problem>;
+
+#[derive(Deserialize, Default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewBackup {
+    /// Volumes to skip, as `VOLUME` or `PROJECT/VOLUME`.
+    #[serde(default)]
+    exclude: Vec<String>,
+}
+
+#[derive(Deserialize, Default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewRestore {
+    /// The ID of the backup, or a prefix of it. The default is the newest backup.
+    snapshot: Option<String>,
+    /// The node to restore on. The default is the node that has the volumes.
+    node: Option<String>,
+    /// Restore on `node` even if the volumes are on another node that is still a member.
+    #[serde(default)]
+    force: bool,
+}
+
+#[derive(Deserialize, Default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewMove {
+    /// The name or ID of the target node. Without it, the server chooses one.
+    to: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeRemoval {
+    #[serde(default)]
+    retained: bool,
+    node: Option<String>,
+    generation: Option<u32>,
+}
+
+/// The query of a route that has no parameters. A misplaced `?snapshot=ID` must not restore the newest backup.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NoQuery {}
+
+pub async fn backups(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
+    content(backup::list(&core, &caller).await)
+}
+
+pub async fn back_up_all(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    _: QueryParams<NoQuery>,
+    BufferedBody(body): BufferedBody,
+) -> StepsResult {
+    let NewBackup { exclude } = optional_json(&body)?;
+    let started = backup::create(&core, &caller, None, exclude)?;
+    steps(core, caller, started, backup_failure).await
+}
+
+pub async fn back_up(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    at: Name,
+    _: QueryParams<NoQuery>,
+    BufferedBody(body): BufferedBody,
+) -> StepsResult {
+    let NewBackup { exclude } = optional_json(&body)?;
+    let started = backup::create(&core, &caller, Some(name(at)), exclude)?;
+    steps(core, caller, started, backup_failure).await
+}
+
+pub async fn drill_all(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> StepsResult {
+    let started = backup::drill(&core, &caller, None)?;
+    steps(core, caller, started, backup_failure).await
+}
+
+pub async fn drill(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> StepsResult {
+    let started = backup::drill(&core, &caller, Some(name(at)))?;
+    steps(core, caller, started, backup_failure).await
+}
+
+pub async fn restore(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    at: Name,
+    _: QueryParams<NoQuery>,
+    BufferedBody(body): BufferedBody,
+) -> StepsResult {
+    let NewRestore { snapshot, node, force } = optional_json(&body)?;
+    if force && node.is_none() {
+        return Err(invalid("`force` requires `node`".to_owned(), None).into());
+    }
+    let target = node.map(|node| RestoreTarget { node, force });
+    let started = backup::restore(&core, &caller, name(at), snapshot, target)?;
+    steps(core, caller, started, backup_failure).await
+}
+
+pub async fn volumes(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
+    content(volume::list(&core, &caller).await)
+}
+
+pub async fn remove_volume(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    PathParams((project, label)): PathParams<(Label, Label)>,
+    QueryParams(VolumeRemoval { retained, node, generation }): QueryParams<VolumeRemoval>,
+) -> JsonResult {
+    if !retained && (node.is_some() || generation.is_some()) {
+        let message = "`node` and `generation` select retained copies".to_owned();
+        return Err(invalid(message, Some("add `retained=true`")).into());
+    }
+    let scope = match retained {
+        true => DeletionScope::Retained { node: node.as_deref(), generation },
+        false => DeletionScope::Volume,
+    };
+    content(volume::remove_scope(&core, &caller, &VolumeName { project, volume: label }, scope).await)
+}
+
+pub async fn move_volume(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    PathParams((project, label)): PathParams<(Label, Label)>,
+    _: QueryParams<NoQuery>,
+    BufferedBody(body): BufferedBody,
+) -> StepsResult {
+    let NewMove { to } = optional_json(&body)?;
+    let moved = VolumeName { project, volume: label };
+    let to = match to {
+        Some(to) => to,
+        None => volume::move_target(&core, &caller, &moved).await?,
+    };
+    let started = volume::start_move(&core, &caller, moved, to)?;
+    // A move reports a failure only as its final error.
+    steps(core, caller, started, |_| None).await
+}
+
+/// Responds with the steps of an operation. An error before the first step becomes the status of the response.
+async fn steps<T: Serialize + Send + 'static>(
+    core: Arc<Core>,
+    caller: Caller,
+    mut started: Items<T>,
+    failure: fn(&T) -> Option<String>,
+) -> StepsResult {
+    let first = started.recv().await.transpose()?;
+    let (sender, items) = mpsc::channel(1);
+    tokio::spawn(relay(first, started, sender, failure));
+    lines(core, caller.token, Ok(items))
+}
+
+/// Forwards the steps until the client disconnects. A backup continues after a volume has failed, so the first failure is
+/// repeated as the final error. Otherwise a script would take the response for a success.
+async fn relay<T>(
+    first: Option<T>,
+    mut rest: Items<T>,
+    sender: mpsc::Sender<Result<T, Refused>>,
+    failure: fn(&T) -> Option<String>,
+) {
+    let (mut next, mut first_failure) = (first.map(Ok), None);
+    while let Some(item) = next {
+        let is_last = item.is_err();
+        first_failure = first_failure.or_else(|| item.as_ref().ok().and_then(failure));
+        if sender.send(item).await.is_err() || is_last {
+            return;
+        }
+        next = tokio::select! {
+            next = rest.recv() => next,
+            () = sender.closed() => return,
+        };
+    }
+    if let Some(message) = first_failure {
+        // The client may have disconnected.
+        let _ = sender.send(Err(failed(message))).await;
+    }
+}
+
+fn backup_failure(step: &BackupStep) -> Option<String> {
+    match step {
+        BackupStep::Failed { volume: Some(volume), why } => Some(format!("{volume}: {why}")),
+        BackupStep::Failed { volume: None, why } => Some(why.clone()),
+        BackupStep::StateFailed { why } => Some(format!("the cluster state: {why}")),
+        BackupStep::Drilled { volume, drill } => drill.why.as_ref().map(|why| format!("{volume}: {why}")),
+        BackupStep::StateDrilled(drill) => drill.why.as_ref().map(|why| format!("the cluster state: {why}")),
+        BackupStep::Note(_)
+        | BackupStep::Working
+        | BackupStep::Progress { .. }
+        | BackupStep::Made(_)
+        | BackupStep::Listed(_)
+        | BackupStep::Staged(_)
+        | BackupStep::Spare { .. }
+        | BackupStep::Restored(_)
+        | BackupStep::StateMade(_)
+        | BackupStep::StatesListed(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The message of the error with which the response ends.
+    async fn final_error(first: BackupStep) -> Option<String> {
+        let ((operation, rest), (sender, mut items)) = (mpsc::channel(1), mpsc::channel(3));
+        operation.send(Ok(BackupStep::Note("next".to_owned()))).await.unwrap();
+        drop(operation);
+        relay(Some(first), rest, sender, backup_failure).await;
+        for _ in 0..2 {
+            items.recv().await.unwrap().unwrap();
+        }
+        items.recv().await.map(|last| last.unwrap_err().message)
+    }
+
+    #[tokio::test]
+    async fn a_backup_with_a_failed_volume_ends_with_an_error() {
+        let failure = BackupStep::Failed { volume: "shop/data".parse().ok(), why: "the disk is full".to_owned() };
+        assert_eq!(final_error(failure).await.as_deref(), Some("shop/data: the disk is full"));
+        assert_eq!(final_error(BackupStep::Note("first".to_owned())).await, None);
+    }
+}

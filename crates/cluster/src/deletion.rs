@@ -1,0 +1,90 @@
+//! Selects the copies of a volume that `orca volume rm` and the HTTP API delete.
+
+use orca_model::command::volume::Deletion;
+use orca_model::status::volume::{ListedCopy, ListedVolume};
+use orca_model::volume::VolumeStatus;
+
+/// The part of a volume that a user asks to delete.
+#[derive(Debug, Clone, Copy)]
+pub enum DeletionScope<'a> {
+    Volume,
+    /// The retained copies, optionally only those on one node or of one generation.
+    Retained { node: Option<&'a str>, generation: Option<u32> },
+}
+
+/// The copies that a [`DeletionScope`] covers.
+#[derive(Debug)]
+pub struct SelectedCopies<'a> {
+    volume: &'a ListedVolume,
+    /// The status of the current copy, if that is selected.
+    pub current: Option<VolumeStatus>,
+    pub retained: Vec<&'a ListedCopy>,
+}
+
+impl<'a> SelectedCopies<'a> {
+    /// Returns `None` if the scope covers no copy.
+    pub fn new(volume: &'a ListedVolume, scope: DeletionScope<'_>) -> Option<SelectedCopies<'a>> {
+        let all = volume.retained.iter();
+        let (current, retained): (Option<VolumeStatus>, Vec<&ListedCopy>) = match (scope, volume.status) {
+            (DeletionScope::Retained { node, generation }, _) => {
+                let is_selected = |copy: &&ListedCopy| {
+                    node.is_none_or(|node| node == copy.stored.node)
+                        && generation.is_none_or(|generation| generation == copy.generation)
+                };
+                (None, all.filter(is_selected).collect())
+            }
+            (DeletionScope::Volume, VolumeStatus::New | VolumeStatus::Ready) => (Some(volume.status), all.collect()),
+            // The retained copies of a missing volume may be all that is left of its data.
+            (DeletionScope::Volume, VolumeStatus::Missing | VolumeStatus::Lost) => (Some(volume.status), Vec::new()),
+            (DeletionScope::Volume, VolumeStatus::Deleting | VolumeStatus::Absent) => (None, all.collect()),
+        };
+        (current.is_some() || !retained.is_empty()).then_some(SelectedCopies { volume, current, retained })
+    }
+
+    /// The command, which is refused if the volume has changed since it was listed.
+    pub fn deletion(&self) -> Deletion {
+        Deletion {
+            volume: self.volume.name.clone(),
+            id: self.volume.id,
+            generation: self.volume.generation,
+            current: self.current,
+            copies: self.retained.iter().map(|copy| (copy.stored.node_id, copy.stored.location.clone())).collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Whether the current copy is selected, and the generations of the selected retained ones.
+    fn select(status: &str, scope: DeletionScope<'_>) -> Option<(bool, Vec<u32>)> {
+        let copy = |node: &str, generation: u32| {
+            json!({
+                "node": node, "node_id": 1, "node_removed": false, "location": { "docker": "old" },
+                "status": "superseded", "generation": generation, "deleting": false
+            })
+        };
+        let volume = json!({
+            "name": "shop/data", "id": 1, "kind": "named", "node": "a", "node_id": 1, "node_removed": false,
+            "location": { "docker": "new" }, "status": status, "generation": 3, "services": [], "created": 1,
+            "retained": [copy("a", 1), copy("b", 2)]
+        });
+        let volume: ListedVolume = serde_json::from_value(volume).unwrap();
+        let selected = SelectedCopies::new(&volume, scope)?;
+        Some((selected.current.is_some(), selected.retained.iter().map(|copy| copy.generation).collect()))
+    }
+
+    #[test]
+    fn the_retained_copies_of_a_lost_volume_are_deleted_only_on_request() {
+        assert_eq!(select("ready", DeletionScope::Volume), Some((true, vec![1, 2])));
+        assert_eq!(select("absent", DeletionScope::Volume), Some((false, vec![1, 2])));
+        assert_eq!(select("lost", DeletionScope::Volume), Some((true, vec![])));
+        let retained = |node, generation| select("lost", DeletionScope::Retained { node, generation });
+        assert_eq!(retained(None, None), Some((false, vec![1, 2])));
+        assert_eq!(retained(Some("b"), None), Some((false, vec![2])));
+        assert_eq!(retained(Some("b"), Some(1)), None);
+    }
+}
