@@ -1,9 +1,10 @@
-//! The output of `orca run` and `orca job run` arrives unchanged, or the command reports the loss.
+//! The output of `orca run` and `orca job run` arrives unchanged, or the command reports the loss. So does the input of
+//! `orca run`.
 
-use std::io::Read as _;
-use std::process::{Child, Stdio};
+use std::io::{Read as _, Write as _};
+use std::process::{Child, Command, Stdio};
 
-use crate::support::{Node, Running, WAIT_TIMEOUT, container, requires_docker, signal, wait_until};
+use crate::support::{Node, Running, WAIT_TIMEOUT, container, orca_binary, requires_docker, signal, wait_until};
 
 /// Overrides the length of the stream, for `cargo xtask long stream`.
 const LENGTH: &str = "ORCA_TEST_STREAM_BYTES";
@@ -130,4 +131,59 @@ fn output_that_a_restart_of_its_node_interrupts_is_reported_as_incomplete() {
     node.boot();
     wait_until("the warning", WAIT_TIMEOUT, || command.stderr().contains("output may be missing from here on"));
     assert!(command.is_running(), "it still waits for the result: {}", command.stderr());
+}
+
+#[test]
+fn a_command_receives_all_of_its_input_and_may_exit_without_reading_it() {
+    requires_docker!();
+    let node = deployed();
+    let run = |words: &[&str], input: Vec<u8>| {
+        let mut command = node.command();
+        command.args(["run", &node.name("web"), "--"]).args(words);
+        let mut client = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut stdin = client.stdin.take().unwrap();
+        // A command may exit before it has read everything.
+        std::thread::spawn(move || drop(stdin.write_all(&input)));
+        client.wait_with_output().unwrap()
+    };
+    // More than the client sends without a confirmation.
+    let input: Vec<u8> = (0..251).cycle().take(3 << 20).collect();
+    let echoed = run(&["cat"], input.clone());
+    assert!(echoed.status.success() && echoed.stdout == input, "{}", String::from_utf8_lossy(&echoed.stderr));
+    let unread = run(&["echo", "done"], input);
+    assert!(unread.status.success() && unread.stdout == b"done\n", "{}", String::from_utf8_lossy(&unread.stderr));
+}
+
+#[test]
+fn a_command_is_stopped_if_its_client_leaves_before_the_end_of_the_input() {
+    requires_docker!();
+    let node = deployed();
+    let mut command = node.command();
+    command.args(["run", "--timeout", "1s", &node.name("web"), "--", "cat"]);
+    let mut client = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let _open = client.stdin.take();
+    let ended = client.wait_with_output().unwrap();
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    assert!(ended.status.code() == Some(9) && stderr.contains("the command is being stopped"), "{stderr}");
+    wait_until("the command to stop", WAIT_TIMEOUT, || has_finished(&node, "web", 1));
+}
+
+#[test]
+fn a_command_gets_a_terminal_and_its_keys() {
+    requires_docker!();
+    let node = deployed();
+    let command = node.command();
+    let mut script = Command::new("script");
+    script.env_clear().envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let line = format!("stty cols 91 rows 33; {} run {} -- size", orca_binary().display(), node.name("web"));
+    script.current_dir(node.directory()).args(["--quiet", "--return", "--command", &line, "/dev/null"]);
+    let shown = node.directory().join("terminal");
+    let mut script = script.stdin(Stdio::piped()).stdout(std::fs::File::create(&shown).unwrap()).spawn().unwrap();
+    let mut keyboard = script.stdin.take().unwrap();
+    wait_until("the size", WAIT_TIMEOUT, || std::fs::read_to_string(&shown).is_ok_and(|text| text.contains("91x33")));
+    // Ctrl-C reaches the container's terminal, so the command fails and the client is not interrupted.
+    keyboard.write_all(b"\x03").unwrap();
+    let status = script.wait().unwrap();
+    let text = std::fs::read_to_string(&shown).unwrap();
+    assert!(status.code() == Some(130) && text.contains("failed with exit code 130"), "{status}: {text}");
 }

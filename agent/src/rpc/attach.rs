@@ -3,8 +3,12 @@
 //! The connection to the container outlives the client's stream, which a leader change cuts. The client then resumes at its
 //! offset. Without a client the container is not blocked, because the client may have detached on purpose. Resuming therefore
 //! fails, and the client reports the loss, if the container has meanwhile written more than the history holds.
+//!
+//! A command whose client is gone before the end of its input is killed. Closing its input instead would let it take a part
+//! for the whole, and a shell on a terminal would never exit.
 
 mod history;
+mod input;
 mod source;
 
 use std::collections::BTreeMap;
@@ -18,12 +22,13 @@ use orca_model::secret::Opaque;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::agent::AttachOutput;
-use orca_wire::stream::StreamError;
+use orca_wire::stream::{Sender, StreamError};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::sleep;
-use tracing::debug;
+use tracing::{debug, warn};
 
 use self::history::History;
+use self::input::InputQueue;
 use self::source::{Event, READ_AHEAD, Reader, permits};
 use crate::docker::{Docker, Output, Source};
 
@@ -47,6 +52,7 @@ struct Relay<'a> {
     replica: ReplicaId,
     node: NodeId,
     room: &'a Semaphore,
+    input: &'a InputQueue,
     events: mpsc::UnboundedReceiver<Event>,
     is_attached: bool,
     history: History,
@@ -90,11 +96,12 @@ impl Attachments {
     async fn relay(self, docker: Docker, replica: ReplicaId, node: NodeId, clients: mpsc::Receiver<Client>) {
         let room = Semaphore::new(READ_AHEAD);
         let (sender, events) = mpsc::unbounded_channel();
-        let reader = Reader { docker: &docker, replica, room: &room, events: sender };
+        let (input, history) = (InputQueue::default(), History::default());
+        let reader = Reader { docker: &docker, replica, room: &room, events: sender, input: &input };
         let relay =
-            Relay { replica, node, room: &room, events, is_attached: false, history: History::default(), last: None };
+            Relay { replica, node, room: &room, input: &input, events, is_attached: false, history, last: None };
         tokio::select! {
-            () = relay.run(clients) => {}
+            () = Box::pin(relay.run(&docker, clients)) => {}
             never = Box::pin(reader.run()) => match never {},
         }
         self.relays().remove(&replica);
@@ -108,7 +115,7 @@ impl Attachments {
 impl Relay<'_> {
     /// Serves each client until the next one replaces it. It also waits for one after the last message, which may be lost
     /// on a server.
-    async fn run(mut self, mut clients: mpsc::Receiver<Client>) {
+    async fn run(mut self, docker: &Docker, mut clients: mpsc::Receiver<Client>) {
         let mut next = clients.recv().await;
         while let Some(client) = next {
             let serving = async {
@@ -125,34 +132,64 @@ impl Relay<'_> {
                 () = serving => None,
             };
         }
+        drop(clients);
+        if self.last.is_some() || !self.input.is_in_use() {
+            return;
+        }
+        if !self.input.is_complete()
+            && let Err(error) = docker.kill_attached(self.replica).await
+        {
+            warn!(replica = %self.replica, error = chain(&error), "cannot kill a command whose input is incomplete");
+        }
+        // Closing the connection to Docker would cut off input that the command has not read yet.
+        while self.last.is_none() {
+            self.record().await;
+        }
+    }
+
+    /// Serves one stream in both directions.
+    async fn deliver(&mut self, client: Client) -> Result<(), StreamError> {
+        let Client { stream: Stream { mut sender, mut receiver }, offset } = client;
+        let input = self.input;
+        tokio::select! {
+            sent = self.send_output(&mut sender, offset) => sent,
+            error = input.receive(&mut receiver) => Err(error),
+        }
     }
 
     /// May be cancelled at any point: each piece is in the history before it is sent.
-    async fn deliver(&mut self, client: Client) -> Result<(), StreamError> {
-        let Client { mut stream, offset } = client;
+    async fn send_output(&mut self, stream: &mut Sender, offset: u64) -> Result<(), StreamError> {
         let Some(missed) = self.history.after(offset) else {
             let reason = "the container wrote too much output while the connection was lost".to_owned();
-            return stream.answer(&AttachOutput::Failed { reason }).await;
+            stream.send(&AttachOutput::Failed { reason }).await?;
+            return stream.finish().await;
         };
         let attached = AttachOutput::Attached { replica: self.replica, node: self.node };
         if self.is_attached {
             stream.send(&attached).await?;
         }
         for piece in missed {
-            send(&mut stream, piece).await?;
+            send(stream, piece).await?;
         }
+        let mut input = self.input.subscribe();
         let mut gone = pin!(stream.closed());
         loop {
             if let Some(last) = &self.last {
-                return stream.answer(last).await;
+                stream.send(last).await?;
+                return stream.finish().await;
             }
             let event = tokio::select! {
                 event = self.record() => event,
+                Ok(()) = input.changed() => {
+                    let progress = *input.borrow_and_update();
+                    stream.send(&AttachOutput::Input(progress)).await?;
+                    continue;
+                }
                 () = &mut gone => return Err(StreamError::Cancelled),
             };
             match event {
                 Event::Attached => stream.send(&attached).await?,
-                Event::Output(piece) => send(&mut stream, piece).await?,
+                Event::Output(piece) => send(stream, piece).await?,
                 Event::Finished(_) => {}
             }
         }
@@ -180,7 +217,7 @@ impl Relay<'_> {
     }
 }
 
-async fn send(stream: &mut Stream, piece: Output) -> Result<(), StreamError> {
+async fn send(stream: &mut Sender, piece: Output) -> Result<(), StreamError> {
     match piece.source {
         Source::Stdout => stream.send_bytes(&piece.bytes).await,
         Source::Stderr => stream.send(&AttachOutput::Stderr(Opaque(piece.bytes.to_vec()))).await,

@@ -9,6 +9,7 @@ use orca_cluster::apply::{host, warning};
 use orca_model::command::put::PutOutcome;
 use orca_model::command::{Command, requirement};
 use orca_model::id::{Revision, ServiceName};
+use orca_model::input::InputMode;
 use orca_model::spec::{Settings, change, check};
 use orca_wire::message::client::{Reason, Response};
 use tokio::time::timeout;
@@ -120,6 +121,7 @@ pub async fn run_once(
     service: ServiceName,
     command: Vec<String>,
     attach: bool,
+    input: Option<InputMode>,
 ) -> ApiResult {
     let verb = if command.is_empty() { Verb::Operate } else { Verb::Exec };
     core.authorise(caller, verb, Object::Project(&service.project))?;
@@ -127,8 +129,10 @@ pub async fn run_once(
     if let Some(deployed) = state.services.get(&service).filter(|_| !command.is_empty()) {
         deploy::reaches_host(core, caller, deployed)?;
     }
+    // A job is retried, and its input could not be repeated.
+    let input = input.filter(|_| !command.is_empty());
     let command = match attach && requirement::ATTACH.check(state.version).is_ok() {
-        true => Command::RunAttached { service, command },
+        true => Command::RunAttached { service, command, input },
         false => Command::RunOnce { service, command },
     };
     Ok(core.propose(caller, command).await?.response())

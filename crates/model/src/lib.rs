@@ -12,6 +12,7 @@ pub mod diagnosis;
 pub mod event;
 pub mod human;
 pub mod id;
+pub mod input;
 pub mod limit;
 pub mod network;
 pub mod release;

@@ -1,4 +1,4 @@
-//! Terminal modes: hidden prompts, and raw mode for `exec`. The previous mode is restored on every exit path.
+//! Terminal modes: hidden prompts, and raw mode for `exec` and `run`. The previous mode is restored on every exit path.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
@@ -57,6 +57,11 @@ pub fn size() -> Size {
 
 pub fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
+}
+
+/// Whether a shell runs this process in the background, where reading the terminal would suspend it.
+pub fn is_in_background() -> bool {
+    rustix::termios::tcgetpgrp(io::stdin()).is_ok_and(|group| group != rustix::process::getpgrp())
 }
 
 /// Discards input that follows a prompt's line, and returns whether there was any. The shell would otherwise run the rest

@@ -17,6 +17,7 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 
 use super::history::size;
+use super::input::InputQueue;
 use crate::docker::{Attachment, Docker, Error, Output, RunState};
 
 /// Bytes that are read ahead of the client while the process runs.
@@ -46,6 +47,7 @@ pub struct Reader<'a> {
     /// Bounds `events`. It starts with [`READ_AHEAD`] permits.
     pub room: &'a Semaphore,
     pub events: mpsc::UnboundedSender<Event>,
+    pub input: &'a InputQueue,
 }
 
 impl Reader<'_> {
@@ -82,9 +84,15 @@ impl Reader<'_> {
     /// Until Docker closes the output.
     async fn copy(&self, mut attachment: Attachment) -> io::Result<()> {
         let has_started = Notify::new();
+        let has_input = attachment.input.is_some();
+        let writing = Box::pin(self.input.write(self.docker, self.replica, attachment.input.take()));
         let reading = async {
             while let Some(piece) = attachment.output.next().await {
-                let piece = piece?;
+                let piece = match piece {
+                    // Docker has closed the connection with unread input. All output precedes this error.
+                    Err(error) if has_input && error.kind() == io::ErrorKind::ConnectionReset => break,
+                    piece => piece?,
+                };
                 has_started.notify_one();
                 let count = u32::try_from(permits(&piece)).expect("at most READ_AHEAD");
                 self.room.acquire_many(count).await.expect("the semaphore is never closed").forget();
@@ -100,6 +108,7 @@ impl Reader<'_> {
         tokio::select! {
             read = reading => read,
             never = watching => match never {},
+            never = writing => match never {},
         }
     }
 

@@ -1,5 +1,5 @@
-//! Relays the output of a job or a one-off command from its node to the client that started it. Nothing is buffered beyond
-//! the streams' windows, so a slow client slows the container down.
+//! Relays the output of a job or a one-off command from its node to the client that started it, and a command's input
+//! the other way. Nothing is buffered beyond the streams' windows, so a slow client slows the container down.
 
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_wire::Stream;
@@ -8,7 +8,7 @@ use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::{Refused, Response, Resume};
 use orca_wire::stream::{RelayError, StreamError};
 
-use crate::api::{Core, failed, no_service, not_found};
+use crate::api::{Core, deploy, failed, no_service, not_found};
 use crate::auth::{Caller, Object, Verb};
 
 pub async fn attach(
@@ -31,7 +31,15 @@ pub async fn attach(
     client.may_rest();
     let gone = client.closed();
     let mut has_sent = false;
+    let input = async {
+        match Stream::pass_on(&mut client.receiver, &mut agent.sender, &mut false).await {
+            // The node stops reading when the command has exited, and the rest of the output is still on its way.
+            Ok(()) | Err(RelayError::To(_)) => std::future::pending().await,
+            Err(RelayError::From(error)) => error,
+        }
+    };
     tokio::select! {
+        error = input => Err(error),
         passed = Stream::pass_on(&mut agent.receiver, &mut client.sender, &mut has_sent) => {
             passed.map_err(|(RelayError::From(error) | RelayError::To(error))| error)
         }
@@ -54,6 +62,10 @@ async fn container(
     let attempt = deployed.attempts.get(number).filter(|attempt| attempt.attached).ok_or_else(missing)?;
     if !attempt.is_run() {
         core.authorise(caller, Verb::Exec, Object::Project(&service.project))?;
+    }
+    // Input can run further commands in the container.
+    if attempt.input.is_some() {
+        deploy::reaches_host(core, caller, deployed)?;
     }
     let replica = attempt.replica.ok_or_else(missing)?;
     let placed = state.placements.get(&replica).map(|placement| placement.node);

@@ -4,6 +4,7 @@
 use orca_model::command::{Detail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{NodeId, ServiceName};
+use orca_model::input::InputMode;
 use orca_model::state::PlacementState;
 use orca_model::state::attempt::{Attempt, AttemptEnd, AttemptPurpose, AttemptResult, Cancelled};
 use orca_model::time::Timestamp;
@@ -21,6 +22,7 @@ impl Change<'_> {
         name: &ServiceName,
         command: Vec<String>,
         attached: bool,
+        input: Option<InputMode>,
     ) -> Result<Option<Detail>, Refusal> {
         let at = self.at;
         let deployed = self.present(name)?;
@@ -66,6 +68,7 @@ impl Change<'_> {
         let omitted_volumes = spec.written_volumes().filter(|_| is_contended && attached).cloned().collect();
         let attempt = deployed.attempts.add(purpose, template, 1, at);
         attempt.attached = attached;
+        attempt.input = input;
         attempt.omitted_volumes = omitted_volumes;
         let number = attempt.number;
         self.say(EventKind::RunAsked, Some(name), format!("{what} as attempt {number}"));

@@ -1,6 +1,7 @@
 //! `job` and `run`: start a job or a one-off command, show its output, and exit with its exit code.
 
 mod attached;
+mod input;
 mod logged;
 pub mod output;
 mod run;
@@ -10,11 +11,13 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use orca_model::id::ServiceName;
+use orca_model::input::InputMode;
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
+use self::input::Input;
 use self::output as screen;
 use self::run::{Run, RunKind};
 use super::logs::{self, LogsArgs};
@@ -31,6 +34,9 @@ use crate::session::{Session, unexpected};
 pub struct RunArgs {
     /// Service, as `service` or `project/service`
     pub service: ServiceArg,
+    /// Do not allocate a terminal
+    #[arg(short = 'T', long)]
+    pub no_tty: bool,
     /// Command to run, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<String>,
@@ -92,12 +98,14 @@ pub async fn run(command: Jobs, global: &GlobalOptions, output: &Output) -> Resu
 
 /// A single command in a container of its own.
 pub async fn run_command(args: RunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let RunArgs { service, command } = args;
+    let RunArgs { service, no_tty, command } = args;
     let session = patient_session(global).await?;
     let (service, _) = session.resolve(&service).await?;
+    let input = Input::open(!no_tty && !output.json).await;
+    let input = input.map_err(|error| Failure::general("the input cannot be read").why(error.to_string()))?;
     let limit = WaitLimit::start(global.timeout);
-    let number = ask(&session, &service, command, true).await?;
-    let run = Run { session: &session, output, service, kind: RunKind::Command, timeout: global.timeout };
+    let number = ask(&session, &service, command, true, input.as_ref().map(|input| input.mode)).await?;
+    let run = Run { session: &session, output, service, kind: RunKind::Command, timeout: global.timeout, input };
     run.wait(number, limit).await
 }
 
@@ -106,7 +114,7 @@ async fn run_job(args: JobRunArgs, global: &GlobalOptions, output: &Output) -> R
     let session = patient_session(global).await?;
     let (service, _) = session.resolve(&service).await?;
     if detach {
-        let number = ask(&session, &service, Vec::new(), false).await?;
+        let number = ask(&session, &service, Vec::new(), false, None).await?;
         match output.json {
             true => output.object("run", &RunOutput { service: &service, attempt: number }),
             false => output.notice(
@@ -117,8 +125,8 @@ async fn run_job(args: JobRunArgs, global: &GlobalOptions, output: &Output) -> R
         return done();
     }
     let limit = WaitLimit::start(global.timeout);
-    let number = ask(&session, &service, Vec::new(), true).await?;
-    let run = Run { session: &session, output, service, kind: RunKind::Job, timeout: global.timeout };
+    let number = ask(&session, &service, Vec::new(), true, None).await?;
+    let run = Run { session: &session, output, service, kind: RunKind::Job, timeout: global.timeout, input: None };
     run.wait(number, limit).await
 }
 
@@ -128,8 +136,14 @@ struct RunOutput<'a> {
     attempt: u64,
 }
 
-async fn ask(session: &Session, service: &ServiceName, command: Vec<String>, attach: bool) -> Result<u64, Failure> {
-    match session.ask(&Request::RunOnce { service: service.clone(), command, attach }).await? {
+async fn ask(
+    session: &Session,
+    service: &ServiceName,
+    command: Vec<String>,
+    attach: bool,
+    input: Option<InputMode>,
+) -> Result<u64, Failure> {
+    match session.ask(&Request::RunOnce { service: service.clone(), command, attach, input }).await? {
         Response::Asked { attempt, .. } => Ok(attempt),
         other => Err(unexpected(&other)),
     }

@@ -1,4 +1,4 @@
-//! Receives the output of an attempt directly from its node, and resumes after a lost connection.
+//! Receives the output of an attempt directly from its node, sends its input, and resumes after a lost connection.
 
 use std::cell::Cell;
 use std::io;
@@ -7,14 +7,18 @@ use std::time::Duration;
 
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::state::attempt::AttemptResult;
+use orca_wire::Stream;
 use orca_wire::message::agent::{AttachOutput, LogLine, LogStream};
 use orca_wire::message::client::{Request, Resume};
 use orca_wire::stream::Item;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::run::{AbandonReason, AttemptOutcome, POLL_INTERVAL, Run};
+use crate::commands::terminal::TerminalMode;
 use crate::moment;
+use crate::session::ResponseStream;
 
 /// How long the node keeps the output for a client that resumes.
 const RESUME_TIME_MAX: Duration = Duration::from_secs(60);
@@ -57,6 +61,11 @@ pub async fn follow(run: &Run<'_>, number: u64) -> Result<AttemptOutcome, Abando
     let result = tokio::select! {
         loss = &mut receiving => {
             let loss = loss?;
+            // The rest of the input cannot be sent either. If the request fails, the result shows whether the node has
+            // killed the command.
+            if loss.is_some() && run.has_pending_input() {
+                run.stop(number).await;
+            }
             return Ok(AttemptOutcome { result: finishing.await?, loss });
         }
         result = &mut finishing => result?,
@@ -106,7 +115,7 @@ impl Receiver<'_> {
                     continue;
                 }
             }
-            match self.receive().await.map_err(AbandonReason::Unwritable)? {
+            match Box::pin(self.receive()).await? {
                 StreamEnd::Complete => break None,
                 StreamEnd::Incomplete(reason) => break Some(reason),
                 StreamEnd::Disconnected(reason) => {
@@ -123,14 +132,40 @@ impl Receiver<'_> {
         Ok(loss.inspect(|loss| warn(self.run, loss)))
     }
 
-    /// One stream. The error is that of this process's own output.
-    async fn receive(&mut self) -> io::Result<StreamEnd> {
-        let (session, service) = (self.run.session, self.run.service.clone());
-        let request = Request::Attach { service, attempt: self.number, resume: self.position.get() };
-        let mut following = match session.follow(&request).await {
-            Ok(following) => following,
+    /// One stream. The error is that of this process's own input or output.
+    async fn receive(&mut self) -> Result<StreamEnd, AbandonReason> {
+        let run = self.run;
+        let (service, resume) = (run.service.clone(), self.position.get());
+        let mut stream = match run.session.stream(&Request::Attach { service, attempt: self.number, resume }).await {
+            Ok(stream) => stream,
             Err(failure) => return Ok(StreamEnd::Disconnected(failure.to_string())),
         };
+        // The command may not read its input for a long time.
+        stream.may_rest();
+        let Stream { mut sender, receiver } = stream;
+        let attached = Notify::new();
+        let sending = async {
+            let Some(input) = &run.input else {
+                // The output shows whether the connection was lost.
+                let _ = sender.finish().await;
+                return std::future::pending().await;
+            };
+            attached.notified().await;
+            // Only while connected, so that Ctrl-C interrupts the wait for an image or for the cluster.
+            let _raw = match input.mode.is_terminal().then(TerminalMode::raw).transpose() {
+                Ok(raw) => raw,
+                Err(error) => return error,
+            };
+            input.send(&mut sender).await
+        };
+        tokio::select! {
+            end = self.read(ResponseStream::new(receiver), &attached) => end.map_err(AbandonReason::Unwritable),
+            error = sending => Err(AbandonReason::Unreadable(error)),
+        }
+    }
+
+    async fn read(&mut self, mut following: ResponseStream, attached: &Notify) -> io::Result<StreamEnd> {
+        let session = self.run.session;
         loop {
             let item = match following.next_item::<AttachOutput>().await {
                 Ok(Some(item)) => item,
@@ -143,6 +178,12 @@ impl Receiver<'_> {
                 Item::Message(AttachOutput::Attached { replica, node }) => {
                     (self.container, self.disconnected) = (Some((replica, node)), None);
                     self.position.set(self.position.get().or(Some(Resume { node, offset: 0 })));
+                    attached.notify_one();
+                }
+                Item::Message(AttachOutput::Input(progress)) => {
+                    if let Some(input) = &self.run.input {
+                        input.confirm(progress);
+                    }
                 }
                 Item::Message(AttachOutput::End) => return Ok(StreamEnd::Complete),
                 Item::Message(AttachOutput::Failed { reason }) => return Ok(StreamEnd::Incomplete(reason)),

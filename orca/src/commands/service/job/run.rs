@@ -7,8 +7,9 @@ use orca_model::id::ServiceName;
 use orca_model::state::attempt::AttemptResult;
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
 use orca_wire::message::client::{Request, Response};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::input::Input;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
 use crate::session::{Session, unexpected};
@@ -17,6 +18,8 @@ use crate::session::{Session, unexpected};
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the cluster may be unavailable, unless `--timeout` is given.
 const RECONNECT_TIME_MAX: Duration = Duration::from_secs(60);
+/// For the request that stops an interrupted command; enough for a leader change.
+const STOP_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct Run<'a> {
@@ -25,6 +28,7 @@ pub struct Run<'a> {
     pub service: ServiceName,
     pub kind: RunKind,
     pub timeout: Option<Duration>,
+    pub input: Option<Input>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +51,7 @@ pub enum AbandonReason {
     Signal,
     Timeout,
     Unwritable(io::Error),
+    Unreadable(io::Error),
     Cluster(Failure),
 }
 
@@ -69,6 +74,17 @@ impl Run<'_> {
             Response::Attempts { mut services } if services.len() == 1 => Ok(services.remove(0)),
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// Whether the command may still wait for input from this process.
+    pub fn has_pending_input(&self) -> bool {
+        self.input.as_ref().is_some_and(|input| !input.is_complete())
+    }
+
+    /// Stops the attempt, and returns whether the cluster has accepted the request.
+    pub async fn stop(&self, attempt: u64) -> bool {
+        let request = Request::StopAttempt { service: self.service.clone(), attempt };
+        matches!(timeout(STOP_TIME_MAX, Box::pin(self.request(&request))).await, Ok(Ok(_)))
     }
 
     /// Sends an idempotent request, and repeats it while the cluster is unavailable.

@@ -1,23 +1,18 @@
 //! Waits for a job or a one-off command. The exit code is 0 only if it succeeded and all of its output was shown.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use orca_model::human::age;
 use orca_model::id::ServiceName;
 use orca_model::state::attempt::AttemptResult;
-use orca_wire::message::client::Request;
 use serde::Serialize;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::run::{AbandonReason, AttemptOutcome, POLL_INTERVAL, Run, RunKind};
 use super::{attached, logged};
 use crate::commands::wait::{StopReason, WaitLimit};
 use crate::exit::{Exit, Failure};
 use crate::output::text::{Text, TextStyle};
-
-/// For the request that stops an interrupted command; enough for a leader change.
-const STOP_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The result for `--json`.
 #[derive(Debug, Serialize)]
@@ -59,7 +54,12 @@ impl Run<'_> {
             }
             let AttemptOutcome { result, loss } = match status.attached {
                 true => Box::pin(attached::follow(self, number)).await?,
-                false => Box::pin(logged::follow(self, number)).await?,
+                false => {
+                    if self.input.is_some() {
+                        self.output.warn("the command gets no input or terminal, because they need cluster version 2");
+                    }
+                    Box::pin(logged::follow(self, number)).await?
+                }
             };
             let loss = loss.or(earlier_loss);
             let may_retry = self.kind == RunKind::Job && result.exit_code() != Some(0);
@@ -107,10 +107,12 @@ impl Run<'_> {
         Ok(ExitCode::from(exit_code))
     }
 
-    /// Reports whether the work continues. A command is stopped if its user has interrupted it or closed its output.
+    /// Reports whether the work continues. A command is stopped if its user has interrupted it or closed its output, or
+    /// if it still depends on this process for input.
     async fn abandon(&self, number: u64, abandoned: AbandonReason) -> Failure {
         let is_command = self.kind == RunKind::Command;
-        let should_stop = is_command && matches!(abandoned, AbandonReason::Signal | AbandonReason::Unwritable(_));
+        let is_unwanted = is_command && matches!(abandoned, AbandonReason::Signal | AbandonReason::Unwritable(_));
+        let should_stop = is_unwanted || self.has_pending_input();
         let is_unknown = matches!(abandoned, AbandonReason::Cluster(_));
         let mut failure = match abandoned {
             AbandonReason::Signal if is_command => Failure::new(Exit::Interrupted, "interrupted"),
@@ -119,6 +121,7 @@ impl Run<'_> {
                 Failure::new(Exit::TimedOut, format!("stopped waiting after {}", age(self.timeout.unwrap_or_default())))
             }
             AbandonReason::Unwritable(error) => Failure::general("the output cannot be written").why(error.to_string()),
+            AbandonReason::Unreadable(error) => Failure::general("the input cannot be read").why(error.to_string()),
             AbandonReason::Cluster(failure) => failure,
         };
         if should_stop && self.stop(number).await {
@@ -135,12 +138,6 @@ impl Run<'_> {
                 .fix(format!("follow it: orca job logs {service} -f"))
                 .fix(format!("stop it: orca stop {service}")),
         }
-    }
-
-    /// Whether the cluster has accepted the request.
-    async fn stop(&self, attempt: u64) -> bool {
-        let request = Request::StopAttempt { service: self.service.clone(), attempt };
-        matches!(timeout(STOP_TIME_MAX, Box::pin(self.request(&request))).await, Ok(Ok(_)))
     }
 }
 
