@@ -110,3 +110,41 @@ fn a_preview_has_another_image_and_new_volumes_and_ends_when_its_time_is_over() 
     let events = node.orca(&["events"]).succeeded();
     assert!(events.stdout.contains("has expired"), "{events}");
 }
+
+#[test]
+fn the_project_directory_selects_the_original() {
+    let node = Node::start();
+    node.deploy(&probe("web", "")).succeeded();
+    node.orca(&["env", "create", "pr-4"]).exited(2).says(&["--from PROJECT"]);
+    let file = node.write(&format!("{}{}", probe("web", ""), probe("new", "")));
+    let mut command = node.command();
+    command.current_dir(file.parent().unwrap()).args(["env", "create", "pr-4"]);
+    Running::start(command, b"").end().succeeded().prints(&["pr-4.web.test"]).says(&["/new is not deployed"]);
+    assert_eq!(previews(&node)[0]["from"], node.project());
+}
+
+#[test]
+fn a_preview_with_data_gets_a_consistent_copy_once_and_deletes_only_that() {
+    requires_docker!();
+    let node = Node::start();
+    node.deploy(&container("web", "1", "volume = [{ name = \"data\", path = \"/data\" }]")).succeeded();
+    let volumes = || node.json(&["volume", "ls"])["volumes"].as_array().unwrap().clone();
+    wait_until("the volume", WAIT_TIMEOUT, || volumes().iter().any(|volume| volume["status"] == "ready"));
+    // It keeps writing the next number to `a`, and then to `z`.
+    let mut writer = node.start_orca(&["exec", &node.name("web"), "--", "/orca-test-app", "step", "/data"]);
+    let number = |host: &str, file: &str| get(&node, host, &format!("/file?/data/{file}")).1.parse::<u64>().ok();
+    wait_until("the first write", WAIT_TIMEOUT, || number("web.test", "z").is_some());
+
+    let create = ["env", "create", "pr-5", "--from", node.project(), "--with-data"];
+    node.orca(&create).succeeded().says(&["/data is a copy of"]);
+    let (first, last) = (number("pr-5.web.test", "a").unwrap(), number("pr-5.web.test", "z").unwrap());
+    assert!(first == last || first == last + 1, "the files are from different instants: {first} and {last}");
+    wait_until("the original to continue", WAIT_TIMEOUT, || number("web.test", "z") > Some(first));
+    node.orca(&create).succeeded().says(&["keeps its data"]);
+    assert_eq!(number("pr-5.web.test", "a"), Some(first));
+    writer.kill();
+
+    node.orca(&["env", "rm", "pr-5", "-y"]).succeeded();
+    wait_until("the deletion of the copy", WAIT_TIMEOUT, || volumes().len() == 1);
+    assert!(number("web.test", "z") > Some(first));
+}

@@ -14,7 +14,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
@@ -30,6 +30,8 @@ use orca_wire::message::volume::{SendPass, TransferReply, TransferRpc};
 use orca_wire::stream::{Item, StreamError};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, spawn_blocking};
+use tokio::time::timeout_at;
+use tracing::warn;
 use zeroize::Zeroizing;
 
 use self::send::{Sink, TreeSender};
@@ -52,6 +54,8 @@ enum TransferError {
     Thread(#[from] JoinError),
     #[error("{0}")]
     Replica(String),
+    #[error("{0}")]
+    Pause(String),
 }
 
 pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Result<(), StreamError> {
@@ -63,6 +67,7 @@ pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Resul
                 Ok(stream.send(&prepare(docker, &volumes, &replicas, &secrets).await?).await?)
             }
             TransferRpc::Send(locations) => send(docker, &locations, &mut stream).await,
+            TransferRpc::SendInUse { locations, pause } => send_in_use(docker, &locations, pause, &mut stream).await,
             TransferRpc::Receive(volumes) => receive(docker, &volumes, &mut stream).await,
             TransferRpc::Find(names) => {
                 Ok(stream.send(&TransferReply::Found { names: docker.existing_volumes(&names).await? }).await?)
@@ -124,11 +129,16 @@ async fn prepare(
     Ok(TransferReply::Prepared { locations, free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
 }
 
-async fn send(docker: &Docker, locations: &[Location], stream: &mut Stream) -> Result<(), TransferError> {
+async fn senders(docker: &Docker, locations: &[Location]) -> Result<Vec<TreeSender>, TransferError> {
     let mut senders = Vec::new();
     for location in locations {
         senders.push(TreeSender::new(docker.source_directory(location).await?));
     }
+    Ok(senders)
+}
+
+async fn send(docker: &Docker, locations: &[Location], stream: &mut Stream) -> Result<(), TransferError> {
+    let mut senders = senders(docker, locations).await?;
     while let Some(SendPass { is_final }) = stream.next().await? {
         let unmounted = if is_final { locations } else { &[] };
         check_unmounted(docker, unmounted).await?;
@@ -137,6 +147,45 @@ async fn send(docker: &Docker, locations: &[Location], stream: &mut Stream) -> R
         stream.send(&TransferReply::PassDone).await?;
     }
     Ok(())
+}
+
+/// The result is the state of all volumes at one instant, as after a power failure.
+async fn send_in_use(
+    docker: &Docker,
+    locations: &[Location],
+    limit: Duration,
+    stream: &mut Stream,
+) -> Result<(), TransferError> {
+    let mut senders = senders(docker, locations).await?;
+    while let Some(SendPass { is_final }) = stream.next().await? {
+        senders = match is_final {
+            true => Box::pin(send_paused(docker, locations, limit, senders, stream)).await?,
+            false => send_pass(senders, false, stream, |_| {}).await??,
+        };
+        stream.send(&TransferReply::PassDone).await?;
+    }
+    Ok(())
+}
+
+/// Sends a final pass while the writers are paused. They resume at the limit, also if the leader or the target hangs.
+async fn send_paused(
+    docker: &Docker,
+    locations: &[Location],
+    limit: Duration,
+    senders: Vec<TreeSender>,
+    stream: &mut Stream,
+) -> Result<Vec<TreeSender>, TransferError> {
+    let _guard = docker.start_guard(Path::new("/proc/self/exe")).inspect_err(|error| {
+        warn!(%error, "cannot start the process that unpauses containers if the server crashes");
+    });
+    let paused = docker.pause_writers(locations, limit).await.map_err(TransferError::Pause)?;
+    let sent = timeout_at(paused.until, send_pass(senders, true, stream, |_| {})).await;
+    paused.resume().await.map_err(TransferError::Pause)?;
+    let late = format!(
+        "copying the changed files exceeded the pause limit of {limit:?}; try again, or raise `pause_secs` in \
+         [service.backup]"
+    );
+    Ok(sent.map_err(|_| TransferError::Pause(late))???)
 }
 
 async fn send_seed(docker: &Docker, name: &str, subpath: &str, stream: &mut Stream) -> Result<(), TransferError> {

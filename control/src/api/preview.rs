@@ -3,25 +3,42 @@
 mod secrets;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use orca_cluster::apply::put::preview_within;
 use orca_cluster::preview;
 use orca_cluster::preview::address::Addresses;
 use orca_cluster::preview::{Preview, PreviewServices};
-use orca_model::command::put::{PutPreview, PutServices};
+use orca_model::command::put::{PutOutcome, PutPreview, PutServices};
+use orca_model::command::requirement::{preview_data, preview_secrets};
 use orca_model::command::{Command, Detail, Refusal};
 use orca_model::id::Label;
 use orca_model::limit::Limits;
+use orca_model::secret::SecretName;
 use orca_model::spec::Host;
 use orca_model::state::preview::{PREVIEWS_MAX, PreviewError, PreviewParams};
 use orca_model::state::{SecretRecord, State};
 use orca_model::time::Timestamp;
 use orca_wire::message::client::{PreviewInfo, PreviewRequest, Reason, Refused, Response};
+use tokio::time::timeout;
 
 use super::deploy::{LOOKS_MAX, allowed, look_at_images, reach};
-use super::{ApiResult, Core, certificate, refused, version};
+use super::volume::copy::Copies;
+use super::{ApiResult, Core, certificate, conflict, failed, refused, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
+
+/// How long a new preview waits for the containers and volumes of its predecessor to be deleted.
+const REMOVAL_MAX: Duration = Duration::from_secs(120);
+
+/// A validated preview.
+struct Plan {
+    command: PutPreview,
+    outcome: PutOutcome,
+    notes: Vec<String>,
+    inherited_secrets: Vec<SecretName>,
+}
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
@@ -31,75 +48,133 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     Ok(Response::Previews { previews })
 }
 
-pub async fn put(core: &Core, caller: &Caller, request: PreviewRequest) -> ApiResult {
-    let PreviewRequest { wish, secrets: own, inherit } = request;
-    core.authorise(caller, Verb::Deploy, Object::Project(&wish.from))?;
-    version::require(core, orca_model::command::requirement::preview_secrets(!own.is_empty())).await?;
-    let accepted = inherit.into_iter().collect();
-    let mut looks = 0;
-    let (planned, notes, inherited_secrets, changed) = loop {
-        looks += 1;
-        let state = core.read().await?;
-        let PreviewServices { project, mut notes } =
-            preview::copy(&state, &wish).map_err(|unable| refused(Refusal::Preview(unable)))?;
-        // The first value creates a data key. A put that is bound to the generation is then repeated.
-        let secrets = secrets::seal(core, caller, &project.name, &own).await?;
-        if !secrets.is_empty() && state.previews.contains_key(&project.name) {
-            notes.push("running replicas keep the previous values of changed secrets until `orca restart`".to_owned());
+pub async fn put(core: &Arc<Core>, caller: &Caller, request: PreviewRequest) -> ApiResult {
+    core.authorise(caller, Verb::Deploy, Object::Project(&request.wish.from))?;
+    version::require(core, preview_secrets(!request.secrets.is_empty()).max(preview_data(request.with_data))).await?;
+    if !request.with_data {
+        return Box::pin(commit(core, caller, &request, &Copies::default())).await;
+    }
+    // A separate task, so that a client that disconnects leaves no unused copies.
+    let (core, caller) = (core.clone(), caller.clone());
+    let task = tokio::spawn(async move { Box::pin(put_with_data(&core, &caller, &request)).await });
+    task.await.map_err(|error| failed(format!("copying the volumes failed: {error}")))?
+}
+
+async fn put_with_data(core: &Core, caller: &Caller, request: &PreviewRequest) -> ApiResult {
+    let PreviewParams { from, name, .. } = &request.wish;
+    wait_for_removal(core, from, name).await?;
+    // Nothing is copied for a preview that would be refused.
+    let Plan { command, .. } = Box::pin(plan(core, caller, request)).await?;
+    let mut copies = Copies::default();
+    let result = async {
+        if find(&core.raft.state(), from, name).is_none() {
+            copies.create(core, from, &command.put).await?;
         }
-        let mut put = PutServices {
-            project: project.name,
-            services: project.services,
-            prune: true,
-            replace: true,
-            // The authorization holds only for this generation of the state.
-            if_generation: caller.project.is_some().then_some(state.generation),
-            settings: None,
-            recalls: true,
-            addresses: true,
-            images: BTreeMap::new(),
-            built: BTreeMap::new(),
-            resolved: BTreeMap::new(),
+        commit(core, caller, request, &copies).await
+    };
+    let result = Box::pin(result).await;
+    if result.is_err() {
+        copies.discard(core, caller).await;
+    }
+    result
+}
+
+/// Waits until an earlier preview of this name is gone, if it is being removed.
+pub async fn wait_for_removal(core: &Core, from: &Label, name: &Label) -> Result<(), Refused> {
+    let is_ending =
+        |state: &State| find(state, from, name).is_some_and(|(project, it)| info(state, project, it).ending);
+    let mut states = core.raft.watch();
+    match timeout(REMOVAL_MAX, async { states.wait_for(|state| !is_ending(state)).await.is_ok() }).await {
+        Ok(_) => Ok(()),
+        Err(_) => {
+            let message = format!("preview {name} of {from} is still being removed");
+            Err(conflict(message, "try again when `orca env list` no longer shows it"))
+        }
+    }
+}
+
+/// The project and the record of a preview.
+pub fn find<'a>(state: &'a State, from: &Label, name: &Label) -> Option<(&'a Label, &'a Preview)> {
+    state.previews.iter().find(|(_, preview)| preview.from == *from && preview.name == *name)
+}
+
+/// Derives and validates the preview from the current state.
+async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<Plan, Refused> {
+    let PreviewRequest { wish, secrets: own, inherit, with_data } = request;
+    let accepted = inherit.iter().cloned().collect();
+    let state = core.read().await?;
+    let PreviewServices { project, mut notes } =
+        preview::copy(&state, wish).map_err(|unable| refused(Refusal::Preview(unable)))?;
+    // The first value creates a data key. A put that is bound to the generation is then repeated.
+    let secrets = secrets::seal(core, caller, &project.name, own).await?;
+    if !secrets.is_empty() && state.previews.contains_key(&project.name) {
+        notes.push("running replicas keep the previous values of changed secrets until `orca restart`".to_owned());
+    }
+    let mut put = PutServices {
+        project: project.name,
+        services: project.services,
+        prune: true,
+        replace: true,
+        // The authorization holds only for this generation of the state.
+        if_generation: caller.project.is_some().then_some(state.generation),
+        settings: None,
+        recalls: true,
+        addresses: true,
+        images: BTreeMap::new(),
+        built: BTreeMap::new(),
+        resolved: BTreeMap::new(),
+    };
+    look_at_images(core, &state, &mut put).await;
+    // Validate with the preview's permissions.
+    let mut linked = linked(&state, &put.project, wish);
+    for (name, value) in secrets.clone() {
+        let record = SecretRecord {
+            version: value.version,
+            value,
+            at: Timestamp::default(),
+            by: caller.actor(),
+            last_replica: None,
         };
-        look_at_images(core, &state, &mut put).await;
-        // Validate with the preview's permissions.
-        let mut linked = linked(&state, &put.project, &wish);
-        for (name, value) in secrets.clone() {
-            let record = SecretRecord {
-                version: value.version,
-                value,
-                at: Timestamp::default(),
-                by: caller.actor(),
-                last_replica: None,
-            };
-            linked.secrets.insert(name, record);
-        }
-        linked.data_keys.clone_from(&core.raft.state().data_keys);
-        let addresses = Addresses::new(&state, &wish.from, &wish.name, &put.project);
-        let inherited = secrets::check(core, &linked, &put.project, &put.services, &addresses, &accepted)?;
-        notes.extend(inherited.warnings);
-        let previewed = preview_within(&linked, &put, reach(caller), &Limits::OURS);
-        let (outcome, _) = allowed(core, caller, &linked, &put, previewed)?;
-        certificate::check_services(core, &linked, &put.project, &put.services)?;
-        let (name, from, lifetime) = (wish.name.clone(), wish.from.clone(), wish.lifetime);
-        let is_bound = put.if_generation.is_some();
-        let command =
-            Command::PutPreview(Box::new(PutPreview { name, from, lifetime, limit: PREVIEWS_MAX, put, secrets }));
+        linked.secrets.insert(name, record);
+    }
+    linked.data_keys.clone_from(&core.raft.state().data_keys);
+    let addresses = Addresses::new(&state, &wish.from, &wish.name, &put.project);
+    let inherited = secrets::check(core, &linked, &put.project, &put.services, &addresses, &accepted)?;
+    notes.extend(inherited.warnings);
+    let previewed = preview_within(&linked, &put, reach(caller), &Limits::OURS);
+    let (outcome, _) = allowed(core, caller, &linked, &put, previewed)?;
+    certificate::check_services(core, &linked, &put.project, &put.services)?;
+    if *with_data && state.previews.contains_key(&put.project) {
+        notes.push(format!("the preview keeps its data; to copy it again, first run `orca env rm {}`", put.project));
+    }
+    let (name, from, lifetime) = (wish.name.clone(), wish.from.clone(), wish.lifetime);
+    let command = PutPreview { name, from, lifetime, limit: PREVIEWS_MAX, put, secrets, volumes: BTreeMap::new() };
+    Ok(Plan { command, outcome, notes, inherited_secrets: Vec::from_iter(inherited.names) })
+}
+
+async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: &Copies) -> ApiResult {
+    let mut looks = 0;
+    let (planned, mut notes, inherited_secrets, changed) = loop {
+        looks += 1;
+        let Plan { command, outcome, notes, inherited_secrets } = Box::pin(plan(core, caller, request)).await?;
+        let is_bound = command.put.if_generation.is_some();
+        let command = Command::PutPreview(Box::new(PutPreview { volumes: copies.0.clone(), ..command }));
         match core.propose(caller, command).await {
-            Ok(changed) => break (outcome, notes, Vec::from_iter(inherited.names), changed),
+            Ok(changed) => break (outcome, notes, inherited_secrets, changed),
             // The state changed for an unrelated reason, and the caller did not request a conflict check.
             Err(Refused { reason: Reason::Conflict, .. }) if is_bound && looks < LOOKS_MAX => {}
             Err(refused) => return Err(refused),
         }
     };
+    let wish = &request.wish;
+    notes.extend(copies.0.keys().map(|volume| format!("{volume} is a copy of {}/{}", wish.from, volume.volume)));
     let outcome = match changed.detail {
         Some(Detail::Put(outcome)) => outcome,
         Some(Detail::None | Detail::Node(_) | Detail::Revision(_) | Detail::Attempt(_)) | None => planned,
     };
     let state = core.raft.state();
-    let there = state.previews.iter().find(|(_, preview)| preview.from == wish.from && preview.name == wish.name);
-    let Some((project, record)) = there else {
-        return Err(refused(Refusal::Preview(PreviewError::Absent(wish.name))));
+    let Some((project, record)) = find(&state, &wish.from, &wish.name) else {
+        return Err(refused(Refusal::Preview(PreviewError::Absent(wish.name.clone()))));
     };
     let preview = info(&state, project, record);
     Ok(Response::Previewed { generation: changed.generation, preview, outcome, notes, inherited_secrets })

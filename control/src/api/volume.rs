@@ -1,6 +1,7 @@
 //! Requests about volumes. Moving one needs the right to operate its project, and deleting one the right to remove its
 //! services.
 
+pub mod copy;
 mod mover;
 mod relay;
 pub mod seed;
@@ -119,6 +120,17 @@ async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<Move
     let to = to.map(|to| node::named(&state, to)).transpose()?;
     let overview = core.overview().await?;
     volume_move::plan(overview.view(steady()), volume, to).map_err(obstacle)
+}
+
+/// Fails if a node's disk has no room for a copy of this size.
+fn check_space(node: &str, bytes: u64, free_bytes: u64) -> Result<(), Refused> {
+    let needed = bytes.saturating_add(relay::FREE_BYTES_MIN);
+    if free_bytes >= needed {
+        return Ok(());
+    }
+    let (free, needed) = (free_bytes / 1_000_000, needed.div_ceil(1_000_000));
+    let message = format!("{node} has {free} MB of free disk space, but {needed} MB are needed");
+    Err(conflict(message, "free some space there; `orca volume ls` lists retained copies"))
 }
 
 fn obstacle(obstacle: VolumeMoveObstacle) -> Refused {

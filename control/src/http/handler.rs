@@ -38,8 +38,8 @@ use super::problem::{Authenticated, PathParams, Problem, QueryParams, json};
 use crate::api;
 use crate::api::status::events;
 use crate::api::{
-    Core, Items, ask, certificate, deploy, doctor, invalid, logs, node, notify, preview, secret, service, status, token,
-    webhook,
+    Core, Items, ask, certificate, deploy, doctor, invalid, logs, node, notify, preview, secret, service, status,
+    token, webhook,
 };
 use crate::auth::{Object as Subject, Verb};
 use crate::http::metrics;
@@ -323,19 +323,22 @@ pub struct NewPreview {
     secrets: BTreeMap<String, String>,
     #[serde(default)]
     inherit: Vec<String>,
+    /// Start a new preview with copies of the project's volumes.
+    #[serde(default)]
+    with_data: bool,
 }
 
 pub async fn put_preview(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
     PathParams(from): PathParams<Label>,
-    JsonBody(NewPreview { name, lifetime_secs, images, schedules, secrets, inherit }): JsonBody<NewPreview>,
+    JsonBody(NewPreview { name, lifetime_secs, images, schedules, secrets, inherit, with_data }): JsonBody<NewPreview>,
 ) -> JsonResult {
     let lifetime = lifetime_secs.map_or(LIFETIME, Duration::from_secs);
     let wish = PreviewParams { from, name, lifetime, images, schedules };
     let secrets = secrets.into_iter().map(|(name, value)| Ok(SetSecret { name: secret_name(None, &name)?, value }));
     let secrets = secrets.collect::<Result<_, Problem>>()?;
-    content(preview::put(&core, &caller, PreviewRequest { wish, secrets, inherit }).await)
+    content(preview::put(&core, &caller, PreviewRequest { wish, secrets, inherit, with_data }).await)
 }
 
 pub async fn remove_preview(

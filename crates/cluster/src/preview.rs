@@ -2,12 +2,13 @@
 //!
 //! Preview `pr-123` of project `shop` is the project `shop-pr-123`, and its `api.example.com` is
 //! `pr-123.api.example.com`. [`copy`] derives the preview's specifications from the original's. Volumes belong to their
-//! project, so a preview starts with empty volumes. Their data is deleted only with the preview: an update never drops
-//! a service that has data.
+//! project, so a preview starts with empty volumes or with [copies](data). Their data is deleted only with the preview: an
+//! update never drops a service that has data.
 //!
 //! Secrets are not copied: a preview reads them through its [link to the original](orca_model::state::preview).
 
 pub mod address;
+pub mod data;
 pub mod database;
 
 use std::collections::{BTreeMap, BTreeSet};

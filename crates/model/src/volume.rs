@@ -81,6 +81,14 @@ pub enum VolumeStatus {
     Absent,
 }
 
+/// A complete copy of another volume, which no record names yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopiedVolume {
+    pub kind: VolumeKind,
+    pub node: NodeId,
+    pub location: Location,
+}
+
 /// A copy that is no longer the current one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetainedCopy {

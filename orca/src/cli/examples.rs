@@ -46,7 +46,8 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     (
         "env create",
         &[
-            "orca env create pr-123 --from shop",
+            "orca env create pr-123",
+            "orca env create pr-123 --with-data",
             "orca env create pr-123 --from shop --image api=myorg/api:pr-123 --ttl 12h",
         ],
     ),

@@ -27,16 +27,12 @@ use tokio::sync::{MutexGuard, mpsc};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::relay::{self, FREE_BYTES_MIN, Transfer};
+use super::relay::{self, LIVE_PASSES_MAX, SHORT_PASS, Transfer};
 use crate::api::{Core, conflict, failed, no_quorum};
 use crate::auth::Caller;
 use crate::clock::steady;
 use crate::pki::vault::SealContext;
 
-/// Passes while the services run. More would not shorten the final one for a service that writes continuously.
-const LIVE_PASSES_MAX: u32 = 3;
-/// After a pass that was this short, the final one is expected to be short too.
-const SHORT_PASS: Duration = Duration::from_secs(1);
 /// For a rollout or a job to finish, and for the services to drain and stop.
 const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -234,15 +230,7 @@ impl Mover<'_> {
         else {
             return Err(failed(relay::unexpected(to)));
         };
-        let needed = bytes.saturating_add(FREE_BYTES_MIN);
-        if free_bytes < needed {
-            let message = format!(
-                "{to} has {} MB of free disk space, but {} MB are needed",
-                free_bytes / 1_000_000,
-                needed.div_ceil(1_000_000)
-            );
-            return Err(conflict(message, "free some space there; `orca volume ls` lists retained copies"));
-        }
+        super::check_space(to, bytes, free_bytes)?;
         Ok((bytes, locations))
     }
 

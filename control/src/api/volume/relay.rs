@@ -1,4 +1,4 @@
-//! The leader's streams to the two ends of a move or a seed. It forwards one chunk at a time, so its memory is bounded.
+//! The leader's streams to the two ends of a move, a copy or a seed. It forwards one chunk at a time, so its memory is bounded.
 
 use std::time::Duration;
 
@@ -14,6 +14,10 @@ use crate::api::Core;
 
 /// Space that must remain free on the target, for metadata and for the services' first writes.
 pub const FREE_BYTES_MIN: u64 = 32 << 20;
+/// Passes while the services run. More would not shorten the final one for a service that writes continuously.
+pub const LIVE_PASSES_MAX: u32 = 3;
+/// After a pass that was this short, the final one is expected to be short too.
+pub const SHORT_PASS: Duration = Duration::from_secs(1);
 /// A node that sends nothing for this long has a disk that hangs. Pulling an image or syncing a busy disk takes minutes.
 const SILENCE_MAX: Duration = Duration::from_secs(30 * 60);
 /// The same while the services are stopped.

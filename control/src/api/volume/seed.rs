@@ -9,10 +9,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use orca_cluster::plan::seed;
+use orca_model::backup::VolumeName;
 use orca_model::command::Command;
 use orca_model::command::requirement::VOLUME_COMMANDS;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::id::NodeId;
+use orca_model::report::waiting::NodeRejection;
+use orca_model::spec::Service;
 use orca_model::volume::Location;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
@@ -84,18 +87,8 @@ async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Strea
         return Err(conflict(format!("volume {volume} already exists"), "deploy again to use its current data"));
     }
     let from = source.as_ref().map(|source| node::named(&state, &source.node)).transpose()?;
-    let overview = core.overview().await?;
-    let node = seed::node(overview.view(steady()), &volume.project, services, from).map_err(|refused| {
-        let reasons: Vec<String> = refused.iter().map(|(id, why)| format!("{}: {why}", state.node_name(*id))).collect();
-        let message = format!("no node can run all services of volume {volume} ({})", reasons.join("; "));
-        conflict(message, "add a node, or change the placement or resources of these services")
-    })?;
-    let location = Location::Docker(format!(
-        "orca-{}.{}.seed{:016x}",
-        volume.project.hyphenated(),
-        volume.volume.hyphenated(),
-        rand::random::<u64>()
-    ));
+    let node = choose_node(core, volume, services, from).await?;
+    let location = unique_location(volume);
     let record = |is_complete| {
         Command::Volume(VolumeUpdate::Seed { volume: volume.clone(), node, location: location.clone(), is_complete })
     };
@@ -111,6 +104,28 @@ async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Strea
         warn!(%volume, %location, error = refused.message, "cannot have an incomplete copy deleted");
     }
     created
+}
+
+/// The node for a new volume and the services that will use it.
+pub(super) async fn choose_node(
+    core: &Core,
+    volume: &VolumeName,
+    services: &[Service],
+    preferred: Option<NodeId>,
+) -> Result<NodeId, Refused> {
+    let overview = core.overview().await?;
+    seed::node(overview.view(steady()), &volume.project, services, preferred).map_err(|refused| {
+        let reason = |(id, why): (&NodeId, &NodeRejection)| format!("{}: {why}", overview.state.node_name(*id));
+        let reasons: Vec<String> = refused.iter().map(reason).collect();
+        let message = format!("no node can run all services of volume {volume} ({})", reasons.join("; "));
+        conflict(message, "add a node, or change the placement or resources of these services")
+    })
+}
+
+/// A Docker volume that no container can mount before a record names it.
+pub(super) fn unique_location(volume: &VolumeName) -> Location {
+    let (project, name) = (volume.project.hyphenated(), volume.volume.hyphenated());
+    Location::Docker(format!("orca-{project}.{name}.seed{:016x}", rand::random::<u64>()))
 }
 
 /// Returns the number of bytes when the target has verified them and written them to disk.

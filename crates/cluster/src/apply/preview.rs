@@ -1,14 +1,18 @@
 //! Commands about preview environments. Users create, update and remove them; the leader removes them when they expire.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::backup::VolumeName;
 use orca_model::command::put::{PutPreview, PutServices, ServiceOutcome};
+use orca_model::command::volume::VolumeRefusal;
 use orca_model::command::{Detail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{Label, ServiceName};
 use orca_model::state::Removal;
 use orca_model::state::preview::PreviewError;
 use orca_model::version::ClusterVersion;
+use orca_model::volume::{CopiedVolume, VolumeStatus};
 
 use super::Change;
 use crate::preview::Preview;
@@ -39,9 +43,18 @@ impl Change<'_> {
     }
 
     fn link_and_put(&mut self, preview: PutPreview) -> Result<Option<Detail>, Refusal> {
-        let PutPreview { name, from, lifetime, limit, put, secrets } = preview;
+        let PutPreview { name, from, lifetime, limit, put, secrets, volumes } = preview;
         let project = put.project.clone();
         self.state.can_preview(&project, &from, limit).map_err(Refusal::Preview)?;
+        for (volume, copy) in &volumes {
+            if !self.state.nodes.contains_key(&copy.node) {
+                return Err(Refusal::NoNode(copy.node));
+            }
+            // Another request has created the preview during the copy.
+            if self.state.current_volume(volume).is_some() || self.state.previews.contains_key(&project) {
+                return Err(VolumeRefusal::Changed(volume.clone()).into());
+            }
+        }
         for (name, value) in secrets {
             self.set_secret(name, value.version, value)?;
         }
@@ -65,8 +78,24 @@ impl Change<'_> {
                 self.remove(name, WITH_VOLUMES)?;
             }
         }
+        self.adopt_copies(volumes);
         self.say(EventKind::PreviewCreated, None, text);
         Ok(Some(detail))
+    }
+
+    fn adopt_copies(&mut self, volumes: BTreeMap<VolumeName, CopiedVolume>) {
+        if volumes.is_empty() {
+            return;
+        }
+        let now = self.wall();
+        for (volume, CopiedVolume { kind, node, location }) in volumes {
+            self.state.put_volume(&volume, (node, location), kind, VolumeStatus::Ready, now);
+            let text =
+                format!("volume {volume} was created on {} from the original's data", self.state.node_name(node));
+            let service = self.state.services_using(&volume).pop_first();
+            self.say(EventKind::VolumeAdopted, service.as_ref(), text);
+        }
+        self.state.update_homes();
     }
 
     /// Removes the preview and its volumes. The leader drops the record once the last service is gone.
@@ -143,8 +172,6 @@ impl std::fmt::Display for Span {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use orca_model::command::step::Step;
     use orca_model::command::{Applied, Command};
     use orca_model::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealedValue, SecretName};
@@ -171,6 +198,7 @@ mod tests {
             limit,
             put,
             secrets: BTreeMap::new(),
+            volumes: BTreeMap::new(),
         }))
     }
 
@@ -253,6 +281,31 @@ mod tests {
         assert_eq!(permanent(&state), [true, false]);
         assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger("b")), Applied::Done { .. }));
         assert!(refused(&deploy(&mut state, "shop-pr-2", &ledger("b"))).contains("is a preview of shop"));
+    }
+
+    #[test]
+    fn copied_volumes_belong_to_a_new_preview_and_never_replace_data() {
+        use orca_model::command::NewNode;
+        use orca_model::secret::SealingPublicKey;
+        use orca_model::volume::{Location, VolumeKind};
+
+        let mut state = shop();
+        state.version = ClusterVersion::V2;
+        apply(&mut state, Command::Admit(NewNode::server("a", "", SealingPublicKey(Opaque(vec![])))));
+        let node = *state.nodes.keys().next().unwrap();
+        let volume: VolumeName = "shop-pr-1/data".parse().unwrap();
+        let location = |name: &str| Location::Docker(name.to_owned());
+        let with_data = |name: &str| {
+            let Command::PutPreview(mut command) = preview("pr-1", "shop", 5) else { unreachable!("it is a preview") };
+            command.put = put("shop-pr-1", &format!("{TEXT}volume = {{ name = \"data\", path = \"/d\" }}\n"));
+            let copy = CopiedVolume { kind: VolumeKind::Named, node, location: location(name) };
+            command.volumes.insert(volume.clone(), copy);
+            Command::PutPreview(command)
+        };
+        assert!(matches!(apply(&mut state, with_data("first")), Applied::Done { .. }));
+        assert_eq!(state.data_node(&"shop-pr-1/web".parse().unwrap()), Some(node));
+        assert!(refused(&apply(&mut state, with_data("second"))).contains("in the meantime"));
+        assert_eq!(state.volumes[&volume].location, location("first"));
     }
 
     #[test]

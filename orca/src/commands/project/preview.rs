@@ -1,5 +1,8 @@
 //! `env`: preview environments.
 
+mod directory;
+
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,10 +14,12 @@ use orca_model::id::{Generation, Label};
 use orca_model::secret::SecretName;
 use orca_model::state::preview::PreviewParams;
 use orca_wire::message::client::{PreviewInfo, PreviewRequest, Request, Response, SetSecret};
+use orca_wire::stream::StreamError;
 use serde::Serialize;
 
+use self::directory::LocalProject;
 use crate::commands::security::secrets::{GLOBAL, import};
-use crate::commands::wait::rollout;
+use crate::commands::wait::{WaitLimit, rollout};
 use crate::commands::{done, patient_session, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
@@ -37,9 +42,12 @@ pub enum Envs {
 pub struct EnvCreateArgs {
     /// Preview name. With pr-123, project shop becomes shop-pr-123 and shop.example.com becomes pr-123.shop.example.com
     pub name: Label,
-    /// Project to copy
+    /// Project to copy [default: the project in this directory, whose local source is then built]
     #[arg(long, value_name = "PROJECT")]
-    pub from: Label,
+    pub from: Option<Label>,
+    /// Start a new preview with copies of the project's volumes; briefly pauses the containers that write to them
+    #[arg(long)]
+    pub with_data: bool,
     /// Time until the preview is removed, such as 12h or 3d
     #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, default_value = "3d")]
     pub ttl: Duration,
@@ -60,7 +68,7 @@ pub struct EnvCreateArgs {
 }
 
 /// Splits at the first `=`, which a service name cannot contain.
-fn service_image(text: &str) -> Result<(Label, String), String> {
+pub fn service_image(text: &str) -> Result<(Label, String), String> {
     let (service, image) = text.split_once('=').ok_or("expected SERVICE=IMAGE, such as api=myorg/api:pr-123")?;
     Ok((Label::new(service).map_err(|error| error.to_string())?, image.to_owned()))
 }
@@ -93,13 +101,26 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
         notes: &'a [String],
         inherited_secrets: &'a [SecretName],
     }
-    let EnvCreateArgs { name, from, ttl, images, schedules, secrets, inherit, wait } = args;
+    let EnvCreateArgs { name, from, with_data, ttl, images, schedules, secrets, inherit, wait } = args;
     let secrets = secrets.map(|file| import(&file, &GLOBAL)).transpose()?.unwrap_or_default();
     let secrets = secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
-    let session = patient_session(global).await?;
-    let wish = PreviewParams { from, name, lifetime: ttl, images: images.into_iter().collect(), schedules };
-    let request = Request::PutPreview(PreviewRequest { wish, secrets, inherit });
-    let (index, preview, outcome, notes, inherited) = match session.ask(&request).await? {
+    let mut images: BTreeMap<Label, String> = images.into_iter().collect();
+    let (session, from) = match from {
+        Some(from) => (patient_session(global).await?, from),
+        None => {
+            let local = LocalProject::read(output)?;
+            let (session, from) = (patient_session(global).await?, local.name().clone());
+            Box::pin(local.build(&session, output, &mut images)).await?;
+            (session, from)
+        }
+    };
+    let wish = PreviewParams { from, name, lifetime: ttl, images, schedules };
+    let request = Request::PutPreview(PreviewRequest { wish, secrets, inherit, with_data });
+    let response = match with_data {
+        true => Box::pin(put_with_data(&session, &request, global, output)).await?,
+        false => session.ask(&request).await?,
+    };
+    let (index, preview, outcome, notes, inherited) = match response {
         Response::Previewed { generation, preview, outcome, notes, inherited_secrets } => {
             (generation, preview, outcome, notes, inherited_secrets)
         }
@@ -136,6 +157,25 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
     rollout::follow(&session, output, global, &wait, waiting, index).await.tell(output)
 }
 
+/// Waits for the response as long as the copy takes.
+async fn put_with_data(
+    session: &Session,
+    request: &Request,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<Response, Failure> {
+    let mut stream = session.stream(request).await?;
+    output.notice(&Text::plain("Preparing the preview's volumes"));
+    // A signal handler would outlive this wait, and the wait for the rollout installs its own.
+    let response = WaitLimit::without_signals(global.timeout).run(stream.next::<Response>()).await;
+    let response = response.map_err(|stopped| stopped.failure("the preview starts when its volumes are copied"))?;
+    match response.and_then(|response| response.ok_or(StreamError::Ended)) {
+        Ok(Response::Refused(refused)) => Err(refused.into()),
+        Ok(response) => Ok(response),
+        Err(error) => Err(session.broken(&error).fix("`orca env list` shows whether the preview was created")),
+    }
+}
+
 async fn previews(session: &Session) -> Result<Vec<PreviewInfo>, Failure> {
     match session.ask(&Request::Previews).await? {
         Response::Previews { previews } => Ok(previews),
@@ -152,7 +192,7 @@ async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failu
     if output.json {
         output.object("previews", &PreviewList { previews });
     } else if previews.is_empty() {
-        output.notice(&Text::plain("There are no previews. Create one: orca env create NAME --from PROJECT"));
+        output.notice(&Text::plain("There are no previews. Create one: orca env create NAME"));
     } else {
         output.lines(&rows(&output.screen(moment::now()), &previews));
     }

@@ -1,0 +1,108 @@
+//! Selects the volumes that a preview copies from its original. Volumes that services tie together are copied at one
+//! instant, and to one node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use orca_model::backup::VolumeName;
+use orca_model::id::{Label, NodeId, ServiceName};
+use orca_model::spec::{BackupSettings, Service};
+use orca_model::state::State;
+use orca_model::volume::{VolumeKind, VolumeRecord, VolumeStatus};
+
+/// Volumes of the original that are copied together.
+#[derive(Debug, Clone, PartialEq)]
+pub struct CopyGroup {
+    pub node: NodeId,
+    pub volumes: BTreeMap<VolumeName, VolumeRecord>,
+    /// The services of the preview that use the copies.
+    pub services: Vec<Service>,
+    /// The longest time for which the original's containers may be paused, as for a backup.
+    pub pause: Duration,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CopyError {
+    #[error("volume {0} cannot be copied, because its data is missing")]
+    NoData(VolumeName),
+    #[error("volume {0} cannot be copied, because the other volumes of its services are on another node")]
+    Scattered(VolumeName),
+    #[error("volume {0} cannot be copied consistently, because `pause_secs = 0` forbids pausing its services")]
+    PauseDisabled(VolumeName),
+}
+
+/// The volumes of `from` that these services of its preview mount. One that was not created yet has nothing to copy.
+pub fn groups(state: &State, from: &Label, services: &BTreeMap<Label, Service>) -> Result<Vec<CopyGroup>, CopyError> {
+    let mut pending = BTreeSet::new();
+    for (label, spec) in services {
+        let original = ServiceName::new(from.clone(), label.clone());
+        let has_content = |record: &VolumeRecord| {
+            record.status != VolumeStatus::New && !matches!(record.kind, VolumeKind::Host { .. })
+        };
+        let mounted = state.mounted_volumes(&original, spec).filter(|(_, record)| has_content(record));
+        pending.extend(mounted.map(|(volume, _)| volume.clone()));
+    }
+    let mut groups = Vec::new();
+    while let Some(first) = pending.pop_first() {
+        let (node, group) = (state.volumes[&first].node, state.volume_group([&first]));
+        let others = group.volumes.into_iter().filter(|volume| pending.remove(volume));
+        let mut volumes = BTreeMap::new();
+        for volume in std::iter::once(first.clone()).chain(others) {
+            let record = &state.volumes[&volume];
+            if record.status != VolumeStatus::Ready {
+                return Err(CopyError::NoData(volume));
+            }
+            if record.node != node {
+                return Err(CopyError::Scattered(volume));
+            }
+            volumes.insert(volume, record.clone());
+        }
+        let originals = group.services.iter().filter_map(|name| state.services.get(name));
+        let pause = originals.filter_map(|deployed| deployed.spec().backup.as_ref()?.pause).min();
+        let pause = pause.or(state.settings.backup.as_ref().and_then(|all| all.pause)).unwrap_or(BackupSettings::PAUSE);
+        if pause.is_zero() {
+            return Err(CopyError::PauseDisabled(first));
+        }
+        let services = group.services.iter().filter_map(|name| services.get(&name.service).cloned()).collect();
+        groups.push(CopyGroup { node, volumes, services, pause });
+    }
+    Ok(groups)
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::time::Timestamp;
+    use orca_model::volume::Location;
+
+    use super::*;
+    use crate::apply::service::tests::deploy;
+
+    const SHOP: &str = "[[service]]\nname = \"db\"\nimage = \"a\"\n\
+        volume = [{ name = \"data\", path = \"/d\" }, { name = \"wal\", path = \"/w\" }]\n\
+        [[service]]\nname = \"cache\"\nimage = \"b\"\n\
+        [[service]]\nname = \"omitted\"\nimage = \"c\"\nvolume = { name = \"other\", path = \"/o\" }\n";
+
+    #[test]
+    fn the_volumes_of_a_service_are_copied_together_and_missing_data_is_refused() {
+        let mut state = State::default();
+        deploy(&mut state, "shop", SHOP);
+        let name = |volume: &str| -> VolumeName { format!("shop/{volume}").parse().unwrap() };
+        let image = VolumeKind::Image { service: Label::new("cache").unwrap(), path: "/data".to_owned() };
+        let named = ["data", "wal", "other"].map(|volume| (volume, VolumeKind::Named));
+        for (volume, kind) in named.into_iter().chain([("cache-data", image)]) {
+            let copy = (NodeId(1), Location::named(&name(volume)));
+            state.put_volume(&name(volume), copy, kind, VolumeStatus::Ready, Timestamp(1));
+        }
+        let copied = |state: &State| -> Result<Vec<Vec<VolumeName>>, CopyError> {
+            let kept = state.services.iter().filter(|(name, _)| name.service.as_str() != "omitted");
+            let services = kept.map(|(name, deployed)| (name.service.clone(), Service::clone(deployed.spec())));
+            let groups = groups(state, &Label::new("shop").unwrap(), &services.collect())?;
+            Ok(groups.into_iter().map(|group| group.volumes.into_keys().collect()).collect())
+        };
+        assert_eq!(copied(&state), Ok(vec![vec![name("cache-data")], vec![name("data"), name("wal")]]));
+        state.volumes.get_mut(&name("wal")).unwrap().status = VolumeStatus::New;
+        assert_eq!(copied(&state), Ok(vec![vec![name("cache-data")], vec![name("data")]]));
+        state.volumes.get_mut(&name("wal")).unwrap().status = VolumeStatus::Lost;
+        assert_eq!(copied(&state), Err(CopyError::NoData(name("wal"))));
+    }
+}

@@ -1,0 +1,96 @@
+//! The project in the current directory, for `orca env create` without `--from`. A preview copies the deployed project, so
+//! the files provide only its name and the source code of its local builds.
+
+use std::collections::BTreeMap;
+
+use orca_model::id::Label;
+use orca_model::spec::{Project, Service, Source};
+use orca_model::status::ServiceState;
+use orca_wire::message::client::Deploy;
+
+use crate::commands::project::deploy::build::Builds;
+use crate::exit::Failure;
+use crate::files::{self, ProjectFiles};
+use crate::moment;
+use crate::output::Output;
+use crate::session::Session;
+
+const ALTERNATIVE: &str = "name the project with --from PROJECT";
+
+/// Files with exactly one project.
+#[derive(Debug)]
+pub struct LocalProject(ProjectFiles);
+
+impl LocalProject {
+    pub fn read(output: &Output) -> Result<LocalProject, Failure> {
+        let files = files::read(&[], output.side_screen(moment::now()).colour).map_err(|mut failure| {
+            // This command has no `-f`.
+            failure.fix.retain(|fix| !fix.contains(" -f"));
+            failure.fix(ALTERNATIVE)
+        })?;
+        if files.projects.len() != 1 {
+            let names: Vec<&str> = files.projects.iter().map(|project| project.name.as_str()).collect();
+            let failure = Failure::input(format!("this directory has several projects: {}", names.join(", ")));
+            return Err(failure.fix("change to the directory of one of them").fix(ALTERNATIVE));
+        }
+        Ok(LocalProject(files))
+    }
+
+    fn project(&self) -> &Project {
+        &self.0.projects[0]
+    }
+
+    pub fn name(&self) -> &Label {
+        &self.project().name
+    }
+
+    /// Builds the preview's services that have a local source and no entry in `images`, and adds their images.
+    pub async fn build(
+        mut self,
+        session: &Session,
+        output: &Output,
+        images: &mut BTreeMap<Label, String>,
+    ) -> Result<(), Failure> {
+        let (project, status) = (self.project().clone(), session.status(None).await?);
+        let mut only = Vec::new();
+        // Without any deployed service, the cluster refuses the preview.
+        let is_deployed = status.services.iter().any(|service| service.name.project == project.name);
+        for service in project.services.values().filter(|_| is_deployed) {
+            let name = project.service_name(&service.name);
+            match status.services.iter().find(|deployed| deployed.name == name).map(|deployed| deployed.state) {
+                None => output.warn(&format!("{name} is not deployed, so the preview does not have it")),
+                Some(ServiceState::Stopped | ServiceState::Removing) => {}
+                Some(_) if is_built_locally(service) && !images.contains_key(&service.name) => {
+                    only.push(service.name.clone());
+                }
+                Some(_) => {}
+            }
+        }
+        // An empty list would select all services.
+        if only.is_empty() {
+            return Ok(());
+        }
+        let deploys = [Deploy {
+            project,
+            only,
+            prune: false,
+            replace: false,
+            if_generation: None,
+            settings: None,
+            allow_host: Default::default(),
+        }];
+        let builds = Builds::resolve(session, output, &mut self.0, &deploys, false).await?;
+        builds.run(session, output, &mut self.0).await?;
+        for label in &deploys[0].only {
+            if let Source::Image(image) = &self.project().services[label].source {
+                images.insert(label.clone(), image.clone());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A preview omits the services that have host access.
+fn is_built_locally(service: &Service) -> bool {
+    service.build.as_ref().is_some_and(|build| build.repo.is_none()) && service.host_demands().is_empty()
+}
