@@ -453,3 +453,40 @@ fn a_delivery_may_reach_any_server() {
     let (status, answer) = send(&node, &url, "b", &signature(APP_SECRET, &body), &body);
     assert!(status == 200 && answer.contains("already been processed"), "{answer}");
 }
+
+#[test]
+fn a_pull_request_has_a_preview_until_it_is_closed_and_a_fork_has_none() {
+    requires_docker!();
+    let node = Node::start();
+    node.deploy(&container("web", "1", "")).succeeded();
+    let add = ["webhooks", "add", "myorg/web", "--previews", node.project()];
+    node.orca(&add).exited(2).says(&["would change nothing"]);
+    let hook = node.json(&[&add[..], &["--image", "web=orca-test/app:{number}"]].concat());
+    let (url, secret) = (hook["url"].as_str().unwrap(), hook["secret"].as_str().unwrap());
+    let deliver = |action: &str, second: u8, source: u64| {
+        let repo = |id: u64| json!({"id": id, "full_name": "myorg/web"});
+        let pull_request = json!({
+            "number": 2, "updated_at": format!("2026-01-02T03:04:0{second}Z"),
+            "head": {"ref": "fix", "sha": "2".repeat(40), "repo": repo(source)},
+            "base": {"ref": "main", "repo": repo(1)},
+        });
+        let body = json!({"action": action, "pull_request": pull_request}).to_string();
+        let signed = signature(secret, body.as_bytes());
+        let fields = [("x-github-event", "pull_request"), ("x-hub-signature-256", signed.as_str())];
+        request(node.control(), "POST", &url[url.find("/api/").unwrap()..], &fields, body.as_bytes()).unwrap()
+    };
+    let previews = || node.json(&["env", "list"])["previews"].as_array().unwrap().len();
+
+    let fork = deliver("opened", 1, 9);
+    assert!(fork.status == 200 && fork.body.contains("fork"), "{}", fork.body);
+    assert_eq!(deliver("opened", 1, 1).status, 202);
+    wait_until("the preview", WAIT_TIMEOUT, || {
+        let answer = request(node.proxy(), "GET", "/version", &[("host", "pr-2.web.test")], b"");
+        answer.is_ok_and(|answer| answer.status == 200 && answer.body.trim() == "2")
+    });
+    assert!(serves(&node, "web", "1"));
+    assert_eq!(deliver("closed", 2, 1).status, 202);
+    wait_until("the removal", WAIT_TIMEOUT, || previews() == 0);
+    assert_eq!(deliver("opened", 1, 1).status, 200, "a replay does not create it again");
+    node.orca(&["webhooks", "list"]).succeeded().prints(&["pull request 2: closed; removed"]);
+}

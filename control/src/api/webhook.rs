@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use aws_lc_rs::{constant_time, digest, hmac};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use orca_model::command::requirement::PULL_REQUESTS;
 use orca_model::command::{Command, Refusal};
 use orca_model::event::Actor;
 use orca_model::id::{Label, ServiceName};
@@ -16,12 +17,14 @@ use orca_model::spec::gitops::{directory, trimmed};
 use orca_model::state::{Role, State};
 use orca_model::webhook::delivery::{Commit, Push, Signature, form_payload, from_form};
 use orca_model::webhook::image::TaggedImage;
+use orca_model::webhook::pull_request::{PullRequestChange, PullRequestEvent};
+use orca_model::webhook::repo::Scheme;
 use orca_model::webhook::{Ignored, POLLED, Progress, Webhook, WebhookTarget, WebhookUpdate};
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
 
 use super::secret::{authorise_change, data_key, vault};
-use super::{ApiResult, Core, actor_name, invalid, not_found, refused};
-use crate::auth::{Caller, Verb};
+use super::{ApiResult, Core, actor_name, conflict, invalid, not_found, refused, version};
+use crate::auth::{Caller, Object, Verb};
 use crate::clock::now;
 use crate::pki::vault::{SealContext, Secret, VaultError};
 use crate::session::servers_of;
@@ -35,23 +38,43 @@ type DeliveryResult = Result<Result<String, Ignored>, Refused>;
 
 /// A webhook is a credential and outlives the token that created it, so this requires permission to create tokens.
 pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
-    let NewWebhook { repo, service_name, branch, secret, infra, path, credential, role } = new;
+    let NewWebhook { repo, service_name, branch, secret, infra, path, credential, role, previews } = new;
     let state = core.read().await?;
-    let (name, target, project) = match infra {
-        true => {
-            let name = Label::new(&service_name).map_err(|error| invalid(format!("service_name: {error}"), None))?;
-            let path = path.as_deref().and_then(trimmed).map(str::to_owned);
-            if let Some(Err(problem)) = path.as_deref().map(directory) {
-                return Err(invalid(format!("path: {problem}"), None));
-            }
-            (name.to_string(), WebhookTarget::Infra { path }, caller.project.clone())
+    let label = || Label::new(&service_name).map_err(|error| invalid(format!("service_name: {error}"), None));
+    let (name, target, project) = match (infra, previews) {
+        (true, Some(_)) => return Err(invalid("`infra` and `previews` need separate webhooks".to_owned(), None)),
+        (true, None) => {
+            let path = repository_path(path.as_deref())?;
+            (label()?.to_string(), WebhookTarget::Infra { path }, caller.project.clone())
         }
-        false => {
+        (false, Some(rules)) => {
+            let project = label()?;
+            core.authorise_name(caller, Verb::ChangeTokens, Object::Project(&project))?;
+            version::require(core, PULL_REQUESTS).await?;
+            if role == Some(Role::Admin) {
+                let message = "a pull request cannot have the admin role".to_owned();
+                return Err(invalid(message, Some("omit `role`")));
+            }
+            // Without a key, ssh uses those of the server's user.
+            if repo.scheme() == Scheme::Ssh && credential.is_none() {
+                core.authorise(caller, Verb::ReachHost, Object::Cluster)?;
+            }
+            sync::preview::check(&state, &project, &repo, &rules)?;
+            // Two webhooks with one prefix would share the names of their previews.
+            let name = format!("{project}-{}", rules.prefix());
+            if state.webhooks.find(&name).is_some() {
+                let hint = "for another repository of the project, choose another prefix with `--prefix`";
+                return Err(conflict(format!("webhook {name} already exists"), hint));
+            }
+            let path = repository_path(path.as_deref())?;
+            (name, WebhookTarget::Previews { project: project.clone(), path, rules }, Some(project))
+        }
+        (false, None) => {
             let service = service(&state, caller, &service_name)?;
             if path.is_some() || credential.is_some() {
                 let message =
                     "a webhook that redeploys a service does not read a repository; `path` and `credential` require \
-                     `infra`"
+                     `infra` or `previews`"
                         .to_owned();
                 return Err(invalid(message, None));
             }
@@ -110,6 +133,13 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
     let url = url(&state, &id);
     put(core, caller, WebhookUpdate::Add { id: id.clone(), webhook: Box::new(webhook) }).await?;
     Ok(Response::Webhook { id, name, url, secret: made })
+}
+
+/// A directory of the repository; `None` for its root.
+fn repository_path(path: Option<&str>) -> Result<Option<String>, Refused> {
+    let Some(path) = path.and_then(trimmed) else { return Ok(None) };
+    directory(path).map_err(|problem| invalid(format!("path: {problem}"), None))?;
+    Ok(Some(path.to_owned()))
 }
 
 /// `shop/api`, or `api` where only one project has it.
@@ -223,6 +253,10 @@ pub async fn test(core: &Core, caller: &Caller, named: &str, deploy: bool) -> Ap
             Ok(Response::WebhookTested { commit: None, would })
         }
         WebhookTarget::Redeploy(service) => Err(refused(Refusal::NoService(service.clone()))),
+        WebhookTarget::Previews { project, path: _, rules } => {
+            let would = sync::preview::check(&state, project, &webhook.repo, rules)?;
+            Ok(Response::WebhookTested { commit: None, would })
+        }
         WebhookTarget::Infra { .. } => {
             let (commit, would) =
                 Box::pin(sync::rehearse(core, &id, &webhook)).await.map_err(|why| invalid(why, None))?;
@@ -294,6 +328,7 @@ pub async fn deliver_workflow(
         WebhookTarget::Redeploy(_) => deliver_push(core, source, id, delivery, push).await,
         // It would deploy the head of the branch, which the workflow may not have tested.
         WebhookTarget::Infra { .. } => Ok(Err(Ignored::PushesOnly)),
+        WebhookTarget::Previews { .. } => Ok(Err(Ignored::PullRequestsOnly)),
     }
 }
 
@@ -320,6 +355,34 @@ pub async fn deliver_image(
     let caller = Caller { source, ..caller(id, webhook, None) };
     let taken = put(core, &caller, WebhookUpdate::Publish { id: id.clone(), fingerprint }).await?;
     Ok(if taken.detail.is_some() { Ok(format!("{}:{}", image.name, image.tag)) } else { Err(Ignored::Seen) })
+}
+
+pub async fn creates_previews(core: &Core, id: &TokenId) -> Result<bool, Refused> {
+    let state = core.read().await?;
+    Ok(addressed(&state, id)?.target.is_previews())
+}
+
+/// Accepts an event of a pull request. Its preview is changed after the response, by the leader at that time.
+pub async fn deliver_pull_request(
+    core: &Core,
+    source: SocketAddr,
+    id: &TokenId,
+    event: PullRequestEvent,
+) -> DeliveryResult {
+    let state = core.read().await?;
+    let webhook = addressed(&state, id)?;
+    // An ignored event creates no log entry.
+    let mut trial = webhook.progress.pull_requests.clone();
+    if let Err(ignored) = trial.take((&webhook.repo, &webhook.branch), event.clone(), now()) {
+        return Ok(Err(ignored));
+    }
+    let subject = match &event.change {
+        PullRequestChange::Updated { number, .. } => format!("pull request {number}"),
+        PullRequestChange::WorkflowSucceeded { commit } => commit.clone(),
+    };
+    let caller = Caller { source, ..caller(id, webhook, None) };
+    let taken = put(core, &caller, WebhookUpdate::TakePullRequest { id: id.clone(), event }).await?;
+    Ok(if taken.detail.is_some() { Ok(subject) } else { Err(Ignored::Outdated) })
 }
 
 fn addressed<'a>(state: &'a State, id: &TokenId) -> Result<&'a Webhook, Refused> {

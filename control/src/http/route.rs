@@ -276,7 +276,7 @@ pub fn routes() -> Vec<Route> {
         Route::get("/api/v1/webhooks", "List webhooks, without their secrets.", handler::webhooks).answers("Webhooks"),
         Route::post(
             "/api/v1/webhooks",
-            "Create a webhook that deploys on a push to a Git repository.",
+            "Create a webhook that deploys on a push to a Git repository, or creates previews for pull requests.",
             handler::add_webhook,
         )
         .takes(
@@ -289,13 +289,17 @@ pub fn routes() -> Vec<Route> {
         Route::post("/api/v1/webhooks/{id}/test", "Show the changes that a push would apply.", handler::test_webhook)
             .query(&[("deploy", "boolean", "deploy, even if the branch has no new commits")])
             .answers("WebhookTest"),
-        Route::post("/api/v1/webhooks/{id}/deliveries", "Receive a push webhook from a Git host.", webhook::deliver)
-            .takes(
-                "the signed payload from GitHub, Gitea, Forgejo or GitLab, or Docker Hub's with `?token=SECRET`",
-                &[(JSON, "any")],
-            )
-            .answers("any")
-            .signed(),
+        Route::post(
+            "/api/v1/webhooks/{id}/deliveries",
+            "Receive a webhook delivery from a Git host.",
+            webhook::deliver,
+        )
+        .takes(
+            "the signed payload from GitHub, Gitea, Forgejo or GitLab, or Docker Hub's with `?token=SECRET`",
+            &[(JSON, "any")],
+        )
+        .answers("any")
+        .signed(),
         Route::post("/api/v1/notify/test", "Send a test message to all notification channels.", handler::test_notify)
             .answers("Findings"),
         Route::get("/api/v1/doctor", "Run the server's health checks.", handler::examine).answers("Findings"),

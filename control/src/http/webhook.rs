@@ -13,6 +13,7 @@ use axum::response::{IntoResponse, Response};
 use orca_model::secret::TokenId;
 use orca_model::webhook::delivery;
 use orca_model::webhook::delivery::{BODY_BYTES_MAX, BODY_BYTES_USUAL, NotAPush, Notification};
+use orca_model::webhook::pull_request::payload::{self, PayloadError};
 use orca_wire::message::client::{Reason, Refused};
 use serde_json::json;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -105,12 +106,19 @@ pub async fn deliver(
     Signed { parts, body, id, place: _place }: Signed,
 ) -> Result<Response, Problem> {
     let source = origin(&parts)?.source;
-    let ignored = |why: String| Ok((StatusCode::OK, Json(json!({ "ignored": why }))).into_response());
     let shown = |name: &str| header(&parts.headers, name);
+    if webhook::creates_previews(&core, &id).await? {
+        let accepted = match payload::parse(shown, &body) {
+            Ok(event) => webhook::deliver_pull_request(&core, source, &id, event).await?,
+            Err(PayloadError::Ignored(why)) => Err(why),
+            Err(PayloadError::Invalid(why)) => return Err(crate::api::invalid(why.to_string(), None).into()),
+        };
+        return Ok(response(accepted));
+    }
     let notification = match delivery::parse(shown, &body) {
         Ok(notification) => notification,
         Err(form @ NotAPush::Form(_)) => return Err(crate::api::invalid(form.to_string(), None).into()),
-        Err(other) => return ignored(other.to_string()),
+        Err(other) => return Ok(response(Err(other))),
     };
     let delivery = delivery::id(shown);
     let accepted = match notification {
@@ -118,8 +126,12 @@ pub async fn deliver(
         Notification::Workflow(push) => webhook::deliver_workflow(&core, source, &id, delivery, push).await?,
         Notification::Image(image) => webhook::deliver_image(&core, source, &id, &image, &body).await?,
     };
+    Ok(response(accepted))
+}
+
+fn response(accepted: Result<String, impl ToString>) -> Response {
     match accepted {
-        Ok(subject) => Ok((StatusCode::ACCEPTED, Json(json!({ "accepted": subject }))).into_response()),
-        Err(other) => ignored(other.to_string()),
+        Ok(subject) => (StatusCode::ACCEPTED, Json(json!({ "accepted": subject }))).into_response(),
+        Err(why) => (StatusCode::OK, Json(json!({ "ignored": why.to_string() }))).into_response(),
     }
 }

@@ -9,9 +9,12 @@
 //!
 //! A Git host announces a commit before CI has published its image. The webhook of a service therefore accepts further
 //! deliveries for a commit while it [awaits its image](Progress::awaited).
+//!
+//! A third kind of webhook creates a preview for each [pull request](pull_request).
 
 pub mod delivery;
 pub mod image;
+pub mod pull_request;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,6 +23,7 @@ use repo::{Branch, Repo};
 use serde::{Deserialize, Serialize};
 
 use self::delivery::{Commit, Push};
+use self::pull_request::{PreviewRules, PullRequestEvent, PullRequests};
 use crate::event::Actor;
 use crate::id::{Label, ServiceName};
 use crate::secret::{Role, SealedValue, SecretName, TokenId};
@@ -121,6 +125,19 @@ pub enum WebhookTarget {
         path: Option<String>,
     },
     Redeploy(ServiceName),
+    /// Create previews of a project for pull requests. From cluster version 2.
+    Previews {
+        project: Label,
+        /// The directory of the repository to which the paths of local builds are relative.
+        path: Option<String>,
+        rules: PreviewRules,
+    },
+}
+
+impl WebhookTarget {
+    pub fn is_previews(&self) -> bool {
+        matches!(self, WebhookTarget::Previews { .. })
+    }
 }
 
 /// The processed and pending commits of one repository.
@@ -150,6 +167,9 @@ pub struct Progress {
     /// From cluster version 2.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub awaited: VecDeque<(Timestamp, String)>,
+    /// For a webhook that creates previews. `pending` is set while any of them is pending.
+    #[serde(default, skip_serializing_if = "PullRequests::is_empty")]
+    pub pull_requests: PullRequests,
 }
 
 /// A push that has not been applied yet.
@@ -205,6 +225,18 @@ pub enum WebhookUpdate {
         /// A hash of the payload. Unlike the ID of a delivery, a replay cannot change it.
         fingerprint: String,
     },
+    /// An event of a pull request, if it is still new. From cluster version 2, like the next one.
+    TakePullRequest {
+        id: TokenId,
+        event: PullRequestEvent,
+    },
+    /// The result of the work that was pending for a pull request since this time.
+    FinishPullRequest {
+        id: TokenId,
+        number: u64,
+        since: Timestamp,
+        handled: Handled,
+    },
     /// Somebody asks for what the branch has now, whether or not it was dealt with.
     Ask {
         id: Option<TokenId>,
@@ -235,6 +267,18 @@ pub enum Ignored {
     OtherImage,
     #[error("an infra webhook accepts only push events")]
     PushesOnly,
+    #[error("this webhook accepts only pull request and workflow_run events")]
+    PullRequestsOnly,
+    #[error("the pull request is from a fork, and forks get no preview")]
+    Fork,
+    #[error("the pull request is for another repository or branch")]
+    OtherBase,
+    #[error("this event, or a later one of the pull request, has already been received")]
+    Outdated,
+    #[error("the event does not open, update or close a pull request")]
+    NoChange,
+    #[error("too many pull requests are waiting to be processed")]
+    TooManyPending,
 }
 
 impl Webhook {
@@ -268,6 +312,7 @@ impl Webhook {
             WebhookTarget::Infra { .. } => Ok(()),
             WebhookTarget::Redeploy(_) if self.progress.is_older(push) => Err(Ignored::Older),
             WebhookTarget::Redeploy(_) => Ok(()),
+            WebhookTarget::Previews { .. } => Err(Ignored::PullRequestsOnly),
         }
     }
 }
@@ -381,6 +426,11 @@ impl Progress {
         let is_new = self.last.as_ref().map(said) != Some(said(&handled));
         self.last = Some(handled);
         is_new
+    }
+
+    /// Sets `pending` from the pull requests, after they have changed.
+    pub fn schedule_pull_requests(&mut self) {
+        self.pending = self.pull_requests.next_pending().map(|(since, _)| Pending { since, commit: None });
     }
 
     /// Whether the files of the newest commit could not be carried out. A host that does not answer says nothing about them.

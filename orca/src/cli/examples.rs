@@ -80,7 +80,11 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("certs trust", &["orca certs trust", "orca certs trust --print", "orca certs trust --api"]),
     (
         "webhooks add",
-        &["orca webhooks add myorg/infra --infra", "orca webhooks add https://git.example.com/shop/api.git shop/api"],
+        &[
+            "orca webhooks add myorg/infra --infra",
+            "orca webhooks add https://git.example.com/shop/api.git shop/api",
+            "orca webhooks add myorg/shop --previews shop --with-data",
+        ],
     ),
     ("webhooks list", &["orca webhooks list"]),
     ("webhooks rm", &["orca webhooks rm infra"]),

@@ -2,6 +2,8 @@
 //! commits are new or due and which services may be pruned. The deploy is an ordinary one, authorized by the webhook's
 //! role. If the repository cannot be read, the push is retried until it can.
 
+pub mod preview;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -67,6 +69,7 @@ pub async fn push(core: Arc<Core>, id: TokenId, hook: Webhook, pending: Pending)
             Box::pin(rebuild(&core, &id, &hook, service, pending.commit.as_ref())).await
         }
         WebhookTarget::Redeploy(service) => redeploy(&core, &id, &hook, service, pending.commit.as_ref()).await,
+        WebhookTarget::Previews { .. } => return Box::pin(preview::update_next(&core, &id, &hook)).await,
         WebhookTarget::Infra { path } => {
             let mirror = Mirror::at(directory(&core).join(id.as_str()));
             let source = Source { path: path.clone(), id: id.clone(), mirror, cause, hook };
@@ -107,7 +110,7 @@ pub fn polled_id() -> TokenId {
     "gitops22".parse().expect("this is an ID")
 }
 
-/// Records the outcome in the cluster state, retrying as long as necessary.
+/// Records the outcome in the cluster state.
 async fn finish(core: &Core, id: Option<TokenId>, since: Option<Timestamp>, handled: Handled) {
     let by = Caller {
         token: polled_id(),
@@ -126,8 +129,13 @@ async fn finish(core: &Core, id: Option<TokenId>, since: Option<Timestamp>, hand
             }
         })),
     };
-    let command = Command::Webhook(Box::new(WebhookUpdate::Finish { id, since, handled }));
-    while let Err(refused) = core.propose(&by, command.clone()).await {
+    record(core, &by, WebhookUpdate::Finish { id, since, handled }).await;
+}
+
+/// Proposes a result, retrying as long as necessary.
+async fn record(core: &Core, by: &Caller, update: WebhookUpdate) {
+    let command = Command::Webhook(Box::new(update));
+    while let Err(refused) = core.propose(by, command.clone()).await {
         warn!(%refused, "cannot record the result of a push");
         sleep(PROPOSAL_PAUSE).await;
     }

@@ -47,6 +47,25 @@ impl Change<'_> {
                 progress.publish(fingerprint, at);
                 Ok(Some(Detail::None))
             }
+            WebhookUpdate::TakePullRequest { id, event } => {
+                let at = self.at;
+                let Webhook { repo, branch, progress, .. } = self.webhook(&id)?;
+                if progress.pull_requests.take((&*repo, &*branch), event, at).is_err() {
+                    return Ok(None);
+                }
+                progress.schedule_pull_requests();
+                Ok(Some(Detail::None))
+            }
+            WebhookUpdate::FinishPullRequest { id, number, since, handled } => {
+                Ok(self.finish_pull_request(&id, number, since, handled))
+            }
+            WebhookUpdate::Ask { id: Some(id) } if self.creates_previews(&id) => {
+                let at = self.at;
+                let progress = &mut self.webhook(&id)?.progress;
+                progress.pull_requests.retry(at);
+                progress.schedule_pull_requests();
+                Ok(Some(Detail::None))
+            }
             WebhookUpdate::Ask { id } => {
                 let since = self.at;
                 let progress = match &id {
@@ -64,11 +83,15 @@ impl Change<'_> {
         self.state.webhooks.hooks.get_mut(id).ok_or_else(|| Refusal::NoWebhook(id.to_string()))
     }
 
+    fn creates_previews(&self, id: &TokenId) -> bool {
+        self.state.webhooks.hooks.get(id).is_some_and(|webhook| webhook.target.is_previews())
+    }
+
     /// Whether the webhook redeploys a service whose image a pull can change.
     fn follows_tag(&self, id: &TokenId) -> bool {
         let deployed = self.state.webhooks.hooks.get(id).and_then(|webhook| match &webhook.target {
             WebhookTarget::Redeploy(service) => self.state.services.get(service),
-            WebhookTarget::Infra { .. } => None,
+            WebhookTarget::Infra { .. } | WebhookTarget::Previews { .. } => None,
         });
         deployed.is_some_and(|deployed| TaggedImage::of(&deployed.spec().source).is_some())
     }
@@ -94,14 +117,29 @@ impl Change<'_> {
         if let Some(key) = self.state.data_keys.get_mut(&webhook.secret.key) {
             key.uses += 1;
         }
-        let what = match &webhook.target {
-            WebhookTarget::Infra { .. } => "deploys its projects".to_owned(),
-            WebhookTarget::Redeploy(service) => format!("redeploys {service}"),
+        let (event, what) = match &webhook.target {
+            WebhookTarget::Infra { .. } => ("push", "deploys its projects".to_owned()),
+            WebhookTarget::Redeploy(service) => ("push", format!("redeploys {service}")),
+            WebhookTarget::Previews { project, .. } => ("pull request", format!("creates a preview of {project}")),
         };
-        let text = format!("webhook {} created: a push to {} of {} {what}", webhook.name, webhook.branch, webhook.repo);
+        let text =
+            format!("webhook {} created: a {event} to {} of {} {what}", webhook.name, webhook.branch, webhook.repo);
         self.say(EventKind::WebhookCreated, None, text);
         self.state.webhooks.hooks.insert(id, webhook);
         Ok(Some(Detail::None))
+    }
+
+    /// The webhook may have been removed meanwhile.
+    fn finish_pull_request(&mut self, id: &TokenId, number: u64, since: Timestamp, handled: Handled) -> Option<Detail> {
+        let handled = Handled { at: self.wall(), ..handled };
+        let failed = handled.ending == PushOutcome::Failed;
+        let Webhook { name, progress, .. } = self.state.webhooks.hooks.get_mut(id)?;
+        let text = format!("{name}: {}", handled.outcome);
+        progress.pull_requests.finish(number, since, failed);
+        progress.schedule_pull_requests();
+        progress.last = Some(handled);
+        self.say(if failed { EventKind::PushFailed } else { EventKind::Pushed }, None, text);
+        Some(Detail::None)
     }
 
     fn finish_push(

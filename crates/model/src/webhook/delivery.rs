@@ -275,7 +275,7 @@ struct Tag {
 
 /// Parses the body of a delivery whose signature was verified.
 pub fn parse<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Result<Notification, NotAPush> {
-    let event = EVENT_HEADERS.into_iter().find_map(header).unwrap_or("push");
+    let event = event(header);
     match event.to_ascii_lowercase().as_str() {
         // GitLab calls it `Push Hook`, and the other one `Tag Push Hook`.
         "push" | "push hook" => {
@@ -291,7 +291,12 @@ pub fn parse<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Resul
     }
 }
 
-fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, NotAPush> {
+/// The type of the event. Nothing signs it.
+pub(super) fn event<'a>(header: impl Fn(&str) -> Option<&'a str>) -> &'a str {
+    EVENT_HEADERS.into_iter().find_map(header).unwrap_or("push")
+}
+
+pub(super) fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, NotAPush> {
     serde_json::from_slice(form_payload(body).as_deref().unwrap_or(body))
         .map_err(|error| NotAPush::Form(error.to_string().chars().take(200).collect()))
 }
@@ -355,7 +360,7 @@ fn commit(id: &str, listed: Option<&Listed>) -> Option<Commit> {
     Commit::new(id, author, message, at)
 }
 
-fn time(text: &str) -> Option<Timestamp> {
+pub(super) fn time(text: &str) -> Option<Timestamp> {
     let at = chrono::DateTime::parse_from_rfc3339(text).ok()?;
     u64::try_from(at.timestamp_millis()).ok().map(Timestamp)
 }

@@ -1,15 +1,19 @@
-//! `webhooks`: manages the webhooks that deploy on a Git push.
+//! `webhooks`: manages the webhooks that deploy on a Git push or create previews for pull requests.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
+use orca_model::id::Label;
 use orca_model::secret::{SecretName, TokenId};
 use orca_model::webhook::PushOutcome;
 use orca_model::webhook::delivery::Commit;
+use orca_model::webhook::pull_request::PreviewRules;
 use orca_model::webhook::repo::{Branch, Repo};
 use orca_wire::message::client::{NewWebhook, Request, Response, WebhookInfo};
 use serde::Serialize;
 
+use crate::commands::project::preview::service_image;
 use crate::commands::{changed, done, session, terminal};
 use crate::exit::Failure;
 use crate::moment;
@@ -21,7 +25,7 @@ use crate::session::{Session, unexpected};
 #[derive(Debug, Subcommand)]
 pub enum Webhooks {
     /// Create a webhook and print the settings to enter at the Git host
-    Add(WebhookAddArgs),
+    Add(Box<WebhookAddArgs>),
     /// List webhooks with the result of the most recent push
     List,
     /// Remove a webhook
@@ -31,23 +35,27 @@ pub enum Webhooks {
 }
 
 #[derive(Debug, Clone, Args)]
+#[command(group(ArgGroup::new("reads_repo").args(["infra", "previews"])))]
 pub struct WebhookAddArgs {
     /// Repository, as `owner/name` on GitHub or as an https:// or ssh:// URL
     pub repo: Repo,
     /// Service to redeploy on a push; with --infra, the name of the webhook
-    #[arg(required_unless_present = "infra")]
+    #[arg(required_unless_present = "reads_repo")]
     pub service: Option<String>,
     /// Deploy the projects defined in the repository
     #[arg(long)]
     pub infra: bool,
-    /// Branch to deploy; pushes to other branches are ignored
+    /// Create a preview of this project for each pull request, except those from forks
+    #[arg(long, value_name = "PROJECT", conflicts_with = "service")]
+    pub previews: Option<Label>,
+    /// Branch to deploy, or the target branch of the pull requests; other branches are ignored
     #[arg(long, default_value_t)]
     pub branch: Branch,
-    /// With --infra: repository directory that contains the projects [default: the repository root]
-    #[arg(long, value_name = "DIR", requires = "infra")]
+    /// With --infra or --previews: repository directory that contains the projects [default: the repository root]
+    #[arg(long, value_name = "DIR", requires = "reads_repo")]
     pub path: Option<String>,
-    /// With --infra: secret that holds the token or SSH key for a private repository
-    #[arg(long, value_name = "SECRET", requires = "infra")]
+    /// With --infra or --previews: secret that holds the token or SSH key for a private repository
+    #[arg(long, value_name = "SECRET", requires = "reads_repo")]
     pub credential: Option<SecretName>,
     /// Role that determines the permissions of a push
     #[arg(long, value_enum, default_value = "deployer")]
@@ -55,6 +63,28 @@ pub struct WebhookAddArgs {
     /// Prompt for the signing secret instead of generating one
     #[arg(long)]
     pub own_secret: bool,
+    #[command(flatten)]
+    pub rules: PreviewRuleArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct PreviewRuleArgs {
+    /// With --previews: image of a service, in which `{number}`, `{commit}` and `{short_commit}` are replaced; can be
+    /// repeated
+    #[arg(long = "image", value_name = "SERVICE=IMAGE", value_parser = service_image, requires = "previews")]
+    pub images: Vec<(Label, String)>,
+    /// With --previews: start each preview with copies of the project's volumes
+    #[arg(long, requires = "previews")]
+    pub with_data: bool,
+    /// With --previews: lifetime of a preview after its last update [default: 3d]
+    #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, requires = "previews")]
+    pub ttl: Option<Duration>,
+    /// With --previews: start of the previews' names [default: pr]
+    #[arg(long, value_name = "NAME", requires = "previews")]
+    pub prefix: Option<Label>,
+    /// With --previews: inherit this secret even though it gives access to the project's data; can be repeated
+    #[arg(long, value_name = "SECRET", requires = "previews")]
+    pub inherit: Vec<String>,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -67,7 +97,7 @@ pub struct WebhookArgs {
 pub struct WebhookTestArgs {
     /// Webhook name or ID, as listed by `orca webhooks list`
     pub webhook: String,
-    /// Apply the changes, even if the branch has no new commits or was rewritten
+    /// Apply the changes, even if the branch has no new commits or was rewritten; for previews, retry the failed ones
     #[arg(long)]
     pub deploy: bool,
 }
@@ -76,7 +106,7 @@ pub async fn run(command: Webhooks, global: &GlobalOptions, output: &Output) -> 
     match command {
         Webhooks::Add(args) => {
             let secret = args.own_secret.then(|| terminal::secret("Webhook signing secret")).transpose()?;
-            add(&session(global).await?, output, args, secret.map(|secret| secret.to_string())).await
+            add(&session(global).await?, output, *args, secret.map(|secret| secret.to_string())).await
         }
         Webhooks::List => list(&session(global).await?, output).await,
         Webhooks::Rm(args) => {
@@ -103,9 +133,14 @@ async fn add(
         #[serde(skip_serializing_if = "Option::is_none")]
         secret: Option<&'a str>,
     }
-    let WebhookAddArgs { repo, service, infra, branch, path, credential, role, own_secret: _ } = args;
-    let service_name = service.unwrap_or_else(|| "infra".to_owned());
-    let new = NewWebhook { repo, service_name, branch, secret, infra, path, credential, role: Some(role.into()) };
+    let WebhookAddArgs { repo, service, infra, previews, branch, path, credential, role, own_secret: _, rules } = args;
+    let PreviewRuleArgs { images, with_data, ttl, prefix, inherit } = rules;
+    let events = if previews.is_some() { "pull request" } else { "push" };
+    let service_name = previews.as_ref().map(ToString::to_string).or(service).unwrap_or_else(|| "infra".to_owned());
+    let (images, lifetime_secs) = (images.into_iter().collect(), ttl.map(|ttl| ttl.as_secs()));
+    let previews = previews.map(|_| PreviewRules { prefix, images, with_data, lifetime_secs, inherit });
+    let role = Some(role.into());
+    let new = NewWebhook { repo, service_name, branch, secret, infra, path, credential, role, previews };
     let (id, name, url, secret) = match session.ask(&Request::AddWebhook(Box::new(new))).await? {
         Response::Webhook { id, name, url, secret } => (id, name, url, secret),
         other => return Err(unexpected(&other)),
@@ -114,7 +149,9 @@ async fn add(
         output.object("webhook", &WebhookOutput { id: &id, name: &name, url: &url, secret: secret.as_deref() });
         return done();
     }
-    output.print(&format!("Created webhook {name}. Configure it for push events at the Git host:\n  URL     {url}\n"));
+    output.print(&format!(
+        "Created webhook {name}. Configure it for {events} events at the Git host:\n  URL     {url}\n"
+    ));
     if let Some(secret) = &secret {
         output.print(&format!("  Secret  {secret}\n"));
         output.notice(&Text::of(TextStyle::Dim, "The secret is shown only once."));

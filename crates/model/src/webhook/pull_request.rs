@@ -1,0 +1,267 @@
+//! The pull requests of a webhook that creates previews.
+//!
+//! Deliveries can be repeated and can arrive out of order, so each pull request has a record of its latest state, ordered by
+//! the Git host's own time. The record outlives the preview: a late or replayed event must not create it again. The leader
+//! brings one pending preview at a time in line with its record.
+
+pub mod payload;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::Ignored;
+use super::delivery::Commit;
+use super::repo::{Branch, Repo};
+use crate::id::{Label, LabelError};
+use crate::time::Timestamp;
+
+/// Records of one webhook; ten times the previews that a project can have. The oldest closed one is dropped first.
+pub const RECORDS_MAX: usize = 200;
+
+/// The settings of the previews that a webhook creates.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PreviewRules {
+    /// Precedes the number in the name of a preview. The default is `pr`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<Label>,
+    /// Images by service, in which `{number}`, `{commit}` and `{short_commit}` are replaced.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<Label, String>,
+    /// Start each preview with copies of the project's volumes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub with_data: bool,
+    /// The lifetime of a preview after its last update. The default is three days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lifetime_secs: Option<u64>,
+    /// Secrets that are inherited even if they connect a preview to the project's data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inherit: Vec<String>,
+}
+
+/// The proposed code of an open pull request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    pub branch: Branch,
+    pub commit: Commit,
+}
+
+/// A delivery about a pull request within one repository. Those of forks are not represented.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PullRequestEvent {
+    /// The name of the repository on its host, such as `myorg/shop`.
+    pub repo: String,
+    /// By the Git host's clock.
+    pub at: Timestamp,
+    pub change: PullRequestChange,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PullRequestChange {
+    /// It was opened, reopened or pushed to, or, without `head`, closed or merged.
+    Updated { number: u64, base: Branch, head: Option<Head> },
+    /// A CI workflow has succeeded for this commit, and may have published its images.
+    WorkflowSucceeded { commit: String },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PullRequest {
+    pub number: u64,
+    /// Absent once it is closed.
+    pub head: Option<Head>,
+    /// The Git host's time of its last accepted update.
+    pub updated: Timestamp,
+    /// The Git host's time of the last accepted workflow for its commit.
+    pub workflow: Timestamp,
+    /// Since when its preview has to be created, updated or removed.
+    pub pending: Option<Timestamp>,
+    /// Whether the last attempt to do so failed.
+    pub failed: bool,
+}
+
+/// The least recently updated comes first.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct PullRequests(Vec<PullRequest>);
+
+impl PreviewRules {
+    pub fn prefix(&self) -> &str {
+        self.prefix.as_ref().map_or("pr", Label::as_str)
+    }
+
+    pub fn preview_name(&self, number: u64) -> Result<Label, LabelError> {
+        Label::new(&format!("{}-{number}", self.prefix()))
+    }
+
+    /// The images of one pull request.
+    pub fn images_for(&self, number: u64, commit: &Commit) -> BTreeMap<Label, String> {
+        let expand = |template: &str| {
+            let image = template.replace("{number}", &number.to_string());
+            image.replace("{commit}", &commit.id).replace("{short_commit}", commit.short())
+        };
+        self.images.iter().map(|(service, template)| (service.clone(), expand(template))).collect()
+    }
+}
+
+impl PullRequests {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn get(&self, number: u64) -> Option<&PullRequest> {
+        self.0.iter().find(|record| record.number == number)
+    }
+
+    /// Accepts an event for a webhook of this repository and branch. An ignored event changes nothing.
+    pub fn take(
+        &mut self,
+        (repo, branch): (&Repo, &Branch),
+        event: PullRequestEvent,
+        now: Timestamp,
+    ) -> Result<(), Ignored> {
+        // Some hosts sign the deliveries of many repositories with one secret.
+        if !repo.is_named(&event.repo) {
+            return Err(Ignored::OtherBase);
+        }
+        match event.change {
+            // A known pull request keeps its preview if its base changes, so that closing it still removes the preview.
+            PullRequestChange::Updated { number, base, .. } if base != *branch && self.get(number).is_none() => {
+                Err(Ignored::OtherBase)
+            }
+            PullRequestChange::Updated { number, base: _, head } => {
+                let (updated, workflow) = (event.at, Timestamp::default());
+                self.update(PullRequest { number, head, updated, workflow, pending: Some(now), failed: false })
+            }
+            PullRequestChange::WorkflowSucceeded { commit } => {
+                let mut result = Err(Ignored::NoChange);
+                for record in &mut self.0 {
+                    if record.commit() == Some(commit.as_str()) && record.workflow < event.at {
+                        (record.workflow, record.pending, result) = (event.at, Some(now), Ok(()));
+                    }
+                }
+                result
+            }
+        }
+    }
+
+    fn update(&mut self, new: PullRequest) -> Result<(), Ignored> {
+        let replaced = match self.0.iter().position(|record| record.number == new.number) {
+            Some(index) if !new.follows(&self.0[index]) => return Err(Ignored::Outdated),
+            Some(index) => Some(index),
+            None if self.0.len() < RECORDS_MAX => None,
+            None => {
+                let idle = self.0.iter().enumerate().filter(|(_, record)| record.pending.is_none());
+                let oldest = idle.min_by_key(|(_, record)| record.head.is_some());
+                Some(oldest.ok_or(Ignored::TooManyPending)?.0)
+            }
+        };
+        if let Some(index) = replaced {
+            self.0.remove(index);
+        }
+        self.0.push(new);
+        Ok(())
+    }
+
+    /// The pull request that has waited longest, and the time since which it has.
+    pub fn next_pending(&self) -> Option<(Timestamp, &PullRequest)> {
+        self.0.iter().filter_map(|record| Some((record.pending?, record))).min_by_key(|(since, _)| *since)
+    }
+
+    /// Completes the work that was pending since this time, unless a newer event has arrived.
+    pub fn finish(&mut self, number: u64, since: Timestamp, failed: bool) {
+        if let Some(record) = self.0.iter_mut().find(|it| it.number == number && it.pending == Some(since)) {
+            (record.pending, record.failed) = (None, failed);
+        }
+    }
+
+    /// Makes the pull requests whose last attempt failed pending again.
+    pub fn retry(&mut self, now: Timestamp) {
+        for record in self.0.iter_mut().filter(|record| record.failed) {
+            record.pending = Some(now);
+        }
+    }
+}
+
+impl PullRequest {
+    fn commit(&self) -> Option<&str> {
+        self.head.as_ref().map(|head| head.commit.id.as_str())
+    }
+
+    /// Hosts report whole seconds. Within one second, an open pull request can get another commit or be closed.
+    fn follows(&self, earlier: &PullRequest) -> bool {
+        self.updated > earlier.updated
+            || (self.updated == earlier.updated && earlier.head.is_some() && self.commit() != earlier.commit())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn commit(digit: char) -> Commit {
+        Commit::new(&digit.to_string().repeat(40), "Anna", "Fix it", Timestamp::default()).unwrap()
+    }
+
+    /// A push of this commit, or a close.
+    fn update(number: u64, head: Option<char>) -> PullRequestChange {
+        let head = head.map(|digit| Head { branch: "fix".parse().unwrap(), commit: commit(digit) });
+        PullRequestChange::Updated { number, base: Branch::default(), head }
+    }
+
+    fn take(all: &mut PullRequests, at: u64, change: PullRequestChange) -> Result<(), Ignored> {
+        let event = PullRequestEvent { repo: "myorg/shop".to_owned(), at: Timestamp(at), change };
+        all.take((&"myorg/shop".parse().unwrap(), &Branch::default()), event, Timestamp(at))
+    }
+
+    #[test]
+    fn a_closed_pull_request_stays_closed_in_any_order_of_deliveries() {
+        let events = [(1, Some('a')), (2, Some('b')), (2, None)];
+        for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+            let mut all = PullRequests::default();
+            let taken = order.map(|index| take(&mut all, events[index].0, update(7, events[index].1)));
+            assert_eq!(all.get(7).unwrap().head, None, "{order:?}: {taken:?}");
+            for (at, head) in events {
+                assert_eq!(take(&mut all, at, update(7, head)), Err(Ignored::Outdated), "a replay");
+            }
+            assert_eq!(take(&mut all, 3, update(7, Some('b'))), Ok(()), "it is reopened");
+        }
+    }
+
+    #[test]
+    fn an_event_during_an_update_is_not_lost_and_a_failure_can_be_retried() {
+        let mut all = PullRequests::default();
+        let pending = |all: &PullRequests| all.next_pending().map(|(since, _)| since.0);
+        take(&mut all, 1, update(7, Some('a'))).unwrap();
+        take(&mut all, 2, update(7, Some('b'))).unwrap();
+        all.finish(7, Timestamp(1), false);
+        assert_eq!(pending(&all), Some(2));
+        all.finish(7, Timestamp(2), true);
+        assert_eq!(pending(&all), None);
+        all.retry(Timestamp(3));
+        assert_eq!(pending(&all), Some(3));
+
+        let workflow = |digit| PullRequestChange::WorkflowSucceeded { commit: commit(digit).id };
+        assert_eq!(take(&mut all, 4, workflow('a')), Err(Ignored::NoChange), "an earlier commit");
+        assert_eq!(take(&mut all, 4, workflow('b')), Ok(()));
+        assert_eq!(take(&mut all, 4, workflow('b')), Err(Ignored::NoChange), "a replay");
+        assert_eq!(pending(&all), Some(4));
+    }
+
+    #[test]
+    fn other_branches_are_ignored_and_the_records_are_bounded() {
+        let mut all = PullRequests::default();
+        let other = PullRequestChange::Updated { number: 1, base: "next".parse().unwrap(), head: None };
+        assert_eq!(take(&mut all, 1, other), Err(Ignored::OtherBase));
+        for number in 1..=RECORDS_MAX as u64 {
+            take(&mut all, 1, update(number, (number != 2).then_some('a'))).unwrap();
+        }
+        assert_eq!(take(&mut all, 2, update(999, Some('a'))), Err(Ignored::TooManyPending));
+        all.finish(1, Timestamp(1), false);
+        all.finish(2, Timestamp(1), false);
+        assert_eq!(take(&mut all, 2, update(999, Some('a'))), Ok(()));
+        assert!(all.get(1).is_some() && all.get(2).is_none(), "the closed one is dropped");
+    }
+}
