@@ -1,6 +1,6 @@
 //! `deploy` and `plan`: read the configuration files, show the changes, and apply them to the cluster.
 
-pub mod build;
+mod build;
 mod compose;
 mod jobs;
 pub mod plan;
