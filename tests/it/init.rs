@@ -20,6 +20,45 @@ fn the_hello_template_serves_a_request_as_written() {
 }
 
 #[test]
+fn every_template_passes_plan_after_the_printed_steps() {
+    let node = Node::start();
+    let listed = node.json(&["init"]);
+    let templates = listed["templates"].as_array().unwrap();
+    let names: Vec<&str> = templates.iter().map(|template| template["name"].as_str().unwrap()).collect();
+    assert!(names.contains(&"supabase"), "{listed}");
+    // The module that `cargo build` would write.
+    let release = node.directory().join("demo-wasm/target/wasm32-wasip2/release");
+    fs::create_dir_all(&release).unwrap();
+    fs::write(release.join("web.wasm"), include_bytes!("../../examples/hello/hello.wasm")).unwrap();
+
+    for name in names {
+        let file = format!("demo-{name}/service.toml");
+        let written = node.json(&["init", name, "--file", &file]);
+        let steps = written["next"].as_array().unwrap().iter().map(|step| step.as_str().unwrap());
+        for step in steps.filter(|step| step.starts_with("orca secrets ")) {
+            node.orca(&step.split(' ').skip(1).collect::<Vec<_>>()).succeeded();
+        }
+        let plan = node.orca(&["plan", "--exit-code", "-f", &file]).exited(3);
+        let mut ineffective = plan.stdout.lines().chain(plan.stderr.lines()).filter(|line| line.contains("no effect"));
+        assert!(ineffective.all(|line| line.contains("[service.backup]")), "{plan}");
+    }
+}
+
+#[test]
+fn a_generated_secret_is_kept_when_the_command_is_repeated() {
+    let node = Node::start();
+    let generate = |names: &[&str]| node.json(&[&["secrets", "generate", "--project", "shop"], names].concat());
+    assert_eq!(generate(&["A"])["generated"], json!(["shop/A"]));
+    let repeated = generate(&["A", "B"]);
+    assert_eq!((&repeated["kept"], &repeated["generated"]), (&json!(["shop/A"]), &json!(["shop/B"])));
+    assert_eq!(node.json(&["secrets", "list", "--project", "shop"])["secrets"][0]["version"], 1);
+
+    node.orca(&["secrets", "generate", "shop/A", "--jwt", "shop/C=anon"]).exited(6).says(&["already set: shop/A"]);
+    node.orca(&["secrets", "generate", "shop/D", "--jwt", "shop/C"]).exited(2).says(&["has no role"]);
+    node.orca(&["secrets", "generate", "shop/D", "--length", "8"]).exited(2);
+}
+
+#[test]
 fn the_hello_template_does_not_replace_a_different_module() {
     let node = Node::prepare(Setup::default());
     let (module, service) = (node.directory().join("hello.wasm"), node.directory().join("service.toml"));

@@ -372,7 +372,7 @@ fn a_starter_file_says_to_set_its_secret_for_its_own_project() {
     let node = Node::prepare(Setup::default());
     for project in ["blog", "shop"] {
         let file = format!("{project}/service.toml");
-        let set = format!("orca secrets set POSTGRES_PASSWORD --project {project}");
+        let set = format!("orca secrets generate POSTGRES_PASSWORD --project {project}");
         node.orca(&["init", "postgres", "--file", &file]).succeeded().says(&[&set]);
     }
 }

@@ -5,6 +5,7 @@
 mod description;
 mod number;
 mod schedule;
+pub mod secrets;
 pub mod templates;
 
 use orca_model::id::Label;
@@ -54,13 +55,7 @@ pub fn draft(wanted: &str, project: &Label) -> Draft {
 
 /// The commands that have to come before `orca deploy`.
 pub fn steps(project: &Project) -> Vec<String> {
-    let mut secrets: Vec<&str> = project.services.values().flat_map(|service| service.secrets()).collect();
-    secrets.sort_unstable();
-    secrets.dedup();
-    secrets
-        .into_iter()
-        .map(|secret| format!("set it before the deploy: orca secrets set {secret} --project {}", project.name))
-        .collect()
+    secrets::commands(project).iter().map(|command| format!("run before the deploy: {command}")).collect()
 }
 
 fn compose(parts: &[Part], notes: &mut Vec<String>) -> String {
@@ -179,6 +174,11 @@ impl TemplateEditor {
         self.set_in("env", name, value);
     }
 
+    /// Replaces the placeholder in the variables that tell an application its own URL.
+    fn set_public_url(&mut self, url: &str) {
+        self.text = self.text.replace("\"http://localhost\"", &quoted(url));
+    }
+
     fn depend_on(&mut self, service: &str) {
         let until = self.end_of_keys();
         let list = self.line_of("depends_on", until).map(|(start, end)| self.text[start..end].to_owned());
@@ -256,14 +256,16 @@ mod tests {
             name = "postgres"
             image = "postgres:17"
             port = 5432
+            stop_signal = "SIGINT"             # SIGTERM would wait for the clients to disconnect
 
             [service.env]
             POSTGRES_PASSWORD = "${secrets.POSTGRES_PASSWORD}"
             POSTGRES_DB = "app"
             PGDATA = "/data/postgres"
 
-            [service.readiness]
-            exec = ["pg_isready", "-U", "postgres"]
+            [service.readiness]                # over TCP, because the server that creates the database listens only on a socket
+            exec = ["pg_isready", "--host=127.0.0.1", "--username=postgres"]
+            timeout_secs = 10
 
             [service.resources]
             memory = "512Mi"
@@ -271,6 +273,10 @@ mod tests {
             [[service.volume]]
             name = "postgres-data"
             path = "/data"
+
+            [service.backup]                   # needs [backup] in cluster.toml
+            before = ["pg_dump", "--username=postgres", "--format=custom", "--file=/data/app.dump", "app"]
+            check = ["pg_restore", "--file=/dev/null", "/data/app.dump"]
 
             # An HTTP service from an image. Deploy it with `orca deploy`; check it with `orca status`.
 
@@ -290,7 +296,7 @@ mod tests {
             [service.resources]
             memory = "256Mi"
             ---
-            set it before the deploy: orca secrets set POSTGRES_PASSWORD --project shop
+            run before the deploy: orca secrets generate POSTGRES_PASSWORD --project shop
             the volume of postgres has no size limit, so 10Gi was omitted: it can use all free disk space on its node
             replace the `image` of web with your own image
         "##]],
@@ -314,7 +320,7 @@ mod tests {
                 routes = ["/*"]                    # add `domain = "www.example.com"` to use a custom domain
 
                 [service.env]
-                REDIS_URL = "redis://redis:6379"
+                REDIS_URL = "redis://default:${secrets.REDIS_PASSWORD|urlencode}@redis:6379"
                 LOG_LEVEL = "info"
                 # DATABASE_URL = "${secrets.DATABASE_URL}"   # orca secrets set DATABASE_URL
 
@@ -331,7 +337,7 @@ mod tests {
                 command = ["work"]
 
                 [service.env]
-                REDIS_URL = "redis://redis:6379"
+                REDIS_URL = "redis://default:${secrets.REDIS_PASSWORD|urlencode}@redis:6379"
 
                 [service.deploy]
                 stop_grace_secs = 60               # time to finish the current task
@@ -345,10 +351,22 @@ mod tests {
                 name = "redis"
                 image = "redis:8"
                 port = 6379
-                command = ["redis-server", "--appendonly", "yes"]
+                command = ["redis-server", "/etc/redis.conf"]
 
-                [service.readiness]
-                tcp = true
+                [service.env]
+                REDISCLI_AUTH = "${secrets.REDIS_PASSWORD}"
+
+                [[service.file]]
+                path = "/etc/redis.conf"
+                content = """
+                requirepass "${secrets.REDIS_PASSWORD}"
+                dir /data
+                appendonly yes
+                """
+
+                [service.readiness]                # fails while the data is loading
+                exec = ["redis-cli", "-e", "ping"]
+                timeout_secs = 10
 
                 [service.resources]
                 memory = "256Mi"
@@ -356,6 +374,10 @@ mod tests {
                 [[service.volume]]
                 name = "redis-data"
                 path = "/data"
+
+                [service.backup]                   # needs [backup] in cluster.toml
+                before = ["redis-cli", "--rdb", "/data/backup.rdb"]
+                check = ["redis-check-rdb", "/data/backup.rdb"]
 
                 # A job: it runs to completion.
 
@@ -366,8 +388,9 @@ mod tests {
                 schedule = "0 3 * * *"
 
                 [job.env]
-                REDIS_URL = "redis://redis:6379"
+                REDIS_URL = "redis://default:${secrets.REDIS_PASSWORD|urlencode}@redis:6379"
                 ---
+                run before the deploy: orca secrets generate REDIS_PASSWORD --project shop
                 replace the `image` of worker with your own image
                 replace the `image` of backup with your own image
             "##]],
@@ -411,6 +434,10 @@ mod tests {
             ("nginx", &["image = \"nginx:1\"", "port = 80"]),
             ("grafana on stats.example.com", &["name = \"grafana\"", "port = 3000", "domain = \"stats.example.com\""]),
             ("rabbitmq and a worker", &["image = \"rabbitmq:4\"", "name = \"worker\""]),
+            ("mariadb:11", &["image = \"mariadb:11\"", "!mysqladmin"]),
+            ("mysql and an api", &["MYSQL_URL = \"mysql://app:${secrets.MYSQL_PASSWORD|urlencode}@mysql:3306/app\""]),
+            ("n8n on flows.example.com", &["WEBHOOK_URL = \"https://flows.example.com\""]),
+            ("supabase on api.example.com", &["API_EXTERNAL_URL = \"https://api.example.com\"", "!http://localhost"]),
             ("2 apis", &["name = \"api\"", "replicas = 2"]),
             ("a webserver", &["name = \"web\""]),
         ] {

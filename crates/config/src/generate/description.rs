@@ -11,11 +11,13 @@ use super::{TemplateEditor, quoted, schedule, templates};
 pub enum Kind {
     Postgres,
     Mysql,
+    Mariadb,
     Mongodb,
     Redis,
     Rabbitmq,
     Wordpress,
     N8n,
+    Supabase,
     Static,
     Wasm,
     Worker,
@@ -52,12 +54,14 @@ pub struct Part {
 /// The words for each kind of service, in English and some German and French.
 const KINDS: &[(Kind, &[&str])] = &[
     (Kind::Postgres, &["postgres", "postgresql", "pg", "database", "db", "datenbank"]),
-    (Kind::Mysql, &["mysql", "mariadb"]),
+    (Kind::Mysql, &["mysql"]),
+    (Kind::Mariadb, &["mariadb"]),
     (Kind::Mongodb, &["mongo", "mongodb"]),
     (Kind::Redis, &["redis", "valkey", "cache"]),
     (Kind::Rabbitmq, &["rabbitmq", "rabbit"]),
     (Kind::Wordpress, &["wordpress"]),
     (Kind::N8n, &["n8n"]),
+    (Kind::Supabase, &["supabase"]),
     (Kind::Static, &["static"]),
     (Kind::Wasm, &["wasm", "webassembly"]),
     (Kind::Worker, &["worker", "workers", "consumer", "consumers"]),
@@ -227,6 +231,8 @@ pub const SOME: &[&str] = &[
     "redis",
     "wordpress",
     "n8n",
+    "mariadb",
+    "supabase",
     "static",
     "site",
     "wasm",
@@ -275,11 +281,13 @@ impl Kind {
         match self {
             Kind::Postgres => templates::POSTGRES,
             Kind::Mysql => templates::MYSQL,
+            Kind::Mariadb => templates::MARIADB,
             Kind::Mongodb => templates::MONGODB,
             Kind::Redis => templates::REDIS,
             Kind::Rabbitmq => templates::RABBITMQ,
             Kind::Wordpress => templates::WORDPRESS,
             Kind::N8n => templates::N8N,
+            Kind::Supabase => templates::SUPABASE,
             Kind::Static => templates::STATIC,
             Kind::Wasm => templates::WASM,
             Kind::Worker => templates::WORKER,
@@ -289,7 +297,7 @@ impl Kind {
     }
 
     pub fn has_routes(self) -> bool {
-        matches!(self, Kind::Wordpress | Kind::N8n | Kind::Static | Kind::Wasm | Kind::Web)
+        matches!(self, Kind::Wordpress | Kind::N8n | Kind::Supabase | Kind::Static | Kind::Wasm | Kind::Web)
     }
 
     /// Whether this is the user's own application, which may depend on the other services.
@@ -300,7 +308,15 @@ impl Kind {
     fn keeps_data(self) -> bool {
         matches!(
             self,
-            Kind::Postgres | Kind::Mysql | Kind::Mongodb | Kind::Redis | Kind::Rabbitmq | Kind::Wordpress | Kind::N8n
+            Kind::Postgres
+                | Kind::Mysql
+                | Kind::Mariadb
+                | Kind::Mongodb
+                | Kind::Redis
+                | Kind::Rabbitmq
+                | Kind::Wordpress
+                | Kind::N8n
+                | Kind::Supabase
         )
     }
 
@@ -311,15 +327,23 @@ impl Kind {
                 "DATABASE_URL",
                 "postgres://postgres:${secrets.POSTGRES_PASSWORD|urlencode}@postgres:5432/app",
             ),
-            Kind::Mysql => {
-                ("mysql", "MYSQL_URL", "mysql://root:${secrets.MYSQL_ROOT_PASSWORD|urlencode}@mysql:3306/app")
+            Kind::Mysql => ("mysql", "MYSQL_URL", "mysql://app:${secrets.MYSQL_PASSWORD|urlencode}@mysql:3306/app"),
+            Kind::Mariadb => {
+                ("mariadb", "MYSQL_URL", "mysql://app:${secrets.MARIADB_PASSWORD|urlencode}@mariadb:3306/app")
             }
             Kind::Mongodb => ("mongodb", "MONGODB_URL", "mongodb://mongodb:27017/app"),
-            Kind::Redis => ("redis", "REDIS_URL", "redis://redis:6379"),
+            Kind::Redis => ("redis", "REDIS_URL", "redis://default:${secrets.REDIS_PASSWORD|urlencode}@redis:6379"),
             Kind::Rabbitmq => {
                 ("rabbitmq", "AMQP_URL", "amqp://app:${secrets.RABBITMQ_PASSWORD|urlencode}@rabbitmq:5672")
             }
-            Kind::Wordpress | Kind::N8n | Kind::Static | Kind::Wasm | Kind::Worker | Kind::Job | Kind::Web => {
+            Kind::Wordpress
+            | Kind::N8n
+            | Kind::Supabase
+            | Kind::Static
+            | Kind::Wasm
+            | Kind::Worker
+            | Kind::Job
+            | Kind::Web => {
                 return None;
             }
         };
@@ -378,6 +402,7 @@ impl Part {
         if let Some(domain) = &self.domain {
             text.remove("routes");
             text.set("domain", &quoted(domain));
+            text.set_public_url(&format!("https://{domain}"));
         }
         if let Some(path) = &self.path {
             text.set("routes", &format!("[{}]", quoted(path)));

@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use orca_config::generate::templates;
+use orca_config::generate::{secrets, templates};
+use orca_config::toml::SourceFile;
 use orca_model::id::Label;
+use orca_model::spec::Project;
 use serde::Serialize;
 
 use self::scaffold::{CreatedFiles, TemplateFile};
@@ -36,11 +38,17 @@ pub enum Template {
     Web,
     Wasm,
     Static,
-    Postgres,
-    Redis,
     Worker,
+    Job,
+    Postgres,
+    Mysql,
+    Mariadb,
+    Mongodb,
+    Redis,
+    Rabbitmq,
     Wordpress,
     N8n,
+    Supabase,
 }
 
 /// A template with its description and the steps required before the first deploy.
@@ -48,8 +56,6 @@ struct TemplateInfo {
     sentence: &'static str,
     text: &'static str,
     source: Source,
-    /// The secret it refers to, if there is one.
-    secret: Option<&'static str>,
 }
 
 /// The origin of the code that a template runs.
@@ -62,24 +68,35 @@ enum Source {
 
 fn starter(template: Template) -> TemplateInfo {
     use Source::{EmbeddedModule, Image, RustProject};
-    let (sentence, text, source, secret) = match template {
-        Template::Hello => ("an example service that runs without Docker", templates::HELLO, EmbeddedModule, None),
-        Template::Web => ("an HTTP service from an image", templates::WEB, Image, None),
-        Template::Wasm => ("an HTTP service in Rust, built as a Wasm component", templates::WASM, RustProject, None),
-        Template::Static => ("a static site, served by nginx from an image", templates::STATIC, Image, None),
-        Template::Worker => ("a process without a port", templates::WORKER, Image, None),
-        Template::Postgres => ("PostgreSQL with a volume", templates::POSTGRES, Image, Some("POSTGRES_PASSWORD")),
-        Template::Redis => ("Redis with a volume", templates::REDIS, Image, None),
-        Template::Wordpress => ("WordPress with MariaDB", templates::WORDPRESS, Image, Some("WORDPRESS_DB_PASSWORD")),
-        Template::N8n => ("n8n, workflow automation", templates::N8N, Image, Some("N8N_ENCRYPTION_KEY")),
+    let (sentence, text, source) = match template {
+        Template::Hello => ("an example service that runs without Docker", templates::HELLO, EmbeddedModule),
+        Template::Web => ("an HTTP service from an image", templates::WEB, Image),
+        Template::Wasm => ("an HTTP service in Rust, built as a Wasm component", templates::WASM, RustProject),
+        Template::Static => ("a static site, served by nginx from an image", templates::STATIC, Image),
+        Template::Worker => ("a process without a port", templates::WORKER, Image),
+        Template::Job => ("a scheduled job", templates::JOB, Image),
+        Template::Postgres => ("PostgreSQL with a volume", templates::POSTGRES, Image),
+        Template::Mysql => ("MySQL with a volume", templates::MYSQL, Image),
+        Template::Mariadb => ("MariaDB with a volume", templates::MARIADB, Image),
+        Template::Mongodb => ("MongoDB with a volume", templates::MONGODB, Image),
+        Template::Redis => ("Redis with a volume", templates::REDIS, Image),
+        Template::Rabbitmq => ("RabbitMQ with a volume", templates::RABBITMQ, Image),
+        Template::Wordpress => ("WordPress with MariaDB", templates::WORDPRESS, Image),
+        Template::N8n => ("n8n, workflow automation", templates::N8N, Image),
+        Template::Supabase => ("Supabase with its APIs and Studio (untested)", templates::SUPABASE, Image),
     };
-    TemplateInfo { sentence, text, source, secret }
+    TemplateInfo { sentence, text, source }
 }
 
 impl TemplateInfo {
     /// The service.toml for this project. Only comments contain the name, so the file also works under another name.
     fn text(&self, project: &Label) -> String {
         self.text.replace("{project}", project.as_str())
+    }
+
+    fn project(&self, name: &Label) -> Project {
+        let file = SourceFile { name: "service.toml".to_owned(), text: self.text(name) };
+        orca_config::toml::project(&file, name).expect("a test parses every template")
     }
 
     /// The files that belong next to the service.toml.
@@ -91,17 +108,15 @@ impl TemplateInfo {
         }
     }
 
-    /// The commands to run next. The secret is scoped to the project: a global one would be overwritten by the next
-    /// project that is created from the same template.
+    /// The commands to run next.
     fn next(&self, project: &Label, path: &Path) -> Vec<String> {
-        let secret = self.secret.map(|name| format!("orca secrets set {name} --project {project}"));
         let steps = match self.source {
             Source::Image => vec![deploy(path)],
             // This is the first project of a new user, who has no server yet.
             Source::EmbeddedModule => vec![up(path)],
             Source::RustProject => vec![build(path), deploy(path)],
         };
-        secret.into_iter().chain(steps).collect()
+        [secrets::commands(&self.project(project)), steps].concat()
     }
 }
 
@@ -234,7 +249,7 @@ fn list(output: &Output) -> Result<ExitCode, Failure> {
 
 #[cfg(test)]
 mod tests {
-    use orca_config::toml::{SourceFile, project, render};
+    use orca_config::generate::draft;
 
     use super::*;
 
@@ -252,22 +267,26 @@ mod tests {
     }
 
     #[test]
-    fn every_template_is_a_project() {
+    fn the_next_steps_generate_every_secret_of_a_template() {
+        let demo = Label::new("demo").unwrap();
         for template in Template::value_variants() {
-            let demo = Label::new("demo").unwrap();
             let starter = starter(*template);
-            let (text, next) = (starter.text(&demo), starter.next(&demo, Path::new("service.toml")));
-            assert!(!text.contains("{project}"), "{text}");
-            let file = SourceFile { name: format!("{template:?}"), text: text.clone() };
-            let project = project(&file, &demo).unwrap_or_else(|problems| {
-                let text: String = problems.iter().map(|problem| render(problem, &text, false)).collect();
-                panic!("{text}");
-            });
-            // The next steps must name each referenced secret, scoped to this project.
-            for secret in project.services.values().flat_map(|service| service.secrets()) {
-                let set = format!("orca secrets set {secret} --project demo");
-                assert!(next.contains(&set), "{template:?} does not say to set {secret}: {next:?}");
+            assert!(!starter.text(&demo).contains("{project}"), "{template:?}");
+            let next = starter.next(&demo, Path::new("service.toml"));
+            let generating = next.iter().filter_map(|step| step.strip_prefix("orca secrets generate "));
+            let words: Vec<&str> = generating.flat_map(|arguments| arguments.split([' ', '='])).collect();
+            for secret in starter.project(&demo).services.values().flat_map(|service| service.secrets()) {
+                assert!(words.contains(&secret), "{template:?} does not generate {secret}: {next:?}");
             }
+        }
+    }
+
+    #[test]
+    fn generate_writes_the_same_file_as_init() {
+        let demo = Label::new("demo").unwrap();
+        for name in ["postgres", "mysql", "mariadb", "mongodb", "redis", "rabbitmq", "wordpress", "n8n", "supabase"] {
+            let template = Template::from_str(name, false).unwrap();
+            assert_eq!(draft(name, &demo).file, Some(starter(template).text(&demo)), "{name}");
         }
     }
 }

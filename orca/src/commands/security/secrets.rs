@@ -1,4 +1,6 @@
-//! `secrets`: sets, lists, removes and re-encrypts secrets. Values are never read back.
+//! `secrets`: sets, generates, lists, removes and re-encrypts secrets. Values are never read back.
+
+mod generation;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,6 +19,7 @@ use orca_wire::message::client::{Request, Response, SecretInfo, SetSecret};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
+use self::generation::SecretGeneration;
 use crate::commands::service::change;
 use crate::commands::{changed, done, patient_session, session, terminal};
 use crate::exit::{Exit, Failure};
@@ -35,6 +38,8 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 pub enum Secrets {
     /// Set a secret from standard input, a prompt or a file
     Set(SecretSetArgs),
+    /// Set secrets to random values, unless they are already set
+    Generate(SecretGenerateArgs),
     /// List secrets with their versions and the services that use them; values are never shown
     List(ProjectArgs),
     /// Remove a secret
@@ -72,6 +77,21 @@ pub struct SecretSetArgs {
     /// Restart the services that use an older value, and wait until they are ready
     #[arg(long, conflicts_with = "settings")]
     pub restart: bool,
+    #[command(flatten)]
+    pub scope: SecretScopeArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SecretGenerateArgs {
+    /// Secret names
+    #[arg(required = true, value_name = "NAME")]
+    pub names: Vec<String>,
+    /// Number of letters and digits, 16 to 1024
+    #[arg(long, default_value_t = 64, value_name = "N", value_parser = clap::value_parser!(u16).range(16..=1024))]
+    pub length: u16,
+    /// Also set TOKEN to a JSON Web Token with this role, signed with NAME; can be repeated
+    #[arg(long, value_name = "TOKEN=ROLE")]
+    pub jwt: Vec<String>,
     #[command(flatten)]
     pub scope: SecretScopeArgs,
 }
@@ -121,6 +141,7 @@ pub async fn run(command: Secrets, global: &GlobalOptions, output: &Output) -> R
             let session = session(global).await?;
             changed(output, session.ask(&request).await?, &summary(&[name]))
         }
+        Secrets::Generate(args) => generate(&args, global, output).await,
         Secrets::Import(SecretImportArgs { file, scope }) => {
             let secrets = import(&file, &scope)?;
             let session = session(global).await?;
@@ -178,6 +199,51 @@ fn secret_name(scope: &SecretScopeArgs, text: &str) -> Result<SecretName, Failur
         None => text.parse(),
     };
     name.map_err(|error| Failure::input(error.to_string()))
+}
+
+async fn generate(args: &SecretGenerateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct GeneratedSecrets {
+        generated: Vec<SecretName>,
+        kept: Vec<SecretName>,
+    }
+    let generation = generation_of(args)?;
+    let session = session(global).await?;
+    let stored = known(&session, args.scope.project.clone()).await?;
+    let (secrets, kept) = generation.values(&stored, moment::now())?;
+    let generated: Vec<SecretName> = secrets.iter().map(|secret| secret.name.clone()).collect();
+    if !secrets.is_empty() {
+        match session.ask(&Request::SetSecrets { secrets }).await? {
+            Response::Done { .. } | Response::Unchanged { .. } => {}
+            other => return Err(unexpected(&other)),
+        }
+    }
+    if output.json {
+        output.object("generated_secrets", &GeneratedSecrets { generated, kept });
+        return done();
+    }
+    for name in &generated {
+        let scope = if name.is_global() { ", readable by every project" } else { "" };
+        output.print(&format!("Generated {name}{scope}.\n"));
+    }
+    for name in &kept {
+        output.print(&format!("Kept {name}, which is already set.\n"));
+    }
+    done()
+}
+
+fn generation_of(args: &SecretGenerateArgs) -> Result<SecretGeneration, Failure> {
+    let name = |text: &String| match text.contains('=') {
+        true => Err(value_in_arguments(text)),
+        false => secret_name(&args.scope, text),
+    };
+    let token = |text: &String| match text.split_once('=').filter(|(_, role)| !role.is_empty()) {
+        Some((name, role)) => secret_name(&args.scope, name).map(|name| (name, role.to_owned())),
+        None => Err(Failure::input(format!("`--jwt {text}` has no role")).fix("use TOKEN=ROLE, such as ANON_KEY=anon")),
+    };
+    let names = args.names.iter().map(name).collect::<Result<_, _>>()?;
+    let tokens = args.jwt.iter().map(token).collect::<Result<_, _>>()?;
+    SecretGeneration::new(names, tokens, usize::from(args.length))
 }
 
 /// One scope after the other: of one project, or all that there are and the caller may change.
