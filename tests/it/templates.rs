@@ -1,0 +1,242 @@
+//! Deploys the templates of `orca init`, unchanged, on three systemd machines. `cargo xtask long templates` runs these
+//! tests, and builds the images that stand in for the official ones.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
+
+#[expect(dead_code, unused_imports, unused_macros, reason = "it is shared with the normal suite, which uses all of it")]
+mod support;
+
+use orca_test_bed::Init;
+use serde_json::json;
+
+use crate::support::{Cluster, Ran};
+
+const NODES: [u8; 3] = [1, 2, 3];
+
+/// A database template, with the commands that store one value in it.
+struct Database {
+    /// Also the name of its service.
+    template: &'static str,
+    /// The replica's variable that contains the password.
+    password: &'static str,
+    /// Reads statements from its input, and the password from `$PASSWORD`.
+    client: &'static str,
+    /// Stores `first`, replaces it with `second`, and reads the value.
+    statements: [&'static str; 3],
+    /// The client's error for a wrong password.
+    refusal: &'static str,
+    /// Prints the dump that a backup wrote.
+    dump: &'static str,
+}
+
+const SQL: [&str; 3] = [
+    "CREATE TABLE notes (note text); INSERT INTO notes VALUES ('first');",
+    "UPDATE notes SET note = 'second';",
+    "SELECT note FROM notes;",
+];
+
+const DATABASES: [Database; 4] = [
+    Database {
+        template: "postgres",
+        password: "POSTGRES_PASSWORD",
+        client: "PGPASSWORD=$PASSWORD psql -At -v ON_ERROR_STOP=1 -h postgres -U postgres app",
+        statements: SQL,
+        refusal: "password authentication failed",
+        dump: "pg_restore --file=- /data/app.dump",
+    },
+    Database {
+        template: "mysql",
+        password: "MYSQL_PASSWORD",
+        client: "MYSQL_PWD=$PASSWORD mysql -N -h mysql -u app app",
+        statements: SQL,
+        refusal: "Access denied",
+        dump: "cat /var/lib/mysql/dump.sql",
+    },
+    Database {
+        template: "mariadb",
+        password: "MARIADB_PASSWORD",
+        client: "MYSQL_PWD=$PASSWORD mariadb -N -h mariadb -u app app",
+        statements: SQL,
+        refusal: "Access denied",
+        dump: "cat /var/lib/mysql/dump.sql",
+    },
+    Database {
+        template: "redis",
+        password: "REDISCLI_AUTH",
+        client: "REDISCLI_AUTH=$PASSWORD redis-cli -e -h redis",
+        statements: ["SET note first", "SET note second", "GET note"],
+        refusal: "NOAUTH",
+        dump: "cat /data/backup.rdb",
+    },
+];
+
+/// A deployed template.
+struct Project<'a> {
+    machines: &'a Cluster,
+    name: String,
+    /// The commands that `orca init` printed.
+    steps: Vec<String>,
+}
+
+#[test]
+fn debian_packages_keep_their_data_through_a_restart_and_a_restore() {
+    let machines = install(&["postgres", "mariadb", "redis", "wordpress"]);
+    for database in &DATABASES {
+        check_database(&machines, database);
+    }
+    check_wordpress(&machines);
+}
+
+#[test]
+fn n8n_keeps_its_owner_through_a_restart_and_a_restore() {
+    let machines = install(&["n8n"]);
+    let project = Project::deploy(&machines, "n8n");
+    let post = |node: u8, path: &str, body: &str| {
+        project.curl(node, path, &["--header", "Content-Type: application/json", "--data", body])
+    };
+    let (email, password) = ("ann@example.test", "Template-test-1");
+    let owner = json!({ "email": email, "firstName": "Ann", "lastName": "Lee", "password": password });
+    post(1, "/rest/owner/setup", &owner.to_string()).succeeded();
+    let login = json!({ "emailOrLdapLoginId": email, "password": password }).to_string();
+
+    project.back_up("n8n");
+    project.orca(&["restart"], "n8n").succeeded();
+    post(2, "/rest/login", &login).succeeded().prints(&[email]);
+    project.orca(&["backup", "restore"], "n8n").succeeded();
+    post(3, "/rest/login", &login).succeeded().prints(&[email]);
+}
+
+fn install(images: &[&str]) -> Cluster {
+    let machines = Cluster::machines(3, Init::Systemd);
+    let tags: Vec<String> = images.iter().copied().map(stand_in).collect();
+    machines.load_images(&tags.iter().map(String::as_str).collect::<Vec<_>>());
+    for node in NODES {
+        machines.install(node, &[]);
+    }
+    machines.wait_for_voters(3, NODES.len());
+    machines.write(1, "/root/cluster.toml", "[backup]\nrepository = \"/var/backups/orca\"\n");
+    machines.orca(1, &["deploy", "-y", "-f", "/root/cluster.toml"]).succeeded();
+    machines
+}
+
+/// The local image that replaces an official one. Debian has no MySQL.
+fn stand_in(image: &str) -> String {
+    let name = image.rsplit('/').next().unwrap().split(':').next().unwrap();
+    format!("orca-test/template-{}:1", if name == "mysql" { "mariadb" } else { name })
+}
+
+fn check_database(machines: &Cluster, database: &Database) {
+    let Database { template: service, password, client, statements: [create, update, read], refusal, dump } = *database;
+    let project = Project::deploy(machines, service);
+    // From another container, as an application would connect.
+    let connect = |password: &str, statement: &str| {
+        let script = format!("PASSWORD={password}; echo \"$0\" | {client}");
+        machines.orca(1, &["run", &project.service(service), "--", "sh", "-c", &script, statement])
+    };
+    let password = format!("${password}");
+    let query = |statement: &str| connect(&password, statement).succeeded().stdout.trim().to_owned();
+
+    query(create);
+    let refused = connect("wrong", read);
+    assert!(refused.stdout.contains(refusal) || refused.stderr.contains(refusal), "{refused}");
+    project.back_up(service);
+    query(update);
+
+    // A new password would lock the client out.
+    project.run_steps();
+    project.orca(&["restart"], service).succeeded();
+    assert_eq!(query(read), "second");
+
+    project.orca(&["backup", "restore"], service).succeeded();
+    assert_eq!(query(read), "first");
+    project.exec(service, &format!("{dump} | grep -aq first"));
+    project.orca(&["rm"], "").succeeded();
+}
+
+fn check_wordpress(machines: &Cluster) {
+    let project = Project::deploy(machines, "wordpress");
+    let form = "weblog_title=first&user_name=ann&admin_email=ann@example.test&blog_public=0\
+                &admin_password=template-test&admin_password2=template-test";
+    project.curl(1, "/wp-admin/install.php?step=2", &["--data", form]).succeeded().prints(&["Success!"]);
+    let check = |expected: &str| {
+        for node in NODES {
+            assert_eq!(project.curl(node, "/?rest_route=/", &[]).succeeded().json()["name"], expected);
+            assert_eq!(project.curl(node, "/wp-content/note.txt", &[]).succeeded().stdout.trim(), expected);
+        }
+    };
+    let write_file = |text: &str| project.exec("wordpress", &format!("echo {text} >/var/www/html/wp-content/note.txt"));
+    let services = ["db", "wordpress"];
+
+    write_file("first");
+    check("first");
+    for service in services {
+        project.back_up(service);
+    }
+
+    write_file("second");
+    let rename = "UPDATE wp_options SET option_value = 'second' WHERE option_name = 'blogname'";
+    project.exec("db", &format!("MYSQL_PWD=$MARIADB_PASSWORD mariadb -u wordpress wordpress -e \"{rename}\""));
+    for service in services {
+        project.orca(&["restart"], service).succeeded();
+    }
+    check("second");
+
+    for service in services {
+        project.orca(&["backup", "restore"], service).succeeded();
+    }
+    check("first");
+}
+
+impl<'a> Project<'a> {
+    /// Runs `orca init` and the commands that it prints.
+    fn deploy(machines: &'a Cluster, template: &str) -> Project<'a> {
+        let name = format!("demo-{template}");
+        let file = format!("/root/{name}/service.toml");
+        let written = machines.orca(1, &["init", template, "--file", &file, "--json"]).succeeded().json();
+        let text = machines.run(1, &["cat", &file]).succeeded().stdout;
+        for image in text.lines().filter_map(|line| line.strip_prefix("image = \"")?.strip_suffix('"')) {
+            for node in NODES {
+                machines.run(node, &["docker", "tag", &stand_in(image), image]).succeeded();
+            }
+        }
+        let project = Project { machines, name, steps: serde_json::from_value(written["next"].clone()).unwrap() };
+        project.run_steps();
+        eprintln!("deployed {template}");
+        project
+    }
+
+    fn run_steps(&self) {
+        for step in &self.steps {
+            self.machines.shell(1, step);
+        }
+    }
+
+    /// Creates a backup, and runs the template's `check` on it.
+    #[track_caller]
+    fn back_up(&self, service: &str) {
+        self.orca(&["backup", "create"], service).succeeded();
+        self.orca(&["backup", "drill"], service).succeeded().prints(&["restorable as of"]);
+    }
+
+    #[track_caller]
+    fn exec(&self, service: &str, script: &str) {
+        self.machines.orca(1, &["exec", &self.service(service), "--", "sh", "-c", script]).succeeded();
+    }
+
+    /// Sends a request through the proxy of a node.
+    fn curl(&self, node: u8, path: &str, options: &[&str]) -> Ran {
+        let url = format!("http://{}{path}", self.machines.machine(node).address());
+        let curl = ["curl", "--silent", "--show-error", "--fail-with-body", "--max-time", "120", url.as_str()];
+        self.machines.run(node, &[curl.as_slice(), options].concat())
+    }
+
+    /// Runs a command for a service, or for the whole project if `service` is empty.
+    fn orca(&self, command: &[&str], service: &str) -> Ran {
+        let service = self.service(service);
+        self.machines.orca(1, &[command, &["-y", service.as_str()]].concat())
+    }
+
+    fn service(&self, service: &str) -> String {
+        format!("{}/{service}", self.name)
+    }
+}
