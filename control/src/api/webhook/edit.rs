@@ -1,0 +1,42 @@
+//! Changes the settings of a webhook. They pass the same checks as those of a new one.
+
+use orca_model::webhook::settings::WebhookSettings;
+use orca_model::webhook::{POLLED, WebhookTarget, WebhookUpdate};
+
+use super::{check_credential, check_role, find, put, repository_path};
+use crate::api::{ApiResult, Core, invalid};
+use crate::auth::{Caller, Verb};
+
+pub async fn edit(core: &Core, caller: &Caller, named: &str, mut settings: WebhookSettings) -> ApiResult {
+    core.authorise(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
+    let state = core.read().await?;
+    let (id, webhook) = find(&state, caller, named)?;
+    if webhook.name == POLLED {
+        let message = format!("{POLLED} is not a webhook; it is the repository configured in cluster.toml");
+        return Err(invalid(message, Some("change [gitops] in cluster.toml, and deploy that file")));
+    }
+    match webhook.target {
+        WebhookTarget::Infra { .. } => {
+            if let Some(why) = state.settings.gitops.clone().unwrap_or_default().refuses(&settings.repo) {
+                return Err(invalid(why, None));
+            }
+            settings.path = repository_path(settings.path.as_deref())?;
+        }
+        WebhookTarget::Redeploy(_) if settings.path.is_none() && settings.credential.is_none() => {}
+        WebhookTarget::Redeploy(_) => {
+            let message = "a webhook that redeploys a service does not read a repository".to_owned();
+            return Err(invalid(message, Some("omit `path` and `credential`")));
+        }
+        // Its previews belong to the pull requests of one repository and branch.
+        WebhookTarget::Previews { .. } => {
+            let message = "a webhook for pull requests cannot be edited".to_owned();
+            return Err(invalid(message, Some("remove it, and create another with `orca webhooks add --previews`")));
+        }
+    }
+    // Also if it is unchanged, because another repository would receive it.
+    if let Some(name) = &settings.credential {
+        check_credential(core, caller, &state, name)?;
+    }
+    check_role(settings.role)?;
+    Ok(put(core, caller, WebhookUpdate::Edit { id, settings: Box::new(settings) }).await?.response())
+}
