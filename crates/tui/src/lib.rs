@@ -5,9 +5,14 @@
 //! The caller supplies long texts (service details, `why`) as lines. They come from the CLI's renderers, so the
 //! dashboard and the CLI cannot disagree.
 
+mod action;
+mod backups;
+mod chart;
+mod form;
 pub mod labels;
 mod log;
 mod model;
+mod operation;
 mod page;
 pub mod paint;
 mod rows;
@@ -15,11 +20,14 @@ mod view;
 
 use orca_model::id::{ReplicaId, ServiceName};
 
+pub use self::action::{BackupAction, Change, NodeChange, WebhookAction};
+pub use self::backups::BackupListing;
 pub use self::log::{LogRow, LogSelector, Stream};
 pub use self::model::draw::draw;
 pub use self::model::{CurrentUser, DisplayOptions, Load, Model, ModelUpdate};
-pub use self::page::Page;
-pub use self::rows::{CertificateRow, SecretRow, WebhookRow};
+pub use self::operation::OperationStep;
+pub use self::page::{Page, Report};
+pub use self::rows::{CertificateRow, ContextRow, SecretRow, WebhookKind, WebhookRow};
 
 /// An action for the event loop.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,20 +40,15 @@ pub enum Intent {
     /// Logs are no longer displayed.
     StopReading,
     Change(ServiceName, Change),
+    Node(NodeChange),
+    /// The responses are [`ModelUpdate::Step`]s, and finally [`ModelUpdate::OperationEnded`].
+    Backup(BackupAction),
+    /// The response to an action from a form is [`ModelUpdate::Saved`].
+    Webhook(String, WebhookAction),
+    /// Write the displayed TOML of this service into a directory.
+    Export(ServiceName, String),
+    /// Replace the model with one for this context, or respond with [`ModelUpdate::SwitchFailed`].
+    SwitchContext(String),
     /// Attach the terminal to a shell in a replica.
     Shell(ServiceName, Option<ReplicaId>),
-}
-
-/// An operation on a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
-    Restart,
-    Redeploy,
-    Stop,
-    Start,
-    Scale(u32),
-    Promote,
-    Rollback,
-    /// Its volumes are kept.
-    Remove,
 }

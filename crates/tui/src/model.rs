@@ -2,25 +2,35 @@
 
 mod command;
 pub mod draw;
+mod help;
 mod key;
+mod operate;
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use orca_model::diagnosis::health::Health;
 use orca_model::event::{Event, EventKind};
 use orca_model::id::{Generation, Label, ServiceName};
 use orca_model::state::Role;
+use orca_model::status::attempt::ServiceAttempts;
+use orca_model::status::metrics::{self, MetricHistory, MetricSubject};
+use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ServiceState, ServiceStatus, Status};
 use orca_model::time::Timestamp;
 use ratatui::text::Line;
 
-use self::draw::{areas, help};
+use self::draw::areas;
+use self::help::help;
+use crate::Intent;
+use crate::backups::{BackupListing, BackupRow};
+use crate::form::WebhookForm;
 use crate::log::{Log, LogRow, LogSelector};
-use crate::page::{Page, PageText};
+use crate::operation::{Operation, OperationStep};
+use crate::page::{Page, PageText, Report};
 use crate::paint::clean;
-use crate::rows::{CertificateRow, SecretRow, WebhookRow};
+use crate::rows::{CertificateRow, ContextRow, SecretRow, WebhookRow};
 use crate::view::{Item, ReplicaScope, RowKey, Sort, View};
-use crate::{Change, Intent};
 
 /// The newest are kept; `orca events` has more.
 const EVENTS_MAX: usize = 1_000;
@@ -28,6 +38,8 @@ const EVENTS_MAX: usize = 1_000;
 const PLACES_MAX: usize = 32;
 /// A rollout that ended is still among the rollouts for this long.
 const ROLLOUT_SHOWN_MS: u64 = 15 * 60 * 1_000;
+/// The refresh interval of lists that can change without an event.
+const REFRESH: Duration = Duration::from_secs(5);
 
 /// Settings that are fixed for the lifetime of the dashboard.
 #[derive(Debug, Clone, Copy)]
@@ -45,12 +57,19 @@ pub struct CurrentUser {
     pub project: Option<Label>,
 }
 
-/// Data that is requested once, and again when an event reports a change.
+/// Data that is requested when a view opens, and again when it may have changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Load {
     Secrets,
     Certificates,
     Webhooks,
+    /// The deliveries of the webhook with this name.
+    Deliveries(String),
+    Jobs,
+    Volumes,
+    Backups,
+    Contexts,
+    Metrics(MetricSubject),
     /// Revisions and receipts, for a page.
     History(ServiceName),
     Spec(ServiceName),
@@ -78,6 +97,23 @@ pub enum ModelUpdate {
     Secrets(Vec<SecretRow>),
     Certificates(Vec<CertificateRow>),
     Webhooks(Vec<WebhookRow>),
+    /// A webhook's name, and the stored events, oldest first. The model selects those of the webhook.
+    Deliveries(String, Vec<Event>),
+    Jobs(Vec<ServiceAttempts>),
+    Volumes(Vec<ListedVolume>),
+    Backups(BackupListing),
+    Contexts(Vec<ContextRow>),
+    Metrics(MetricSubject, Box<MetricHistory>),
+    /// A step of the running backup, drill or restore.
+    Step(OperationStep),
+    /// The operation has sent its last step, or its stream was interrupted for this reason.
+    OperationEnded(Option<String>),
+    /// The server accepted or refused the submitted form.
+    Saved(Result<(), String>),
+    /// Opens a view with this text.
+    Report(Report),
+    /// The dashboard stays connected to the current cluster.
+    SwitchFailed(String),
     /// A load failed, with the server's error message.
     Refused(Load, String),
     /// The server cannot be reached.
@@ -147,8 +183,11 @@ pub enum Mode {
     Command(String),
     /// Holds the previous filter, which Escape restores.
     Filter(String),
-    /// A confirmation prompt; `y` applies the change.
-    Ask(String, ServiceName, Change),
+    /// A confirmation prompt; `y` returns the intent.
+    Ask(String, Intent),
+    Form(Box<WebhookForm>),
+    /// Waits for a connection to the context with this name.
+    Connecting(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -169,6 +208,7 @@ pub struct Model {
     pub(crate) now: Timestamp,
     pub(crate) size: (u16, u16),
     pub(crate) me: Option<CurrentUser>,
+    pub(crate) context: Option<String>,
     pub(crate) cluster: String,
     pub(crate) generation: Generation,
     pub(crate) is_known: bool,
@@ -179,8 +219,21 @@ pub struct Model {
     pub(crate) events: VecDeque<Event>,
     pub(crate) secrets: Loadable<SecretRow>,
     pub(crate) certificates: Loadable<CertificateRow>,
-    /// Absent until the caller supplies rows, which enables the view.
     pub(crate) webhooks: Loadable<WebhookRow>,
+    /// Those of the webhook in the current view, newest first.
+    pub(crate) deliveries: Loadable<Event>,
+    pub(crate) jobs: Loadable<ServiceAttempts>,
+    pub(crate) volumes: Loadable<ListedVolume>,
+    pub(crate) backups: Loadable<BackupRow>,
+    /// The source of `backups`.
+    pub(crate) backup_listing: BackupListing,
+    pub(crate) contexts: Loadable<ContextRow>,
+    /// The history in the current view, or the reason why there is none.
+    pub(crate) metrics: Option<Result<Box<MetricHistory>, String>>,
+    /// The running or the last backup, drill or restore.
+    pub(crate) operation: Option<Operation>,
+    /// The time of the last periodic request for the current view.
+    refreshed: Timestamp,
     pub(crate) log: Log,
     pub(crate) text: PageText,
     pub(crate) lost: Option<ConnectionLoss>,
@@ -197,6 +250,7 @@ impl Model {
             now,
             size: (80, 24),
             me: None,
+            context: None,
             cluster: String::new(),
             generation: Generation::default(),
             is_known: false,
@@ -207,6 +261,15 @@ impl Model {
             secrets: Loadable::NotYet,
             certificates: Loadable::NotYet,
             webhooks: Loadable::NotYet,
+            deliveries: Loadable::NotYet,
+            jobs: Loadable::NotYet,
+            volumes: Loadable::NotYet,
+            backups: Loadable::NotYet,
+            backup_listing: BackupListing::default(),
+            contexts: Loadable::NotYet,
+            metrics: None,
+            operation: None,
+            refreshed: now,
             log: Log::default(),
             text: PageText::default(),
             lost: None,
@@ -216,9 +279,36 @@ impl Model {
         }
     }
 
+    /// Sets the context name that the header shows.
+    pub fn set_context(&mut self, name: &str) {
+        self.context = Some(clean(name));
+    }
+
     /// Updates the current time.
     pub fn tick(&mut self, now: Timestamp) {
         self.now = now;
+    }
+
+    /// The periodic request of the current view, if one is due. Backups have none, because listing them makes every
+    /// node read the repository.
+    pub fn refresh(&mut self) -> Option<Intent> {
+        let interval = match self.place().view {
+            View::Charts(_) => metrics::STEP,
+            View::Jobs | View::Page(Page::Runs(_)) | View::Volumes | View::Webhooks => REFRESH,
+            _ => return None,
+        };
+        // The wall clock may have been set back.
+        let elapsed = self.now.since(self.refreshed).max(self.refreshed.since(self.now));
+        if elapsed < interval || self.lost.is_some() {
+            return None;
+        }
+        self.refreshed = self.now;
+        self.wanted()
+    }
+
+    /// The width and height of the terminal.
+    pub fn size(&self) -> (u16, u16) {
+        self.size
     }
 
     pub fn resize(&mut self, width: u16, height: u16) {
@@ -252,6 +342,10 @@ impl Model {
 
     pub fn nodes(&self) -> &[NodeStatus] {
         &self.nodes
+    }
+
+    pub fn job(&self, name: &ServiceName) -> Option<&ServiceAttempts> {
+        self.jobs.rows().iter().find(|job| job.service == *name)
     }
 
     /// Applies an update, and may request more data. [`Model::settle`] locates the selected row once before the next
@@ -302,19 +396,91 @@ impl Model {
             ModelUpdate::Secrets(secrets) => self.secrets = Loadable::Yes(secrets),
             ModelUpdate::Certificates(certificates) => self.certificates = Loadable::Yes(certificates),
             ModelUpdate::Webhooks(webhooks) => self.webhooks = Loadable::Yes(webhooks),
+            ModelUpdate::Deliveries(webhook, events) if self.needs(Load::Deliveries(webhook.clone())) => {
+                let prefix = format!("{webhook}: ");
+                let pushes = events.into_iter().rev().filter(|event| is_push(event.kind));
+                self.deliveries = Loadable::Yes(pushes.filter(|event| event.text.starts_with(&prefix)).collect());
+            }
+            ModelUpdate::Metrics(subject, history) if self.needs(Load::Metrics(subject.clone())) => {
+                self.metrics = Some(Ok(history));
+            }
+            ModelUpdate::Deliveries(..) | ModelUpdate::Metrics(..) => {}
+            ModelUpdate::Jobs(mut jobs) => {
+                jobs.retain(|service| service.job);
+                self.jobs = Loadable::Yes(jobs);
+            }
+            ModelUpdate::Volumes(volumes) => self.volumes = Loadable::Yes(volumes),
+            ModelUpdate::Backups(listing) => {
+                (self.backups, self.backup_listing) = (Loadable::Yes(listing.rows()), listing);
+            }
+            ModelUpdate::Contexts(contexts) => self.contexts = Loadable::Yes(contexts),
+            ModelUpdate::Step(step) => {
+                if let Some(operation) = &mut self.operation {
+                    operation.add(step);
+                }
+            }
+            ModelUpdate::OperationEnded(interruption) => intents.extend(self.end_operation(interruption.as_deref())),
+            ModelUpdate::Saved(result) => self.end_submission(result),
+            ModelUpdate::Report(report) => intents.extend(self.open(View::Report(report))),
+            ModelUpdate::SwitchFailed(why) => {
+                self.mode = Mode::Browse;
+                self.say(why, true);
+            }
+            ModelUpdate::Refused(Load::Jobs, why) => self.jobs = Loadable::Refused(clean(&why)),
+            ModelUpdate::Refused(Load::Volumes, why) => self.volumes = Loadable::Refused(clean(&why)),
+            ModelUpdate::Refused(Load::Contexts, why) => self.contexts = Loadable::Refused(clean(&why)),
+            ModelUpdate::Refused(Load::Backups, why) => {
+                (self.backups, self.backup_listing) = (Loadable::Refused(clean(&why)), BackupListing::default());
+            }
+            ModelUpdate::Refused(load @ (Load::Deliveries(_) | Load::Metrics(_)), _) if !self.needs(load.clone()) => {}
+            ModelUpdate::Refused(Load::Deliveries(_), why) => self.deliveries = Loadable::Refused(clean(&why)),
+            ModelUpdate::Refused(Load::Metrics(_), why) => self.metrics = Some(Err(clean(&why))),
             ModelUpdate::Refused(Load::Secrets, why) => self.secrets = Loadable::Refused(clean(&why)),
             ModelUpdate::Refused(Load::Certificates, why) => self.certificates = Loadable::Refused(clean(&why)),
             ModelUpdate::Refused(Load::Webhooks, why) => self.webhooks = Loadable::Refused(clean(&why)),
-            ModelUpdate::Refused(_, why) | ModelUpdate::Failed(why) => {
-                self.notice = Some(Notice { text: clean(&why), failed: true });
+            ModelUpdate::Refused(Load::History(_) | Load::Spec(_), why) | ModelUpdate::Failed(why) => {
+                self.say(why, true);
             }
-            ModelUpdate::Done(text) => self.notice = Some(Notice { text: clean(&text), failed: false }),
+            ModelUpdate::Done(text) => self.say(text, false),
             ModelUpdate::Lost(why) => {
                 let since = self.lost.as_ref().map_or(self.now, |lost| lost.since);
                 self.lost = Some(ConnectionLoss { since, why: clean(&why) });
             }
         }
         intents
+    }
+
+    fn say(&mut self, text: impl AsRef<str>, failed: bool) {
+        self.notice = Some(Notice { text: clean(text.as_ref()), failed });
+    }
+
+    /// The result is also a notice, because the user may have left the backups view.
+    fn end_operation(&mut self, interruption: Option<&str>) -> Option<Intent> {
+        let operation = self.operation.as_mut()?;
+        operation.end(interruption, self.now);
+        let (text, failed) = (format!("{} {}", operation.title(), operation.outcome(self.now)), operation.has_failed());
+        self.say(text, failed);
+        self.needs(Load::Backups).then_some(Intent::Load(Load::Backups))
+    }
+
+    /// A refused form stays open, so that its input can be corrected.
+    fn end_submission(&mut self, result: Result<(), String>) {
+        if let Mode::Form(form) = &mut self.mode
+            && form.is_sending
+        {
+            form.is_sending = false;
+            if result.is_ok() {
+                self.mode = Mode::Browse;
+            }
+        }
+        if let Err(why) = result {
+            self.say(why, true);
+        }
+    }
+
+    /// Whether the current view shows this data.
+    fn needs(&self, load: Load) -> bool {
+        self.wanted() == Some(Intent::Load(load))
     }
 
     fn reads(&self, of: &LogSelector) -> bool {
@@ -341,8 +507,26 @@ impl Model {
             }
             (
                 View::Webhooks,
-                EventKind::WebhookCreated | EventKind::WebhookRemoved | EventKind::Pushed | EventKind::PushFailed,
+                EventKind::WebhookCreated
+                | EventKind::WebhookRemoved
+                | EventKind::SettingsChanged
+                | EventKind::Pushed
+                | EventKind::PushFailed,
             ) => Some(Load::Webhooks),
+            (View::Deliveries(webhook), kind) if is_push(kind) => Some(Load::Deliveries(webhook.clone())),
+            (
+                View::Jobs | View::Page(Page::Runs(_)),
+                EventKind::RunAsked | EventKind::RunStarted | EventKind::RunDone | EventKind::RunFailed,
+            ) => Some(Load::Jobs),
+            (
+                View::Backups | View::Snapshots(_),
+                EventKind::BackupMade
+                | EventKind::BackupFailed
+                | EventKind::BackupDrilled
+                | EventKind::BackupRestored
+                | EventKind::SettingsChanged
+                | EventKind::VolumeMoved,
+            ) => Some(Load::Backups),
             _ => None,
         }
     }
@@ -353,6 +537,12 @@ impl Model {
             View::Secrets => Intent::Load(Load::Secrets),
             View::Certificates => Intent::Load(Load::Certificates),
             View::Webhooks => Intent::Load(Load::Webhooks),
+            View::Deliveries(webhook) => Intent::Load(Load::Deliveries(webhook.clone())),
+            View::Jobs | View::Page(Page::Runs(_)) => Intent::Load(Load::Jobs),
+            View::Volumes => Intent::Load(Load::Volumes),
+            View::Backups | View::Snapshots(_) => Intent::Load(Load::Backups),
+            View::Contexts => Intent::Load(Load::Contexts),
+            View::Charts(subject) => Intent::Load(Load::Metrics(subject.clone())),
             View::Logs(of) => Intent::Read(of.clone()),
             View::Page(Page::Service(name)) => Intent::Load(Load::History(name.clone())),
             View::Page(Page::Spec(name)) => Intent::Load(Load::Spec(name.clone())),
@@ -362,6 +552,8 @@ impl Model {
             | View::Rollouts
             | View::Nodes
             | View::Events
+            | View::Findings
+            | View::Report(_)
             | View::Help => return None,
         })
     }
@@ -414,6 +606,7 @@ impl Model {
     fn arrive(&mut self, left: Option<Intent>) -> Vec<Intent> {
         self.log = Log::new(&self.log);
         self.text = PageText::default();
+        (self.deliveries, self.metrics, self.refreshed) = (Loadable::NotYet, None, self.now);
         self.settle();
         left.into_iter().chain(self.wanted()).collect()
     }
@@ -437,7 +630,17 @@ impl Model {
             View::Secrets => self.secrets.rows().iter().map(Item::Secret).collect(),
             View::Certificates => self.certificates.rows().iter().map(Item::Certificate).collect(),
             View::Webhooks => self.webhooks.rows().iter().map(Item::Webhook).collect(),
-            View::Logs(_) | View::Page(_) | View::Help => Vec::new(),
+            View::Deliveries(_) => self.deliveries.rows().iter().map(Item::Delivery).collect(),
+            View::Findings => self.health.iter().flat_map(|health| &health.findings).map(Item::Finding).collect(),
+            View::Jobs => self.jobs.rows().iter().map(Item::Job).collect(),
+            View::Volumes => self.volumes.rows().iter().map(Item::Volume).collect(),
+            View::Backups => self.backups.rows().iter().map(Item::Backup).collect(),
+            View::Snapshots(name) => match self.backup_listing.volume(name) {
+                Some(volume) => volume.snapshots.iter().map(|snapshot| Item::Snapshot(volume, snapshot)).collect(),
+                None => Vec::new(),
+            },
+            View::Contexts => self.contexts.rows().iter().map(Item::Context).collect(),
+            View::Charts(_) | View::Logs(_) | View::Page(_) | View::Report(_) | View::Help => Vec::new(),
         };
         if !place.filter.is_empty() {
             items.retain(|item| item.matches(&place.filter));
@@ -474,8 +677,21 @@ impl Model {
             View::Events => "no events".to_owned(),
             View::Secrets => self.secrets.instead("No secrets are set."),
             View::Certificates => self.certificates.instead("No service has a domain."),
-            View::Webhooks => self.webhooks.instead("No webhooks are configured. Add one with `orca webhooks add`."),
-            View::Logs(_) | View::Page(_) | View::Help => String::new(),
+            View::Webhooks => self.webhooks.instead("No webhooks are configured. Press a to add one."),
+            View::Deliveries(_) => self.deliveries.instead("No delivery has been processed recently."),
+            View::Findings => match &self.health {
+                Some(_) => "No problems were found.".to_owned(),
+                None => "This server does not report findings.".to_owned(),
+            },
+            View::Jobs => self.jobs.instead("There are no jobs. Define one with `[[job]]` in service.toml."),
+            View::Volumes => self.volumes.instead("There are no volumes."),
+            View::Backups | View::Snapshots(_) if self.backup_listing.repository.is_none() => {
+                self.backups.instead("Backups are not configured. Add `[backup]` to cluster.toml.")
+            }
+            View::Backups => "No service has a volume to back up.".to_owned(),
+            View::Snapshots(_) => "This volume has no backups.".to_owned(),
+            View::Contexts => self.contexts.instead("There are no contexts. Add one with `orca context add`."),
+            View::Charts(_) | View::Logs(_) | View::Page(_) | View::Report(_) | View::Help => String::new(),
         }
     }
 
@@ -484,15 +700,20 @@ impl Model {
         match &self.place().view {
             View::Logs(of) => return Some((of.service.clone(), of.replica)),
             View::Page(page) => return Some((page.service().clone(), None)),
+            View::Charts(MetricSubject::Service(service)) => return Some((service.clone(), None)),
             _ => {}
         }
+        let item = self.selected()?;
+        item.service().map(|service| (service.clone(), item.replica()))
+    }
+
+    pub(crate) fn selected(&self) -> Option<Item<'_>> {
         let items = self.items();
-        let item = items.get(self.place().cursor(&items))?;
-        let replica = match item {
-            Item::Replica(_, replica) => Some(replica.id),
-            _ => None,
-        };
-        item.service().map(|service| (service.clone(), replica))
+        items.get(self.place().cursor(&items)).copied()
+    }
+
+    pub(crate) fn is_admin(&self) -> bool {
+        self.me.as_ref().is_some_and(|me| me.role == Role::Admin)
     }
 
     pub(crate) fn may_change(&self) -> bool {
@@ -518,8 +739,13 @@ impl Model {
 
     /// Locates the selected row by its key and scrolls it into view.
     pub fn settle(&mut self) {
-        if self.place().view == View::Help {
-            self.text.set(help(self), self.width());
+        let own_text: Option<Vec<Line<'static>>> = match &self.place().view {
+            View::Help => Some(help(self)),
+            View::Report(report) => Some(report.lines.iter().map(|line| Line::raw(clean(line))).collect()),
+            _ => None,
+        };
+        if let Some(lines) = own_text {
+            self.text.set(lines, self.width());
         }
         let height = usize::from(areas(self, self.size.0, self.size.1).body.height);
         if !self.place().view.is_table() {
@@ -530,7 +756,7 @@ impl Model {
         let items = self.items();
         let at = self.place().cursor(&items);
         // New events are followed while the first row is selected.
-        let follows = matches!(self.place().view, View::Events) && at == 0;
+        let follows = matches!(self.place().view, View::Events | View::Deliveries(_)) && at == 0;
         let selected = items.get(at).filter(|_| !follows).map(Item::key);
         let count = items.len();
         let place = self.place_mut();
@@ -538,4 +764,9 @@ impl Model {
         place.selected = selected;
         place.top = place.top.min(at).max((at + 1).saturating_sub(height)).min(count.saturating_sub(height));
     }
+}
+
+/// Whether the event records the result of a webhook delivery. Its text starts with the webhook's name and a colon.
+fn is_push(kind: EventKind) -> bool {
+    matches!(kind, EventKind::Pushed | EventKind::PushFailed)
 }

@@ -1,4 +1,4 @@
-//! Scrollable text pages: service details, the diagnosis and the specification.
+//! Scrollable text pages: service details, the diagnosis, the TOML of a service, the runs of a job, and reports.
 
 use orca_model::id::ServiceName;
 use ratatui::text::Line;
@@ -10,14 +10,23 @@ pub enum Page {
     /// A service's status, problems, replicas, revisions and the cost of each rollout.
     Service(ServiceName),
     Why(ServiceName),
-    /// The specification.
+    /// The specification, as a `service.toml`.
     Spec(ServiceName),
+    /// The recent runs of a job.
+    Runs(ServiceName),
+}
+
+/// The result of an action that needs more than one line. It is discarded when its view is closed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Report {
+    pub title: String,
+    pub lines: Vec<String>,
 }
 
 impl Page {
     pub fn service(&self) -> &ServiceName {
         match self {
-            Page::Service(name) | Page::Why(name) | Page::Spec(name) => name,
+            Page::Service(name) | Page::Why(name) | Page::Spec(name) | Page::Runs(name) => name,
         }
     }
 }
@@ -25,15 +34,18 @@ impl Page {
 #[derive(Debug, Default)]
 pub struct PageText {
     lines: Vec<Line<'static>>,
-    /// Wrapped to the current width.
+    /// Wrapped to the current width, which only changes with the terminal's size.
     rows: Vec<Line<'static>>,
     pub top: usize,
 }
 
 impl PageText {
     pub fn set(&mut self, lines: Vec<Line<'static>>, width: usize) {
-        self.lines = lines;
-        self.fit(width);
+        // The text is supplied for every frame, and wrapping a long one is slow.
+        if self.lines != lines {
+            self.lines = lines;
+            self.fit(width);
+        }
     }
 
     pub fn fit(&mut self, width: usize) {

@@ -1,5 +1,7 @@
 //! Text rendering: styles, truncation, line wrapping and removal of control sequences.
 
+use std::borrow::Cow;
+
 use ratatui::buffer::Buffer;
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
@@ -22,6 +24,11 @@ const TAB: &str = "    ";
 const HIDDEN: char = '\u{fffd}';
 /// Wrapped rows are aligned with the text after the label, if that text starts within this many columns.
 const HANG_MAX: usize = 18;
+
+/// A line in one style.
+pub fn text<'a>(style: Style, text: impl Into<Cow<'a, str>>) -> Line<'a> {
+    Line::from(Span::styled(text, style))
+}
 
 /// Returns text that a terminal prints without interpreting it. Colour escape sequences are removed.
 pub fn clean(text: &str) -> String {

@@ -2,6 +2,7 @@
 
 use orca_model::id::ServiceName;
 use orca_model::time::Timestamp;
+use orca_model::webhook::settings::WebhookSettings;
 use ratatui::text::Line;
 
 #[derive(Debug, Clone)]
@@ -28,11 +29,28 @@ pub struct CertificateRow {
 #[derive(Debug, Clone)]
 pub struct WebhookRow {
     pub name: String,
-    pub repo: String,
-    pub branch: String,
+    /// The delivery URL; absent for the repository that is polled.
+    pub url: Option<String>,
+    pub settings: WebhookSettings,
+    pub kind: WebhookKind,
     pub target: String,
     /// When the last delivery came.
     pub last: Option<Timestamp>,
     pub outcome: String,
     pub failed: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WebhookKind {
+    Service,
+    Infra,
+    Previews,
+}
+
+#[derive(Debug, Clone)]
+pub struct ContextRow {
+    pub name: String,
+    pub addresses: Vec<String>,
+    /// Whether the dashboard is connected through it.
+    pub is_active: bool,
 }

@@ -2,17 +2,26 @@
 
 mod cells;
 mod columns;
+mod jobs;
+mod storage;
 
+use orca_model::backup::{Snapshot, VolumeName};
+use orca_model::diagnosis::health::HealthFinding;
 use orca_model::event::Event;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::status::attempt::ServiceAttempts;
+use orca_model::status::backup::VolumeBackups;
+use orca_model::status::metrics::MetricSubject;
+use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ReplicaStatus, ServiceStatus};
 
 pub use self::columns::{Align, share};
+use crate::backups::{BackupRow, BackupSubject};
 use crate::labels;
 use crate::log::LogSelector;
-use crate::page::Page;
+use crate::page::{Page, Report};
 use crate::paint::contains;
-use crate::rows::{CertificateRow, SecretRow, WebhookRow};
+use crate::rows::{CertificateRow, ContextRow, SecretRow, WebhookRow};
 
 /// A screen of the dashboard.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,8 +34,19 @@ pub enum View {
     Secrets,
     Certificates,
     Webhooks,
+    /// The processed deliveries of the webhook with this name.
+    Deliveries(String),
+    Findings,
+    Jobs,
+    Volumes,
+    Backups,
+    /// The backups of one volume.
+    Snapshots(VolumeName),
+    Contexts,
+    Charts(MetricSubject),
     Logs(LogSelector),
     Page(Page),
+    Report(Report),
     Help,
 }
 
@@ -50,6 +70,14 @@ pub enum Item<'a> {
     Secret(&'a SecretRow),
     Certificate(&'a CertificateRow),
     Webhook(&'a WebhookRow),
+    /// The event that records the result of a delivery.
+    Delivery(&'a Event),
+    Finding(&'a HealthFinding),
+    Job(&'a ServiceAttempts),
+    Volume(&'a ListedVolume),
+    Backup(&'a BackupRow),
+    Snapshot(&'a VolumeBackups, &'a Snapshot),
+    Context(&'a ContextRow),
 }
 
 /// The stable identity of a row.
@@ -60,6 +88,8 @@ pub enum RowKey {
     Node(NodeId),
     Event((u64, u32)),
     Name(String),
+    Volume(VolumeName),
+    Backup(BackupSubject),
 }
 
 /// A sort order, selected with a capital letter. Rows arrive sorted by name.
@@ -96,10 +126,16 @@ impl Item<'_> {
             Item::Service(service) | Item::Rollout(service) => RowKey::Service(service.name.clone()),
             Item::Replica(_, replica) => RowKey::Replica(replica.id),
             Item::Node(node) => RowKey::Node(node.id),
-            Item::Event(event) => RowKey::Event(event.index),
+            Item::Event(event) | Item::Delivery(event) => RowKey::Event(event.index),
             Item::Secret(secret) => RowKey::Name(secret.name.clone()),
             Item::Certificate(certificate) => RowKey::Name(certificate.host.clone()),
             Item::Webhook(webhook) => RowKey::Name(webhook.name.clone()),
+            Item::Finding(finding) => RowKey::Name(finding.key.clone()),
+            Item::Job(job) => RowKey::Service(job.service.clone()),
+            Item::Volume(volume) => RowKey::Volume(volume.name.clone()),
+            Item::Backup(row) => RowKey::Backup(row.subject.clone()),
+            Item::Snapshot(_, snapshot) => RowKey::Name(snapshot.id.clone()),
+            Item::Context(context) => RowKey::Name(context.name.clone()),
         }
     }
 
@@ -109,10 +145,16 @@ impl Item<'_> {
             (Item::Service(service) | Item::Rollout(service), RowKey::Service(name)) => service.name == *name,
             (Item::Replica(_, replica), RowKey::Replica(id)) => replica.id == *id,
             (Item::Node(node), RowKey::Node(id)) => node.id == *id,
-            (Item::Event(event), RowKey::Event(index)) => event.index == *index,
+            (Item::Event(event) | Item::Delivery(event), RowKey::Event(index)) => event.index == *index,
             (Item::Secret(secret), RowKey::Name(name)) => secret.name == *name,
             (Item::Certificate(certificate), RowKey::Name(name)) => certificate.host == *name,
             (Item::Webhook(webhook), RowKey::Name(name)) => webhook.name == *name,
+            (Item::Finding(finding), RowKey::Name(key)) => finding.key == *key,
+            (Item::Job(job), RowKey::Service(name)) => job.service == *name,
+            (Item::Volume(volume), RowKey::Volume(name)) => volume.name == *name,
+            (Item::Backup(row), RowKey::Backup(subject)) => row.subject == *subject,
+            (Item::Snapshot(_, snapshot), RowKey::Name(id)) => snapshot.id == *id,
+            (Item::Context(context), RowKey::Name(name)) => context.name == *name,
             _ => false,
         }
     }
@@ -124,7 +166,21 @@ impl Item<'_> {
             Item::Event(event) => event.service.as_ref(),
             Item::Certificate(certificate) => certificate.services.first(),
             Item::Secret(secret) => secret.used_by.first(),
-            Item::Node(_) | Item::Webhook(_) => None,
+            Item::Finding(finding) => finding.services.first(),
+            Item::Job(job) => Some(&job.service),
+            Item::Volume(volume) => volume.services.first(),
+            Item::Backup(row) => row.services.first(),
+            Item::Snapshot(volume, _) => volume.services.first(),
+            Item::Node(_) | Item::Webhook(_) | Item::Delivery(_) | Item::Context(_) => None,
+        }
+    }
+
+    /// The replica that keys act on. For a job, it is the container of the last run.
+    pub fn replica(&self) -> Option<ReplicaId> {
+        match self {
+            Item::Replica(_, replica) => Some(replica.id),
+            Item::Job(job) => jobs::last_run(job)?.replica,
+            _ => None,
         }
     }
 
@@ -140,7 +196,7 @@ impl Item<'_> {
                     || any(&[&replica.node_name, &replica.id.to_string(), &labels::phase(replica).1])
             }
             Item::Node(node) => any(&[&node.name, &node.address, labels::role(node)]),
-            Item::Event(event) => {
+            Item::Event(event) | Item::Delivery(event) => {
                 event.service.as_ref().is_some_and(|service| contains_name(service, filter))
                     || any(&[&event.text, &event.kind.to_string(), &event.actor.to_string()])
             }
@@ -148,7 +204,21 @@ impl Item<'_> {
                 any(&[&secret.name, &secret.by]) || secret.used_by.iter().any(|service| contains_name(service, filter))
             }
             Item::Certificate(certificate) => any(&[&certificate.host]),
-            Item::Webhook(webhook) => any(&[&webhook.name, &webhook.repo, &webhook.branch, &webhook.target]),
+            Item::Webhook(webhook) => {
+                any(&[&webhook.name, webhook.settings.repo.as_str(), webhook.settings.branch.as_str(), &webhook.target])
+            }
+            Item::Finding(finding) => any(&[&finding.cause, &finding.code]),
+            Item::Job(job) => contains_name(&job.service, filter),
+            Item::Volume(volume) => {
+                any(&[&volume.name.to_string(), &volume.stored.node])
+                    || volume.services.iter().any(|service| contains_name(service, filter))
+            }
+            Item::Backup(row) => {
+                any(&[&storage::backup_name(row).to_string(), &row.node, row.state.label().1])
+                    || row.services.iter().any(|service| contains_name(service, filter))
+            }
+            Item::Snapshot(_, snapshot) => any(&[snapshot.short_id(), &snapshot.manner()]),
+            Item::Context(context) => any(&[&context.name]),
         }
     }
 
@@ -180,14 +250,24 @@ impl Item<'_> {
                 (Sort::Memory, Some(facts)) => facts.memory.0.saturating_sub(facts.memory_available.0),
                 _ => 0,
             },
-            Item::Event(_) | Item::Secret(_) | Item::Certificate(_) | Item::Webhook(_) => 0,
+            Item::Event(_)
+            | Item::Secret(_)
+            | Item::Certificate(_)
+            | Item::Webhook(_)
+            | Item::Delivery(_)
+            | Item::Finding(_)
+            | Item::Job(_)
+            | Item::Volume(_)
+            | Item::Backup(_)
+            | Item::Snapshot(..)
+            | Item::Context(_) => 0,
         }
     }
 }
 
 impl View {
     pub fn is_table(&self) -> bool {
-        !matches!(self, View::Logs(_) | View::Page(_) | View::Help)
+        !matches!(self, View::Charts(_) | View::Logs(_) | View::Page(_) | View::Report(_) | View::Help)
     }
 
     pub fn sorts(&self) -> &'static [Sort] {
@@ -209,6 +289,15 @@ impl View {
             | View::Secrets
             | View::Certificates
             | View::Webhooks
+            | View::Deliveries(_)
+            | View::Findings
+            | View::Jobs
+            | View::Volumes
+            | View::Backups
+            | View::Snapshots(_)
+            | View::Contexts
+            | View::Charts(_)
+            | View::Report(_)
             | View::Logs(_)
             | View::Page(_)
             | View::Help => &[],

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+mod operations;
 mod world;
 
 use expect_test::{Expect, expect};
@@ -11,7 +12,7 @@ use orca_model::id::{Generation, ReplicaId, ServiceName};
 use orca_model::state::Role;
 use orca_tui::{
     CertificateRow, Change, CurrentUser, DisplayOptions, Intent, Load, LogRow, LogSelector, Model, ModelUpdate, Page,
-    SecretRow, Stream, WebhookRow,
+    SecretRow, Stream,
 };
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
@@ -115,7 +116,7 @@ fn the_main_screen_shows_the_current_findings() {
     };
     model.learn(ModelUpdate::Health(Some(Health { findings, checks })));
     assert_eq!(rows(&mut model, 24), "| critical  requests fail\n| warning   disk full\n| unknown   dns");
-    assert_eq!(rows(&mut model, 8), "| critical  requests fail\n| 2 more; run `orca status`");
+    assert_eq!(rows(&mut model, 8), "| critical  requests fail\n| 2 more; type :findings");
     model.learn(ModelUpdate::Health(Some(Health::default())));
     assert_eq!(rows(&mut model, 24), "");
 }
@@ -150,7 +151,7 @@ fn services_say_how_they_are_and_why() {
         | ◐ shop/web      updating         1/2                           0.36    144Mi   11m  ./web.wasm v2
         | ✖ shop/worker   crash-looping    0/1                                           12s  it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
         |
-        | enter open  l logs  d why  s shell  r restart  / filter  : go to  y spec  ^d remove  ? help
+        | enter open  l logs  d why  s shell  r restart  / filter  : go to  c charts  y toml  ^d remove  ? help
     "#]].assert_eq(&picture(&mut model, 160, 9));
     press(&mut model, "S");
     check(
@@ -193,7 +194,7 @@ fn the_selected_row_is_said_in_full() {
             |
             | why  it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
             | fix  read its last lines for the reason; more with `orca logs shop/worker`
-            | enter open  l logs  d why  / filter  : go to  ? help
+            | enter open  l logs  d why  / filter  : go to  c charts  ? help
         "#]],
     );
 }
@@ -252,7 +253,7 @@ fn nodes_say_what_they_have() {
             | n2    unreachable (12s)   server                  4      8        9Gi of 16Gi
             | n3    alive               server                  4      8        9Gi of 16Gi
             |
-            | enter replicas  esc back  / filter  : go to  ? help
+            | enter replicas  esc back  / filter  : go to  c charts  ? help
         "#]],
     );
 }
@@ -386,15 +387,7 @@ fn secrets_certificates_and_webhooks_are_rows() {
         "#]],
     );
 
-    model.learn(ModelUpdate::Webhooks(vec![WebhookRow {
-        name: "infra".to_owned(),
-        repo: "myorg/infra".to_owned(),
-        branch: "main".to_owned(),
-        target: "shop".to_owned(),
-        last: Some(at(90)),
-        outcome: "deployed 2 services".to_owned(),
-        failed: false,
-    }]));
+    model.learn(ModelUpdate::Webhooks(vec![operations::webhook()]));
     press(&mut model, ":webhooks<enter>");
     check(
         &mut model,
@@ -407,7 +400,7 @@ fn secrets_certificates_and_webhooks_are_rows() {
             |
             |
             |
-            | esc back  / filter  : go to  ? help
+            | enter deliveries  esc back  / filter  : go to  ? help
         "#]],
     );
 }
@@ -659,7 +652,7 @@ fn help_lists_what_one_may_do() {
     press(&mut model, "?");
     check(
         &mut model,
-        24,
+        28,
         &expect![[r#"
             | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
             | Keys and commands
@@ -670,18 +663,22 @@ fn help_lists_what_one_may_do() {
             | l                 logs of all replicas, or of the selected one
             | p                 logs, including those of past replicas
             | d                 diagnose the service and suggest a fix
+            | c                 charts of the service or node; :charts for the cluster
             | s                 open a shell in a replica
-            | y                 show the service's specification
+            | y                 show the service as deployable TOML; w then saves it
             | r                 restart the service, after confirmation
             | ctrl-d            remove the service, after confirmation
             | N S R P E C M A   sort by name, state, requests, p99, errors, CPU, memory,
             |                   age; repeat to reverse
             | w t               in logs: wrap long lines, show times
-            | :services         also :replicas :rollouts :nodes :events :secrets :certs
-            |                   :webhooks
-            | :logs NAME        also :why :history, and a service's name alone; tab
-            |                   completes
+            | x X               in jobs: run now, stop the current run
+            | b B v R           in backups: back up, back up all, drill, restore
+            | :services         also :replicas :rollouts :nodes :events :findings :jobs
+            | :volumes          also :backups :secrets :certs :webhooks :contexts
+            | :logs NAME        also :why :history :charts, or only the name; tab completes
+            | :context NAME     connect to another cluster
             | :scale 3          also :restart :redeploy :stop :start :promote :rollback :rm
+            | :backup NAME      also :drill :restore :run
             | :q, ctrl-c        quit
             |
             | esc back  / filter  : go to  ? help
@@ -708,7 +705,7 @@ fn a_lost_connection_is_said_with_its_age() {
             | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
             | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
             | ◐ shop/web      updating         1/2           12m  ./web.wasm v2
-            | enter open  l logs  d why  / filter  : go to  ? help
+            | enter open  l logs  d why  / filter  : go to  c charts  ? help
         "#]],
     );
     model.learn(ModelUpdate::Status(shop()));
@@ -789,7 +786,7 @@ fn the_largest_cluster_is_filtered_and_sorted() {
             | ● project-3/service-303   running          4/4  ghcr.io/org/service:1.4.2 v3
             | ● project-3/service-153   running          4/4  ghcr.io/org/service:1.4.2 v3
             | ● project-3/service-003   running          4/4  ghcr.io/org/service:1.4.2 v3
-            | enter open  l logs  d why  / filter  : go to  ? help
+            | enter open  l logs  d why  / filter  : go to  c charts  ? help
         "#]],
     );
     press(&mut model, ":replicas<enter>G");

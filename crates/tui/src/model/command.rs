@@ -1,10 +1,12 @@
 //! Parses and completes the commands that are typed after a colon.
 
 use orca_model::id::ServiceName;
+use orca_model::state::Availability;
+use orca_model::status::metrics::MetricSubject;
 
-use crate::Change;
+use crate::action::{BackupAction, Change};
 use crate::log::LogSelector;
-use crate::model::Model;
+use crate::model::{Mode, Model};
 use crate::page::Page;
 use crate::view::{ReplicaScope, View};
 
@@ -14,7 +16,11 @@ pub enum Command {
     Nothing,
     Quit,
     Open(View),
-    Change(ServiceName, Change),
+    /// A confirmation prompt for a change.
+    Prompt(Mode),
+    /// A service, and the directory for its TOML.
+    Export(ServiceName, String),
+    SwitchContext(String),
     Wrong(String),
 }
 
@@ -32,6 +38,8 @@ enum Takes {
     Service,
     /// Like `Service`, but requires permission to change the service.
     Changes,
+    /// A node; the selected one unless it is named. Requires the admin role.
+    Node,
 }
 
 const fn word(word: &'static str, also: &'static [&'static str], takes: Takes) -> Word {
@@ -51,6 +59,12 @@ const WORDS: &[Word] = &[
     word("secrets", &["sec"], Takes::Nothing),
     word("certs", &["certificates"], Takes::Nothing),
     word("webhooks", &["hooks"], Takes::Nothing),
+    word("findings", &["health"], Takes::Nothing),
+    word("charts", &["metrics"], Takes::Service),
+    word("jobs", &["cronjobs"], Takes::Nothing),
+    word("volumes", &["vol"], Takes::Nothing),
+    word("backups", &[], Takes::Nothing),
+    word("contexts", &["context", "ctx"], Takes::Nothing),
     word("restart", &[], Takes::Changes),
     word("redeploy", &[], Takes::Changes),
     word("scale", &[], Takes::Changes),
@@ -59,6 +73,13 @@ const WORDS: &[Word] = &[
     word("promote", &[], Takes::Changes),
     word("rollback", &["undo"], Takes::Changes),
     word("rm", &["remove", "delete"], Takes::Changes),
+    word("run", &[], Takes::Changes),
+    word("backup", &[], Takes::Changes),
+    word("drill", &[], Takes::Changes),
+    word("restore", &[], Takes::Changes),
+    word("write", &["w"], Takes::Nothing),
+    word("drain", &[], Takes::Node),
+    word("undrain", &[], Takes::Node),
     word("help", &["?"], Takes::Nothing),
     word("quit", &["q", "exit", "q!"], Takes::Nothing),
 ];
@@ -86,7 +107,11 @@ impl Model {
             Some(name) => self.named(name),
             None => self.target().map(|(service, _)| service).ok_or_else(|| format!("usage: {first} SERVICE")),
         };
-        let change = |change: Change| service().map_or_else(Command::Wrong, |service| Command::Change(service, change));
+        let prompt = |mode: Result<Mode, String>| mode.map_or_else(Command::Wrong, Command::Prompt);
+        let change = |change: Change| prompt(service().map(|service| self.change_prompt(service, change)));
+        // These commands apply to the whole cluster unless a service is named.
+        let named = || rest.first().map(|name| self.named(name)).transpose();
+        let backup = |action: Result<BackupAction, String>| prompt(action.and_then(|it| self.backup_prompt(it)));
         let open =
             |view: fn(ServiceName) -> View| service().map_or_else(Command::Wrong, |name| Command::Open(view(name)));
         match word.word {
@@ -98,6 +123,17 @@ impl Model {
             "secrets" => Command::Open(View::Secrets),
             "certs" => Command::Open(View::Certificates),
             "webhooks" => Command::Open(View::Webhooks),
+            "findings" => Command::Open(View::Findings),
+            "jobs" => Command::Open(View::Jobs),
+            "volumes" => Command::Open(View::Volumes),
+            "backups" => Command::Open(View::Backups),
+            "contexts" => match rest.first() {
+                Some(name) => Command::SwitchContext((*name).to_owned()),
+                None => Command::Open(View::Contexts),
+            },
+            "charts" => named().map_or_else(Command::Wrong, |service| {
+                Command::Open(View::Charts(service.map_or(MetricSubject::Cluster, MetricSubject::Service)))
+            }),
             "logs" => open(|service| View::Logs(LogSelector { service, replica: None, past: false })),
             "why" => open(|service| View::Page(Page::Why(service))),
             "history" => open(|service| View::Page(Page::Service(service))),
@@ -108,6 +144,19 @@ impl Model {
             "promote" => change(Change::Promote),
             "rollback" => change(Change::Rollback),
             "rm" => change(Change::Remove),
+            "run" => change(Change::Run),
+            "backup" => backup(named().map(BackupAction::Create)),
+            "drill" => backup(named().map(BackupAction::Drill)),
+            "restore" => match rest.as_slice() {
+                [name] => backup(self.named(name).map(|service| BackupAction::Restore(service, None))),
+                _ => Command::Wrong("usage: restore SERVICE; select an older backup in :backups".to_owned()),
+            },
+            "drain" => prompt(self.node_prompt(rest.first().copied(), Availability::Drain)),
+            "undrain" => prompt(self.node_prompt(rest.first().copied(), Availability::Serve)),
+            "write" => match self.page() {
+                Some(Page::Spec(service)) if !rest.is_empty() => Command::Export(service.clone(), rest.join(" ")),
+                Some(_) | None => Command::Wrong("usage: press y on a service, then type :write DIRECTORY".to_owned()),
+            },
             "scale" => match rest.last().and_then(|last| last.parse().ok()) {
                 Some(replicas) => change(Change::Scale(replicas)),
                 None => Command::Wrong("usage: scale NUMBER, or scale SERVICE NUMBER".to_owned()),
@@ -120,7 +169,11 @@ impl Model {
 
     fn offers(&self, word: &str) -> bool {
         let takes = WORDS.iter().find(|known| known.word == word).map(|known| known.takes);
-        takes != Some(Takes::Changes) || self.may_change()
+        match takes {
+            Some(Takes::Changes) => self.may_change(),
+            Some(Takes::Node) => self.is_admin(),
+            Some(Takes::Nothing | Takes::Service) | None => true,
+        }
     }
 
     /// The only service with this name, given with or without its project.
@@ -134,7 +187,7 @@ impl Model {
         }
     }
 
-    /// The completion of the line: the rest of a command or service name.
+    /// The completion of the line: the rest of a command, service or node name.
     pub(crate) fn completion(&self, line: &str) -> Option<String> {
         let rest = |whole: &str, typed: &str| {
             whole.strip_prefix(typed).filter(|rest| !rest.is_empty() && !typed.is_empty()).map(str::to_owned)
@@ -145,10 +198,11 @@ impl Model {
                 known.find_map(|word| rest(word, line)).or_else(|| self.complete_service(line))
             }
             Some((first, typed)) => {
-                let takes = WORDS
-                    .iter()
-                    .any(|word| (word.word == first || word.also.contains(&first)) && word.takes != Takes::Nothing);
-                if takes { self.complete_service(typed) } else { None }
+                match WORDS.iter().find(|word| word.word == first || word.also.contains(&first))?.takes {
+                    Takes::Nothing => None,
+                    Takes::Service | Takes::Changes => self.complete_service(typed),
+                    Takes::Node => self.nodes.iter().find_map(|node| rest(&node.name, typed)),
+                }
             }
         }
     }

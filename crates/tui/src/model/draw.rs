@@ -1,16 +1,20 @@
-//! Renders one frame. From top to bottom: cluster header, findings, view title, rows, notice and key hints.
+//! Renders one frame. From top to bottom: cluster header, banner, view title, rows, notice and key hints.
 
-use orca_model::diagnosis::health::{CheckOutcome, HealthSeverity};
+use orca_model::diagnosis::health::{BACKUP_OVERDUE, CheckOutcome, HealthSeverity};
 use orca_model::human::{age, count, grouped};
+use orca_model::status::metrics::MetricSubject;
 use ratatui::Frame;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::style::{Modifier, Style};
 use ratatui::text::{Line, Span};
 
+use super::help::keys;
+use crate::chart;
+use crate::form::WebhookForm;
 use crate::model::{Mode, Model};
 use crate::page::Page;
-use crate::paint::{BOLD, CYAN, DIM, PLAIN, RED, SELECTED, YELLOW, clean, put, secure, wrap};
+use crate::paint::{BOLD, CYAN, DIM, PLAIN, RED, SELECTED, YELLOW, clean, put, secure, text, wrap};
 use crate::view::{Align, ReplicaScope, View, share};
 
 /// Rows that a message may have.
@@ -22,14 +26,15 @@ const TITLE_FROM: u16 = 8;
 /// Minimum screen height for the details of the selected row.
 const DETAIL_FROM: u16 = 16;
 const DETAIL: u16 = 2;
-/// Findings take at most one in this many rows of the screen.
-const FINDINGS_SHARE: u16 = 4;
+/// The banner takes at most one in this many rows of the screen.
+const BANNER_SHARE: u16 = 4;
 
 /// The layout of a frame. An area is empty if it does not fit.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Areas {
     header: Rect,
-    findings: Rect,
+    /// The findings, or the progress of a backup.
+    banner: Rect,
     title: Rect,
     /// The names of the columns.
     head: Rect,
@@ -45,19 +50,19 @@ pub fn areas(model: &Model, width: u16, height: u16) -> Areas {
     let row = |y: u16, rows: u16| Rect::new(margin, y, width - 2 * margin, rows);
     let notice = u16::try_from(notice(model, usize::from(width - 2 * margin)).len()).unwrap_or(0).min(height / 3);
     let title = u16::from(height >= TITLE_FROM);
-    let head = u16::from(height >= 4 && model.place().view.is_table());
+    let head = u16::from(height >= 4 && model.place().view.is_table() && !matches!(model.mode, Mode::Form(_)));
     let header = u16::from(height >= 2);
     let footer = u16::from(height >= 3 || (height == 2 && model.mode != Mode::Browse));
-    let findings = u16::try_from(findings(model, usize::from(height / FINDINGS_SHARE)).len()).unwrap_or(0);
-    let above = header + findings + title + head;
+    let banner = u16::try_from(banner(model, usize::from(height / BANNER_SHARE)).len()).unwrap_or(0);
+    let above = header + banner + title + head;
     // Always reserved, so that the layout does not shift when the selection moves.
     let detail = if height >= DETAIL_FROM && head > 0 { DETAIL } else { 0 };
     let body = height.saturating_sub(above + detail + notice + footer);
     Areas {
         header: row(0, header),
-        findings: row(header, findings),
-        title: row(header + findings, title),
-        head: row(header + findings + title, head),
+        banner: row(header, banner),
+        title: row(header + banner, title),
+        head: row(header + banner + title, head),
         body: row(above.min(height), body),
         detail: row((above + body).min(height), detail),
         notice: row((above + body + detail).min(height), notice.min(height)),
@@ -70,11 +75,14 @@ pub fn draw(model: &Model, frame: &mut Frame<'_>) {
     let areas = areas(model, area.width, area.height);
     let buffer = frame.buffer_mut();
     header(model, buffer, areas.header);
-    lines(buffer, areas.findings, findings(model, usize::from(areas.findings.height)).iter());
+    lines(buffer, areas.banner, banner(model, usize::from(areas.banner.height)).iter());
     title(model, buffer, areas.title);
-    match &model.place().view {
-        View::Logs(_) => logs(model, buffer, areas.body),
-        View::Page(_) | View::Help => {
+    let mut field = None;
+    match (&model.mode, &model.place().view) {
+        (Mode::Form(open), _) => field = form(open, buffer, areas.body),
+        (_, View::Logs(_)) => logs(model, buffer, areas.body),
+        (_, View::Charts(_)) => charts(model, buffer, areas.body),
+        (_, View::Page(_) | View::Report(_) | View::Help) => {
             let rows = model.text.visible(&model.place().filter, usize::from(areas.body.height));
             lines(buffer, areas.body, rows);
         }
@@ -82,10 +90,10 @@ pub fn draw(model: &Model, frame: &mut Frame<'_>) {
     }
     let width = usize::from(areas.notice.width);
     lines(buffer, areas.notice, notice(model, width).iter());
-    let cursor = footer(model, buffer, areas.footer);
+    let cursor = footer(model, buffer, areas.footer).map(|x| (x, areas.footer.y)).or(field);
     secure(buffer, model.setup.colour);
-    if let Some(x) = cursor.filter(|_| areas.footer.height > 0) {
-        frame.set_cursor_position((x.min(area.width.saturating_sub(1)), areas.footer.y));
+    if let Some((x, y)) = cursor {
+        frame.set_cursor_position((x.min(area.width.saturating_sub(1)), y));
     }
 }
 
@@ -111,6 +119,9 @@ fn header(model: &Model, buffer: &mut Buffer, area: Rect) {
         return;
     }
     let mut spans = vec![Span::styled(name, BOLD)];
+    if let Some(context) = model.context.as_ref().filter(|context| *context != name) {
+        spans.push(Span::styled(format!(" ({context})"), BOLD));
+    }
     if model.is_known {
         let nodes = count(model.nodes.len() as u64, "node");
         spans.push(Span::styled(format!("  {nodes}, {}", count(model.services.len() as u64, "service")), DIM));
@@ -133,15 +144,37 @@ fn header(model: &Model, buffer: &mut Buffer, area: Rect) {
     }
 }
 
-/// The current findings and the checks that could not run, on the main screen only.
+fn banner(model: &Model, rows_max: usize) -> Vec<Line<'static>> {
+    match model.place().view {
+        View::Services | View::Findings if rows_max > 0 => findings(model, rows_max),
+        View::Backups | View::Snapshots(_) => backup_status(model, rows_max),
+        _ => Vec::new(),
+    }
+}
+
+/// The problems that belong to no single row of the backups view, and the progress of an operation.
+fn backup_status(model: &Model, rows_max: usize) -> Vec<Line<'static>> {
+    let errors = model.backup_listing.errors.iter();
+    let errors = errors.map(|why| text(RED, format!("the repository cannot be read: {}", clean(why))));
+    let findings = model.health.iter().flat_map(|health| &health.findings);
+    let overdue = findings.filter(|it| it.code == BACKUP_OVERDUE).map(|it| text(YELLOW, clean(&it.cause)));
+    // An operation keeps room for its heading and its latest step.
+    let reserved = model.operation.as_ref().map_or(0, |operation| operation.lines(model.now, 2).len());
+    let mut rows: Vec<Line<'static>> = errors.chain(overdue).take(rows_max.saturating_sub(reserved)).collect();
+    if let Some(operation) = &model.operation {
+        rows.extend(operation.lines(model.now, rows_max - rows.len()));
+    }
+    rows
+}
+
+/// The current findings, unless the view lists them, and the checks that could not run.
 fn findings(model: &Model, rows_max: usize) -> Vec<Line<'static>> {
-    let is_shown = rows_max > 0 && model.place().view == View::Services;
-    let Some(health) = model.health.as_ref().filter(|_| is_shown) else { return Vec::new() };
+    let Some(health) = &model.health else { return Vec::new() };
     let row = |label: &'static str, style: Style, text: &str| {
         Line::from(vec![Span::styled(label, style), Span::raw(clean(text))])
     };
     let mut rows = Vec::new();
-    for finding in &health.findings {
+    for finding in health.findings.iter().filter(|_| model.place().view != View::Findings) {
         rows.push(match finding.severity {
             HealthSeverity::Critical => row("critical  ", RED, &finding.cause),
             HealthSeverity::Warning => row("warning   ", YELLOW, &finding.cause),
@@ -155,7 +188,7 @@ fn findings(model: &Model, rows_max: usize) -> Vec<Line<'static>> {
     if rows.len() > rows_max {
         let more = rows.len() - rows_max + 1;
         rows.truncate(rows_max - 1);
-        rows.push(Line::from(Span::styled(format!("{more} more; run `orca status`"), DIM)));
+        rows.push(Line::from(Span::styled(format!("{more} more; type :findings"), DIM)));
     }
     rows
 }
@@ -163,6 +196,9 @@ fn findings(model: &Model, rows_max: usize) -> Vec<Line<'static>> {
 fn title(model: &Model, buffer: &mut Buffer, area: Rect) {
     if area.height == 0 {
         return;
+    }
+    if let Mode::Form(form) = &model.mode {
+        return put(buffer, area.x, area.y, &text(CYAN, form.title()), area.width);
     }
     let place = model.place();
     let name = match &place.view {
@@ -179,6 +215,17 @@ fn title(model: &Model, buffer: &mut Buffer, area: Rect) {
         View::Secrets => "Secrets".to_owned(),
         View::Certificates => "Certificates".to_owned(),
         View::Webhooks => "Webhooks".to_owned(),
+        View::Deliveries(webhook) => format!("Deliveries of {}", clean(webhook)),
+        View::Findings => "Findings".to_owned(),
+        View::Jobs => "Jobs".to_owned(),
+        View::Volumes => "Volumes".to_owned(),
+        View::Backups => "Backups".to_owned(),
+        View::Snapshots(volume) => format!("Backups of {volume}"),
+        View::Contexts => "Contexts".to_owned(),
+        View::Charts(MetricSubject::Cluster) => "Last hour of the cluster".to_owned(),
+        View::Charts(MetricSubject::Service(service)) => format!("Last hour of {service}"),
+        View::Charts(MetricSubject::Node(node)) => format!("Last hour of {}", clean(node)),
+        View::Report(report) => clean(&report.title),
         View::Logs(of) => {
             let replica = of.replica.map(|replica| format!("/{replica}")).unwrap_or_default();
             let past = if of.past { ", including past replicas" } else { "" };
@@ -187,7 +234,8 @@ fn title(model: &Model, buffer: &mut Buffer, area: Rect) {
         // Their first line names the service.
         View::Page(Page::Service(_)) => "Service".to_owned(),
         View::Page(Page::Why(_)) => "Why".to_owned(),
-        View::Page(Page::Spec(service)) => format!("Specification of {service}"),
+        View::Page(Page::Spec(service)) => format!("service.toml of {service}"),
+        View::Page(Page::Runs(job)) => format!("Runs of {job}"),
         View::Help => "Keys and commands".to_owned(),
     };
     let mut spans = vec![Span::styled(name, CYAN)];
@@ -195,6 +243,7 @@ fn title(model: &Model, buffer: &mut Buffer, area: Rect) {
         View::Logs(_) if model.log.ended.is_some() => "  ended".to_owned(),
         View::Logs(_) if model.log.is_followed() => "  following".to_owned(),
         View::Logs(_) => "  paused; press G to follow".to_owned(),
+        View::Backups => model.backup_listing.repository.iter().map(|it| format!("  {}", clean(it))).collect(),
         view if view.is_table() => format!("  {}", grouped(model.items().len() as u64)),
         _ => String::new(),
     };
@@ -251,6 +300,24 @@ fn table(model: &Model, buffer: &mut Buffer, areas: &Areas) {
     lines(buffer, detail, rows.iter());
 }
 
+/// Returns the cursor position.
+fn form(form: &WebhookForm, buffer: &mut Buffer, area: Rect) -> Option<(u16, u16)> {
+    let (rows, (x, y)) = form.lines(area.width.into(), area.height.into());
+    lines(buffer, area, rows.iter());
+    let position = (area.x.checked_add(u16::try_from(x).ok()?)?, area.y + u16::try_from(y).ok()?);
+    (area.height > 0).then_some(position)
+}
+
+fn charts(model: &Model, buffer: &mut Buffer, area: Rect) {
+    let (width, height) = (usize::from(area.width), usize::from(area.height));
+    let rows = match &model.metrics {
+        None => vec![text(DIM, "loading")],
+        Some(Err(why)) => wrap(&text(DIM, why.as_str()), width),
+        Some(Ok(history)) => chart::lines(history, model.now, width, height),
+    };
+    lines(buffer, area, rows.iter());
+}
+
 fn logs(model: &Model, buffer: &mut Buffer, area: Rect) {
     let (width, height) = (usize::from(area.width), usize::from(area.height));
     let rows = model.log.visible(&model.place().filter, width, height, model.setup.date);
@@ -269,9 +336,10 @@ fn logs(model: &Model, buffer: &mut Buffer, area: Rect) {
 fn notice(model: &Model, width: usize) -> Vec<Line<'static>> {
     let line = match (&model.mode, &model.notice) {
         (Mode::Ask(question, ..), _) => Line::from(vec![
-            Span::styled(question.clone(), BOLD),
+            Span::styled(clean(question), BOLD),
             Span::styled(" y/n", YELLOW.add_modifier(Modifier::BOLD)),
         ]),
+        (Mode::Connecting(context), _) => Line::raw(format!("connecting to context {}", clean(context))),
         (_, Some(notice)) => Line::from(Span::styled(notice.text.clone(), if notice.failed { RED } else { PLAIN })),
         (_, None) => return Vec::new(),
     };
@@ -291,7 +359,7 @@ fn footer(model: &Model, buffer: &mut Buffer, area: Rect) -> Option<u16> {
             Some((format!(":{line}"), rest))
         }
         Mode::Filter(_) => Some((format!("/{}", model.place().filter), String::new())),
-        Mode::Browse | Mode::Ask(..) => None,
+        Mode::Browse | Mode::Ask(..) | Mode::Form(_) | Mode::Connecting(_) => None,
     };
     if let Some((typed, rest)) = typed {
         let line = Line::from(vec![Span::raw(typed), Span::styled(rest, DIM)]);
@@ -318,70 +386,4 @@ fn footer(model: &Model, buffer: &mut Buffer, area: Rect) -> Option<u16> {
     }
     put(buffer, area.x, area.y, &Line::from(spans), area.width);
     None
-}
-
-/// The keys available to this user in the current view.
-fn keys(model: &Model) -> Vec<(&'static str, &'static str)> {
-    if let Mode::Ask(..) = model.mode {
-        return vec![("y", "yes"), ("n", "no")];
-    }
-    let mut keys = Vec::new();
-    let view = &model.place().view;
-    match view {
-        View::Services | View::Rollouts | View::Events => keys.extend([("enter", "open"), ("l", "logs"), ("d", "why")]),
-        View::Replicas(_) => keys.extend([("enter", "logs"), ("d", "why")]),
-        View::Nodes => keys.push(("enter", "replicas")),
-        View::Logs(_) => keys.extend([("w", "wrap"), ("t", "times"), ("p", "previous")]),
-        View::Page(_) => keys.extend([("enter", "replicas"), ("l", "logs")]),
-        View::Secrets | View::Certificates => keys.push(("enter", "service")),
-        View::Webhooks | View::Help => {}
-    }
-    let has_service = matches!(view, View::Services | View::Replicas(_) | View::Rollouts | View::Page(_));
-    let may_change = has_service && model.may_change();
-    if may_change {
-        keys.extend([("s", "shell"), ("r", "restart")]);
-    }
-    if model.places.len() > 1 {
-        keys.push(("esc", "back"));
-    }
-    keys.extend([("/", "filter"), (":", "go to")]);
-    if may_change {
-        keys.extend([("y", "spec"), ("^d", "remove")]);
-    }
-    keys.push(("?", "help"));
-    keys
-}
-
-pub(crate) fn help(model: &Model) -> Vec<Line<'static>> {
-    let mut rows: Vec<(&str, &str)> = vec![
-        ("enter", "open the selection: a service, then its replicas, then logs"),
-        ("esc, q", "go back; q quits in the first view"),
-        ("j k g G", "down, up, first, last; arrows and page keys too"),
-        ("/", "filter by text"),
-        ("l", "logs of all replicas, or of the selected one"),
-        ("p", "logs, including those of past replicas"),
-        ("d", "diagnose the service and suggest a fix"),
-    ];
-    if model.may_change() {
-        rows.extend([
-            ("s", "open a shell in a replica"),
-            ("y", "show the service's specification"),
-            ("r", "restart the service, after confirmation"),
-            ("ctrl-d", "remove the service, after confirmation"),
-        ]);
-    }
-    rows.extend([
-        ("N S R P E C M A", "sort by name, state, requests, p99, errors, CPU, memory, age; repeat to reverse"),
-        ("w t", "in logs: wrap long lines, show times"),
-        (":services", "also :replicas :rollouts :nodes :events :secrets :certs :webhooks"),
-        (":logs NAME", "also :why :history, and a service's name alone; tab completes"),
-    ]);
-    if model.may_change() {
-        rows.push((":scale 3", "also :restart :redeploy :stop :start :promote :rollback :rm"));
-    }
-    rows.push((":q, ctrl-c", "quit"));
-    let line = |(key, does): (&str, &str)| {
-        Line::from(vec![Span::styled(format!("{key:<16}  "), CYAN), Span::raw(does.to_owned())])
-    };
-    rows.into_iter().map(line).collect()
 }

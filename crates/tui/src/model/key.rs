@@ -1,14 +1,19 @@
 //! Key bindings. They follow k9s where it has an equivalent.
 
-use orca_model::human::count;
+use orca_model::diagnosis::health::HealthFinding;
+use orca_model::status::metrics::MetricSubject;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
 use super::draw::areas;
+use crate::Intent;
+use crate::action::Change;
+use crate::backups::BackupSubject;
+use crate::form::WebhookForm;
 use crate::log::LogSelector;
 use crate::model::{Mode, Model, ViewState};
-use crate::page::Page;
+use crate::operation::Operation;
+use crate::page::{Page, Report};
 use crate::view::{Item, ReplicaScope, Sort, View};
-use crate::{Change, Intent};
 
 /// Longest line that can be typed.
 const TYPED_MAX: usize = 200;
@@ -28,9 +33,12 @@ impl Model {
             Mode::Browse => self.browse(key.code, control),
             Mode::Command(line) => self.command(line, key.code, control),
             Mode::Filter(before) => self.filter(before, key.code, control),
-            Mode::Ask(_, service, change) if matches!(key.code, KeyCode::Char('y' | 'Y')) && !control => {
-                vec![Intent::Change(service, change)]
+            Mode::Form(form) => self.fill_in(form, key.code, control),
+            connecting @ Mode::Connecting(_) => {
+                self.mode = connecting;
+                Vec::new()
             }
+            Mode::Ask(_, intent) if matches!(key.code, KeyCode::Char('y' | 'Y')) && !control => self.confirm(intent),
             Mode::Ask(..) => {
                 self.say("cancelled", false);
                 Vec::new()
@@ -40,8 +48,27 @@ impl Model {
         intents
     }
 
-    fn say(&mut self, text: impl Into<String>, failed: bool) {
-        self.notice = Some(crate::model::Notice { text: text.into(), failed });
+    fn confirm(&mut self, intent: Intent) -> Vec<Intent> {
+        let Intent::Backup(action) = &intent else { return vec![intent] };
+        self.operation = Some(Operation::new(action, self.now));
+        let shows_progress = matches!(self.place().view, View::Backups | View::Snapshots(_));
+        let opened = if shows_progress { Vec::new() } else { self.open(View::Backups) };
+        std::iter::once(intent).chain(opened).collect()
+    }
+
+    fn fill_in(&mut self, mut form: Box<WebhookForm>, code: KeyCode, control: bool) -> Vec<Intent> {
+        let mut intents = Vec::new();
+        match code {
+            KeyCode::Esc => return intents,
+            _ if form.is_sending => {}
+            KeyCode::Enter => match form.submit() {
+                Ok((name, action)) => intents.push(Intent::Webhook(name, action)),
+                Err(why) => self.say(why, true),
+            },
+            _ => form.press(code, control),
+        }
+        self.mode = Mode::Form(form);
+        intents
     }
 
     fn command(&mut self, mut line: String, code: KeyCode, control: bool) -> Vec<Intent> {
@@ -65,10 +92,12 @@ impl Model {
             Command::Quit => vec![Intent::Quit],
             Command::Open(view) if view.is_table() => self.go_to(view),
             Command::Open(view) => self.open(view),
-            Command::Change(service, change) => {
-                self.ask(service, change);
+            Command::Prompt(prompt) => {
+                self.mode = prompt;
                 Vec::new()
             }
+            Command::Export(service, directory) => vec![Intent::Export(service, directory)],
+            Command::SwitchContext(name) => self.switch_context(name),
             Command::Wrong(why) => {
                 self.say(why, true);
                 Vec::new()
@@ -111,7 +140,7 @@ impl Model {
             (KeyCode::Char('g') | KeyCode::Home, false) => self.go(isize::MIN),
             (KeyCode::Char('G') | KeyCode::End, false) => self.go(isize::MAX),
             (KeyCode::Enter, _) => return self.enter(),
-            (KeyCode::Char('d'), true) => self.want(Change::Remove),
+            (KeyCode::Char('d'), true) => self.enter_mode(self.removal_prompt()),
             (KeyCode::Char(c), false) => return self.letter(c),
             _ => {}
         }
@@ -145,11 +174,19 @@ impl Model {
             };
             return Vec::new();
         }
-        self.act(c)
+        self.operate(c).unwrap_or_else(|| self.act(c))
     }
 
     /// Handles the letter keys that act on the selected service.
     fn act(&mut self, c: char) -> Vec<Intent> {
+        if c == 'c' {
+            let subject = match (self.selected(), self.target()) {
+                (Some(Item::Node(node)), _) => MetricSubject::Node(node.name.clone()),
+                (_, Some((service, _))) => MetricSubject::Service(service),
+                (_, None) => MetricSubject::Cluster,
+            };
+            return self.open(View::Charts(subject));
+        }
         if !matches!(c, 'l' | 'p' | 's' | 'd' | 'y' | 'r') {
             return Vec::new();
         }
@@ -163,34 +200,10 @@ impl Model {
             'd' => self.open(View::Page(Page::Why(service))),
             'y' => self.open(View::Page(Page::Spec(service))),
             _ => {
-                self.ask(service, Change::Restart);
+                self.mode = self.change_prompt(service, Change::Restart);
                 Vec::new()
             }
         }
-    }
-
-    fn want(&mut self, change: Change) {
-        match self.target() {
-            Some((service, _)) => self.ask(service, change),
-            None => self.say("no service is selected", true),
-        }
-    }
-
-    /// Prompts for confirmation, so that a single key press changes nothing.
-    fn ask(&mut self, service: orca_model::id::ServiceName, change: Change) {
-        let known = self.service(&service);
-        let replicas = count(known.map_or(0, |known| known.replicas.len() as u64), "replica");
-        let question = match change {
-            Change::Restart => format!("Restart {service} ({replicas}, one at a time)?"),
-            Change::Redeploy => format!("Pull the image of {service} again and replace its {replicas}?"),
-            Change::Stop => format!("Stop {service} and its {replicas}?"),
-            Change::Start => format!("Start {service}?"),
-            Change::Scale(to) => format!("Scale {service} to {}?", count(to, "replica")),
-            Change::Promote => format!("Promote the canary of {service}?"),
-            Change::Rollback => format!("Roll {service} back to the previous revision?"),
-            Change::Remove => format!("Remove {service} and its {replicas} (its volumes are kept)?"),
-        };
-        self.mode = Mode::Ask(question, service, change);
     }
 
     fn enter(&mut self) -> Vec<Intent> {
@@ -198,13 +211,24 @@ impl Model {
             let service = page.service().clone();
             return self.open(View::Replicas(ReplicaScope::Service(service)));
         }
-        let items = self.items();
-        let Some(item) = items.get(self.place().cursor(&items)) else { return Vec::new() };
+        let Some(item) = self.selected() else { return Vec::new() };
         let view = match item {
             Item::Replica(service, replica) => {
                 View::Logs(LogSelector { service: service.name.clone(), replica: Some(replica.id), past: false })
             }
             Item::Node(node) => View::Replicas(ReplicaScope::Node(node.id)),
+            Item::Webhook(webhook) => View::Deliveries(webhook.name.clone()),
+            Item::Job(job) => View::Page(Page::Runs(job.service.clone())),
+            Item::Volume(volume) => View::Snapshots(volume.name.clone()),
+            Item::Backup(row) => match &row.subject {
+                BackupSubject::Volume(volume) => View::Snapshots(volume.clone()),
+                BackupSubject::Node(_) | BackupSubject::State => return Vec::new(),
+            },
+            Item::Finding(finding) => View::Report(finding_report(finding)),
+            Item::Context(context) => {
+                let name = context.name.clone();
+                return self.switch_context(name);
+            }
             _ => match item.service() {
                 Some(service) => View::Page(Page::Service(service.clone())),
                 None => return Vec::new(),
@@ -224,8 +248,15 @@ impl Model {
                     by => self.log.scroll(by, &filter),
                 }
             }
-            View::Page(_) | View::Help => self.text.top = self.text.top.saturating_add_signed(by),
+            View::Page(_) | View::Report(_) | View::Help => self.text.top = self.text.top.saturating_add_signed(by),
             _ => self.select(|at, _| at.saturating_add_signed(by)),
         }
     }
+}
+
+fn finding_report(finding: &HealthFinding) -> Report {
+    let mut lines = vec![format!("why   {}", finding.cause)];
+    lines.extend(finding.evidence.iter().map(|evidence| format!("seen  {evidence}")));
+    lines.extend(finding.fix.iter().map(|fix| format!("fix   {fix}")));
+    Report { title: format!("Finding {}", finding.code), lines }
 }

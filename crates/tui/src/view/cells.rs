@@ -1,26 +1,26 @@
 //! The cell contents of each view. The last column shows the error, if there is one, so that the cause is always
 //! visible.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use orca_model::diagnosis::Code;
-use orca_model::event::{Actor, EventKind};
+use orca_model::diagnosis::health::HealthSeverity;
+use orca_model::event::{Actor, Event, EventKind};
 use orca_model::human::grouped;
 use orca_model::human::latency;
 use orca_model::human::short_source;
 use orca_model::report::replica::{Engine, Phase};
-use orca_model::state::Outcome;
+use orca_model::state::{Availability, Outcome};
 use orca_model::status::traffic::rate;
 use orca_model::status::{ReplicaStatus, ServiceState, ServiceStatus};
 use orca_model::time::Timestamp;
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 
-use super::Item;
+use super::{Item, jobs, storage};
 use crate::labels;
 use crate::labels::brief_age as age;
-use crate::paint::{BOLD, CYAN, DIM, GREEN, PLAIN, RED, YELLOW, clean};
+use crate::paint::{BOLD, CYAN, DIM, GREEN, PLAIN, RED, YELLOW, clean, text};
 
 /// A certificate with less time left is highlighted: it should have been renewed.
 const LEFT_LOW: Duration = Duration::from_secs(7 * 86_400);
@@ -33,8 +33,12 @@ impl<'a> Item<'a> {
         match self {
             Item::Service(service) | Item::Rollout(service) => 3 + name_width(service),
             Item::Replica(service, replica) => name_width(service) + 2 + digits(replica.id.0),
-            Item::Event(_) => 4,
-            Item::Node(_) | Item::Secret(_) | Item::Certificate(_) | Item::Webhook(_) => {
+            Item::Event(_) | Item::Delivery(_) => 4,
+            Item::Finding(_) | Item::Snapshot(..) => 8,
+            Item::Job(job) => job.service.project.as_str().len() + 1 + job.service.service.as_str().len(),
+            Item::Volume(volume) => volume.name.project.as_str().len() + 1 + volume.name.volume.as_str().len(),
+            Item::Backup(row) => storage::backup_name(row).width(),
+            Item::Node(_) | Item::Secret(_) | Item::Certificate(_) | Item::Webhook(_) | Item::Context(_) => {
                 self.cells(Timestamp(0))[0].width()
             }
         }
@@ -45,14 +49,24 @@ impl<'a> Item<'a> {
         if let Item::Service(service) | Item::Rollout(service) | Item::Replica(service, _) = *self
             && let Some(cause) = wrong(service)
         {
-            let labelled = |label: &'static str, text: String| {
-                Line::from(vec![Span::styled(label, CYAN), Span::styled(text, PLAIN)])
-            };
             let fix = service.why.as_ref().and_then(|why| why.fix.as_deref());
-            let fix = fix.map(|fix| labelled("fix  ", clean(fix)));
-            return std::iter::once(labelled("why  ", clean(cause))).chain(fix).collect();
+            return std::iter::once(labelled("why  ", cause)).chain(fix.map(|fix| labelled("fix  ", fix))).collect();
         }
-        self.cells(now).pop().into_iter().filter(|last| last.width() > room).collect()
+        let mut lines: Vec<Line<'a>> = self.cells(now).pop().into_iter().filter(|last| last.width() > room).collect();
+        match *self {
+            Item::Finding(finding) => lines.extend(finding.fix.as_deref().map(|fix| labelled("fix  ", fix))),
+            Item::Webhook(webhook) => lines.extend(webhook.url.as_deref().map(|url| labelled("URL  ", url))),
+            Item::Volume(volume) => lines = storage::volume_detail(volume, now),
+            Item::Node(node) if node.duty != Availability::Serve && !node.keeps.is_empty() => {
+                let services: Vec<String> = node.keeps.iter().map(ToString::to_string).collect();
+                lines = vec![
+                    labelled("why  ", &format!("volumes keep these services on it: {}", services.join(", "))),
+                    labelled("fix  ", &format!("orca drain {} --move-volumes", node.name)),
+                ];
+            }
+            _ => {}
+        }
+        lines
     }
 
     pub fn cells(&self, now: Timestamp) -> Vec<Line<'a>> {
@@ -127,18 +141,53 @@ impl<'a> Item<'a> {
             }
             Item::Webhook(webhook) => vec![
                 text(PLAIN, clean(&webhook.name)),
-                text(PLAIN, clean(&webhook.repo)),
-                text(PLAIN, clean(&webhook.branch)),
+                text(PLAIN, clean(webhook.settings.repo.as_str())),
+                text(PLAIN, clean(webhook.settings.branch.as_str())),
                 text(PLAIN, clean(&webhook.target)),
                 text(DIM, webhook.last.map_or_else(|| "never".to_owned(), ago)),
                 text(if webhook.failed { RED } else { PLAIN }, clean(&webhook.outcome)),
             ],
+            Item::Delivery(event) => delivery_cells(event, now),
+            Item::Finding(finding) => {
+                let severity = match finding.severity {
+                    HealthSeverity::Critical => text(RED, "critical"),
+                    HealthSeverity::Warning => text(YELLOW, "warning"),
+                };
+                vec![severity, text(PLAIN, clean(&finding.cause))]
+            }
+            Item::Job(job) => jobs::job_cells(job, now),
+            Item::Volume(volume) => storage::volume_cells(volume, now),
+            Item::Backup(row) => storage::backup_cells(row, now),
+            Item::Snapshot(_, snapshot) => storage::snapshot_cells(snapshot, now),
+            Item::Context(context) => {
+                let mark = Span::styled(if context.is_active { "● " } else { "  " }, GREEN);
+                let name = Line::from(vec![mark, Span::raw(clean(&context.name))]);
+                vec![name, text(DIM, clean(&context.addresses.join(", ")))]
+            }
         }
     }
 }
 
-fn text<'a>(style: Style, text: impl Into<Cow<'a, str>>) -> Line<'a> {
-    Line::from(Span::styled(text, style))
+fn labelled(label: &'static str, text: &str) -> Line<'static> {
+    Line::from(vec![Span::styled(label, CYAN), Span::styled(clean(text), PLAIN)])
+}
+
+fn delivery_cells(event: &Event, now: Timestamp) -> Vec<Line<'static>> {
+    // A deploy that was requested manually, or that could not read the repository, has no commit.
+    let (commit, author) = match &event.actor {
+        Actor::Push { commit, author, .. } => (commit.get(..7).unwrap_or(commit), author.as_str()),
+        Actor::Token { .. } | Actor::Orca => ("", ""),
+    };
+    let result = event.text.split_once(": ").map_or(event.text.as_str(), |(_, result)| result);
+    vec![
+        text(DIM, age(now.since(event.at))),
+        text(PLAIN, clean(commit)),
+        text(PLAIN, clean(author)),
+        match event.kind {
+            EventKind::PushFailed => text(RED, format!("failed: {}", clean(result))),
+            _ => text(PLAIN, clean(result)),
+        },
+    ]
 }
 
 fn name_width(service: &ServiceStatus) -> usize {

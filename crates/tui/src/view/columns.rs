@@ -102,6 +102,35 @@ const WEBHOOKS: &[Column] = &[
     left("OUTCOME", 0, 0),
 ];
 
+const DELIVERIES: &[Column] = &[left("AGE", 4, 0), left("COMMIT", 8, 0), left("AUTHOR", 16, 1), left("RESULT", 0, 0)];
+
+const FINDINGS: &[Column] = &[left("SEVERITY", 8, 0), left("CAUSE", 0, 0)];
+
+const JOBS: &[Column] = &[left("JOB", 36, 0), left("SCHEDULE", 20, 2), right("NEXT", 4, 1), left("LAST RUN", 0, 0)];
+
+const VOLUMES: &[Column] = &[
+    left("VOLUME", 40, 0),
+    left("NODE", 12, 1),
+    left("STATUS", 8, 0),
+    right("RETAINED", 8, 3),
+    right("AGE", 4, 4),
+    left("SERVICES", 0, 2),
+];
+
+const BACKUPS: &[Column] = &[
+    left("NODE, VOLUME", 40, 0),
+    left("STATE", 7, 0),
+    right("AGE", 4, 1),
+    right("SIZE", 8, 2),
+    right("KEPT", 5, 3),
+    left("DETAILS OR ERROR", 0, 0),
+];
+
+const SNAPSHOTS: &[Column] =
+    &[left("BACKUP", 8, 0), right("AGE", 4, 0), right("SIZE", 8, 2), left("CLUSTER", 14, 1), left("CONSISTENCY", 0, 0)];
+
+const CONTEXTS: &[Column] = &[left("CONTEXT", 32, 0), left("ADDRESSES", 0, 0)];
+
 impl View {
     pub fn columns(&self) -> &'static [Column] {
         match self {
@@ -113,7 +142,14 @@ impl View {
             View::Secrets => SECRETS,
             View::Certificates => CERTIFICATES,
             View::Webhooks => WEBHOOKS,
-            View::Logs(_) | View::Page(_) | View::Help => &[],
+            View::Deliveries(_) => DELIVERIES,
+            View::Findings => FINDINGS,
+            View::Jobs => JOBS,
+            View::Volumes => VOLUMES,
+            View::Backups => BACKUPS,
+            View::Snapshots(_) => SNAPSHOTS,
+            View::Contexts => CONTEXTS,
+            View::Charts(_) | View::Logs(_) | View::Page(_) | View::Report(_) | View::Help => &[],
         }
     }
 }

@@ -2,6 +2,8 @@
 
 #![allow(dead_code, reason = "not all that look at this world need everything of it")]
 
+pub mod resources;
+
 use std::collections::BTreeMap;
 
 use orca_model::diagnosis::{Code, Diagnosis};

@@ -1,30 +1,22 @@
-//! The data sources of the dashboard. Streams from the cluster are followed across reconnects; other data is requested
-//! when a view needs it.
+//! The continuous data sources of the dashboard. Streams from the cluster are followed across reconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_config::export::Export;
 use orca_model::event::Event;
-use orca_model::id::{Revision, ServiceName};
-use orca_model::spec::Service;
+use orca_model::id::ServiceName;
 use orca_model::state::Receipt;
-use orca_model::status::certificate::CertificateStatus;
 use orca_model::time::Timestamp;
-use orca_model::webhook::PushOutcome;
-use orca_tui::{
-    CertificateRow, Change, CurrentUser, Load, LogRow, LogSelector, ModelUpdate, SecretRow, Stream, WebhookRow,
-};
+use orca_tui::{CurrentUser, Load, LogRow, LogSelector, ModelUpdate, Stream};
 use orca_wire::message::agent::{LogLine, LogStream};
-use orca_wire::message::client::{EventsQuery, LogsQuery, Progress, Request, Response, RevisionInfo, WebhookInfo};
+use orca_wire::message::client::{EventsQuery, LogsQuery, Progress, Request, Response, RevisionInfo};
 use orca_wire::stream::StreamError;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-use super::page;
-use crate::commands::security::certs;
 use crate::exit::{Exit, Failure};
-use crate::output::Screen;
 use crate::session::{ResponseStream, ResponseStreamError, Session, unexpected};
 
 /// The pause between reconnection attempts.
@@ -46,25 +38,31 @@ const LINES_PAST: u32 = 2_000;
 pub enum FeedMessage {
     Fact(ModelUpdate),
     History(ServiceName, Vec<RevisionInfo>, Vec<Receipt>),
-    Spec(ServiceName, Revision, Box<Service>),
+    Export(ServiceName, Export),
     /// The reason why the page data is unavailable.
     NoPage(String),
+    /// Follows the result of a load.
+    Loaded(Load),
+    /// A session for the context with this name, which replaces the current one.
+    Connected(String, Box<Session>),
     /// A fatal failure.
     Over(Failure),
 }
 
-type Sender = mpsc::Sender<FeedMessage>;
+pub type Sender = mpsc::Sender<FeedMessage>;
 
 /// The connection that all feeds share.
 pub struct FeedConnection {
-    session: Session,
+    pub session: Session,
+    /// The name of the context that selected the cluster, if one did.
+    pub context: Option<String>,
     /// Changes when the current server stops responding, which restarts all followed streams.
     silent: watch::Sender<()>,
 }
 
 impl FeedConnection {
-    pub fn new(session: Session) -> FeedConnection {
-        FeedConnection { session, silent: watch::Sender::new(()) }
+    pub fn new(session: Session, context: Option<String>) -> FeedConnection {
+        FeedConnection { session, context, silent: watch::Sender::new(()) }
     }
 }
 
@@ -79,13 +77,13 @@ async fn next<T: DeserializeOwned>(
     }
 }
 
-/// Sends an update. The receiver is dropped only when the dashboard exits, which also stops the feeds.
-async fn tell(news: &Sender, fact: ModelUpdate) {
+/// Sends an update. The receiver is dropped only together with the feeds.
+pub async fn send(news: &Sender, fact: ModelUpdate) {
     drop(news.send(FeedMessage::Fact(fact)).await);
 }
 
 /// A failure on one line.
-fn told(failure: &Failure) -> String {
+pub fn one_line(failure: &Failure) -> String {
     let mut parts = vec![failure.message.clone()];
     parts.extend(failure.why.iter().chain(&failure.fix).cloned());
     parts.join("; ")
@@ -99,7 +97,7 @@ pub async fn cluster(link: Arc<FeedConnection>, news: Sender) {
             return drop(news.send(FeedMessage::Over(failure)).await);
         }
         let why = failure.why.first().unwrap_or(&failure.message).clone();
-        tell(&news, ModelUpdate::Lost(why)).await;
+        send(&news, ModelUpdate::Lost(why)).await;
         sleep(PAUSE).await;
     }
 }
@@ -110,22 +108,18 @@ async fn follow(link: &FeedConnection, news: &Sender) -> Result<(), Failure> {
     session.connect().await?;
     match session.ask(&Request::Whoami).await? {
         Response::Whoami { name, role, project, .. } => {
-            tell(news, ModelUpdate::Me(CurrentUser { name, role, project })).await
+            send(news, ModelUpdate::Me(CurrentUser { name, role, project })).await
         }
         other => return Err(unexpected(&other)),
     }
     // Subscribe to changes before reading the current state, so that none is missed.
     let mut following = session.follow(&Request::Watch { services: Vec::new(), changes: true }).await?;
-    tell(news, ModelUpdate::Status(Box::new(session.status(None).await?))).await;
-    // The webhooks view becomes available once it has content.
-    if let Ok(Some(webhooks)) = ask(session, &Load::Webhooks).await {
-        tell(news, webhooks).await;
-    }
+    send(news, ModelUpdate::Status(Box::new(session.status(None).await?))).await;
     loop {
         match next::<Progress>(&mut following, &mut silent).await {
             Ok(Some(Progress { generation, services, gone, .. })) => {
                 let gone = gone.unwrap_or_default();
-                tell(news, ModelUpdate::Changed { generation, services, gone }).await;
+                send(news, ModelUpdate::Changed { generation, services, gone }).await;
             }
             Ok(None) => return Err(Failure::new(Exit::Unreachable, "the server closed the connection")),
             Err(ResponseStreamError::Refused(failure)) => return Err(failure),
@@ -144,7 +138,7 @@ pub async fn events(link: Arc<FeedConnection>, news: Sender) {
         if let Ok(mut following) = link.session.follow(&Request::Events(query)).await {
             while let Ok(Some(event)) = next::<Event>(&mut following, &mut silent).await {
                 last = Some(event.at);
-                tell(&news, ModelUpdate::Events(vec![event])).await;
+                send(&news, ModelUpdate::Events(vec![event])).await;
             }
         }
         sleep(PAUSE).await;
@@ -155,12 +149,12 @@ pub async fn nodes(link: Arc<FeedConnection>, news: Sender) {
     loop {
         sleep(NODES_EVERY).await;
         match timeout(NODES_MAX, link.session.ask(&Request::Nodes)).await {
-            Ok(Ok(Response::Nodes { nodes })) => tell(&news, ModelUpdate::Nodes(nodes)).await,
+            Ok(Ok(Response::Nodes { nodes })) => send(&news, ModelUpdate::Nodes(nodes)).await,
             // The feeds that reconnect report why there is no response.
             Ok(_) => {}
             Err(_) => {
                 link.session.leave_server();
-                tell(&news, ModelUpdate::Lost(SILENT.to_owned())).await;
+                send(&news, ModelUpdate::Lost(SILENT.to_owned())).await;
                 link.silent.send_replace(());
             }
         }
@@ -172,93 +166,8 @@ pub async fn health(link: Arc<FeedConnection>, news: Sender) {
         sleep(HEALTH_EVERY).await;
         // The other feeds report a lost connection.
         if let Ok(Ok(status)) = timeout(HEALTH_EVERY, link.session.status(None)).await {
-            tell(&news, ModelUpdate::Health(status.health)).await;
+            send(&news, ModelUpdate::Health(status.health)).await;
         }
-    }
-}
-
-/// Fetches the data for a page.
-pub async fn page(link: Arc<FeedConnection>, news: Sender, request: Request) {
-    let brought = match link.session.ask(&request).await {
-        Ok(Response::History { service, revisions, receipts }) => FeedMessage::History(service, revisions, receipts),
-        Ok(Response::Spec { service, revision, spec }) => FeedMessage::Spec(service, revision, spec),
-        Ok(other) => FeedMessage::NoPage(told(&unexpected(&other))),
-        Err(failure) => FeedMessage::NoPage(told(&failure)),
-    };
-    drop(news.send(brought).await);
-}
-
-/// Fetches data that is not pushed, once.
-pub async fn load(link: Arc<FeedConnection>, news: Sender, what: Load) {
-    let fact = match ask(&link.session, &what).await {
-        Ok(fact) => fact,
-        Err(failure) => Some(ModelUpdate::Refused(what, told(&failure))),
-    };
-    if let Some(fact) = fact {
-        tell(&news, fact).await;
-    }
-}
-
-async fn ask(session: &Session, what: &Load) -> Result<Option<ModelUpdate>, Failure> {
-    Ok(Some(match what {
-        Load::Secrets => match session.ask(&Request::ListSecrets { project: None }).await? {
-            Response::Secrets { mut secrets, settings_secrets } => {
-                secrets.extend(settings_secrets);
-                let row = |secret: orca_wire::message::client::SecretInfo| SecretRow {
-                    name: secret.name.to_string(),
-                    version: secret.version,
-                    at: secret.at,
-                    by: secret.by,
-                    used_by: secret.used_by,
-                    settings: secret.settings,
-                };
-                ModelUpdate::Secrets(secrets.into_iter().map(row).collect())
-            }
-            other => return Err(unexpected(&other)),
-        },
-        Load::Certificates => match session.ask(&Request::Certificates).await? {
-            Response::Certificates { certificates, .. } => {
-                let now = crate::moment::now();
-                let screen = Screen { width: 0, colour: true, now, zone: jiff::tz::TimeZone::system() };
-                ModelUpdate::Certificates(certificates.into_iter().map(|one| certificate(&screen, one)).collect())
-            }
-            other => return Err(unexpected(&other)),
-        },
-        Load::Webhooks => match session.ask(&Request::ListWebhooks).await? {
-            Response::Webhooks { webhooks } => ModelUpdate::Webhooks(webhooks.into_iter().map(webhook).collect()),
-            other => return Err(unexpected(&other)),
-        },
-        // Pages are written outside the model.
-        Load::History(_) | Load::Spec(_) => return Ok(None),
-    }))
-}
-
-fn certificate(screen: &Screen, certificate: CertificateStatus) -> CertificateRow {
-    let next = certs::trouble(screen, &certificate).unwrap_or_else(|| certs::next(screen, &certificate));
-    CertificateRow {
-        issuer: page::line(&certs::issuer(&certificate)),
-        next: page::line(&next),
-        host: certificate.host,
-        services: certificate.services,
-        not_after: certificate.not_after,
-    }
-}
-
-fn webhook(webhook: WebhookInfo) -> WebhookRow {
-    let (target, is_underway, last) = (webhook.does(), webhook.is_underway(), webhook.last);
-    let outcome = match (is_underway, &last) {
-        (true, _) => "a push is being deployed".to_owned(),
-        (false, None) => "no push yet".to_owned(),
-        (false, Some(last)) => last.outcome.clone(),
-    };
-    WebhookRow {
-        name: webhook.name,
-        repo: webhook.repo.to_string(),
-        branch: webhook.branch.to_string(),
-        target,
-        failed: last.as_ref().is_some_and(|last| last.ending == PushOutcome::Failed),
-        last: last.map(|last| last.at),
-        outcome,
     }
 }
 
@@ -278,21 +187,21 @@ pub async fn logs(link: Arc<FeedConnection>, news: Sender, of: LogSelector) {
         let mut silent = link.silent.subscribe();
         let ended = match link.session.follow(&Request::Logs(query)).await {
             Err(failure) if failure.exit == Exit::Unreachable => None,
-            Err(failure) => Some(told(&failure)),
+            Err(failure) => Some(one_line(&failure)),
             Ok(mut following) => loop {
                 match next::<LogLine>(&mut following, &mut silent).await {
                     Ok(Some(line)) => {
                         last = Some(line.at);
-                        tell(&news, ModelUpdate::Lines(of.clone(), vec![row(line)])).await;
+                        send(&news, ModelUpdate::Lines(of.clone(), vec![row(line)])).await;
                     }
                     Ok(None) => break Some("no more lines".to_owned()),
-                    Err(ResponseStreamError::Refused(failure)) => break Some(told(&failure)),
+                    Err(ResponseStreamError::Refused(failure)) => break Some(one_line(&failure)),
                     Err(ResponseStreamError::Lost(_)) => break None,
                 }
             },
         };
         if let Some(why) = ended {
-            return tell(&news, ModelUpdate::LinesEnded(of, why)).await;
+            return send(&news, ModelUpdate::LinesEnded(of, why)).await;
         }
         sleep(PAUSE).await;
     }
@@ -304,30 +213,4 @@ fn row(line: LogLine) -> LogRow {
         LogStream::Stderr => Stream::Err,
     };
     LogRow { at: line.at, replica: line.replica, stream, text: line.text }
-}
-
-/// Requests a change. Its progress appears in the updates that the cluster pushes.
-pub async fn change(link: Arc<FeedConnection>, news: Sender, service: ServiceName, change: Change) {
-    let name = service.clone();
-    let (request, done) = match change {
-        Change::Restart => (Request::Restart { service }, format!("{name} is being restarted")),
-        Change::Redeploy => (Request::Redeploy { service }, format!("{name} is being redeployed")),
-        Change::Stop => (Request::Stop { service }, format!("{name} is being stopped")),
-        Change::Start => (Request::Start { service }, format!("{name} is being started")),
-        Change::Scale(replicas) => {
-            (Request::Scale { service, replicas }, format!("{name} is being scaled to {replicas}"))
-        }
-        Change::Promote => (Request::Promote { service }, format!("the canary of {name} is being promoted")),
-        Change::Rollback => (Request::Rollback { service, to: None }, format!("{name} is being rolled back")),
-        Change::Remove => (Request::Remove { service, volumes: false }, format!("{name} is being removed")),
-    };
-    let fact = match link.session.ask(&request).await {
-        Ok(Response::Unchanged { .. }) => {
-            ModelUpdate::Done(format!("nothing to change: {name} is already in that state"))
-        }
-        Ok(Response::Done { .. } | Response::Revised { .. }) => ModelUpdate::Done(done),
-        Ok(other) => ModelUpdate::Failed(told(&unexpected(&other))),
-        Err(failure) => ModelUpdate::Failed(told(&failure)),
-    };
-    tell(&news, fact).await;
 }

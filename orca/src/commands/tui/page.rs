@@ -1,20 +1,15 @@
-//! The text pages of the dashboard, which reuse the output of `status`, `history` and `why`.
+//! The text pages of the dashboard, which reuse the output of `status`, `history`, `why` and `job history`.
 
-use std::time::Duration;
-
-use orca_model::human::age;
-use orca_model::id::{Revision, ServiceName};
-use orca_model::resource::Memory;
-use orca_model::spec::Service;
+use orca_config::export::Export;
+use orca_model::id::ServiceName;
 use orca_model::state::Receipt;
-use orca_tui::paint::{BLUE, BOLD, CYAN, DIM, GREEN, MAGENTA, PLAIN, RED, YELLOW};
+use orca_tui::paint::{BLUE, BOLD, CYAN, DIM, GREEN, MAGENTA, PLAIN, RED, YELLOW, clean};
 use orca_tui::{Model, Page};
 use orca_wire::message::client::RevisionInfo;
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
-use serde_json::Value;
 
-use crate::moment;
+use crate::commands::service::job;
 use crate::output::text::{Text, TextStyle};
 use crate::output::{Screen, history, status, why};
 
@@ -22,7 +17,8 @@ use crate::output::{Screen, history, status, why};
 pub struct Pages {
     /// The history of the most recently opened service.
     pub history: Option<(ServiceName, Vec<RevisionInfo>, Vec<Receipt>)>,
-    pub spec: Option<(ServiceName, Revision, Box<Service>)>,
+    /// The TOML of the service in the open page.
+    pub export: Option<(ServiceName, Export)>,
     /// The error of the last request.
     pub trouble: Option<String>,
 }
@@ -35,9 +31,13 @@ impl Pages {
         };
         let text = match page {
             Page::Why(_) => why::why(service, service.why.as_ref()),
-            Page::Spec(_) => match self.spec.as_ref().filter(|(of, _, _)| of == name) {
-                Some((_, revision, spec)) => specification(*revision, spec),
+            Page::Spec(_) => match self.export_of(name) {
+                Some(export) => return export.text.lines().map(toml_line).collect(),
                 None => vec![self.trouble()],
+            },
+            Page::Runs(_) => match model.job(name) {
+                Some(attempts) => job::output::history(screen, attempts),
+                None => vec![Text::of(TextStyle::Dim, "the runs are not available")],
             },
             Page::Service(_) => {
                 let mut text = status::service(screen, model.nodes(), service, &[]);
@@ -53,9 +53,11 @@ impl Pages {
         };
         text.iter().map(line).collect()
     }
-}
 
-impl Pages {
+    pub fn export_of(&self, service: &ServiceName) -> Option<&Export> {
+        self.export.as_ref().filter(|(of, _)| of == service).map(|(_, export)| export)
+    }
+
     /// The placeholder text for missing data.
     fn trouble(&self) -> Text {
         match &self.trouble {
@@ -65,71 +67,13 @@ impl Pages {
     }
 }
 
-/// The keys that users look for first.
-const FIRST: [&str; 6] = ["source", "command", "port", "replicas", "routes", "env"];
-
-/// The values from the file, and the defaults for those that it omits.
-fn specification(revision: Revision, spec: &Service) -> Vec<Text> {
-    let mut text = vec![Text::of(TextStyle::Dim, format!("revision {revision}"))];
-    match serde_json::to_value(spec) {
-        Ok(Value::Object(mut all)) => {
-            all.remove("name");
-            all.insert("routes".to_owned(), spec.routes.iter().map(ToString::to_string).collect());
-            let first = FIRST.into_iter().filter_map(|key| all.remove_entry(key)).collect();
-            entries(&Value::Object(first), 0, &mut text);
-            entries(&Value::Object(all), 0, &mut text);
-        }
-        Ok(_) => {}
-        Err(error) => text.push(Text::of(TextStyle::Red, error.to_string())),
-    }
-    text
-}
-
-fn entries(value: &Value, depth: usize, text: &mut Vec<Text>) {
-    let indent = "  ".repeat(depth);
-    let mut entry = |label: &str, key: Option<&str>, value: &Value| {
-        let begin = Text::of(TextStyle::Cyan, format!("{indent}{label}"));
-        match short(key, value) {
-            Some(short) if short.is_empty() => {}
-            Some(short) => text.push(begin.and(TextStyle::Plain, format!(" {short}"))),
-            None => {
-                text.push(begin);
-                entries(value, depth + 1, text);
-            }
-        }
+fn toml_line(line: &str) -> Line<'static> {
+    let style = match line.chars().next() {
+        Some('#') => YELLOW,
+        Some('[') => CYAN,
+        Some(_) | None => PLAIN,
     };
-    match value {
-        Value::Object(all) => all.iter().for_each(|(key, value)| entry(&format!("{key}:"), Some(key), value)),
-        Value::Array(all) => all.iter().for_each(|value| entry("-", None, value)),
-        _ => {}
-    }
-}
-
-/// Formats a value on one line. Empty for a value without information.
-fn short(key: Option<&str>, value: &Value) -> Option<String> {
-    Some(match value {
-        Value::Null | Value::Bool(false) => String::new(),
-        Value::Number(bytes) if matches!(key, Some("memory" | "max_body" | "response_head_max" | "shm_size")) => {
-            bytes.as_u64().map_or_else(|| bytes.to_string(), |bytes| Memory(bytes).to_string())
-        }
-        Value::Number(thousandths) if key == Some("cpu") => (thousandths.as_f64().unwrap_or(0.0) / 1000.0).to_string(),
-        Value::Bool(_) | Value::Number(_) => value.to_string(),
-        Value::String(text) => text.clone(),
-        Value::Array(all) if all.is_empty() => String::new(),
-        Value::Array(all) if all.iter().all(|one| matches!(one, Value::String(_) | Value::Number(_))) => {
-            all.iter().filter_map(|one| short(None, one)).collect::<Vec<_>>().join(" ")
-        }
-        Value::Object(all) => match (all.get("secs").and_then(Value::as_u64), all.get("nanos").and_then(Value::as_u64))
-        {
-            (Some(secs), Some(nanos)) => {
-                let span = Duration::new(secs, u32::try_from(nanos).unwrap_or(0));
-                if nanos == 0 { age(span) } else { moment::took(span) }
-            }
-            _ if all.values().all(|value| short(None, value).is_some_and(|short| short.is_empty())) => String::new(),
-            _ => return None,
-        },
-        Value::Array(_) => return None,
-    })
+    Line::from(Span::styled(clean(line), style))
 }
 
 pub fn line(text: &Text) -> Line<'static> {
@@ -152,12 +96,14 @@ pub fn style(ink: TextStyle) -> Style {
 
 #[cfg(test)]
 mod tests {
+    use orca_model::id::Revision;
     use orca_model::report::replica::Phase;
     use orca_model::state::Outcome;
     use orca_model::status::ServiceState;
     use orca_tui::{DisplayOptions, ModelUpdate, labels};
 
     use super::*;
+    use crate::moment;
     use crate::output::sample::{self, NOW, name, receipt, screen};
 
     #[test]
@@ -226,18 +172,15 @@ mod tests {
     }
 
     #[test]
-    fn a_specification_says_what_was_said() {
+    fn the_displayed_toml_deploys_the_same_service() {
         let text = "project = \"shop\"\n[[service]]\nname = \"api\"\nimage = \"myorg/api:1\"\nport = 8080\nreplicas = 3\n\
                     domain = \"shop.example.com\"\nhealth = \"/healthz\"\n[service.env]\nDB = \"${secrets.DB_URL}\"\n\
                     [service.resources]\nmemory = \"512Mi\"\ncpu = 1.5\n";
         let file = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
         let project = orca_config::toml::project(&file, &name("shop/api").project).unwrap();
-        let spec = project.services.values().next().unwrap().clone();
-        let spec = Some((name("shop/api"), Revision(5), Box::new(spec)));
-        let pages = Pages { spec, ..Pages::default() };
-        let spec = written(&Page::Spec(name("shop/api")), &pages);
-        for part in ["image: myorg/api:1", "port: 8080", "DB: ${secrets.DB_URL}", "memory: 512Mi", "cpu: 1.5"] {
-            assert!(spec.contains(part), "no `{part}`: {spec}");
-        }
+        let export = Some((name("shop/api"), Export::new(&project, "api")));
+        let text = written(&Page::Spec(name("shop/api")), &Pages { export, ..Pages::default() });
+        let displayed = orca_config::toml::SourceFile { text, ..file };
+        assert_eq!(orca_config::toml::project(&displayed, &name("other/api").project).unwrap(), project);
     }
 }

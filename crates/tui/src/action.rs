@@ -1,0 +1,54 @@
+//! The changes that the dashboard can request from a cluster.
+
+use orca_model::id::ServiceName;
+use orca_model::state::Availability;
+use orca_model::webhook::settings::WebhookSettings;
+
+/// An operation on a service or job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    Restart,
+    Redeploy,
+    Stop,
+    Start,
+    Scale(u32),
+    Promote,
+    Rollback,
+    /// Its volumes are kept.
+    Remove,
+    /// Starts a run of a job.
+    Run,
+    /// Stops the attempt with this number.
+    StopAttempt(u64),
+}
+
+/// A node's name and its new availability.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeChange {
+    pub node: String,
+    pub availability: Availability,
+}
+
+/// An operation that reports its progress. Without a service, it applies to all volumes and the cluster state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BackupAction {
+    Create(Option<ServiceName>),
+    Drill(Option<ServiceName>),
+    /// Restores the backup with this ID, or else the latest.
+    Restore(ServiceName, Option<String>),
+}
+
+/// An operation on the webhook with the given name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WebhookAction {
+    /// Creates a webhook that deploys the projects in a repository.
+    AddInfra(Box<WebhookSettings>),
+    /// Creates a webhook that redeploys the service of that name.
+    AddService(Box<WebhookSettings>),
+    Edit(Box<WebhookSettings>),
+    Remove,
+    /// Reports the changes that a push would apply.
+    Test,
+    /// Applies those changes.
+    Deploy,
+}

@@ -1,0 +1,175 @@
+//! Draws the last hour of requests, errors, latency, CPU and memory as bar charts over one time axis.
+//!
+//! A column shows the maximum of its samples, so a short spike is visible at any width. An interval that was not
+//! measured is blank, and a measured zero is an underscore.
+
+use std::time::Duration;
+
+use orca_model::human::{age, grouped, latency};
+use orca_model::resource::Memory;
+use orca_model::state::Outcome;
+use orca_model::status::metrics::{DeployMarker, MetricHistory, MetricSample, SAMPLES_MAX};
+use orca_model::time::Timestamp;
+use ratatui::style::Style;
+use ratatui::text::{Line, Span};
+
+use crate::paint::{BLUE, BOLD, CYAN, DIM, GREEN, MAGENTA, RED, YELLOW, clean};
+
+/// A cell filled to 0 to 8 eighths.
+const BLOCKS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+/// The rows below the charts: the axis, its labels and the latest deploy.
+const AXIS_ROWS: usize = 3;
+
+struct Series {
+    name: &'static str,
+    style: Style,
+    value: fn(&MetricSample) -> Option<f64>,
+    format: fn(f64) -> String,
+}
+
+const SERIES: [Series; 5] = [
+    Series { name: "Requests", style: CYAN, value: |sample| Some(sample.requests.into()), format: rate },
+    Series { name: "Errors", style: RED, value: |sample| Some(sample.errors.into()), format: rate },
+    Series {
+        name: "Latency p99",
+        style: MAGENTA,
+        value: |sample| sample.p99_us.map(f64::from),
+        format: |micros| latency(micros as u64),
+    },
+    Series {
+        name: "CPU",
+        style: GREEN,
+        value: |sample| Some(sample.cpu_millis.into()),
+        format: |millis| format!("{:.2}", millis / 1000.0),
+    },
+    Series {
+        name: "Memory",
+        style: BLUE,
+        value: |sample| Some(sample.memory_bytes as f64),
+        format: |bytes| Memory(bytes as u64).to_string(),
+    },
+];
+
+/// Only the headings are returned if the height leaves no row for each chart.
+pub fn lines(history: &MetricHistory, now: Timestamp, width: usize, height: usize) -> Vec<Line<'static>> {
+    let rows = (height.saturating_sub(AXIS_ROWS) / SERIES.len()).saturating_sub(1);
+    let mut lines = Vec::new();
+    for series in &SERIES {
+        let values = values(history, series);
+        let peak = values.iter().flatten().copied().reduce(f64::max);
+        let shown = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), series.format);
+        lines.push(Line::from(vec![
+            Span::styled(format!("{:<12} ", series.name), BOLD),
+            Span::raw(format!("{:<10}", shown(values.last().copied().flatten()))),
+            Span::styled(format!(" max {}", shown(peak)), DIM),
+        ]));
+        let bars = bars(&columns(&values, width), peak.unwrap_or(0.0), rows);
+        lines.extend(bars.into_iter().map(|row| Line::from(Span::styled(row, series.style))));
+    }
+    if rows > 0 {
+        lines.extend([axis(history, width), labels(history, width)]);
+    }
+    lines.extend(history.deploys.last().map(|deploy| latest_deploy(deploy, now)));
+    lines
+}
+
+fn rate(per_second: f64) -> String {
+    if per_second > 0.0 && per_second < 0.05 {
+        "<0.1/s".to_owned()
+    } else if per_second < 99.95 {
+        format!("{per_second:.1}/s")
+    } else {
+        format!("{}/s", grouped(per_second.round() as u64))
+    }
+}
+
+/// One value for each interval of the hour. A shorter history is aligned to the right.
+fn values(history: &MetricHistory, series: &Series) -> Vec<Option<f64>> {
+    let mut values = vec![None; SAMPLES_MAX];
+    for (value, sample) in values.iter_mut().rev().zip(history.samples.iter().rev()) {
+        *value = sample.as_ref().and_then(series.value);
+    }
+    values
+}
+
+fn columns(values: &[Option<f64>], width: usize) -> Vec<Option<f64>> {
+    let column = |x: usize| {
+        let start = x * values.len() / width;
+        let end = ((x + 1) * values.len() / width).max(start + 1);
+        values[start..end].iter().flatten().copied().reduce(f64::max)
+    };
+    (0..width).map(column).collect()
+}
+
+/// The rows of one chart, from the top.
+fn bars(columns: &[Option<f64>], peak: f64, rows: usize) -> Vec<String> {
+    let cell = |value: Option<f64>, row: usize| match value {
+        Some(value) if value > 0.0 => {
+            let eighths = (value / peak * (8 * rows) as f64).ceil() as usize;
+            BLOCKS[eighths.saturating_sub(8 * row).min(8)]
+        }
+        Some(_) if row == 0 => '_',
+        Some(_) | None => ' ',
+    };
+    (0..rows).rev().map(|row| columns.iter().map(|value| cell(*value, row)).collect()).collect()
+}
+
+fn period(history: &MetricHistory) -> Duration {
+    Duration::from_secs(u64::from(history.step_secs.max(1)) * SAMPLES_MAX as u64)
+}
+
+/// The time axis, with a marker for each deploy.
+fn axis(history: &MetricHistory, width: usize) -> Line<'static> {
+    let mut cells = vec![Span::styled("─", DIM); width];
+    for deploy in &history.deploys {
+        let age = history.end.since(deploy.at).as_secs_f64() / period(history).as_secs_f64();
+        if let Some(x) = width.checked_sub(1 + (age * width as f64) as usize) {
+            cells[x] = Span::styled("▲", outcome(deploy).0);
+        }
+    }
+    Line::from(cells)
+}
+
+fn labels(history: &MetricHistory, width: usize) -> Line<'static> {
+    let (start, middle) = (format!("-{}", age(period(history))), format!("-{}", age(period(history) / 2)));
+    let left = (width / 2).saturating_sub(middle.len() / 2);
+    let right = width.saturating_sub(left + middle.len());
+    Line::from(Span::styled(format!("{start:<left$}{middle}{:>right$}", "now"), DIM))
+}
+
+fn latest_deploy(deploy: &DeployMarker, now: Timestamp) -> Line<'static> {
+    let DeployMarker { at, service, revision, note, .. } = deploy;
+    let (style, result) = outcome(deploy);
+    let text = format!(" {service} {revision}, {} ago: {}{result}", age(now.since(*at)), clean(note));
+    Line::from(vec![Span::styled("▲", style), Span::raw(text)])
+}
+
+fn outcome(deploy: &DeployMarker) -> (Style, &'static str) {
+    match deploy.outcome {
+        None | Some(Outcome::Done) => (CYAN, ""),
+        Some(Outcome::RolledBack) => (YELLOW, " (rolled back)"),
+        Some(Outcome::Failed) => (RED, " (failed)"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gap_a_zero_and_a_small_value_look_different() {
+        let columns = [None, Some(0.0), Some(0.001), Some(50.0), Some(75.0), Some(100.0)];
+        assert_eq!(bars(&columns, 100.0, 2), ["    ▄█", " _▁███"]);
+    }
+
+    #[test]
+    fn a_spike_is_visible_at_any_width() {
+        for spike in [0, 123, SAMPLES_MAX - 1] {
+            let mut values = vec![Some(1.0); SAMPLES_MAX];
+            values[spike] = Some(9.0);
+            for width in [1, 7, 78, 359, 360, 500] {
+                assert!(columns(&values, width).contains(&Some(9.0)), "sample {spike} at width {width}");
+            }
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! The actions of the views for jobs, backups, nodes, webhooks and contexts. Each action that changes the cluster asks
+//! for confirmation or opens a form.
+
+use orca_model::human::count;
+use orca_model::id::ServiceName;
+use orca_model::state::Availability;
+
+use crate::Intent;
+use crate::action::{BackupAction, Change, NodeChange, WebhookAction};
+use crate::backups::BackupSubject;
+use crate::form::WebhookForm;
+use crate::model::{Mode, Model};
+use crate::page::Page;
+use crate::rows::{WebhookKind, WebhookRow};
+use crate::view::{Item, View};
+
+impl Model {
+    /// Handles a letter that has its own meaning in the current view. Returns `None` for other letters.
+    pub(super) fn operate(&mut self, letter: char) -> Option<Vec<Intent>> {
+        let view = &self.place().view;
+        let has_volumes = matches!(view, View::Backups | View::Snapshots(_) | View::Volumes);
+        let has_jobs = matches!(view, View::Jobs | View::Page(Page::Runs(_)));
+        let mode = match (view, letter) {
+            (View::Webhooks, 'a') => Ok(Mode::Form(Box::new(WebhookForm::empty()))),
+            (View::Webhooks, 'e') => self.stored_webhook().and_then(edit_form),
+            (View::Webhooks, 't') => return Some(self.test_webhook()),
+            (View::Webhooks, 'T') => self.selected_webhook().map(deploy_prompt),
+            (View::Nodes, 'D') => self.node_prompt(None, Availability::Drain),
+            (View::Nodes, 'U') => self.node_prompt(None, Availability::Serve),
+            (View::Page(Page::Spec(service)), 'w') => {
+                Ok(Mode::Command(format!("write {}-{}", service.project, service.service)))
+            }
+            (_, 'x') if has_jobs => self.selected_service().map(|job| self.change_prompt(job, Change::Run)),
+            (_, 'X') if has_jobs => self.stop_prompt(),
+            (_, 'b') if has_volumes => self.backup_scope().and_then(|it| self.backup_prompt(BackupAction::Create(it))),
+            (_, 'v') if has_volumes => self.backup_scope().and_then(|it| self.backup_prompt(BackupAction::Drill(it))),
+            (_, 'B') if has_volumes => self.backup_prompt(BackupAction::Create(None)),
+            (_, 'R') if has_volumes => self.restore_action().and_then(|action| self.backup_prompt(action)),
+            _ => return None,
+        };
+        self.enter_mode(mode);
+        Some(Vec::new())
+    }
+
+    /// Opens a prompt or form, or shows why there is none.
+    pub(super) fn enter_mode(&mut self, mode: Result<Mode, String>) {
+        match mode {
+            Ok(mode) => self.mode = mode,
+            Err(why) => self.say(why, true),
+        }
+    }
+
+    pub(super) fn selected_service(&self) -> Result<ServiceName, String> {
+        self.target().map(|(service, _)| service).ok_or_else(|| "no service is selected".to_owned())
+    }
+
+    pub(super) fn change_prompt(&self, service: ServiceName, change: Change) -> Mode {
+        let known = self.service(&service);
+        let replicas = count(known.map_or(0, |known| known.replicas.len() as u64), "replica");
+        let question = match change {
+            Change::Restart => format!("Restart {service} ({replicas}, one at a time)?"),
+            Change::Redeploy => format!("Pull the image of {service} again and replace its {replicas}?"),
+            Change::Stop => format!("Stop {service} and its {replicas}?"),
+            Change::Start => format!("Start {service}?"),
+            Change::Scale(to) => format!("Scale {service} to {}?", count(to, "replica")),
+            Change::Promote => format!("Promote the canary of {service}?"),
+            Change::Rollback => format!("Roll {service} back to the previous revision?"),
+            Change::Remove => format!("Remove {service} and its {replicas} (its volumes are kept)?"),
+            Change::Run => format!("Run {service} now?"),
+            Change::StopAttempt(number) => format!("Stop attempt {number} of {service}?"),
+        };
+        Mode::Ask(question, Intent::Change(service, change))
+    }
+
+    /// The prompt for Ctrl-D. A row that only refers to a service never removes that service.
+    pub(super) fn removal_prompt(&self) -> Result<Mode, String> {
+        match self.place().view {
+            View::Webhooks => self.stored_webhook().map(|WebhookRow { name, .. }| {
+                let question = format!("Remove webhook {name}? Its URL and secret become invalid.");
+                Mode::Ask(question, Intent::Webhook(name.clone(), WebhookAction::Remove))
+            }),
+            View::Volumes => Err("use `orca volume rm` to delete a volume".to_owned()),
+            View::Backups | View::Snapshots(_) => {
+                Err("`[backup] keep` determines which backups are deleted".to_owned())
+            }
+            View::Findings => Err("a finding disappears when its cause is fixed".to_owned()),
+            _ => self.selected_service().map(|service| self.change_prompt(service, Change::Remove)),
+        }
+    }
+
+    fn stop_prompt(&self) -> Result<Mode, String> {
+        let job = self.selected_service()?;
+        let running = self.job(&job).and_then(|job| job.attempts.iter().rfind(|attempt| attempt.ended.is_none()));
+        let number = running.ok_or_else(|| format!("{job} is not running"))?.number;
+        Ok(self.change_prompt(job, Change::StopAttempt(number)))
+    }
+
+    /// For the node with this name, or else the selected one.
+    pub(super) fn node_prompt(&self, name: Option<&str>, availability: Availability) -> Result<Mode, String> {
+        let node = match (name, self.selected()) {
+            (Some(name), _) => {
+                self.nodes.iter().find(|node| node.name == name).ok_or_else(|| format!("there is no node `{name}`"))?
+            }
+            (None, Some(Item::Node(node))) => node,
+            (None, _) => return Err("no node is selected; add its name to the command".to_owned()),
+        };
+        let (name, replicas) = (&node.name, count(node.replicas, "replica"));
+        let question = match (availability, node.keeps.as_slice()) {
+            (Availability::Serve, _) => format!("Allow replicas on {name} again?"),
+            (Availability::Drain | Availability::Leave, []) => format!("Drain {name} and move its {replicas}?"),
+            (Availability::Drain | Availability::Leave, pinned) => format!(
+                "Drain {name} ({replicas})? Volumes keep {} on it until `orca drain {name} --move-volumes`.",
+                count(pinned.len() as u64, "service")
+            ),
+        };
+        Ok(Mode::Ask(question, Intent::Node(NodeChange { node: name.clone(), availability })))
+    }
+
+    /// The service of the selected volume. The cluster state is only backed up together with all volumes.
+    fn backup_scope(&self) -> Result<Option<ServiceName>, String> {
+        match self.selected() {
+            Some(Item::Backup(row)) if row.subject == BackupSubject::State => Ok(None),
+            Some(_) | None => self.volume_user().map(Some),
+        }
+    }
+
+    fn volume_user(&self) -> Result<ServiceName, String> {
+        self.selected_service().map_err(|_| "select a volume that a service uses".to_owned())
+    }
+
+    fn restore_action(&self) -> Result<BackupAction, String> {
+        let snapshot = match self.selected() {
+            Some(Item::Backup(row)) if row.subject == BackupSubject::State => {
+                return Err("use `orca backup restore --state FILE` to retrieve the cluster state".to_owned());
+            }
+            Some(Item::Snapshot(_, snapshot)) => Some(snapshot.id.clone()),
+            Some(_) | None => None,
+        };
+        Ok(BackupAction::Restore(self.volume_user()?, snapshot))
+    }
+
+    pub(super) fn backup_prompt(&self, action: BackupAction) -> Result<Mode, String> {
+        if let Some(running) = self.operation.as_ref().filter(|operation| operation.is_running()) {
+            return Err(format!("{} is still running", running.title()));
+        }
+        let question = match &action {
+            BackupAction::Create(Some(service)) => format!("Back up the volumes of {service}?"),
+            BackupAction::Create(None) => "Back up all volumes and the cluster state?".to_owned(),
+            BackupAction::Drill(Some(service)) => format!("Test a restore of the latest backup of {service}?"),
+            BackupAction::Drill(None) => "Test a restore of all latest backups?".to_owned(),
+            BackupAction::Restore(service, id) => {
+                let mut all = self.backup_listing.volumes.iter().flat_map(|volume| &volume.snapshots);
+                let backup = match all.find(|snapshot| Some(&snapshot.id) == id.as_ref()) {
+                    Some(snapshot) => format!("backup {} from {}", snapshot.short_id(), (self.setup.date)(snapshot.at)),
+                    None => "its latest backup".to_owned(),
+                };
+                format!("Stop {service} and replace the data in all its volumes with {backup}?")
+            }
+        };
+        Ok(Mode::Ask(question, Intent::Backup(action)))
+    }
+
+    fn selected_webhook(&self) -> Result<&WebhookRow, String> {
+        match self.selected() {
+            Some(Item::Webhook(webhook)) => Ok(webhook),
+            Some(_) | None => Err("no webhook is selected".to_owned()),
+        }
+    }
+
+    /// The selected webhook, unless it is the repository of `[gitops]`.
+    fn stored_webhook(&self) -> Result<&WebhookRow, String> {
+        let webhook = self.selected_webhook()?;
+        match webhook.url {
+            Some(_) => Ok(webhook),
+            None => Err(format!("{} is polled; change `[gitops]` in cluster.toml instead", webhook.name)),
+        }
+    }
+
+    fn test_webhook(&mut self) -> Vec<Intent> {
+        match self.selected_webhook().map(|webhook| webhook.name.clone()) {
+            Ok(name) => {
+                self.say(format!("testing {name}"), false);
+                vec![Intent::Webhook(name, WebhookAction::Test)]
+            }
+            Err(why) => {
+                self.say(why, true);
+                Vec::new()
+            }
+        }
+    }
+
+    /// Keys are ignored until the switch has succeeded or failed, so that none acts on the wrong cluster.
+    pub(super) fn switch_context(&mut self, name: String) -> Vec<Intent> {
+        self.mode = Mode::Connecting(name.clone());
+        vec![Intent::SwitchContext(name)]
+    }
+}
+
+fn edit_form(webhook: &WebhookRow) -> Result<Mode, String> {
+    match webhook.kind {
+        WebhookKind::Service | WebhookKind::Infra => Ok(Mode::Form(Box::new(WebhookForm::of(webhook)))),
+        WebhookKind::Previews => {
+            Err("a webhook for pull requests cannot be edited; remove it and add another".to_owned())
+        }
+    }
+}
+
+fn deploy_prompt(WebhookRow { name, settings, .. }: &WebhookRow) -> Mode {
+    let question = format!("Trigger webhook {name} now, as a push to {} would?", settings.branch);
+    Mode::Ask(question, Intent::Webhook(name.clone(), WebhookAction::Deploy))
+}

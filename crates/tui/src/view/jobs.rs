@@ -1,0 +1,41 @@
+//! The cell contents of the jobs view.
+
+use std::time::Duration;
+
+use orca_model::human::age;
+use orca_model::state::attempt::AttemptPurpose;
+use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
+use orca_model::time::Timestamp;
+use ratatui::text::Line;
+
+use crate::labels::brief_age;
+use crate::paint::{CYAN, DIM, GREEN, PLAIN, RED, YELLOW, clean, text};
+
+/// The attempts of a job also include one-off commands.
+pub fn last_run(job: &ServiceAttempts) -> Option<&AttemptStatus> {
+    job.attempts.iter().rfind(|attempt| matches!(attempt.purpose, AttemptPurpose::Job { .. }))
+}
+
+pub fn job_cells(job: &ServiceAttempts, now: Timestamp) -> Vec<Line<'static>> {
+    let next = job.retry.or(job.next).map(|at| match at.since(now) {
+        Duration::ZERO => text(PLAIN, "now"),
+        left => text(if job.retry.is_some() { YELLOW } else { PLAIN }, brief_age(left)),
+    });
+    vec![
+        text(PLAIN, job.service.to_string()),
+        job.schedule.as_deref().map_or_else(|| text(DIM, "on demand"), |schedule| text(PLAIN, clean(schedule))),
+        next.unwrap_or_default(),
+        last_run(job).map_or_else(|| text(DIM, "never"), |run| result(run, now)),
+    ]
+}
+
+fn result(run: &AttemptStatus, now: Timestamp) -> Line<'static> {
+    match (&run.result, run.ended, &run.node) {
+        (Some(result), Some(ended), _) => {
+            let style = if result.exit_code() == Some(0) { GREEN } else { RED };
+            text(style, clean(&format!("{} ago: {result}", brief_age(now.since(ended)))))
+        }
+        (_, _, Some(node)) => text(CYAN, clean(&format!("running on {node} for {}", age(now.since(run.asked))))),
+        (_, _, None) => text(YELLOW, "waiting to start"),
+    }
+}

@@ -1,0 +1,91 @@
+//! The cell contents of the views for volumes and backups.
+
+use std::time::Duration;
+
+use orca_model::backup::Snapshot;
+use orca_model::human::{count, grouped};
+use orca_model::resource::Memory;
+use orca_model::status::volume::ListedVolume;
+use orca_model::time::Timestamp;
+use orca_model::volume::{Location, VolumeStatus};
+use ratatui::text::Line;
+
+use crate::backups::{BackupRow, BackupState, BackupSubject};
+use crate::labels::brief_age;
+use crate::paint::{BOLD, DIM, GREEN, PLAIN, RED, YELLOW, clean, text};
+
+pub fn volume_cells(volume: &ListedVolume, now: Timestamp) -> Vec<Line<'static>> {
+    let (style, status) = match volume.status {
+        VolumeStatus::New => (PLAIN, "new"),
+        VolumeStatus::Ready if volume.services.is_empty() => (YELLOW, "unused"),
+        VolumeStatus::Ready => (GREEN, "ready"),
+        VolumeStatus::Missing => (RED, "missing"),
+        VolumeStatus::Lost => (RED, "lost"),
+        VolumeStatus::Deleting => (DIM, "deleting"),
+        VolumeStatus::Absent => (DIM, "absent"),
+    };
+    let services: Vec<&str> = volume.services.iter().map(|name| name.service.as_str()).collect();
+    let retained = volume.retained.len() as u64;
+    vec![
+        text(PLAIN, volume.name.to_string()),
+        text(if volume.stored.node_removed { RED } else { PLAIN }, clean(&volume.stored.node)),
+        text(style, status),
+        if retained == 0 { Line::default() } else { text(PLAIN, grouped(retained)) },
+        text(DIM, brief_age(now.since(volume.created))),
+        text(PLAIN, services.join(", ")),
+    ]
+}
+
+/// The location of the data, and of the retained copies.
+pub fn volume_detail(volume: &ListedVolume, now: Timestamp) -> Vec<Line<'static>> {
+    let location = match &volume.stored.location {
+        Location::Docker(name) => format!("Docker volume {name}"),
+        Location::Host(path) => format!("host directory {path}"),
+    };
+    let removed = if volume.stored.node_removed { ", which was removed" } else { "" };
+    let mut lines = vec![text(DIM, clean(&format!("{location} on {}{removed}", volume.stored.node)))];
+    let copies = volume.retained.iter().map(|copy| match copy.expires.map(|at| at.since(now)) {
+        _ if copy.deleting => format!("{} (being deleted)", copy.stored.node),
+        Some(Duration::ZERO) => format!("{} (expired)", copy.stored.node),
+        Some(left) => format!("{} (expires in {})", copy.stored.node, brief_age(left)),
+        None => format!("{} (kept until removed)", copy.stored.node),
+    });
+    let copies: Vec<String> = copies.collect();
+    if !copies.is_empty() {
+        lines.push(text(DIM, clean(&format!("retained: {}", copies.join(", ")))));
+    }
+    lines
+}
+
+pub fn backup_name(row: &BackupRow) -> Line<'static> {
+    match &row.subject {
+        BackupSubject::Node(node) => text(BOLD, clean(node)),
+        BackupSubject::Volume(volume) => text(PLAIN, format!("  {volume}")),
+        BackupSubject::State => text(BOLD, "cluster state"),
+    }
+}
+
+pub fn backup_cells(row: &BackupRow, now: Timestamp) -> Vec<Line<'static>> {
+    let (style, word) = row.state.label();
+    vec![
+        backup_name(row),
+        text(style, word),
+        row.last.map(|at| text(PLAIN, brief_age(now.since(at)))).unwrap_or_default(),
+        if row.bytes == 0 { Line::default() } else { text(PLAIN, Memory(row.bytes).to_string()) },
+        text(DIM, grouped(row.kept as u64)),
+        text(if row.state > BackupState::Good { style } else { DIM }, clean(&row.details)),
+    ]
+}
+
+pub fn snapshot_cells(snapshot: &Snapshot, now: Timestamp) -> Vec<Line<'static>> {
+    let origin = snapshot.origin.as_ref();
+    let set = origin.and_then(|origin| origin.volumes).filter(|volumes| *volumes > 1);
+    let set = set.map(|volumes| format!("; one of {}", count(volumes as u64, "volume"))).unwrap_or_default();
+    vec![
+        text(PLAIN, clean(snapshot.short_id())),
+        text(PLAIN, brief_age(now.since(snapshot.at))),
+        text(PLAIN, Memory(snapshot.bytes).to_string()),
+        text(DIM, origin.map(|origin| clean(&origin.cluster)).unwrap_or_default()),
+        text(if snapshot.copied.is_point_in_time() { DIM } else { YELLOW }, clean(&(snapshot.manner() + &set))),
+    ]
+}

@@ -1,0 +1,115 @@
+//! Sample jobs, volumes, backups, findings and metrics.
+
+use std::collections::BTreeSet;
+
+use orca_model::backup::{CopyConsistency, Record, Snapshot};
+use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
+use orca_model::id::{NodeId, ReplicaId, Revision, VolumeId};
+use orca_model::state::attempt::{AttemptPurpose, AttemptResult};
+use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
+use orca_model::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
+use orca_model::status::metrics::{DeployMarker, MetricHistory, MetricSample};
+use orca_model::status::volume::{ListedVolume, StoredAt};
+use orca_model::volume::{Location, VolumeKind, VolumeStatus};
+use orca_tui::BackupListing;
+
+use super::{NOW, at};
+
+/// A job whose attempt 7 exited with this code a minute ago, or is still running.
+pub fn job(name: &str, code: Option<i64>) -> ServiceAttempts {
+    let attempt = AttemptStatus {
+        number: 7,
+        purpose: AttemptPurpose::Job { due: None },
+        revision: Revision(1),
+        tries: 1,
+        asked: at(90),
+        attached: false,
+        omitted_volumes: Vec::new(),
+        replica: Some(ReplicaId(70)),
+        node: code.is_none().then(|| "n2".to_owned()),
+        ended: code.map(|_| at(60)),
+        result: code.map(|code| AttemptResult::Exited { code, out_of_memory: false, last_lines: Vec::new() }),
+    };
+    ServiceAttempts {
+        service: name.parse().unwrap(),
+        job: true,
+        schedule: Some("0 3 * * *".to_owned()),
+        retry: None,
+        next: Some(NOW + std::time::Duration::from_secs(7_200)),
+        attempts: vec![attempt],
+    }
+}
+
+pub fn volume(name: &str, node: &str, service: &str) -> ListedVolume {
+    let location = Location::Docker(format!("orca-{}", name.replace('/', ".")));
+    ListedVolume {
+        name: name.parse().unwrap(),
+        id: VolumeId(1),
+        kind: VolumeKind::Named,
+        stored: StoredAt { node: node.to_owned(), node_id: NodeId(1), node_removed: false, location },
+        status: VolumeStatus::Ready,
+        generation: 1,
+        services: BTreeSet::from([service.parse().unwrap()]),
+        created: at(86_400),
+        retained: Vec::new(),
+    }
+}
+
+/// A volume with hourly backups. The ID of the newest is `00000001…`.
+pub fn backups(name: &str, node: &str, service: &str, count: u64) -> VolumeBackups {
+    let snapshot = |number: u64| Snapshot {
+        id: format!("{number:08x}ffff"),
+        volume: name.parse().unwrap(),
+        at: at(number * 3_600),
+        bytes: 40 << 20,
+        added: 1 << 20,
+        resized: Vec::new(),
+        copied: CopyConsistency::Frozen,
+        why: None,
+        origin: None,
+    };
+    let snapshots: Vec<Snapshot> = (1..=count).map(snapshot).collect();
+    let record = Record { last: snapshots.first().cloned(), ..Record::default() };
+    VolumeBackups {
+        backup: VolumeBackup { volume: name.parse().unwrap(), prepared: false, skipped: None, record },
+        services: vec![service.parse().unwrap()],
+        node: Some(node.to_owned()),
+        snapshots,
+    }
+}
+
+pub fn listing(volumes: Vec<VolumeBackups>) -> BackupListing {
+    let state = StateBackups { cluster: "main".to_owned(), record: Record::default(), backups: Vec::new() };
+    BackupListing { repository: Some("/mnt/backups".to_owned()), volumes, states: vec![state], errors: Vec::new() }
+}
+
+pub fn finding(code: &str, cause: &str) -> HealthFinding {
+    HealthFinding {
+        key: format!("{code}:{cause}"),
+        code: code.to_owned(),
+        severity: HealthSeverity::Warning,
+        services: Vec::new(),
+        nodes: Vec::new(),
+        cause: cause.to_owned(),
+        evidence: vec!["no space left on device".to_owned()],
+        fix: Some("orca backup create".to_owned()),
+    }
+}
+
+/// The request rate rises by one with each sample. A deploy happened half an hour ago.
+pub fn history(samples: u16) -> Box<MetricHistory> {
+    let sample = |number: u16| MetricSample {
+        requests: number.into(),
+        errors: 0.0,
+        p50_us: Some(900),
+        p99_us: Some(41_000),
+        cpu_millis: 360,
+        memory_bytes: 144 << 20,
+        ready: 3,
+    };
+    let service = "shop/api".parse().unwrap();
+    let deploy =
+        DeployMarker { at: at(1_800), service, revision: Revision(5), note: "image".to_owned(), outcome: None };
+    let samples = (1..=samples).map(|number| Some(sample(number))).collect();
+    Box::new(MetricHistory { end: NOW, step_secs: 10, samples, deploys: vec![deploy] })
+}

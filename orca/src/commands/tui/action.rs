@@ -1,0 +1,285 @@
+//! Sends the changes that the user has confirmed, and reports their results. No change is repeated after a lost
+//! connection, because the first attempt may have succeeded.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_config::export::{Export, SERVICE_FILE};
+use orca_model::backup::{Drill, Snapshot};
+use orca_model::id::ServiceName;
+use orca_model::resource::Memory;
+use orca_model::state::Availability;
+use orca_model::webhook::settings::WebhookSettings;
+use orca_tui::{BackupAction, Change, ModelUpdate, NodeChange, OperationStep, Report, WebhookAction};
+use orca_wire::message::backup::BackupStep;
+use orca_wire::message::client::{NewWebhook, Request, Response};
+
+use super::feed::{FeedConnection, FeedMessage, Sender, one_line, send};
+use super::load::slow_request;
+use crate::context::{ClientEnvironment, choose};
+use crate::exit::Failure;
+use crate::output::backup::STATE;
+use crate::session::{ResponseStreamError, Session, unexpected};
+
+/// Requests a change. Its progress appears in the updates that the cluster pushes.
+pub async fn change(link: Arc<FeedConnection>, news: Sender, service: ServiceName, change: Change) {
+    let name = service.clone();
+    let (request, done) = match change {
+        Change::Restart => (Request::Restart { service }, format!("{name} is being restarted")),
+        Change::Redeploy => (Request::Redeploy { service }, format!("{name} is being redeployed")),
+        Change::Stop => (Request::Stop { service }, format!("{name} is being stopped")),
+        Change::Start => (Request::Start { service }, format!("{name} is being started")),
+        Change::Scale(replicas) => {
+            (Request::Scale { service, replicas }, format!("{name} is being scaled to {replicas}"))
+        }
+        Change::Promote => (Request::Promote { service }, format!("the canary of {name} is being promoted")),
+        Change::Rollback => (Request::Rollback { service, to: None }, format!("{name} is being rolled back")),
+        Change::Remove => (Request::Remove { service, volumes: false }, format!("{name} is being removed")),
+        Change::Run => (
+            Request::RunOnce { service, command: Vec::new(), attach: false, input: None },
+            format!("{name} is being started"),
+        ),
+        Change::StopAttempt(attempt) => {
+            (Request::StopAttempt { service, attempt }, format!("attempt {attempt} of {name} is being stopped"))
+        }
+    };
+    let result = link.session.ask(&request).await;
+    send(&news, notice(outcome(result, &name.to_string(), done))).await;
+}
+
+fn outcome(result: Result<Response, Failure>, subject: &str, done: String) -> Result<String, String> {
+    match result {
+        Ok(Response::Unchanged { .. }) => Ok(format!("nothing to change: {subject} is already in that state")),
+        Ok(Response::Done { .. } | Response::Revised { .. } | Response::Asked { .. }) => Ok(done),
+        Ok(other) => Err(one_line(&unexpected(&other))),
+        Err(failure) => Err(one_line(&failure)),
+    }
+}
+
+pub fn notice(result: Result<String, String>) -> ModelUpdate {
+    result.map_or_else(ModelUpdate::Failed, ModelUpdate::Done)
+}
+
+pub async fn node(link: Arc<FeedConnection>, news: Sender, NodeChange { node, availability }: NodeChange) {
+    let done = match availability {
+        Availability::Serve => format!("{node} accepts replicas again"),
+        Availability::Drain | Availability::Leave => format!("{node} is being drained"),
+    };
+    let request = Request::SetNodeDuty { node: node.clone(), duty: availability };
+    let result = link.session.ask(&request).await;
+    send(&news, notice(outcome(result, &node, done))).await;
+    // The next poll would show the change only after seconds. It also reports errors.
+    if let Ok(Response::Nodes { nodes }) = link.session.ask(&Request::Nodes).await {
+        send(&news, ModelUpdate::Nodes(nodes)).await;
+    }
+}
+
+pub async fn webhook(link: Arc<FeedConnection>, news: Sender, name: String, action: WebhookAction) {
+    let (session, webhook) = (&link.session, name.clone());
+    let is_form = matches!(action, WebhookAction::AddInfra(_) | WebhookAction::AddService(_) | WebhookAction::Edit(_));
+    let (request, done) = match action {
+        WebhookAction::AddInfra(settings) => (new_webhook(webhook, *settings, true), "created"),
+        WebhookAction::AddService(settings) => (new_webhook(webhook, *settings, false), "created"),
+        WebhookAction::Edit(settings) => (Request::EditWebhook { webhook, settings }, "changed"),
+        WebhookAction::Remove => (Request::RemoveWebhook { webhook }, "removed"),
+        WebhookAction::Test => (Request::TestWebhook { webhook, deploy: false }, "tested"),
+        WebhookAction::Deploy => (Request::TestWebhook { webhook, deploy: true }, "triggered"),
+    };
+    let is_test = !request.may_change();
+    let response = if is_test { slow_request(session, &request).await } else { session.ask(&request).await };
+    let done = format!("webhook {name} was {done}");
+    let (result, report) = match response {
+        Ok(Response::Webhook { name, url, secret, .. }) => (Ok(done), Some(created(&name, &url, secret))),
+        Ok(Response::WebhookTested { commit, would }) => {
+            let commit = commit.map(|commit| format!("{} by {}: {}", commit.short(), commit.author, commit.subject));
+            let lines = commit.into_iter().chain(would).collect();
+            (Ok(done), is_test.then(|| Report { title: format!("Changes that a push to {name} would apply"), lines }))
+        }
+        other => (outcome(other, &name, done), None),
+    };
+    if is_form {
+        send(&news, ModelUpdate::Saved(result.clone().map(drop))).await;
+    }
+    send(&news, notice(result)).await;
+    if let Some(report) = report {
+        send(&news, ModelUpdate::Report(report)).await;
+    }
+}
+
+fn new_webhook(service_name: String, settings: WebhookSettings, infra: bool) -> Request {
+    let WebhookSettings { repo, branch, path, credential, role } = settings;
+    let (secret, role) = (None, Some(role));
+    let new = NewWebhook { repo, service_name, branch, secret, infra, path, credential, role, previews: None };
+    Request::AddWebhook(Box::new(new))
+}
+
+/// Each value has its own row, so that it can be copied.
+fn created(name: &str, url: &str, secret: Option<String>) -> Report {
+    let mut lines = ["Configure it for push events at the Git host.", "", "URL", url].map(str::to_owned).to_vec();
+    if let Some(secret) = secret {
+        lines.extend([String::new(), "Secret (shown only once)".to_owned(), secret]);
+    }
+    Report { title: format!("Created webhook {name}"), lines }
+}
+
+pub async fn backup(link: Arc<FeedConnection>, news: Sender, action: BackupAction) {
+    let request = match action {
+        BackupAction::Create(service) => Request::CreateBackup { service, exclude: Vec::new() },
+        BackupAction::Drill(service) => Request::DrillBackups { service },
+        BackupAction::Restore(service, snapshot) => Request::RestoreBackup { service, snapshot, target: None },
+    };
+    let end = match link.session.follow(&request).await {
+        Err(failure) => Err(ResponseStreamError::Refused(failure)),
+        Ok(mut stream) => loop {
+            match stream.next::<BackupStep>().await {
+                Ok(Some(step)) => {
+                    for step in steps(step) {
+                        send(&news, ModelUpdate::Step(step)).await;
+                    }
+                }
+                Ok(None) => break Ok(()),
+                Err(error) => break Err(error),
+            }
+        },
+    };
+    let interruption = match end {
+        Ok(()) => None,
+        // The operation may continue after the server has lost the leader.
+        Err(ResponseStreamError::Refused(failure)) if failure.is_transient() => Some(one_line(&failure)),
+        Err(ResponseStreamError::Refused(failure)) => {
+            send(&news, ModelUpdate::Step(OperationStep::Failed(one_line(&failure)))).await;
+            None
+        }
+        Err(ResponseStreamError::Lost(_)) => {
+            Some("the connection was lost; check :events before repeating it".to_owned())
+        }
+    };
+    send(&news, ModelUpdate::OperationEnded(interruption)).await;
+}
+
+fn steps(step: BackupStep) -> Vec<OperationStep> {
+    let stored = |subject: &str, id: &str, bytes: u64, added: u64| {
+        OperationStep::Done(format!("{subject}: backup {id}, {}, {} new", Memory(bytes), Memory(added)))
+    };
+    let drilled = |subject: &str, drill: Drill| match drill.why {
+        Some(why) => OperationStep::Failed(format!("{subject} cannot be restored: {why}")),
+        None => OperationStep::Done(format!("{subject} can be restored")),
+    };
+    let warning = |snapshot: &Snapshot, text: String| OperationStep::Warning(format!("{}: {text}", snapshot.volume));
+    match step {
+        BackupStep::Note(text) => vec![OperationStep::Note(text)],
+        BackupStep::Progress { volume, done, of } => {
+            vec![OperationStep::Progress { volume: volume.to_string(), done, total: of }]
+        }
+        BackupStep::Made(made) => {
+            let done = stored(&made.volume.to_string(), made.short_id(), made.bytes, made.added);
+            std::iter::once(done).chain(made.warning().map(|text| warning(&made, text))).collect()
+        }
+        BackupStep::Staged(staged) => {
+            let note = format!("{}: downloaded and verified backup {}", staged.volume, staged.short_id());
+            let resized = (!staged.resized.is_empty())
+                .then(|| warning(&staged, format!("changed size during the backup: {}", staged.resized.join(", "))));
+            std::iter::once(OperationStep::Note(note)).chain(resized).collect()
+        }
+        BackupStep::Restored(restored) => {
+            vec![OperationStep::Done(format!("{}: restored backup {}", restored.volume, restored.short_id()))]
+        }
+        BackupStep::Drilled { volume, drill } => vec![drilled(&volume.to_string(), drill)],
+        BackupStep::Failed { volume: Some(volume), why } => vec![OperationStep::Failed(format!("{volume}: {why}"))],
+        BackupStep::Failed { volume: None, why } => vec![OperationStep::Failed(why)],
+        BackupStep::StateMade(made) => vec![stored(STATE, made.short_id(), made.bytes, made.added)],
+        BackupStep::StateFailed { why } => vec![OperationStep::Failed(format!("{STATE}: {why}"))],
+        BackupStep::StateDrilled(drill) => vec![drilled(STATE, drill)],
+        BackupStep::Working | BackupStep::Listed(_) | BackupStep::StatesListed(_) | BackupStep::Spare { .. } => {
+            Vec::new()
+        }
+    }
+}
+
+/// Connects through another context. The current context of the CLI is not changed.
+pub async fn connect(news: Sender, context: String, timeout: Option<Duration>) {
+    let message = match Box::pin(open(&context, timeout)).await {
+        Ok(session) => FeedMessage::Connected(context, Box::new(session)),
+        Err(failure) => FeedMessage::Fact(ModelUpdate::SwitchFailed(one_line(&failure))),
+    };
+    // The receiver is dropped only together with this task.
+    drop(news.send(message).await);
+}
+
+async fn open(context: &str, timeout: Option<Duration>) -> Result<Session, Failure> {
+    let around = ClientEnvironment::read();
+    let target = choose(Some(context), &around)?;
+    let session = Session::open(target, timeout).await?;
+    // After the switch, rejected credentials would end the dashboard.
+    session.ask(&Request::Whoami).await?;
+    session.learn_servers(around);
+    Ok(session)
+}
+
+/// Never replaces a file. Only the owner can read the files, because variables may contain passwords.
+pub fn write_export(export: &Export, directory: &Path) -> Result<String, String> {
+    // No shell has expanded the path.
+    let directory = &match (directory.strip_prefix("~"), ClientEnvironment::read().home) {
+        (Ok(rest), Some(home)) => home.join(rest),
+        _ => directory.to_owned(),
+    };
+    let pages = export.pages.iter().map(|(name, html)| (directory.join(name), html));
+    let files: Vec<_> = pages.chain([(directory.join(SERVICE_FILE), &export.text)]).collect();
+    if let Some((path, _)) = files.iter().find(|(path, _)| path.exists()) {
+        return Err(format!("{} already exists; choose another directory", path.display()));
+    }
+    let failed = |path: &Path, error: io::Error| format!("cannot write {}: {error}", path.display());
+    fs::create_dir_all(directory).map_err(|error| failed(directory, error))?;
+    for (path, content) in &files {
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+        file.and_then(|mut file| file.write_all(content.as_bytes())).map_err(|error| failed(path, error))?;
+    }
+    Ok(format!("wrote {}", directory.join(SERVICE_FILE).display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use orca_model::backup::CopyConsistency;
+    use orca_model::time::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn an_export_replaces_no_file() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("shop/api");
+        let pages = BTreeMap::from([("api.503.html".to_owned(), "busy".to_owned())]);
+        write_export(&Export { text: "first".to_owned(), pages }, &directory).unwrap();
+        let second = Export { text: "second".to_owned(), pages: BTreeMap::new() };
+        assert!(write_export(&second, &directory).unwrap_err().contains("service.toml already exists"));
+        let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap();
+        assert_eq!([read(SERVICE_FILE), read("api.503.html")], ["first", "busy"]);
+    }
+
+    #[test]
+    fn a_failed_drill_and_an_inconsistent_copy_are_not_reported_as_successes() {
+        let drill = Drill { at: Timestamp(0), snapshot: None, took_ms: 1, why: Some("a pack is corrupt".to_owned()) };
+        let failed = OperationStep::Failed("cluster state cannot be restored: a pack is corrupt".to_owned());
+        assert_eq!(steps(BackupStep::StateDrilled(drill)), [failed]);
+        let made = Snapshot {
+            id: "0123456789abcdef".to_owned(),
+            volume: "shop/data".parse().unwrap(),
+            at: Timestamp(0),
+            bytes: 2 << 20,
+            added: 1 << 10,
+            resized: Vec::new(),
+            copied: CopyConsistency::InUse,
+            why: None,
+            origin: None,
+        };
+        let done = OperationStep::Done("shop/data: backup 01234567, 2Mi, 1Ki new".to_owned());
+        let warning = OperationStep::Warning("shop/data: not a point-in-time copy".to_owned());
+        assert_eq!(steps(BackupStep::Made(made)), [done, warning]);
+    }
+}

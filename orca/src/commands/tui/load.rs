@@ -1,0 +1,228 @@
+//! Requests the data of a view, and converts the responses to rows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_config::export::{Export, required_services};
+use orca_model::event::{EVENTS_MAX, Event};
+use orca_model::id::ServiceName;
+use orca_model::spec::Project;
+use orca_model::status::certificate::CertificateStatus;
+use orca_model::webhook::settings::WebhookSettings;
+use orca_model::webhook::{PushOutcome, WebhookTarget};
+use orca_tui::{BackupListing, CertificateRow, ContextRow, Load, ModelUpdate, SecretRow, WebhookKind, WebhookRow};
+use orca_wire::message::backup::BackupList;
+use orca_wire::message::client::{EventsQuery, Request, Response, SecretInfo, WebhookInfo};
+use orca_wire::stream::StreamError;
+use tokio::time::timeout;
+
+use super::feed::{FeedConnection, FeedMessage, Sender, one_line};
+use super::page;
+use crate::commands::security::certs;
+use crate::commands::storage::volume;
+use crate::context::ClientEnvironment;
+use crate::exit::{Exit, Failure};
+use crate::output::Screen;
+use crate::session::{Session, unexpected};
+
+/// The timeout of a request for which the cluster reads a backup repository or a Git repository.
+const SLOW_RESPONSE: Duration = Duration::from_secs(10 * 60);
+
+/// The running loads. A burst of events repeats a load once, instead of starting it once for each event.
+#[derive(Debug, Default)]
+pub struct RunningLoads(Vec<RunningLoad>);
+
+#[derive(Debug)]
+struct RunningLoad {
+    load: Load,
+    /// It was requested again, so its response may be out of date.
+    repeats: bool,
+}
+
+impl RunningLoads {
+    /// Returns whether the load must be started.
+    pub fn request(&mut self, load: &Load) -> bool {
+        if let Some(running) = self.0.iter_mut().find(|running| running.load == *load) {
+            running.repeats = true;
+            return false;
+        }
+        self.0.push(RunningLoad { load: load.clone(), repeats: false });
+        true
+    }
+
+    /// Returns whether the load must be requested again.
+    pub fn finish(&mut self, load: &Load) -> bool {
+        let position = self.0.iter().position(|running| running.load == *load);
+        position.is_some_and(|position| self.0.swap_remove(position).repeats)
+    }
+}
+
+pub async fn load(link: Arc<FeedConnection>, news: Sender, what: Load) {
+    let message = match Box::pin(request(&link, &what)).await {
+        Ok(message) => message,
+        // The text of these pages is written outside the model.
+        Err(failure) if matches!(what, Load::History(_) | Load::Spec(_)) => FeedMessage::NoPage(one_line(&failure)),
+        Err(failure) => FeedMessage::Fact(ModelUpdate::Refused(what.clone(), one_line(&failure))),
+    };
+    for message in [message, FeedMessage::Loaded(what)] {
+        // The receiver is dropped only together with this task.
+        drop(news.send(message).await);
+    }
+}
+
+async fn request(link: &FeedConnection, what: &Load) -> Result<FeedMessage, Failure> {
+    let session = &link.session;
+    let request = match what {
+        Load::Secrets => Request::ListSecrets { project: None },
+        Load::Certificates => Request::Certificates,
+        Load::Webhooks => Request::ListWebhooks,
+        Load::Jobs => Request::Attempts { service: None },
+        Load::Backups => Request::Backups,
+        Load::Metrics(subject) => Request::Metrics { subject: subject.clone() },
+        Load::History(service) => Request::History { service: service.clone() },
+        Load::Spec(service) => return Ok(FeedMessage::Export(service.clone(), export(session, service).await?)),
+        Load::Volumes => return Ok(FeedMessage::Fact(ModelUpdate::Volumes(volume::listed(session).await?))),
+        Load::Contexts => return Ok(FeedMessage::Fact(ModelUpdate::Contexts(contexts(link.context.as_deref())?))),
+        Load::Deliveries(webhook) => {
+            let events = stored_events(session).await?;
+            return Ok(FeedMessage::Fact(ModelUpdate::Deliveries(webhook.clone(), events)));
+        }
+    };
+    let response = match what {
+        Load::Backups => slow_request(session, &request).await?,
+        _ => session.ask(&request).await?,
+    };
+    Ok(FeedMessage::Fact(match (response, what) {
+        (Response::Secrets { secrets, settings_secrets }, _) => {
+            ModelUpdate::Secrets(secrets.into_iter().chain(settings_secrets).map(secret).collect())
+        }
+        (Response::Certificates { certificates, .. }, _) => {
+            let now = crate::moment::now();
+            let screen = Screen { width: 0, colour: true, now, zone: jiff::tz::TimeZone::system() };
+            ModelUpdate::Certificates(certificates.into_iter().map(|one| certificate(&screen, one)).collect())
+        }
+        (Response::Webhooks { webhooks }, _) => ModelUpdate::Webhooks(webhooks.into_iter().map(webhook).collect()),
+        (Response::Attempts { services }, _) => ModelUpdate::Jobs(services),
+        (Response::Backups(list), _) => {
+            let BackupList { repository, volumes, states, unread } = *list;
+            ModelUpdate::Backups(BackupListing { repository, volumes, states, errors: unread })
+        }
+        (Response::Metrics(history), Load::Metrics(subject)) => ModelUpdate::Metrics(subject.clone(), history),
+        (Response::History { service, revisions, receipts }, _) => {
+            return Ok(FeedMessage::History(service, revisions, receipts));
+        }
+        (other, _) => return Err(unexpected(&other)),
+    }))
+}
+
+/// Sends a request whose response may take longer than the session's timeout.
+pub async fn slow_request(session: &Session, request: &Request) -> Result<Response, Failure> {
+    let mut stream = session.follow(request).await?;
+    match timeout(SLOW_RESPONSE, stream.next::<Response>()).await {
+        Ok(Ok(Some(response))) => Ok(response),
+        Ok(Ok(None)) => Err(session.broken(&StreamError::Ended)),
+        Ok(Err(error)) => Err(error.into_failure(session)),
+        Err(_) => Err(session.broken(&StreamError::Deadline(SLOW_RESPONSE))),
+    }
+}
+
+/// Includes the services that it refers to, because a file without them is invalid.
+async fn export(session: &Session, service: &ServiceName) -> Result<Export, Failure> {
+    let mut project = Project { name: service.project.clone(), services: BTreeMap::new() };
+    let mut missing = vec![service.service.clone()];
+    while let Some(name) = missing.pop() {
+        if project.services.contains_key(&name) {
+            continue;
+        }
+        let request = Request::Spec { service: project.service_name(&name) };
+        match session.ask(&request).await {
+            Ok(Response::Spec { spec, .. }) => {
+                missing.extend(required_services(&spec).cloned());
+                project.services.insert(name, *spec);
+            }
+            Ok(other) => return Err(unexpected(&other)),
+            // The export warns about a dependency that was removed.
+            Err(failure) if failure.exit == Exit::NotFound && name != service.service => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(Export::new(&project, service.service.as_str()))
+}
+
+async fn stored_events(session: &Session) -> Result<Vec<Event>, Failure> {
+    let last = u32::try_from(EVENTS_MAX).ok();
+    let request = Request::Events(EventsQuery { service: None, project: None, since: None, last, follow: false });
+    let mut stream = session.follow(&request).await?;
+    let mut events = Vec::new();
+    while let Some(event) = stream.next::<Event>().await.map_err(|error| error.into_failure(session))? {
+        events.push(event);
+    }
+    Ok(events)
+}
+
+fn contexts(active: Option<&str>) -> Result<Vec<ContextRow>, Failure> {
+    let contexts = ClientEnvironment::read().file()?.load()?.contexts.into_iter();
+    let rows = contexts.map(|(name, entry)| {
+        let is_active = active == Some(name.as_str());
+        ContextRow { name, addresses: entry.addresses, is_active }
+    });
+    Ok(rows.collect())
+}
+
+fn secret(secret: SecretInfo) -> SecretRow {
+    let SecretInfo { name, version, at, by, used_by, settings } = secret;
+    SecretRow { name: name.to_string(), version, at, by, used_by, settings }
+}
+
+fn certificate(screen: &Screen, certificate: CertificateStatus) -> CertificateRow {
+    let next = certs::trouble(screen, &certificate).unwrap_or_else(|| certs::next(screen, &certificate));
+    CertificateRow {
+        issuer: page::line(&certs::issuer(&certificate)),
+        next: page::line(&next),
+        host: certificate.host,
+        services: certificate.services,
+        not_after: certificate.not_after,
+    }
+}
+
+fn webhook(webhook: WebhookInfo) -> WebhookRow {
+    let (target, is_underway) = (webhook.does(), webhook.is_underway());
+    let WebhookInfo { name, repo, branch, credential, role, url, last, target: effect, .. } = webhook;
+    let outcome = match (is_underway, &last) {
+        (true, _) => "a push is being deployed".to_owned(),
+        (false, None) => "no push yet".to_owned(),
+        (false, Some(last)) => last.outcome.clone(),
+    };
+    let (kind, path) = match effect {
+        WebhookTarget::Infra { path } => (WebhookKind::Infra, path),
+        WebhookTarget::Redeploy(_) => (WebhookKind::Service, None),
+        WebhookTarget::Previews { path, .. } => (WebhookKind::Previews, path),
+    };
+    WebhookRow {
+        name,
+        url,
+        settings: WebhookSettings { repo, branch, path, credential, role },
+        kind,
+        target,
+        failed: last.as_ref().is_some_and(|last| last.ending == PushOutcome::Failed),
+        last: last.map(|last| last.at),
+        outcome,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_of_requests_repeats_a_load_once() {
+        let mut loads = RunningLoads::default();
+        assert_eq!([(); 3].map(|()| loads.request(&Load::Backups)), [true, false, false]);
+        assert!(loads.request(&Load::Jobs));
+        assert!(loads.finish(&Load::Backups));
+        assert!(loads.request(&Load::Backups));
+        assert!(!loads.finish(&Load::Backups));
+        assert!(!loads.finish(&Load::Jobs));
+    }
+}
