@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::support::{Node, WAIT_TIMEOUT, orca_binary, probe, wait_until};
+use crate::support::{Node, WAIT_TIMEOUT, container, docker, orca_binary, probe, requires_docker, wait_until};
 
 /// A terminal with a shell in it, on a tmux server of its own.
 struct Terminal<'a> {
@@ -16,6 +16,14 @@ impl Terminal<'_> {
         let terminal = Terminal { node, socket: node.directory().join("tmux") };
         terminal.tmux(&["-f", "/dev/null", "new-session", "-d", "-x", "100", "-y", "30", "env PS1='$ ' sh"]);
         terminal.sees("$");
+        terminal
+    }
+
+    /// A terminal in which the dashboard has connected.
+    fn dashboard(node: &Node) -> Terminal<'_> {
+        let terminal = Terminal::open(node);
+        terminal.runs(&format!("{} tui", orca_binary().display()));
+        terminal.sees("running");
         terminal
     }
 
@@ -120,4 +128,116 @@ fn without_a_terminal_the_dashboard_names_another_command() {
     let node = Node::prepare(Default::default());
     let refused = node.orca(&["tui"]).exited(2);
     refused.says(&["needs a terminal", "orca status"]);
+}
+
+#[test]
+fn the_dashboard_manages_webhooks_exports_toml_drains_and_switches_contexts() {
+    let (node, other) = (Node::start(), Node::start());
+    node.deploy(&format!("{}{}", probe("web", "depends_on = [\"base\"]"), probe("base", ""))).succeeded();
+    other.deploy(&probe("remote", "")).succeeded();
+    let address = other.control().to_string();
+    let add = ["context", "add", "second", "--keep-current", "--address", &address];
+    node.orca_with_input(&add, other.token()).succeeded();
+    let terminal = Terminal::dashboard(&node);
+
+    // The exported file includes the dependency, and deploying it changes nothing.
+    terminal.runs(&format!("/{}", node.name("web")));
+    terminal.types("y");
+    terminal.sees("[[service]]");
+    terminal.runs(":write exported");
+    terminal.sees("wrote exported/service.toml");
+    let revision = node.status("web")["revision"].clone();
+    node.orca(&["deploy", "-y", "-f", node.directory().join("exported").to_str().unwrap()]).succeeded();
+    assert_eq!(node.status("web")["revision"], revision);
+
+    terminal.runs(":charts web");
+    terminal.sees("Latency p99");
+
+    terminal.runs(":webhooks");
+    terminal.sees("No webhooks");
+    terminal.types("amyorg/web");
+    (0..3).for_each(|_| terminal.presses("Tab"));
+    terminal.runs("web");
+    terminal.sees("Secret (shown only once)");
+    let webhooks = || node.json(&["webhooks", "list"])["webhooks"].clone();
+    let created = webhooks()[0].clone();
+    terminal.runs(":webhooks");
+    terminal.sees("no push yet");
+    terminal.types("e");
+    terminal.presses("Tab");
+    terminal.presses("C-u");
+    terminal.runs("release");
+    terminal.sees("was changed");
+    let edited = webhooks()[0].clone();
+    assert_eq!((edited["branch"].as_str(), &edited["url"]), (Some("release"), &created["url"]));
+    terminal.types("t");
+    terminal.sees("replaces all replicas");
+    terminal.types("qTy");
+    terminal.sees("was triggered");
+    terminal.presses("Enter");
+    terminal.sees("Deliveries of");
+    terminal.sees(&format!("redeployed {}", node.name("web")));
+    terminal.types("q");
+    terminal.presses("C-d");
+    terminal.types("y");
+    terminal.sees("No webhooks");
+
+    terminal.runs(":nodes");
+    terminal.types("Dy");
+    terminal.sees("alive, drain");
+    terminal.types("Uy");
+    terminal.sees("accepts replicas again");
+
+    terminal.runs(":context missing");
+    terminal.sees("there is no context `missing`");
+    terminal.runs(":context second");
+    terminal.sees(&other.name("remote"));
+    assert!(!terminal.screen().contains(&node.name("web")));
+    // Other commands still use the first cluster.
+    node.orca(&["status", &node.name("web")]).succeeded();
+}
+
+#[test]
+fn the_dashboard_backs_up_and_restores_a_volume_and_runs_a_job() {
+    requires_docker!();
+    let node = Node::start();
+    let (settings, repository) = (node.directory().join("cluster.toml"), node.directory().join("backups"));
+    std::fs::write(&settings, format!("[backup]\nrepository = \"{}\"\n", repository.display())).unwrap();
+    node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
+    let web = container("web", "1", "[[service.volume]]\nname = \"data\"\npath = \"/data\"\n");
+    let job = "[[job]]\nname = \"report\"\nimage = \"orca-test/app:1\"\ncommand = [\"echo\", \"reported\"]\n";
+    node.deploy(&format!("{web}{job}")).succeeded();
+    let file = || {
+        let volume = format!("orca-{}.data", node.project());
+        PathBuf::from(docker(&["volume", "inspect", "--format", "{{.Mountpoint}}", &volume]).trim()).join("file")
+    };
+    std::fs::write(file(), "original").unwrap();
+    let terminal = Terminal::dashboard(&node);
+
+    terminal.runs(":jobs");
+    terminal.sees("on demand");
+    terminal.types("xy");
+    terminal.sees("ago: succeeded");
+
+    terminal.runs(":volumes");
+    terminal.sees(&node.name("data"));
+    terminal.types("by");
+    terminal.sees(&format!("Backup of {} finished", node.name("web")));
+    terminal.sees(&format!("{}: backup", node.name("data")));
+    std::fs::write(file(), "overwritten").unwrap();
+    terminal.runs(":restore web");
+    terminal.types("y");
+    terminal.sees(&format!("Restore of {} finished", node.name("web")));
+    assert_eq!(std::fs::read_to_string(file()).unwrap(), "original");
+
+    // An unmounted disk leaves an empty mount point.
+    std::fs::rename(&repository, node.directory().join("elsewhere")).unwrap();
+    std::fs::create_dir(&repository).unwrap();
+    terminal.types("By");
+    terminal.sees("Backup of all volumes failed");
+    terminal.runs(":services");
+    wait_until("a finding on the main screen", WAIT_TIMEOUT, || {
+        let screen = terminal.screen();
+        screen.split_once("Services").is_some_and(|(banner, _)| banner.contains("the backup of"))
+    });
 }

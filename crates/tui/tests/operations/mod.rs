@@ -306,11 +306,11 @@ fn charts_share_one_hour_and_are_refreshed_with_each_sample() {
     let axis = format!("{}▲{}", "─".repeat(58), "─".repeat(59));
     shows(&mut model, &[&axis, "-1h -30m now", "▲ shop/api v5, 30m ago: image"]);
 
-    let mut refresh_after = |seconds| {
+    let refresh_after = |seconds| {
         model.tick(NOW + Duration::from_secs(seconds));
         model.refresh()
     };
-    assert_eq!([9, 10, 11].map(&mut refresh_after), [None, Some(load), None]);
+    assert_eq!([9, 10, 11].map(refresh_after), [None, Some(load), None]);
     let node = Intent::Load(Load::Metrics(MetricSubject::Node("n1".to_owned())));
     assert_eq!(press(&mut model, ":nodes<enter>c"), [node]);
     assert_eq!(press(&mut model, ":charts<enter>"), [Intent::Load(Load::Metrics(MetricSubject::Cluster))]);
