@@ -42,6 +42,7 @@ use crate::commands::service::status::{PsArgs, StatusArgs, TopArgs, WhyArgs};
 use crate::commands::storage::backup::Backups;
 use crate::commands::storage::snapshot::Snapshots;
 use crate::commands::storage::volume::Volumes;
+use crate::commands::web::WebArgs;
 use crate::daemon::arguments::ServerArgs;
 use crate::options::{GlobalOptions, ServiceArgs};
 
@@ -256,6 +257,10 @@ pub enum ClientCommand {
     Version,
     /// Open a live dashboard of services, logs, events and rollouts
     Tui,
+    /// Serve a dashboard for the browser on this machine
+    ///
+    /// Prints a one-time link. The dashboard has the permissions of the current context
+    Web(WebArgs),
     /// Upgrade Orca on all nodes, or check for a newer version
     Update(UpdateArgs),
 }
@@ -324,6 +329,7 @@ impl Command {
             | ClientCommand::InstallService(_)
             | ClientCommand::Uninstall(_)
             | ClientCommand::Version
+            | ClientCommand::Web(_)
             | ClientCommand::Update(_) => true,
         }
     }

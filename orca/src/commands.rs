@@ -14,6 +14,7 @@ pub mod storage;
 pub mod terminal;
 pub mod tui;
 mod wait;
+pub mod web;
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use crate::commands::security::{certs, secrets, token};
 use crate::commands::service::{change, exec, job, logs, maintenance, proxy, status};
 use crate::commands::storage::snapshot::Snapshots;
 use crate::commands::storage::{backup, snapshot, volume};
-use crate::commands::{image, install, node, project, tui};
+use crate::commands::{image, install, node, project, tui, web};
 use crate::daemon;
 use crate::exit::Failure;
 use crate::options::GlobalOptions;
@@ -88,6 +88,7 @@ pub async fn run(command: ClientCommand, global: &GlobalOptions, output: &Output
         ClientCommand::Man(args) => man::run(&args, super::command()),
         ClientCommand::Version => version::run(global, output).await,
         ClientCommand::Tui => tui::run(global, output).await,
+        ClientCommand::Web(args) => Box::pin(web::run(&args, global, output)).await,
         ClientCommand::Update(args) => update::run(&args, global, output).await,
     }
 }

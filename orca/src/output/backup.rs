@@ -89,7 +89,7 @@ fn of_state(screen: &Screen, state: &StateBackups, all: bool) -> Vec<Text> {
     lines
 }
 
-fn newest(volume: &VolumeBackups) -> Option<&Snapshot> {
+pub fn newest(volume: &VolumeBackups) -> Option<&Snapshot> {
     let last = volume.backup.record.last.as_ref();
     match volume.snapshots.first() {
         // The cluster's record has more detail than the repository's.

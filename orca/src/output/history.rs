@@ -53,7 +53,7 @@ pub fn revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &[Receip
 }
 
 /// `done in 11.6s, 3 replicas replaced, 2h ago`.
-fn ending(screen: &Screen, receipt: &Receipt) -> Text {
+pub fn ending(screen: &Screen, receipt: &Receipt) -> Text {
     outcome(receipt)
         .and(TextStyle::Plain, format!(", {} replaced", count(receipt.replaced, "replica")))
         .and(TextStyle::Dim, format!(", {} ago", screen.ago(receipt.ended)))
@@ -129,7 +129,7 @@ fn has_counted(window: &Window) -> bool {
 }
 
 /// Why a revision was abandoned, and the last output of its replica, which is kept nowhere else.
-fn failed(failure: &RolloutFailure) -> Vec<Text> {
+pub fn failed(failure: &RolloutFailure) -> Vec<Text> {
     let mut lines = vec![Text::of(TextStyle::Red, "      why  ").and(TextStyle::Plain, &failure.cause)];
     let evidence = failure.evidence.iter().map(|evidence| match evidence {
         Evidence::Printed(line) => Text::of(TextStyle::Dim, "      logs ").and(TextStyle::Plain, line),

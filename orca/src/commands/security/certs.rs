@@ -163,7 +163,7 @@ fn rows(screen: &Screen, certificates: &[CertificateStatus]) -> Vec<Text> {
     rows.into_iter().zip(troubles).flat_map(|(row, trouble)| std::iter::once(row).chain(trouble)).collect()
 }
 
-fn left(screen: &Screen, certificate: &CertificateStatus) -> Text {
+pub fn left(screen: &Screen, certificate: &CertificateStatus) -> Text {
     match certificate.not_after {
         None => Text::new(),
         Some(at) if at <= screen.now => Text::of(TextStyle::Red, format!("expired {} ago", screen.ago(at))),

@@ -1,6 +1,6 @@
 //! `logs` and `events`: stream lines until the stream closes or the user interrupts it.
 
-mod escape;
+pub mod escape;
 pub mod output;
 
 use std::process::ExitCode;

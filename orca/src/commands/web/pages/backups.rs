@@ -1,0 +1,104 @@
+//! The backups of volumes and of the cluster state.
+
+use orca_model::backup::{Record, Snapshot};
+use orca_model::status::backup::{StateBackups, VolumeBackups};
+use orca_model::time::Timestamp;
+use orca_wire::message::backup::BackupList;
+
+use super::{Block, Row, Section, Table, dim};
+use crate::output::text::{Text, TextStyle};
+use crate::output::{Screen, backup, megabytes};
+
+const VOLUME_COLUMNS: &[&str] = &["Volume", "Node", "Backups", "Last backup", "Restore test"];
+const STATE_COLUMNS: &[&str] = &["Cluster", "Backups", "Last backup", "Restore test"];
+
+pub fn page(screen: &Screen, list: &BackupList) -> Vec<Section> {
+    let mut repository = vec![match &list.repository {
+        Some(repository) => Text::plain(repository),
+        None => Text::of(TextStyle::Yellow, "No backups are configured. Set `repository` in [backup] of cluster.toml."),
+    }];
+    repository.extend(list.unread.iter().map(|why| Text::of(TextStyle::Red, format!("Cannot be read: {why}"))));
+    let volumes = list.volumes.iter().map(|volume| volume_row(screen, volume)).collect();
+    let mut sections = vec![
+        Section { title: "Repository", blocks: vec![Block::Lines(repository)] },
+        Section { title: "Volumes", blocks: vec![Block::table_or(VOLUME_COLUMNS, volumes, "No volume is backed up.")] },
+    ];
+    if !list.states.is_empty() {
+        let rows = list.states.iter().map(|state| state_row(screen, state)).collect();
+        let blocks = vec![Block::Table(Table { columns: STATE_COLUMNS, rows })];
+        sections.push(Section { title: "Cluster state", blocks });
+    }
+    sections
+}
+
+fn volume_row(screen: &Screen, volume: &VolumeBackups) -> Row {
+    let newest = backup::newest(volume);
+    let cells = vec![
+        Text::plain(volume.backup.volume.to_string()),
+        volume.node.as_ref().map_or_else(|| dim("not used in this cluster"), Text::plain),
+        Text::plain(volume.snapshots.len().to_string()),
+        last_backup(screen, newest.map(|snapshot| (snapshot.at, snapshot.bytes))),
+    ];
+    let mut row = with_record(screen, cells, &volume.backup.record);
+    let skipped = volume.backup.skipped.as_ref().map(|why| format!("not backed up: {why}"));
+    let warnings = skipped.into_iter().chain(newest.and_then(Snapshot::warning));
+    row.notes.extend(warnings.map(|warning| Text::of(TextStyle::Yellow, warning)));
+    row
+}
+
+fn state_row(screen: &Screen, state: &StateBackups) -> Row {
+    let newest = state.backups.first().or(state.record.last.as_ref());
+    let cells = vec![
+        Text::plain(&state.cluster),
+        Text::plain(state.backups.len().to_string()),
+        last_backup(screen, newest.map(|last| (last.at, last.bytes))),
+    ];
+    with_record(screen, cells, &state.record)
+}
+
+fn last_backup(screen: &Screen, time_and_size: Option<(Timestamp, u64)>) -> Text {
+    match time_and_size {
+        Some((at, bytes)) => Text::plain(format!("{} ago, {}", screen.ago(at), megabytes(bytes))),
+        None => Text::of(TextStyle::Yellow, "never"),
+    }
+}
+
+/// Completes a row with the last restore test and the last failure.
+fn with_record<B>(screen: &Screen, mut cells: Vec<Text>, record: &Record<B>) -> Row {
+    cells.push(record.drill.as_ref().map_or_else(|| dim("none"), |drill| backup::drill(screen, drill)));
+    let mut notes = Vec::new();
+    if let Some(failure) = &record.failure {
+        notes.push(Text::of(TextStyle::Red, format!("backup failed {} ago: {}", screen.ago(failure.at), failure.why)));
+    }
+    if record.lost {
+        notes.push(Text::of(TextStyle::Red, "not yet restored after the cluster was recreated from its saved state"));
+    }
+    Row { cells, notes, ..Row::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+    use crate::output::sample::{self, screen};
+
+    #[test]
+    fn a_failed_backup_is_shown_with_its_cause() {
+        let volume = VolumeBackups {
+            backup: sample::unbacked("shop/data"),
+            services: Vec::new(),
+            node: Some("n1".to_owned()),
+            snapshots: Vec::new(),
+        };
+        let (repository, unread) = (Some("/mnt/backups".to_owned()), vec!["n2 is not connected".to_owned()]);
+        let list = BackupList { repository, volumes: vec![volume], states: Vec::new(), unread };
+        expect![[r#"
+            /mnt/backups
+            Cannot be read: n2 is not connected
+            shop/data | n1 | 0 | never | none
+              backup failed 1m ago: no space is left on the device
+        "#]]
+        .assert_eq(&page(&screen(), &list).iter().map(Section::outline).collect::<String>());
+    }
+}
