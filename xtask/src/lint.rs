@@ -1,5 +1,6 @@
-//! Runs linters and type checkers on the shell and Python scripts.
+//! Runs linters and type checkers on the shell and Python scripts, and on the pages of `orca web`.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -31,6 +32,9 @@ const CHECKS: [(&str, &str, &[&str]); 3] = [
     ("py", "mypy", &["--strict", "--ignore-missing-imports", "--no-site-packages", "--cache-dir=target/mypy"]),
 ];
 
+/// The npm project with the pages of `orca web`.
+const WEB: &str = "orca/web";
+
 pub fn scripts(root: &Path) -> Result<()> {
     let mut files = tidy::files(root)?;
     files.retain(|file| !EXEMPT.iter().any(|exempt| file.starts_with(exempt)));
@@ -42,5 +46,20 @@ pub fn scripts(root: &Path) -> Result<()> {
             run(Command::new(program).current_dir(root).args(options).args(files))?;
         }
     }
-    Ok(())
+    ensure_web_tools(root)?;
+    ["lint", "typecheck"].into_iter().try_for_each(|script| npm(root, &["run", "--silent", script]))
+}
+
+/// Installs ESLint, TypeScript and Playwright, unless they were installed after the last change of the lock file.
+pub fn ensure_web_tools(root: &Path) -> Result<()> {
+    docker::ensure_package("npm", "npm")?;
+    let modified = |file: &str| fs::metadata(root.join(WEB).join(file)).and_then(|file| file.modified()).ok();
+    if modified("node_modules/.package-lock.json") > modified("package-lock.json") {
+        return Ok(());
+    }
+    npm(root, &["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
+}
+
+fn npm(root: &Path, arguments: &[&str]) -> Result<()> {
+    run(Command::new("npm").current_dir(root.join(WEB)).args(arguments))
 }

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Args;
 
 use crate::cargo::{cargo, has, in_ci, run};
-use crate::{docker, image, qemu, sim, sshd};
+use crate::{docker, image, lint, qemu, sim, sshd};
 
 /// The reason why tests that need Docker are skipped.
 const SKIP_DOCKER: &str = "ORCA_TEST_SKIP_DOCKER";
@@ -69,6 +69,9 @@ pub fn all(root: &Path, arguments: &Arguments) -> Result<()> {
     set_up(qemu::SKIP, "qemu", &|| qemu::ensure_guest(&target(root)))?;
     if *quick {
         docker::ensure_programs()?;
+    } else if let Err(error) = lint::ensure_web_tools(root) {
+        // Only `cargo xtask lint` and `cargo xtask long web` need them.
+        eprintln!("the JavaScript tools were not installed: {error:#}");
     }
     // Together with the tests: the binary alone would have its dependencies built again with fewer features.
     run(&mut cargo(root, &["build", "--workspace", "--bins", "--tests"]))?;
