@@ -6,6 +6,7 @@ mod compose;
 mod fuzz;
 mod network;
 mod nixpacks;
+mod web;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -71,6 +72,9 @@ pub enum Task {
         #[arg(long, default_value = "", value_name = "NAME")]
         only: String,
     },
+    /// Test `orca web` in Chromium, and save screenshots in target/web-screenshots. Tests the `orca` in
+    /// ORCA_TEST_BINARY if it is set
+    Web,
 }
 
 pub fn run_task(root: &Path, task: Task) -> Result<()> {
@@ -86,6 +90,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Fuzz { target, seconds } => fuzz::test(root, target.as_deref(), seconds),
         Task::Images => network::test(root, "images", ""),
         Task::Network { only } => network::test(root, "network", &only),
+        Task::Web => web::test(root),
         Task::Workflows => workflows::check(root),
     }
 }
