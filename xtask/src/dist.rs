@@ -1,12 +1,15 @@
 //! Builds a release: the archive, its checksum, a signed release index and the install script. The output directory can
 //! be served by any static web server. See docs/release.md.
 //!
-//! Packaging runs the binary, so each archive is built on its own architecture. `--archive` then combines the archives
-//! into one release.
+//! Packaging runs the binary. An ARM64 archive can be built anywhere, with a cross compiler and an emulator. Others are
+//! built on their own architecture, and `--archive` combines them into one release.
 
+mod binary;
 mod glibc;
 mod notices;
 
+use std::collections::BTreeSet;
+use std::env::consts::ARCH;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,10 +18,11 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use minisign::{KeyPair, PublicKey, SecretKey, SecretKeyBox};
 
+use self::binary::{Binary, is_foreign};
 use crate::cargo::{cargo, run};
 use crate::docker::{renew, run_for_text};
-use crate::metadata;
 use crate::test::target;
+use crate::{arm64, metadata};
 
 /// The release index, which `orca update` and install.sh read.
 const INDEX: &str = "releases.txt";
@@ -33,11 +37,14 @@ const GLIBC_MAX: &str = "2.34";
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// Package this binary instead of building one; it must run on this machine
-    #[arg(long, value_name = "FILE")]
-    binary: Option<PathBuf>,
+    /// Architectures to build, separated by commas [default: that of this machine]
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = ["x86_64", arm64::ARCHITECTURE])]
+    arch: Vec<String>,
+    /// Package these binaries, one per architecture, instead of building them
+    #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with = "arch")]
+    binary: Vec<PathBuf>,
     /// Sign and index these archives from earlier runs, one per architecture, instead of building one
-    #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with_all = ["binary", "glibc_max"])]
+    #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with_all = ["arch", "binary", "glibc_max"])]
     archive: Vec<PathBuf>,
     /// Output directory; an earlier release in it is replaced [default: target/artifacts]
     #[arg(long, value_name = "DIR")]
@@ -79,7 +86,7 @@ impl Archive {
 }
 
 pub fn make(root: &Path, arguments: &Arguments) -> Result<()> {
-    let Arguments { binary, archive: inputs, out, key, url, glibc_max } = arguments;
+    let Arguments { arch, binary, archive: inputs, out, key, url, glibc_max } = arguments;
     let url = url.as_deref().map(|url| url.trim_end_matches('/'));
     // Not `target/dist`, which holds cargo's output for the profile.
     let out = out.clone().unwrap_or_else(|| target(root).join("artifacts"));
@@ -94,9 +101,8 @@ pub fn make(root: &Path, arguments: &Arguments) -> Result<()> {
     let public = PublicKey::from_secret_key(&key).context("cannot derive the public key")?;
 
     let archives = if inputs.is_empty() {
-        let binary = binary.clone().map_or_else(|| build(root, &public, url), Ok)?;
-        glibc::check(&read(&binary)?, glibc_max).with_context(|| format!("cannot release {}", binary.display()))?;
-        vec![pack(root, &binary, &out)?]
+        let files = if binary.is_empty() { build(root, arch, &public, url)? } else { binary.clone() };
+        pack_all(root, &files, glibc_max, &out)?
     } else {
         collect(inputs, &out)?
     };
@@ -138,42 +144,67 @@ fn secret_key(file: &Path) -> Result<SecretKey> {
     boxed()?.into_secret_key(password).with_context(|| format!("cannot decrypt {}", file.display()))
 }
 
-/// Builds the binary, with the default key and index URL for `orca update` compiled in.
-fn build(root: &Path, key: &PublicKey, url: Option<&str>) -> Result<PathBuf> {
-    let mut build = cargo(root, &["build", "--profile", "dist", "--locked", "--package", "orca"]);
-    build.env("ORCA_RELEASE_KEY", key.to_base64());
-    if let Some(url) = url {
-        build.env("ORCA_RELEASE_INDEX", format!("{url}/{INDEX}"));
+/// Builds a binary for each architecture, with the default key and index URL for `orca update` compiled in.
+fn build(root: &Path, architectures: &[String], key: &PublicKey, url: Option<&str>) -> Result<Vec<PathBuf>> {
+    let mut architectures: BTreeSet<&str> = architectures.iter().map(String::as_str).collect();
+    if architectures.is_empty() {
+        architectures.insert(ARCH);
     }
-    run(&mut build)?;
-    Ok(target(root).join("dist/orca"))
+    // An unsupported architecture is refused before the first build starts.
+    let foreign = architectures.into_iter().map(|name| is_foreign(name, ARCH)).collect::<Result<Vec<bool>>>()?;
+    let mut files = Vec::new();
+    for is_cross_build in foreign {
+        let mut build = cargo(root, &["build", "--profile", "dist", "--locked", "--package", "orca"]);
+        build.env("ORCA_RELEASE_KEY", key.to_base64());
+        if let Some(url) = url {
+            build.env("ORCA_RELEASE_INDEX", format!("{url}/{INDEX}"));
+        }
+        if is_cross_build {
+            files.push(arm64::build(root, build)?);
+        } else {
+            run(&mut build)?;
+            files.push(target(root).join("dist/orca"));
+        }
+    }
+    Ok(files)
 }
 
-/// Replaces the contents of `out` with the archive of the binary. The same binary and commit produce the same bytes.
-fn pack(root: &Path, binary: &Path, out: &Path) -> Result<Archive> {
-    // With --binary, the version can differ from that of this checkout.
-    let output = run_for_text(Command::new(binary).arg("--version"))?;
-    let version = output.trim().strip_prefix("orca ");
-    let version = version.with_context(|| format!("{} is not an Orca binary", binary.display()))?.to_owned();
-    let archive = Archive { version, platform: format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS) };
+/// Replaces the contents of `out` with the archives of the binaries, once all of them have been checked.
+fn pack_all(root: &Path, files: &[PathBuf], glibc_max: &glibc::Version, out: &Path) -> Result<Vec<Archive>> {
+    let (mut archives, mut binaries) = (Vec::new(), Vec::new());
+    for file in files {
+        let binary =
+            Binary::open(root, file, glibc_max).with_context(|| format!("cannot release {}", file.display()))?;
+        let archive = Archive { version: binary.version()?, platform: format!("{}-linux", binary.architecture) };
+        ensure!(!archives.contains(&archive), "{} is a second binary for {}", file.display(), archive.platform);
+        archives.push(archive);
+        binaries.push(binary);
+    }
     let notices = notices::render(&metadata::closure(&metadata::packages(root)?, "orca"))?;
-
     clear(out)?;
+    for (archive, binary) in archives.iter().zip(&binaries) {
+        pack(root, archive, binary, &notices, out)?;
+    }
+    Ok(archives)
+}
+
+/// Writes the archive to `out`. The same binary and commit produce the same bytes.
+fn pack(root: &Path, archive: &Archive, binary: &Binary, notices: &str, out: &Path) -> Result<()> {
     let files = out.join(archive.directory());
-    let (orca, completions, man) = (files.join("orca"), files.join("completions"), files.join("man/man1"));
+    let (completions, man) = (files.join("completions"), files.join("man/man1"));
     for directory in [&completions, &man] {
         fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
     // A binary given with --binary may have symbols and debug information.
-    run(Command::new("strip").arg("-o").arg(&orca).arg(binary))?;
+    let orca = binary.strip(files.join("orca"))?;
     for document in DOCUMENTS {
         write(&files.join(document), read(&root.join(document))?)?;
     }
     write(&files.join(NOTICES), notices)?;
     for (shell, file) in COMPLETIONS {
-        write(&completions.join(file), run_for_text(Command::new(&orca).args(["completions", shell]))?)?;
+        write(&completions.join(file), run_for_text(orca.command().args(["completions", shell]))?)?;
     }
-    run_for_text(Command::new(&orca).arg("man").arg(&man))?;
+    run_for_text(orca.command().arg("man").arg(&man))?;
     ensure!(man.join("orca.1").is_file(), "`orca man` did not write orca.1");
 
     let mut log = Command::new("git");
@@ -185,8 +216,7 @@ fn pack(root: &Path, binary: &Path, out: &Path) -> Result<Archive> {
     tar.args(["--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--mode=go-w"])
         .arg(format!("--mtime=@{time}"));
     run(tar.arg(archive.directory()))?;
-    fs::remove_dir_all(&files).with_context(|| format!("cannot remove {}", files.display()))?;
-    Ok(archive)
+    fs::remove_dir_all(&files).with_context(|| format!("cannot remove {}", files.display()))
 }
 
 /// Replaces the contents of `out` with existing archives. They are read first, because they may be in `out`.

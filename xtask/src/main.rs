@@ -2,10 +2,12 @@
 //!
 //! Continuous integration runs only the `ci` task, so every failure can be reproduced locally.
 
+mod arm64;
 mod cargo;
 mod ci;
 mod cluster;
 mod conda;
+mod debian;
 mod dist;
 mod docker;
 mod ebpf;
