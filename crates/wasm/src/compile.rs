@@ -26,7 +26,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::cache::CODE_BYTES_MAX;
-use super::config::config;
+use super::config::{MEMORIES_MIN, config};
 use super::inspect;
 use super::inspect::InvalidModule;
 
@@ -377,7 +377,7 @@ pub fn work() -> ExitCode {
 
 fn work_until_told() -> io::Result<()> {
     yield_to_others();
-    let engine = wasmtime::Engine::new(&config(0)).map_err(io::Error::other)?;
+    let engine = wasmtime::Engine::new(&config(0, MEMORIES_MIN)).map_err(io::Error::other)?;
     let mut output = io::stdout().lock();
     output.write_all(&key(&engine))?;
     output.flush()?;

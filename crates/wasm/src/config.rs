@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use wasmtime::{Config, Enabled, InstanceAllocationStrategy, PoolingAllocationConfig};
+use wasmtime::{Config, Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig};
 
 use super::inspect;
 
@@ -13,6 +13,9 @@ pub(super) const TICK: Duration = Duration::from_millis(2);
 const INSTANCES_MAX: u32 = 1_000;
 /// Maximum concurrent linear memories, across all instances.
 pub(super) const MEMORIES_MAX: u32 = INSTANCES_MAX * 2;
+/// The pool size where the 8 TiB for [`MEMORIES_MAX`] cannot be reserved. Some ARM64 kernels give a process 512 GiB of
+/// addresses, of which about two thirds are contiguous.
+pub(super) const MEMORIES_MIN: u32 = 64;
 /// Entries of all of an instance's tables together: its functions that are called through pointers. Large
 /// interpreters have some ten thousand.
 pub(super) const TABLE_ENTRIES_MAX: usize = 20_000;
@@ -23,12 +26,27 @@ const KEPT_STACK_BYTES: usize = 16 << 10;
 /// Idle pool slots that keep resident memory.
 const KEPT_INSTANCES_MAX: u32 = 32;
 
-/// The engine's settings. `kept_bytes` does not affect the compiled code.
-pub(super) fn config(kept_bytes: usize) -> Config {
+/// Creates an engine with a pool of `memories` linear memories, or of [`MEMORIES_MIN`] if the address space is too small
+/// for that. Returns the size of the pool too.
+pub(super) fn create_engine(kept_bytes: usize, memories: u32) -> wasmtime::Result<(Engine, u32)> {
+    let create = |memories| Engine::new(&config(kept_bytes, memories)).map(|engine| (engine, memories));
+    create(memories).or_else(|error| {
+        let reduced = create(MEMORIES_MIN)?;
+        tracing::warn!(
+            error = format!("{error:#}"),
+            instances_max = MEMORIES_MIN,
+            "cannot reserve the usual address space for Wasm instances; fewer can run concurrently on this node"
+        );
+        Ok(reduced)
+    })
+}
+
+/// The engine's settings. The arguments do not affect the compiled code.
+pub(super) fn config(kept_bytes: usize, memories: u32) -> Config {
     let mut pool = PoolingAllocationConfig::new();
     pool.total_component_instances(INSTANCES_MAX)
         .total_stacks(INSTANCES_MAX)
-        .total_memories(MEMORIES_MAX)
+        .total_memories(memories)
         .total_tables(INSTANCES_MAX * 4)
         .total_core_instances(INSTANCES_MAX * 8)
         .max_core_instances_per_component(CORE_INSTANCES_MAX as u32)
@@ -61,14 +79,22 @@ mod tests {
     #[test]
     fn the_engine_that_runs_modules_has_off_what_is_not_offered() {
         let bytes = with_module(&core(&[(5, &[1, 4, 1])]));
-        let engine = wasmtime::Engine::new(&config(0)).expect("an engine");
+        let engine = Engine::new(&config(0, MEMORIES_MIN)).expect("an engine");
         assert!(engine.precompile_component(&bytes).is_err());
         // Code compiled with the feature enabled belongs to another engine, so its files are cache misses.
-        let mut wider = config(0);
+        let mut wider = config(0, MEMORIES_MIN);
         wider.wasm_memory64(true);
-        let other = wasmtime::Engine::new(&wider).expect("an engine");
+        let other = Engine::new(&wider).expect("an engine");
         let key = compiler_key;
         assert_ne!(key(&engine), key(&other));
-        assert_eq!(key(&engine), key(&wasmtime::Engine::new(&config(64 << 10)).expect("an engine")));
+        assert_eq!(key(&engine), key(&Engine::new(&config(64 << 10, MEMORIES_MAX)).expect("an engine")));
+    }
+
+    #[test]
+    fn a_pool_that_exceeds_the_address_space_is_reduced() {
+        // 4 PiB.
+        let (_, memories) = create_engine(0, 1 << 20).expect("an engine");
+        assert_eq!(memories, MEMORIES_MIN);
+        assert_eq!(create_engine(0, MEMORIES_MIN + 1).expect("an engine").1, MEMORIES_MIN + 1);
     }
 }

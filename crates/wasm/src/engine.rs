@@ -21,7 +21,7 @@ use wasmtime_wasi_http::p2::bindings::ProxyPre;
 use super::budget::Budget;
 use super::cache::{self, Cache, Trusted};
 use super::compile::{CompileError, Compiler, Compilers};
-use super::config::{MEMORIES_MAX, TICK, config};
+use super::config::{MEMORIES_MAX, TICK, create_engine};
 use super::guest::Guest;
 use super::inspect;
 use super::keyed::KeyedLock;
@@ -29,8 +29,8 @@ use super::outbound::AllowedNetworks;
 
 /// Maximum modules linked concurrently.
 const LINKED_AT_ONCE: usize = 4;
-/// Instances on one node that may be created ahead of a request.
-const SPARES_MAX: usize = 250;
+/// Instances that are created ahead of a request are limited to this share of the pool's memories.
+const SPARE_SHARE: u32 = 8;
 /// Maximum memory of a finished instance that is cleared and kept for reuse instead of released.
 const KEPT_BYTES_MAX: usize = 128 << 10;
 /// Memory kept for reuse is limited to this share of the module memory, because it is not charged to any service.
@@ -143,7 +143,7 @@ impl Engine {
         period: Duration,
     ) -> Result<Engine, EngineError> {
         let kept = kept_bytes(memory);
-        let engine = wasmtime::Engine::new(&config(kept)).map_err(EngineError::Engine)?;
+        let (engine, memories) = create_engine(kept, MEMORIES_MAX).map_err(EngineError::Engine)?;
         let mut linker = Linker::new(&engine);
         wasmtime_wasi::p2::add_to_linker_async(&mut linker).map_err(EngineError::Engine)?;
         wasmtime_wasi_http::p2::add_only_http_to_linker_async(&mut linker).map_err(EngineError::Engine)?;
@@ -172,7 +172,7 @@ impl Engine {
             compilers,
             ticker: ticker.thread().clone(),
             running: AtomicUsize::new(0),
-            spares: Arc::new(Semaphore::new(SPARES_MAX)),
+            spares: Arc::new(Semaphore::new((memories / SPARE_SHARE) as usize)),
             budget: Budget::new(Memory(memory.0 - (kept as u64 * u64::from(MEMORIES_MAX)).min(memory.0))),
             memory,
         });
