@@ -79,7 +79,7 @@ fn a_release_is_installed_and_found_and_refused_once_it_was_tampered_with() {
     let install_command = found["install"].as_str().unwrap();
     assert!(install_command.ends_with(&format!("--from {from} --key {}", public.lines().next_back().unwrap())));
 
-    // In a list of several, the newest is neither the first nor one that is not ready yet.
+    // In a list of several, the script skips older versions, pre-releases and other architectures.
     let several = node.directory().join("several");
     fs::create_dir(&several).unwrap();
     let file = found["newest"]["file"].as_str().unwrap();
@@ -88,7 +88,8 @@ fn a_release_is_installed_and_found_and_refused_once_it_was_tampered_with() {
     let (head, release) = releases.split_once('\n').unwrap();
     let (_, rest) = release.split_once(' ').unwrap();
     let other = |version: &str| format!("{version} {}", rest.replace(file, "orca-gone"));
-    let releases = format!("{head}\n{}{}{release}", other("0.0.9"), other("99.0.0-rc.1"));
+    let foreign = other("98.0.0").replace(std::env::consts::ARCH, "s390x");
+    let releases = format!("{head}\n{}{}{foreign}{release}", other("0.0.9"), other("99.0.0-rc.1"));
     fs::write(several.join("releases.txt"), releases).unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../install.sh");
     install(&script, &format!("http://{}", serve(&several)), &several).succeeded();

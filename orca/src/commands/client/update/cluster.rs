@@ -313,3 +313,35 @@ impl Rollback {
             .fix("when these nodes are reachable, run `orca update --rollback`")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The archives for an ARM64 node and an x86-64 node, from a list of these versions and architectures.
+    fn archives(from: &str, listed: &[(&str, &str)]) -> Option<Vec<String>> {
+        let mut text = "orca-releases 1\n".to_owned();
+        for (version, arch) in listed {
+            text.push_str(&format!("{version} {arch}-linux {} orca-{version}-{arch}.tar.gz\n", "0".repeat(64)));
+        }
+        let list = SignedList { releases: release::read(&text).unwrap(), text, signature: String::new() };
+        let status = |target: &str| NodeUpdate {
+            target: target.to_owned(),
+            running: String::new(),
+            installation: None,
+            replication_error: None,
+        };
+        let statuses = BTreeMap::from([("n1", status("aarch64-linux")), ("n2", status("x86_64-linux"))]);
+        let (_, releases) = select(&Source::new(Some(from), None, None).unwrap(), &list, &statuses).ok()?;
+        Some(releases.iter().map(|release| release.file.clone()).collect())
+    }
+
+    #[test]
+    fn every_node_gets_the_same_version_for_its_own_architecture() {
+        let listed = [("1.0.0", "x86_64"), ("1.0.0", "aarch64"), ("2.0.0", "x86_64"), ("2.0.0", "aarch64")];
+        assert_eq!(archives("dist", &listed).unwrap(), ["orca-2.0.0-aarch64.tar.gz", "orca-2.0.0-x86_64.tar.gz"]);
+        let named = archives("dist/orca-1.0.0-x86_64.tar.gz", &listed).unwrap();
+        assert_eq!(named, ["orca-1.0.0-aarch64.tar.gz", "orca-1.0.0-x86_64.tar.gz"]);
+        assert_eq!(archives("dist", &listed[..3]), None, "the newest version has no ARM64 archive");
+    }
+}
