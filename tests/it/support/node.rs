@@ -38,6 +38,8 @@ pub struct Setup {
     pub data_dir: Option<PathBuf>,
     /// The node name; `n1` by default.
     pub name: Option<String>,
+    /// The binary of the server and the CLI, instead of [`orca_binary`].
+    pub binary: Option<PathBuf>,
 }
 
 /// A server with a data directory, addresses, a project and contexts of its own.
@@ -80,7 +82,13 @@ impl Node {
     /// arguments for `orca join`, such as `--agent`.
     #[track_caller]
     pub fn join(&self, name: &str, what: &[&str]) -> Node {
-        let setup = Setup { name: Some(name.to_owned()), ..Setup::default() };
+        self.join_with(Setup { name: Some(name.to_owned()), ..Setup::default() }, what)
+    }
+
+    /// Like `join`, for a node with these settings.
+    #[track_caller]
+    pub fn join_with(&self, setup: Setup, what: &[&str]) -> Node {
+        let name = setup.name.clone().expect("a joining node needs its own name");
         let mut node = Node::prepare(setup);
         node.project = self.project.clone();
         node.token = self.token.clone();
@@ -300,7 +308,7 @@ impl Node {
 
     /// An `orca` command with this node's contexts, and only the environment variables that a shell needs.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(orca_binary());
+        let mut command = Command::new(self.setup.binary.clone().unwrap_or_else(orca_binary));
         command.current_dir(self.directory()).env_clear();
         for name in ["PATH", "DOCKER_HOST", "LLVM_PROFILE_FILE"] {
             if let Some(value) = std::env::var_os(name) {
