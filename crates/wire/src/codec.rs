@@ -70,19 +70,12 @@ pub enum EncodeError {
 
 /// Appends one message.
 pub fn encode<T: Serialize>(message: &T, out: &mut BytesMut) -> Result<(), EncodeError> {
-    let start = out.len();
-    out.put_u32(0);
-    out.put_u8(KIND_MESSAGE);
-    if let Err(error) = serde_json::to_writer(out.writer(), message) {
-        out.truncate(start);
-        return Err(EncodeError::Form(error));
+    // Writing directly to `out` would compile every type's serializer again for that writer.
+    let body = serde_json::to_vec(message).map_err(EncodeError::Form)?;
+    if body.len() > MESSAGE_LENGTH_MAX {
+        return Err(EncodeError::TooLong(body.len()));
     }
-    let body = out.len() - start - HEAD_LENGTH;
-    if body > MESSAGE_LENGTH_MAX {
-        out.truncate(start);
-        return Err(EncodeError::TooLong(body));
-    }
-    out[start..start + LENGTH_LENGTH].copy_from_slice(&length(body).to_be_bytes());
+    encode_frame(&Frame::Message(body.into()), out);
     Ok(())
 }
 
