@@ -47,7 +47,7 @@ use orca_model::report::replica::{Cause, Engine};
 use orca_model::time::Timestamp;
 use tokio::sync::{mpsc, watch};
 
-pub use self::attach::{Attachment, RunState};
+pub use self::attach::{AttachedInput, Attachment, RunState};
 pub use self::build::CacheRecord;
 pub use self::error::Error;
 pub(crate) use self::error::words;

@@ -443,8 +443,8 @@ async fn answer(
         Request::Restart { service } => service::restart(core, caller, service).await,
         Request::Redeploy { service } => service::redeploy(core, caller, service).await,
         Request::Remove { service, volumes } => service::remove(core, caller, service, volumes).await,
-        Request::RunOnce { service, command, attach } => {
-            service::run_once(core, caller, service, command, attach).await
+        Request::RunOnce { service, command, attach, input } => {
+            service::run_once(core, caller, service, command, attach, input).await
         }
         Request::Attach { service, attempt, resume } => {
             return exec::attach::attach(core, caller, &service, attempt, resume, stream).await;
@@ -477,6 +477,7 @@ async fn answer(
         Request::RetryCertificates { host } => certificate::retry(core, caller, host).await,
         Request::AddWebhook(new) => webhook::add(core, caller, *new).await,
         Request::ListWebhooks => webhook::list(core, caller).await,
+        Request::EditWebhook { webhook, settings } => webhook::edit::edit(core, caller, &webhook, *settings).await,
         Request::RemoveWebhook { webhook } => webhook::remove(core, caller, &webhook).await,
         Request::TestWebhook { webhook, deploy } => webhook::test(core, caller, &webhook, deploy).await,
         Request::Update(request) => {

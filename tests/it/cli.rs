@@ -164,9 +164,9 @@ fn whoever_stops_waiting_is_told_that_it_goes_on() {
 /// Commands without data of their own to print: they refuse to print it as JSON.
 const WITHOUT_JSON: [&str; 6] = ["completions", "exec", "join", "server", "tui", "witness"];
 /// They need more than one machine or one with systemd (see `cluster` and `recovery`), containers (`compose` and `job`), other files, or
-/// a list of releases (`env`).
-const ELSEWHERE: [&str; 10] =
-    ["down", "import", "install-service", "job", "node", "proxy", "recover", "run", "uninstall", "update"];
+/// a list of releases (`env`), or run until they are interrupted (`web`).
+const ELSEWHERE: [&str; 11] =
+    ["down", "import", "install-service", "job", "node", "proxy", "recover", "run", "uninstall", "update", "web"];
 
 /// They need a Docker engine (see `pull`).
 const WITH_ENGINE: [&str; 2] = ["cleanup", "push"];

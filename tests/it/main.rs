@@ -44,5 +44,6 @@ mod tunnel;
 mod volume_move;
 mod volumes;
 mod waiting;
+mod web;
 mod webhooks;
 mod why;

@@ -434,6 +434,7 @@ fn step(world: &mut World, command: &str) -> Option<String> {
                         limit: PREVIEWS_MAX,
                         put,
                         secrets: BTreeMap::new(),
+                        volumes: BTreeMap::new(),
                     }))
                 }
                 Err(unable) => return Some(format!("refused: {unable}")),
@@ -458,7 +459,7 @@ fn step(world: &mut World, command: &str) -> Option<String> {
         "run-attached" => {
             let (name, command) = rest.split_once(' ').unwrap_or((rest, ""));
             let command = command.split_whitespace().map(str::to_owned).collect();
-            Command::RunAttached { service: service(name, world), command }
+            Command::RunAttached { service: service(name, world), command, input: None }
         }
         "node-rm" => Command::RemoveNode { node: node(world, rest) },
         "stop" => Command::Stop { service: service(rest, world) },

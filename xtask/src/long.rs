@@ -2,10 +2,12 @@
 //! `test = false`, which the suite neither builds nor lists, or a longer form of a test in the suite.
 
 mod ai;
+mod arm64;
 mod compose;
 mod fuzz;
 mod network;
 mod nixpacks;
+mod templates;
 mod web;
 
 use std::fs;
@@ -43,10 +45,19 @@ pub enum Task {
     NodeAdd,
     /// Build the Rust project that `orca init wasm` writes. Needs `rustup target add wasm32-wasip2`
     Init,
+    /// Deploy the templates of `orca init` with software from Debian and npm. Tests the `orca` in ORCA_TEST_BINARY if it
+    /// is set
+    Templates {
+        /// Run only this group; n8n needs micromamba
+        #[arg(long, value_parser = templates::GROUPS, value_name = "NAME")]
+        only: Option<String>,
+    },
     /// Check the GitHub workflows with actionlint, which is installed with micromamba if it is missing
     Workflows,
     /// Test `[ai]` against a llama.cpp server. Downloads the server with micromamba, and a small model
     Ai,
+    /// Build for ARM64, and test the release under qemu-user. Tests the `orca` in ORCA_TEST_ARM64_BINARY if it is set
+    Arm64,
     /// Compare the Compose importer with `docker-compose config`, which is downloaded with micromamba
     Compose {
         /// Instead, measure how many Compose files below these directories pass `orca plan`
@@ -65,6 +76,8 @@ pub enum Task {
     },
     /// Push, copy, pull, build and remove images with Docker's classic store and the containerd store of Docker 28
     Images,
+    /// Pass a stand-in GPU to a container with Docker 28, and test autoscaling and bin-packing on three machines
+    Scheduling,
     /// Test the tunnel with Docker 28 and behind ufw, lookups by musl and Go during restarts, and 250 projects on one
     /// node. Tests the `orca` in ORCA_TEST_BINARY if it is set
     Network {
@@ -84,11 +97,14 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Data { seed, operations } => data(root, seed, operations),
         Task::NodeAdd => node_add(root),
         Task::Init => init(root),
+        Task::Templates { only } => templates::test(root, only.as_deref()),
         Task::Ai => ai::test(root),
+        Task::Arm64 => arm64::test(root),
         Task::Compose { corpus } => compose::test(root, &corpus),
         Task::Nixpacks => nixpacks::test(root),
         Task::Fuzz { target, seconds } => fuzz::test(root, target.as_deref(), seconds),
         Task::Images => network::test(root, "images", ""),
+        Task::Scheduling => network::test(root, "scheduling", ""),
         Task::Network { only } => network::test(root, "network", &only),
         Task::Web => web::test(root),
         Task::Workflows => workflows::check(root),

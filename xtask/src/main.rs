@@ -46,7 +46,7 @@ enum Task {
     Ci,
     /// Check crate dependencies, import cycles, licences and source conventions
     Tidy,
-    /// Lint the shell and Python scripts, and type-check the Python scripts
+    /// Lint the shell and Python scripts and the pages of `orca web`, and type-check the Python and JavaScript
     Lint,
     /// Run the simulator
     Sim(sim::Arguments),

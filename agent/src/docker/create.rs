@@ -11,6 +11,7 @@ use bollard::query_parameters::CreateContainerOptionsBuilder;
 use orca_cluster::reconciler::ActionResult;
 use orca_model::desired::{Container, DesiredReplica, Workload};
 use orca_model::id::{Label, ReplicaId};
+use orca_model::input::InputMode;
 use orca_model::report::replica::Cause;
 use orca_model::spec::VolumeSource;
 use orca_model::spec::container::Ulimit;
@@ -100,8 +101,16 @@ impl Docker {
                 .filter(|command| !command.is_empty()),
             env: Some(environment.variables.iter().map(|variable| variable.to_string()).collect()),
             labels: Some(self.labels(replica, desired, container, image, naming)),
+            open_stdin: desired.input.map(|_| true),
+            // Otherwise Docker never passes the end of the input to the process.
+            stdin_once: desired.input.map(|_| true),
+            tty: desired.input.map(InputMode::is_terminal),
             host_config: Some(HostConfig {
                 init: Some(init),
+                console_size: match desired.input {
+                    Some(InputMode::Terminal { columns, rows }) => Some(vec![rows.into(), columns.into()]),
+                    Some(InputMode::Pipe) | None => None,
+                },
                 // On the host network, a container uses the host's DNS servers.
                 dns: project.as_ref().and_then(|_| naming.servers()),
                 dns_search: project.as_ref().and_then(|_| naming.search()),

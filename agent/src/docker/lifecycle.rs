@@ -112,12 +112,12 @@ impl Docker {
         if asked.secrets_as == SecretsAs::Files || !asked.options.files.is_empty() {
             self.write_files(replica, &Environment::of(desired, asked, open)?)?;
         }
-        self.wait_for_client(replica, desired.attach_timeout).await;
+        self.wait_for_client(replica, desired).await?;
         let mut started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
         let message = started.as_ref().err().map(error::message).unwrap_or_default();
         if !asked.host.network && (is_network_missing(&message) || is_address_unusable(&message)) {
             Box::pin(self.reconnect(&id, desired, !is_address_unusable(&message))).await?;
-            self.wait_for_client(replica, desired.attach_timeout).await;
+            self.wait_for_client(replica, desired).await?;
             started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
         }
         match started {

@@ -57,6 +57,7 @@ impl Bed {
             revision: Revision(1),
             duty: DesiredPhase::Run,
             attach_timeout: None,
+            input: None,
             workload: Workload::Container(Container {
                 image: "orca-test/app:1".to_owned(),
                 digest: None,

@@ -1,6 +1,7 @@
 //! Creates, lists, removes and tests webhooks, and accepts deliveries from Git hosts. A delivery is authenticated by
 //! its signature, which requires the webhook's secret.
 
+pub(crate) mod edit;
 pub(crate) mod sync;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,7 +13,7 @@ use orca_model::command::requirement::PULL_REQUESTS;
 use orca_model::command::{Command, Refusal};
 use orca_model::event::Actor;
 use orca_model::id::{Label, ServiceName};
-use orca_model::secret::{Scope, TokenId};
+use orca_model::secret::{Scope, SecretName, TokenId};
 use orca_model::spec::gitops::{directory, trimmed};
 use orca_model::state::{Role, State};
 use orca_model::webhook::delivery::{Commit, Push, Signature, form_payload, from_form};
@@ -87,17 +88,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
     };
     core.authorise(caller, Verb::ChangeTokens, project.as_ref().into())?;
     if let Some(name) = &credential {
-        authorise_change(core, caller, name)?;
-        // The webhook would outlive the preview, and read the secret of the next project of that name.
-        if name.project().is_some_and(|project| state.previews.contains_key(project)) {
-            return Err(invalid(
-                format!("{name} is a secret of a preview"),
-                Some("use a secret of the original project"),
-            ));
-        }
-        if state.credential(name).is_none() {
-            return Err(refused(Refusal::NoSecret(name.clone())));
-        }
+        check_credential(core, caller, &state, name)?;
     }
     if let Some(why) = state.settings.gitops.clone().unwrap_or_default().refuses(&repo).filter(|_| infra) {
         return Err(invalid(why, None));
@@ -106,9 +97,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
         let message = format!("the name {POLLED} is reserved for the repository in cluster.toml");
         return Err(invalid(message, Some("choose another `service_name`")));
     }
-    if role == Some(Role::Viewer) {
-        return Err(invalid("a viewer cannot deploy".to_owned(), Some("omit `role`, or use deployer or admin")));
-    }
+    role.map_or(Ok(()), check_role)?;
     let made = secret.is_none().then(|| letters(SECRET_LENGTH));
     let text = secret.or_else(|| made.clone()).unwrap_or_default();
     if text.is_empty() {
@@ -140,6 +129,25 @@ fn repository_path(path: Option<&str>) -> Result<Option<String>, Refused> {
     let Some(path) = path.and_then(trimmed) else { return Ok(None) };
     directory(path).map_err(|problem| invalid(format!("path: {problem}"), None))?;
     Ok(Some(path.to_owned()))
+}
+
+fn check_credential(core: &Core, caller: &Caller, state: &State, name: &SecretName) -> Result<(), Refused> {
+    authorise_change(core, caller, name)?;
+    // The webhook would outlive the preview, and read the secret of the next project of that name.
+    if name.project().is_some_and(|project| state.previews.contains_key(project)) {
+        return Err(invalid(format!("{name} is a secret of a preview"), Some("use a secret of the original project")));
+    }
+    if state.credential(name).is_none() {
+        return Err(refused(Refusal::NoSecret(name.clone())));
+    }
+    Ok(())
+}
+
+fn check_role(role: Role) -> Result<(), Refused> {
+    if role == Role::Viewer {
+        return Err(invalid("a viewer cannot deploy".to_owned(), Some("omit `role`, or use deployer or admin")));
+    }
+    Ok(())
 }
 
 /// `shop/api`, or `api` where only one project has it.
@@ -191,6 +199,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
         repo: webhook.repo.clone(),
         branch: webhook.branch.clone(),
         target: webhook.target.clone(),
+        credential: webhook.credential.clone(),
         url,
         role: webhook.role,
         project: webhook.project.clone(),

@@ -52,7 +52,9 @@ fn content(answer: api::ApiResult) -> JsonResult {
         Message::Refused(refused) => return Err(refused.into()),
         message => message,
     };
-    let value = serde_json::to_value(&message)
+    // `to_value` would compile the serializers of all responses again for its own format.
+    let value = serde_json::to_vec(&message)
+        .and_then(|text| serde_json::from_slice::<Value>(&text))
         .map_err(|error| api::failed(format!("cannot encode the response as JSON: {error}")))?;
     Ok(Json(match value {
         Value::Object(named) => named.into_iter().next().map_or(Value::Null, |(_, content)| content),

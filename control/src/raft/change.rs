@@ -59,7 +59,8 @@ impl Serialize for Change {
 impl<'de> Deserialize<'de> for Change {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Change, D::Error> {
         let json = Box::<RawValue>::deserialize(deserializer)?;
-        let entry = serde_json::from_str(json.get()).map_err(de::Error::custom)?;
+        // `from_str` would compile the deserializers of all commands again for its own reader.
+        let entry = serde_json::from_slice(json.get().as_bytes()).map_err(de::Error::custom)?;
         Ok(Change { entry, json: json.into() })
     }
 }

@@ -10,6 +10,7 @@ mod build;
 mod deploy;
 mod http;
 mod image;
+mod metrics;
 mod preview;
 mod rejoin;
 mod restart;

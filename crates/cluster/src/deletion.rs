@@ -9,7 +9,10 @@ use orca_model::volume::VolumeStatus;
 pub enum DeletionScope<'a> {
     Volume,
     /// The retained copies, optionally only those on one node or of one generation.
-    Retained { node: Option<&'a str>, generation: Option<u32> },
+    Retained {
+        node: Option<&'a str>,
+        generation: Option<u32>,
+    },
 }
 
 /// The copies that a [`DeletionScope`] covers.

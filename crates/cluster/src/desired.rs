@@ -34,6 +34,7 @@ pub(crate) fn desired_replica(
         revision,
         duty,
         attach_timeout: None,
+        input: None,
         workload: workload(spec, template),
         port: spec.listens_on().map(|(port, _)| port),
         datagrams: matches!(spec.listens_on(), Some((_, Transport::Udp))),

@@ -465,7 +465,7 @@ impl Leader {
             before.clear();
             self.secrets_there = self.state.secrets.keys().cloned().collect();
         }
-        let volumes_changed = self.state.volumes != self.volumes_there;
+        let volumes_changed = *self.state.volumes != self.volumes_there;
         if volumes_changed {
             self.volumes_there.clone_from(&self.state.volumes);
         }
@@ -528,6 +528,7 @@ impl Leader {
         let attempt = deployed.attempts.of(id);
         let purpose = attempt.map(|attempt| &attempt.purpose);
         desired.attach_timeout = attempt.filter(|attempt| attempt.attached).map(|_| attach_timeout(&template.spec));
+        desired.input = attempt.and_then(|attempt| attempt.input);
         if let Workload::Container(container) = &mut desired.workload {
             if let Some(attempt) = attempt {
                 container.omit_volumes(&attempt.omitted_volumes);

@@ -13,6 +13,7 @@
 //! node's [desired state](desired). Every node runs a [`reconciler`], which turns that desired state into actions.
 
 pub mod apply;
+pub mod deletion;
 pub mod limit;
 pub mod monitor;
 pub mod network;

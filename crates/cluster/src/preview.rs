@@ -120,6 +120,7 @@ pub fn copy(state: &State, wish: &PreviewParams) -> Result<PreviewServices, Prev
 fn at_rest(spec: &Service) -> Service {
     Service {
         replicas: 0,
+        autoscale: None,
         routes: BTreeSet::new(),
         main_domain: None,
         aliases: BTreeSet::new(),
@@ -148,6 +149,7 @@ impl Names<'_> {
     /// Gives the service one replica and its own addresses.
     fn rename(&self, spec: &mut Service, notes: &mut Vec<String>) {
         spec.replicas = spec.replicas.min(1);
+        spec.autoscale = None;
         // No user would promote a preview's canary.
         if matches!(spec.deploy.strategy, Strategy::Canary { .. }) {
             spec.deploy.strategy = Strategy::Rolling;

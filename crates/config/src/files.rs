@@ -211,8 +211,14 @@ impl ReadOptions<'_> {
         file: &Path,
         modules: &mut BTreeMap<String, Vec<u8>>,
     ) -> Result<(), ConfigLoadError> {
+        // Hundreds of services may share one module.
+        let mut digests: BTreeMap<String, String> = BTreeMap::new();
         for service in project.services.values_mut() {
             let Source::Module(module) = &mut service.source else { continue };
+            if let Some(digest) = digests.get(&module.path) {
+                module.digest = Some(digest.clone());
+                continue;
+            }
             let path = file.parent().unwrap_or(Path::new(".")).join(&module.path);
             let name = format!("the module of `{}`, {},", service.name, path.display());
             let failed = |error: io::Error| {
@@ -236,6 +242,7 @@ impl ReadOptions<'_> {
             }
             let digest = hex(digest::digest(&digest::SHA256, &bytes).as_ref());
             module.digest = Some(digest.clone());
+            digests.insert(module.path.clone(), digest.clone());
             modules.insert(digest, bytes);
         }
         Ok(())
@@ -268,6 +275,23 @@ fn hex(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn services_that_share_a_module_get_its_digest() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut text = String::new();
+        for (name, module) in [("a", "one"), ("b", "two"), ("c", "one")] {
+            fs::write(directory.path().join(format!("{module}.wasm")), module).unwrap();
+            writeln!(text, "[[service]]\nname = \"{name}\"\nmodule = \"{module}.wasm\"\nroutes = [\"/{name}/*\"]")
+                .unwrap();
+        }
+        fs::write(directory.path().join(SERVICE_FILE), text).unwrap();
+        let rules = ReadOptions { within: None, not_a_module: |_| None };
+        let loaded = read(&in_directory(directory.path()).unwrap(), rules).unwrap();
+        let digests = loaded.projects[0].services.values().map(|service| service.source.module_digest().unwrap());
+        let contents: Vec<&[u8]> = digests.map(|digest| loaded.modules[digest].as_slice()).collect();
+        assert_eq!(contents.concat(), b"onetwoone");
+    }
 
     #[test]
     fn a_repository_names_no_file_of_the_server() {

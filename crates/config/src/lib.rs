@@ -2,6 +2,7 @@
 
 pub mod compose_keys;
 pub mod env_file;
+pub mod export;
 pub mod files;
 pub mod generate;
 pub mod toml;

@@ -45,7 +45,8 @@ pub fn status(view: View<'_>, waiting: &BTreeMap<ServiceName, Vec<Waiting>>) -> 
     }
 }
 
-fn nodes(view: View<'_>) -> Vec<NodeStatus> {
+/// The status of every node.
+pub fn nodes(view: View<'_>) -> Vec<NodeStatus> {
     view.state
         .nodes
         .iter()

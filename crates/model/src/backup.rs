@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use self::state::StateBackup;
 use crate::id::{Label, LabelError, NodeId, ServiceName, VolumeId};
 use crate::secret::SealedValue;
+use crate::shared::CowMap;
 use crate::spec::backup::Repository;
 use crate::time::Timestamp;
 
@@ -116,7 +117,7 @@ pub struct Backups {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped: BTreeSet<ServiceName>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub volumes: BTreeMap<VolumeName, Record>,
+    pub volumes: CowMap<VolumeName, Record>,
     /// The record for the cluster state.
     #[serde(default, skip_serializing_if = "Record::is_empty")]
     pub state: Record<StateBackup>,

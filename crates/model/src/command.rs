@@ -20,6 +20,7 @@ use self::volume::{VolumeRefusal, VolumeUpdate};
 use crate::certificate::CertificateUpdate;
 use crate::event::{Actor, DeliveryCursors, EventKind};
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use crate::input::InputMode;
 use crate::limit::{Excess, Limits};
 use crate::secret::{DataKeyId, Sealed, SealedDataKey, SealedRoot, SealedValue, SealingPublicKey, SecretName, TokenId};
 use crate::spec::size::TooLong;
@@ -110,6 +111,8 @@ pub enum Command {
     RunAttached {
         service: ServiceName,
         command: Vec<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        input: Option<InputMode>,
     },
     /// Stops an attempt before it finishes.
     StopAttempt {

@@ -22,6 +22,7 @@ pub use self::volumes::copies_on;
 use crate::certificate::KeyName;
 use crate::gpu::GpuId;
 use crate::id::{DesiredStateVersion, Generation, Label, ReplicaId, Revision, ServiceName};
+use crate::input::InputMode;
 use crate::resource::Resources;
 use crate::route::Tables;
 use crate::secret::{Sealed, SecretName};
@@ -74,6 +75,9 @@ pub struct DesiredReplica {
     /// How long the start of the container waits for a client to attach to its output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attach_timeout: Option<Duration>,
+    /// How the container receives the input of that client. With input, it does not start without the client.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub input: Option<InputMode>,
     pub workload: Workload,
     pub port: Option<u16>,
     /// Whether that port is UDP only and accepts no connections.

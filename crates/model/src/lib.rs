@@ -3,6 +3,7 @@
 //! Field and variant names of serialized types are keys on disk and on the wire. A renamed one needs `#[serde(rename)]`, and
 //! [`version`] explains how to add one.
 
+pub mod autoscale;
 pub mod backup;
 pub mod build;
 pub mod certificate;
@@ -10,6 +11,7 @@ pub mod command;
 pub mod desired;
 pub mod diagnosis;
 pub mod event;
+pub mod gpu;
 pub mod human;
 pub mod id;
 pub mod input;
@@ -23,6 +25,7 @@ pub mod route;
 #[cfg(feature = "openapi")]
 pub mod schema;
 pub mod secret;
+pub mod shared;
 pub mod spec;
 pub mod state;
 pub mod status;

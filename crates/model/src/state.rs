@@ -20,7 +20,6 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +34,7 @@ use self::volume_move::VolumeMove;
 use crate::autoscale::Autoscaled;
 use crate::backup::{Backups, VolumeName};
 use crate::certificate::Certificates;
-use crate::event::{Actor, DeliveryCursors, Event};
+use crate::event::{Actor, DeliveryCursors, Events};
 use crate::gpu::GpuId;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::report::traffic::{TrafficBaseline, TrafficDelta};
@@ -44,6 +43,8 @@ pub use crate::secret::Role;
 use crate::secret::{
     DataKeyId, Sealed, SealedDataKey, SealedRoot, SealedValue, SealingPublicKey, SecretName, TokenHash, TokenId,
 };
+use crate::shared::CowMap;
+use crate::shared::chunked::ChunkedMap;
 use crate::spec::{ExposedPort, Route, Service, Settings};
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
@@ -73,8 +74,8 @@ pub struct State {
     pub moves: BTreeMap<ServiceName, Vec<Move>>,
     /// Who holds each route; `orca_cluster::plan::route` says what that means.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub routes: BTreeMap<RouteKey, ServiceName>,
-    pub secrets: BTreeMap<SecretName, SecretRecord>,
+    pub routes: CowMap<RouteKey, ServiceName>,
+    pub secrets: CowMap<SecretName, SecretRecord>,
     pub data_keys: BTreeMap<DataKeyId, DataKey>,
     pub tokens: BTreeMap<TokenId, Token>,
     /// A used token is kept until it expires, so that a node can retry if the response was lost.
@@ -94,7 +95,7 @@ pub struct State {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_volumes: BTreeSet<Label>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub volumes: BTreeMap<VolumeName, VolumeRecord>,
+    pub volumes: CowMap<VolumeName, VolumeRecord>,
     /// The last [`VolumeId`](crate::volume::VolumeId) given out.
     #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
     pub volumes_created: u64,
@@ -102,8 +103,7 @@ pub struct State {
     pub volume_move: Option<VolumeMove>,
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
-    /// Shared by the states that have them.
-    pub events: VecDeque<Arc<Event>>,
+    pub events: Events,
     /// How far those who get events outside the cluster are.
     #[serde(default, skip_serializing_if = "DeliveryCursors::is_empty")]
     pub notified: DeliveryCursors,
@@ -209,7 +209,7 @@ impl Availability {
 /// A service with its history and its current rollout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Deployed {
-    pub revisions: BTreeMap<Revision, RevisionRecord>,
+    pub revisions: ChunkedMap<Revision, RevisionRecord>,
     /// The desired revision.
     pub target: Revision,
     /// The newest revision whose rollout ended well: what a failed one returns to.

@@ -3,6 +3,7 @@
 pub mod attempt;
 pub mod backup;
 pub mod certificate;
+pub mod metrics;
 pub mod moves;
 pub mod rebalance;
 pub mod traffic;

@@ -15,6 +15,7 @@
 pub mod delivery;
 pub mod image;
 pub mod pull_request;
+pub mod settings;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -212,6 +213,11 @@ pub enum WebhookUpdate {
     },
     Remove {
         id: TokenId,
+    },
+    /// From cluster version 2.
+    Edit {
+        id: TokenId,
+        settings: Box<settings::WebhookSettings>,
     },
     /// A delivery, if it is [new](Webhook::judge) still.
     Take {

@@ -61,6 +61,13 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
             "orca secrets set SMTP_PASSWORD --settings",
         ],
     ),
+    (
+        "secrets generate",
+        &[
+            "orca secrets generate DB_PASSWORD SESSION_KEY --project shop",
+            "orca secrets generate JWT_SECRET --jwt ANON_KEY=anon --project shop",
+        ],
+    ),
     ("secrets list", &["orca secrets list", "orca secrets list --project shop"]),
     ("secrets rm", &["orca secrets rm DB_URL --project shop"]),
     ("secrets import", &["orca secrets import .env --project shop"]),
@@ -153,6 +160,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("man", &["orca man /usr/local/share/man/man1"]),
     ("notify test", &["orca notify test"]),
     ("version", &["orca version"]),
+    ("web", &["orca web", "orca web --context production --port 7070"]),
     ("tui", &["orca tui", "orca tui --context production"]),
     (
         "update",

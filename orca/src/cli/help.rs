@@ -139,7 +139,7 @@ pub fn exits(path: &str) -> Vec<Exit> {
         "uninstall" => exits.extend([Exit::Unauthorised, Exit::NotFound]),
         "context add" => exits.extend(connects.into_iter().chain([Exit::Conflict])),
         "node add" => exits.extend(connects.into_iter().chain(names).chain(changes)),
-        "rebalance" => exits.extend(connects.into_iter().chain(changes)),
+        "rebalance" | "secrets generate" => exits.extend(connects.into_iter().chain(changes)),
         "secrets set" => exits.extend(connects.iter().chain(&names).chain(&changes).chain(&rolls).copied()),
         "context use" | "context list" => exits.extend(names),
         "plan" => exits.extend(connects.iter().chain(&names).copied().chain([Exit::Changes, Exit::Conflict])),

@@ -110,7 +110,7 @@ pub fn checks(checks: &[HealthCheck]) -> Vec<Text> {
     passed.into_iter().chain(unknown).collect()
 }
 
-fn outdated_secrets(service: &ServiceStatus) -> Option<Text> {
+pub fn outdated_secrets(service: &ServiceStatus) -> Option<Text> {
     let names: Vec<&str> = service.outdated_secrets.iter().map(SecretName::name).collect();
     let text = Text::of(TextStyle::Yellow, format!("runs with an outdated value of secret {}", names.join(", ")));
     (!names.is_empty()).then(|| text.and(TextStyle::Dim, format!("; run `orca restart {}`", service.name)))
@@ -347,7 +347,7 @@ pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
     lines
 }
 
-fn condition(screen: &Screen, node: &NodeStatus) -> Text {
+pub fn condition(screen: &Screen, node: &NodeStatus) -> Text {
     let (ink, word) = match node.condition {
         NodeCondition::Alive | NodeCondition::Suspect | NodeCondition::Unheard if node.restarting => {
             (TextStyle::Yellow, "restarting".to_owned())
@@ -370,7 +370,7 @@ fn condition(screen: &Screen, node: &NodeStatus) -> Text {
     Text::of(ink, word).and(TextStyle::Yellow, format!(", {duty}"))
 }
 
-fn role(node: &NodeStatus) -> Text {
+pub fn role(node: &NodeStatus) -> Text {
     match node.role {
         NodeRole::Agent => Text::plain("agent"),
         NodeRole::Server if node.witness && node.leads => Text::plain("witness, leads"),
@@ -508,7 +508,7 @@ pub fn diagnosis(found: &Diagnosis) -> Vec<Text> {
 }
 
 /// The traffic of an exposed port on all nodes.
-fn port_traffic(traffic: &PortTraffic) -> Text {
+pub fn port_traffic(traffic: &PortTraffic) -> Text {
     let mut text = Text::plain(count(traffic.connections.saturating_add(traffic.forwarded), "connection"));
     if traffic.packets > 0 {
         let packets =
@@ -522,7 +522,7 @@ fn port_traffic(traffic: &PortTraffic) -> Text {
 }
 
 /// The current or last run, and when the next is due.
-fn schedule(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Text {
+pub fn schedule(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Text {
     let date = |at| moment::date(at, &screen.zone);
     let mut text = Text::plain(cron.to_owned());
     if let Some(next) = record.next {
@@ -545,7 +545,7 @@ fn digest_text(digest: Option<&str>) -> String {
     digest.map(|digest| format!("  {}", digest.chars().take(19).collect::<String>())).unwrap_or_default()
 }
 
-fn strategy_words(strategy: Strategy) -> String {
+pub fn strategy_words(strategy: Strategy) -> String {
     match strategy {
         Strategy::Rolling => "rolling".to_owned(),
         Strategy::Recreate => "recreate".to_owned(),
@@ -608,7 +608,7 @@ pub fn pulling(screen: &Screen, replica: &ReplicaStatus) -> String {
     format!("{word}, {}", screen.ago(replica.since))
 }
 
-fn usage(replica: &ReplicaStatus) -> String {
+pub fn usage(replica: &ReplicaStatus) -> String {
     let usage = replica.usage;
     if usage.memory.0 == 0 && usage.cpu.0 == 0 {
         return String::new();
@@ -621,7 +621,7 @@ fn busy(replica: &ReplicaStatus) -> String {
     if all == 0 { String::new() } else { format!("{} in flight", grouped(all)) }
 }
 
-fn restarts(replica: &ReplicaStatus) -> Text {
+pub fn restarts(replica: &ReplicaStatus) -> Text {
     let exit = replica.last_exit.as_ref().map(|exit| match (exit.out_of_memory, exit.code) {
         (true, _) => ", last: out of memory".to_owned(),
         (false, code) => format!(", last exit {code}"),

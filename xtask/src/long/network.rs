@@ -1,18 +1,16 @@
-//! Runs the test targets `network` and `images`, which need a recent Docker. It is cached in the target directory.
+//! Runs the test targets that need a recent Docker, which is cached in the target directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
 use crate::cargo::{cargo, run};
 use crate::test::{ORCA, target};
-use crate::{docker, image};
+use crate::{debian, docker, image};
 
 /// Debian's stable releases have no Docker 28.
-const UNSTABLE: &str =
-    "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian sid main\n";
+const UNSTABLE: &str = "sid";
 
 pub fn test(root: &Path, name: &str, filter: &str) -> Result<()> {
     let output = std::path::absolute(root.join(target(root)))?;

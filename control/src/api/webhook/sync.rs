@@ -63,6 +63,7 @@ struct Source {
 
 /// Handles one push that a webhook has accepted.
 pub async fn push(core: Arc<Core>, id: TokenId, hook: Webhook, pending: Pending) {
+    let original = hook.clone();
     let cause = if pending.commit.is_some() { SyncTrigger::Push } else { SyncTrigger::Person };
     let handled = match &hook.target {
         WebhookTarget::Redeploy(service) if has_build(&core.raft.state(), service) => {
@@ -78,6 +79,10 @@ pub async fn push(core: Arc<Core>, id: TokenId, hook: Webhook, pending: Pending)
         }
     };
     info!(webhook = %id, outcome = handled.outcome, "push processed");
+    // After an edit, the commit belongs to another source, and its successors must not be compared with it.
+    if core.raft.state().webhooks.hooks.get(&id).is_some_and(|current| !current.has_source_of(&original)) {
+        return;
+    }
     finish(&core, Some(id), Some(pending.since), handled).await;
 }
 

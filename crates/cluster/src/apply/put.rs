@@ -621,6 +621,7 @@ impl Change<'_> {
             attempts: Default::default(),
             down: false,
             maintenance: false,
+            autoscaled: None,
         };
         self.state.services.insert(name.clone(), deployed);
         self.begin(name, revision);

@@ -6,6 +6,7 @@ use orca_model::secret::TokenId;
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 use orca_model::webhook::image::TaggedImage;
+use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::{
     Handled, POLLED, Pending, Polled, Progress, PushOutcome, WEBHOOKS_MAX, Webhook, WebhookTarget, WebhookUpdate,
 };
@@ -16,6 +17,7 @@ impl Change<'_> {
     pub(super) fn update_webhooks(&mut self, update: WebhookUpdate) -> Result<Option<Detail>, Refusal> {
         match update {
             WebhookUpdate::Add { id, webhook } => self.add_webhook(id, *webhook),
+            WebhookUpdate::Edit { id, settings } => self.edit_webhook(&id, *settings),
             WebhookUpdate::Remove { id } => {
                 let webhook = self.state.webhooks.hooks.remove(&id).ok_or(Refusal::NoWebhook(id.to_string()))?;
                 self.say(EventKind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
@@ -140,6 +142,24 @@ impl Change<'_> {
         progress.last = Some(handled);
         self.say(if failed { EventKind::PushFailed } else { EventKind::Pushed }, None, text);
         Some(Detail::None)
+    }
+
+    fn edit_webhook(&mut self, id: &TokenId, settings: WebhookSettings) -> Result<Option<Detail>, Refusal> {
+        let at = self.at;
+        let webhook = self.webhook(id)?;
+        let mut edited = webhook.with_settings(settings);
+        if edited == *webhook {
+            return Ok(None);
+        }
+        // A new time restarts a push that is waiting for a credential that works.
+        if let Some(pending) = edited.progress.pending.as_mut().filter(|_| edited.credential != webhook.credential) {
+            pending.since = at;
+        }
+        let role = format!("{:?}", edited.role).to_lowercase();
+        let text = format!("webhook {} changed: {} of {}, as {role}", edited.name, edited.branch, edited.repo);
+        *webhook = edited;
+        self.say(EventKind::SettingsChanged, None, text);
+        Ok(Some(Detail::None))
     }
 
     fn finish_push(

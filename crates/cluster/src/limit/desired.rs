@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::certificate::{CHAIN_BYTES_MAX, CHALLENGE_BYTES_MAX};
@@ -19,8 +20,22 @@ use super::json_bytes;
 use crate::desired::desired_replica;
 use crate::plan::certificate::wanted;
 
+/// The size of each service as last measured. A measurement serializes the service several times, so a caller that checks
+/// many commands keeps this cache.
+#[derive(Debug, Default)]
+pub struct ServiceSizes(BTreeMap<ServiceName, Measurement>);
+
+/// A service's size and the inputs that determine it.
+#[derive(Debug)]
+struct Measurement {
+    deployed: Arc<Deployed>,
+    replicas: Replicas,
+    held: Vec<Route>,
+    bytes: u64,
+}
+
 /// The maximum size of all services' replicas and the tables in one desired state.
-pub(super) fn desired_state_bytes(state: &State) -> u64 {
+pub(super) fn desired_state_bytes(state: &State, sizes: &mut ServiceSizes) -> u64 {
     let mut replicas: BTreeMap<&ServiceName, Replicas> = BTreeMap::new();
     for placement in state.placements.values() {
         let Replicas { serving, leaving } = replicas.entry(&placement.service).or_default();
@@ -34,11 +49,22 @@ pub(super) fn desired_state_bytes(state: &State) -> u64 {
     for (route, holder) in &state.routes {
         held.entry(holder).or_default().insert(&route.0);
     }
-    let services = state.services.iter().map(|(name, deployed)| {
-        let replicas = replicas.remove(name).unwrap_or_default();
-        service_bytes(name, deployed, replicas, held.remove(name).unwrap_or_default())
-    });
-    services.sum::<u64>() + certificate_bytes(state) + overlay_bytes(state)
+    sizes.0.retain(|name, _| state.services.contains_key(name));
+    for name in state.services.keys() {
+        let Some(deployed) = state.services.shared(name) else { continue };
+        let (replicas, held) = (replicas.remove(name).unwrap_or_default(), held.remove(name).unwrap_or_default());
+        let is_current = sizes.0.get(name).is_some_and(|last| {
+            Arc::ptr_eq(&last.deployed, deployed)
+                && last.replicas == replicas
+                && last.held.iter().eq(held.iter().copied())
+        });
+        if !is_current {
+            let routes = held.iter().copied().cloned().collect();
+            let bytes = service_bytes(name, deployed, replicas.clone(), held);
+            sizes.0.insert(name.clone(), Measurement { deployed: Arc::clone(deployed), replicas, held: routes, bytes });
+        }
+    }
+    sizes.0.values().map(|last| last.bytes).sum::<u64>() + certificate_bytes(state) + overlay_bytes(state)
 }
 
 /// The maximum size of one tunnel peer, and of the overlay's fixed fields.
@@ -63,7 +89,7 @@ fn certificate_bytes(state: &State) -> u64 {
 }
 
 /// How many replicas a service has of each template.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, PartialEq, Default)]
 struct Replicas {
     serving: BTreeMap<Revision, u64>,
     leaving: BTreeMap<Revision, u64>,

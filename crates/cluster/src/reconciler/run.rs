@@ -118,6 +118,7 @@ pub(super) mod tests {
             revision: Revision(1),
             duty: DesiredPhase::Run,
             attach_timeout: None,
+            input: None,
             workload: Workload::Module(DesiredModule { path: String::new(), digest: String::new(), limits }),
             port: None,
             env: BTreeMap::new(),

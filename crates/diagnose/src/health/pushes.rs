@@ -13,7 +13,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let hooks = webhooks.hooks.values().map(|hook| {
         let service = match &hook.target {
             WebhookTarget::Redeploy(service) => Some(service),
-            WebhookTarget::Infra { .. } => None,
+            WebhookTarget::Infra { .. } | WebhookTarget::Previews { .. } => None,
         };
         (hook.name.as_str(), &hook.progress, service)
     });

@@ -221,6 +221,13 @@ pub enum ServiceOutcome {
     Removed,
 }
 
+impl ServiceOutcome {
+    /// Whether the service is unchanged, and its rollout has succeeded.
+    pub fn is_settled(&self) -> bool {
+        matches!(self, ServiceOutcome::Unchanged { rolling_out: false, proven: true, .. })
+    }
+}
+
 impl PutOutcome {
     /// Of services that were picked from their files: whether those list the others too is not known from these.
     #[must_use]
@@ -249,4 +256,7 @@ pub struct PutPreview {
     /// The preview's own secrets. They are set in the same entry, so that no replica starts with an inherited value.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<SecretName, SealedValue>,
+    /// Copies of the original's volumes. They become the preview's in the same entry, so that no replica starts without them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<crate::backup::VolumeName, crate::volume::CopiedVolume>,
 }

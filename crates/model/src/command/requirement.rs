@@ -22,8 +22,10 @@ pub const BUILDS: Requirement = Requirement::new(ClusterVersion::V2, "building i
 pub const GPUS: Requirement = Requirement::new(ClusterVersion::V2, "`resources.gpu`");
 pub const IMAGE_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "copying and removing images");
 pub const MAINTENANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca maintenance`");
+pub const PULL_REQUESTS: Requirement = Requirement::new(ClusterVersion::V2, "a webhook for pull requests");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
 pub const VOLUME_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "managing volumes");
+pub const WEBHOOK_EDIT: Requirement = Requirement::new(ClusterVersion::V2, "editing a webhook");
 
 /// The oldest version whose nodes can read a log entry with this command. For the commands that set the version, it is
 /// newer than the version that they need to be proposed.
@@ -63,7 +65,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::Volume(_) => VOLUME_COMMANDS,
         Command::SetMaintenance { service: _, enabled: _ } => MAINTENANCE,
         Command::UpdateProblems(_) => Requirement::new(ClusterVersion::V2, "the monitor"),
-        Command::RunAttached { service: _, command: _ } => ATTACH,
+        Command::RunAttached { service: _, command: _, input: _ } => ATTACH,
         Command::Announce(announcements) => Requirement::all(announcements.iter().map(announcement)),
         Command::Limited { limits, command } => self::limits(limits).max(self::command(command)),
         // The leader proposes it only when every node can read it.
@@ -221,9 +223,13 @@ pub const fn preview_secrets(is_used: bool) -> Requirement {
     Requirement::when(is_used, ClusterVersion::V2, "`orca env create --secrets`")
 }
 
+pub const fn preview_data(is_used: bool) -> Requirement {
+    Requirement::when(is_used, ClusterVersion::V2, "`orca env create --with-data`")
+}
+
 fn put_preview(value: &PutPreview) -> Requirement {
-    let PutPreview { name: _, from: _, lifetime: _, limit: _, put, secrets } = value;
-    put_services(put).max(preview_secrets(!secrets.is_empty()))
+    let PutPreview { name: _, from: _, lifetime: _, limit: _, put, secrets, volumes } = value;
+    put_services(put).max(preview_secrets(!secrets.is_empty())).max(preview_data(!volumes.is_empty()))
 }
 
 fn announcement(value: &Announcement) -> Requirement {
@@ -261,12 +267,16 @@ fn certificate_update(value: &certificate::CertificateUpdate) -> Requirement {
 
 fn webhook_update(value: &webhook::WebhookUpdate) -> Requirement {
     match value {
+        webhook::WebhookUpdate::Add { id: _, webhook } if webhook.target.is_previews() => PULL_REQUESTS,
+        webhook::WebhookUpdate::TakePullRequest { id: _, event: _ }
+        | webhook::WebhookUpdate::FinishPullRequest { id: _, number: _, since: _, handled: _ } => PULL_REQUESTS,
         webhook::WebhookUpdate::Add { id: _, webhook } => {
             Requirement::all(webhook.credential.iter().map(|name| spec::secret_scope(&name.scope())))
         }
         webhook::WebhookUpdate::Publish { id: _, fingerprint: _ } => {
             Requirement::new(ClusterVersion::V2, "a delivery from a registry")
         }
+        webhook::WebhookUpdate::Edit { id: _, settings: _ } => WEBHOOK_EDIT,
         webhook::WebhookUpdate::Remove { id: _ }
         | webhook::WebhookUpdate::Take { id: _, delivery: _, push: _ }
         | webhook::WebhookUpdate::Ask { id: _ }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::changes::ReportDelta;
+use crate::gpu::Gpu;
 use crate::id::{DesiredStateVersion, Generation, ReplicaId, Revision, ServiceName};
 use crate::network::xdp::DeviceHook;
 use crate::report::log_export::ExportStatus;
@@ -180,6 +181,12 @@ pub struct HostFacts {
     pub memory: Memory,
     pub memory_available: Memory,
     pub disk_available: Memory,
+    /// The GPUs that can be assigned to replicas.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gpus: Vec<Gpu>,
+    /// Why GPUs may be missing from `gpus`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_error: Option<String>,
     pub containers: Engine,
     pub proxy: Vec<SocketAddr>,
     /// The addresses on which the proxy serves HTTPS.

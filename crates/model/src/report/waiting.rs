@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
+use crate::gpu::GpuShortage;
 use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::report::replica::ReplicaError;
 use crate::resource::{Cpu, Memory};
@@ -103,6 +104,7 @@ pub enum NodeRejection {
         free: Cpu,
         total: Cpu,
     },
+    Gpu(GpuShortage),
     NotHeard,
     /// The node is drained or leaving.
     Drained,
@@ -135,7 +137,8 @@ impl NodeRejection {
             | NodeRejection::Architecture { .. }
             | NodeRejection::Label { .. }
             | NodeRejection::Memory { .. }
-            | NodeRejection::Cpu { .. } => None,
+            | NodeRejection::Cpu { .. }
+            | NodeRejection::Gpu(_) => None,
         }
     }
 }
@@ -154,6 +157,7 @@ impl std::fmt::Display for NodeRejection {
                 write!(f, "cpu: {wanted} needed, {free} of {total} unreserved")
             }
             NodeRejection::Architecture { wanted, has } => write!(f, "it is {has}, and the image is for {wanted}"),
+            NodeRejection::Gpu(shortage) => write!(f, "{shortage}"),
             NodeRejection::NotHeard => f.write_str("it is unreachable"),
             NodeRejection::Drained => f.write_str("it is drained"),
             NodeRejection::ImageElsewhere { image, on } => {

@@ -67,6 +67,11 @@ impl Repo {
         })
     }
 
+    /// Whether both URLs refer to one repository, possibly with different protocols.
+    pub fn is_same(&self, other: &Repo) -> bool {
+        self.host == other.host && self.is_named(&other.path) && other.is_named(&self.path)
+    }
+
     /// Whether the repository has this name on its Git host, such as `myorg/infra`. Hosts ignore case and a trailing
     /// `.git`.
     pub fn is_named(&self, full_name: &str) -> bool {

@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Label, ReplicaId, Revision};
+use crate::input::InputMode;
 use crate::time::Timestamp;
 
 /// Attempts kept for each service after they have ended.
@@ -39,6 +40,9 @@ pub struct Attempt {
     /// A client receives its output directly, so its node waits for that client before it starts the container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub attached: bool,
+    /// How it receives the input of that client, if at all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub input: Option<InputMode>,
     /// The named volumes that a one-off command does not get, because a replica writes to them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted_volumes: Vec<Label>,
@@ -54,6 +58,7 @@ pub struct Attempt {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum AttemptPurpose {
     /// The release command of a deploy.
     Release,
@@ -68,6 +73,7 @@ pub enum AttemptPurpose {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum Cancelled {
     TimedOut { after_secs: u64 },
     Because { reason: String },
@@ -82,6 +88,7 @@ pub struct AttemptEnd {
 /// The result of an attempt. In every case its container is no longer running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum AttemptResult {
     Exited {
         code: i64,
@@ -145,6 +152,7 @@ impl Attempts {
             tries,
             asked,
             attached: false,
+            input: None,
             omitted_volumes: Vec::new(),
             replica: None,
             cancelled: None,

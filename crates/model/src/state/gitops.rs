@@ -19,7 +19,7 @@ impl State {
     ) -> Result<(), Ignored> {
         let is_built = match &webhook.target {
             WebhookTarget::Redeploy(name) => self.services.get(name).is_some_and(|it| it.spec().build.is_some()),
-            WebhookTarget::Infra { .. } => false,
+            WebhookTarget::Infra { .. } | WebhookTarget::Previews { .. } => false,
         };
         match webhook.judge(delivery, push, now, self.version) {
             Err(Ignored::Older) if is_built => Ok(()),

@@ -1,26 +1,26 @@
 //! All placements, indexed by service. The planner, the routing tables and every status look up the replicas of one
 //! service, and a full scan for each would cost services × replicas.
 //!
-//! The type is stored and compared as a plain map, from which the index is rebuilt. Consecutive states share the data
-//! unless a placement changes, because every log entry creates a new state and most entries affect no placement.
+//! The type is stored and compared as a plain map, from which the index is rebuilt. Consecutive states share the
+//! placements that did not change.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::{Iter, Keys, Values};
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Placement;
 use crate::id::{ReplicaId, ServiceName};
+use crate::shared::chunked::{ChunkedMap, Iter, Keys, Values};
 
 #[derive(Debug, Clone, Default)]
 pub struct Placements(Arc<Indexed>);
 
 #[derive(Debug, Clone, Default)]
 struct Indexed {
-    all: BTreeMap<ReplicaId, Placement>,
+    all: ChunkedMap<ReplicaId, Placement>,
     /// The replicas of each service that has some, in order.
-    by_service: BTreeMap<ServiceName, Vec<ReplicaId>>,
+    by_service: ChunkedMap<ServiceName, Vec<ReplicaId>>,
 }
 
 impl Placements {
@@ -61,10 +61,13 @@ impl Placements {
     pub fn insert(&mut self, replica: ReplicaId, placement: Placement) {
         self.remove(&replica);
         let Indexed { all, by_service } = Arc::make_mut(&mut self.0);
-        let replicas = by_service.entry(placement.service.clone()).or_default();
-        // Numbers only grow, so this is most often the end.
-        let at = replicas.partition_point(|other| *other < replica);
-        replicas.insert(at, replica);
+        if let Some(replicas) = by_service.get_mut(&placement.service) {
+            // Numbers only grow, so this is most often the end.
+            let at = replicas.partition_point(|other| *other < replica);
+            replicas.insert(at, replica);
+        } else {
+            by_service.insert(placement.service.clone(), vec![replica]);
+        }
         all.insert(replica, placement);
     }
 
@@ -73,7 +76,7 @@ impl Placements {
             return None;
         }
         let Indexed { all, by_service } = Arc::make_mut(&mut self.0);
-        let placement = all.remove(replica)?;
+        let placement = Arc::unwrap_or_clone(all.remove(replica)?);
         if let Some(replicas) = by_service.get_mut(&placement.service) {
             replicas.retain(|other| other != replica);
             if replicas.is_empty() {

@@ -4,9 +4,6 @@
 //!
 //! The type is stored and compared as a plain map.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::{Iter, Keys};
-use std::iter::Map;
 use std::ops::Index;
 use std::sync::Arc;
 
@@ -14,32 +11,32 @@ use serde::{Deserialize, Serialize};
 
 use super::Deployed;
 use crate::id::ServiceName;
+use crate::shared::chunked::{ChunkedMap, Iter, Keys, Values};
 
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Services(BTreeMap<ServiceName, Arc<Deployed>>);
+pub struct Services(ChunkedMap<ServiceName, Deployed>);
 
 type Pair<'a> = (&'a ServiceName, &'a Deployed);
-type Shared<'a> = (&'a ServiceName, &'a Arc<Deployed>);
-type Pairs<'a> = Map<Iter<'a, ServiceName, Arc<Deployed>>, fn(Shared<'a>) -> Pair<'a>>;
+type Pairs<'a> = Iter<'a, ServiceName, Deployed>;
 
 impl Services {
     pub fn get(&self, service: &ServiceName) -> Option<&Deployed> {
-        self.0.get(service).map(|deployed| &**deployed)
+        self.0.get(service)
     }
 
     /// The value that states share. If two states have the same pointer, the service is unchanged.
     pub fn shared(&self, service: &ServiceName) -> Option<&Arc<Deployed>> {
-        self.0.get(service)
+        self.0.shared(service)
     }
 
     pub fn get_key_value(&self, service: &ServiceName) -> Option<Pair<'_>> {
-        self.0.get_key_value(service).map(|(name, deployed)| (name, &**deployed))
+        self.0.get_key_value(service)
     }
 
     /// Changes affect only this state.
     pub fn get_mut(&mut self, service: &ServiceName) -> Option<&mut Deployed> {
-        self.0.get_mut(service).map(Arc::make_mut)
+        self.0.get_mut(service)
     }
 
     pub fn contains_key(&self, service: &ServiceName) -> bool {
@@ -47,15 +44,20 @@ impl Services {
     }
 
     pub fn iter(&self) -> Pairs<'_> {
-        self.0.iter().map(|(name, deployed)| (name, &**deployed))
+        self.0.iter()
     }
 
-    pub fn keys(&self) -> Keys<'_, ServiceName, Arc<Deployed>> {
+    pub fn keys(&self) -> Keys<'_, ServiceName, Deployed> {
         self.0.keys()
     }
 
-    pub fn values(&self) -> impl Iterator<Item = &Deployed> {
-        self.0.values().map(|deployed| &**deployed)
+    pub fn values(&self) -> Values<'_, ServiceName, Deployed> {
+        self.0.values()
+    }
+
+    /// Whether both have services of the same names.
+    pub fn has_names_of(&self, other: &Services) -> bool {
+        self.0.has_keys_of(&other.0)
     }
 
     pub fn len(&self) -> usize {
@@ -67,7 +69,7 @@ impl Services {
     }
 
     pub fn insert(&mut self, service: ServiceName, deployed: Deployed) {
-        self.0.insert(service, Arc::new(deployed));
+        self.0.insert(service, deployed);
     }
 
     /// Returns whether the service existed.

@@ -8,6 +8,7 @@ use crate::time::Timestamp;
 
 /// A job, or a service with attempts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ServiceAttempts {
     pub service: ServiceName,
     pub job: bool,
@@ -25,6 +26,7 @@ pub struct ServiceAttempts {
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct AttemptStatus {
     pub number: u64,
     pub purpose: AttemptPurpose,

@@ -21,6 +21,7 @@ pub struct PinnedBy {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ListedVolume {
     pub name: VolumeName,
     pub id: VolumeId,
@@ -36,6 +37,7 @@ pub struct ListedVolume {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ListedCopy {
     #[serde(flatten)]
     pub stored: StoredAt,
@@ -47,6 +49,7 @@ pub struct ListedCopy {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct StoredAt {
     pub node: String,
     pub node_id: NodeId,

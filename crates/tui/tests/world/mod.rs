@@ -79,6 +79,7 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         rollout: None,
         waiting: Vec::new(),
         pinned_by: Vec::new(),
+        autoscale: None,
         outdated_secrets: Vec::new(),
         backups: Vec::new(),
         why: None,
@@ -107,6 +108,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         last_heard: Some(at(if condition == NodeCondition::Alive { 0 } else { 12 })),
         replicas: 4,
         keeps: Vec::new(),
+        assigned_gpus: BTreeMap::new(),
         cluster_version: Default::default(),
         paths: Default::default(),
         facts: Some(HostFacts {

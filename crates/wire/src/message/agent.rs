@@ -244,6 +244,27 @@ pub enum ExecOutput {
     Failed { reason: String },
 }
 
+/// The input of an attached container. After a lost connection, the client repeats all that was not confirmed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AttachInput {
+    Bytes {
+        /// The position of the first byte in the whole input.
+        offset: u64,
+        bytes: Opaque,
+    },
+    Resize(Size),
+    /// Only this message closes the container's input, so a lost connection is never taken for the end.
+    End,
+}
+
+/// The part of its input that an attached container's node has received.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InputProgress {
+    pub bytes: u64,
+    pub is_complete: bool,
+}
+
 /// The messages of an attached container. Its standard output is sent between them as raw bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -254,6 +275,8 @@ pub enum AttachOutput {
         node: NodeId,
     },
     Stderr(Opaque),
+    /// Confirms input, which the client then need not repeat after a lost connection.
+    Input(InputProgress),
     /// The container has exited, and all of its output was sent. A stream without this message is incomplete.
     End,
     /// The output, or the rest of it, is not available.

@@ -131,10 +131,12 @@ pub struct Staging {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum BackupStep {
     /// A human-readable message.
     Note(String),
     /// A keep-alive: the node is still working. Only for the control node.
+    #[cfg_attr(feature = "openapi", schemars(skip))]
     Working,
     Progress {
         volume: VolumeName,
@@ -142,9 +144,11 @@ pub enum BackupStep {
         of: u64,
     },
     Made(Snapshot),
+    #[cfg_attr(feature = "openapi", schemars(skip))]
     Listed(Vec<Snapshot>),
     Staged(Snapshot),
     /// The location of a staged copy. Only for the control node.
+    #[cfg_attr(feature = "openapi", schemars(skip))]
     Spare {
         volume: VolumeName,
         location: Location,
@@ -162,6 +166,7 @@ pub enum BackupStep {
     /// The cluster's own state is backed up.
     StateMade(StateBackup),
     /// Follows [`BackupStep::Listed`] if there are any.
+    #[cfg_attr(feature = "openapi", schemars(skip))]
     StatesListed(Vec<StateBackup>),
     StateFailed {
         why: String,
@@ -171,6 +176,7 @@ pub enum BackupStep {
 
 /// All known backups.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct BackupList {
     /// In `restic` syntax; absent without `[backup]`.
     pub repository: Option<String>,

@@ -12,6 +12,7 @@ use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::HealthCheck;
 use orca_model::event::Event;
 use orca_model::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::input::InputMode;
 use orca_model::secret::{Opaque, SealingPublicKey, SecretName, TokenId};
 use orca_model::spec::{Project, Service, Settings, Update};
 use orca_model::state::preview::PreviewParams;
@@ -25,7 +26,9 @@ use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ServiceStatus, Status};
 use orca_model::time::Timestamp;
 use orca_model::webhook::delivery::Commit;
+use orca_model::webhook::pull_request::PreviewRules;
 use orca_model::webhook::repo::{Branch, Repo};
+use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::{Handled, PushOutcome, WebhookTarget};
 use serde::{Deserialize, Serialize};
 
@@ -126,6 +129,9 @@ pub enum Request {
         /// whether it took effect.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         attach: bool,
+        /// The client will send [`AttachInput`](super::agent::AttachInput)s to the command, if `attach` takes effect.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        input: Option<InputMode>,
     },
     /// The output of an attempt, from its first byte. See [`AttachOutput`](super::agent::AttachOutput).
     Attach {
@@ -217,6 +223,11 @@ pub enum Request {
     /// A push to a repository is to change what runs.
     AddWebhook(Box<NewWebhook>),
     ListWebhooks,
+    /// Changes a webhook, by its name or ID. Its URL and secret stay valid. It has no HTTP route.
+    EditWebhook {
+        webhook: String,
+        settings: Box<WebhookSettings>,
+    },
     /// By its name or id.
     RemoveWebhook {
         webhook: String,
@@ -328,6 +339,7 @@ impl Request {
             | Request::Generate(_)
             | Request::Backups => Effect::Reads,
             Request::Watch { .. } | Request::Events(_) | Request::Logs(_) | Request::Attach { .. } => Effect::Follows,
+            Request::PutPreview(request) if request.with_data => Effect::Runs,
             Request::Update(request) if request.is_upload() => Effect::Runs,
             Request::Update(_) => Effect::Changes,
             Request::Exec(_)
@@ -367,6 +379,7 @@ impl Request {
             | Request::TurnDataPlane { .. }
             | Request::RemoveNode { .. }
             | Request::AddWebhook(_)
+            | Request::EditWebhook { .. }
             | Request::RemoveWebhook { .. }
             | Request::TestWebhook { deploy: true, .. }
             | Request::RetryCertificates { .. }
@@ -417,6 +430,9 @@ pub struct PreviewRequest {
     /// Secrets that are inherited even if they connect the preview to the original's data.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inherit: Vec<String>,
+    /// A new preview starts with copies of the original's volumes. The response follows when they are complete.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub with_data: bool,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -528,7 +544,8 @@ pub struct CreateToken {
 #[serde(deny_unknown_fields)]
 pub struct NewWebhook {
     pub repo: Repo,
-    /// The name of the webhook. Without `infra`, it is also the service that a push redeploys.
+    /// The name of the webhook. Without `infra`, it is also the service that a push redeploys. With `previews`, it is
+    /// the project.
     pub service_name: String,
     #[serde(default)]
     pub branch: Branch,
@@ -547,6 +564,9 @@ pub struct NewWebhook {
     /// The role with which pushes are deployed. The default is `deployer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<Role>,
+    /// Create a preview for each pull request into `branch`, instead of deploying pushes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previews: Option<PreviewRules>,
 }
 
 impl std::fmt::Debug for NewWebhook {
@@ -584,7 +604,6 @@ pub enum Response {
         generation: Generation,
         attempt: u64,
     },
-    #[cfg_attr(feature = "openapi", schemars(skip))]
     Attempts {
         services: Vec<ServiceAttempts>,
     },
@@ -612,7 +631,6 @@ pub enum Response {
     },
     #[cfg_attr(feature = "openapi", schemars(skip))]
     RebalancePlan(Box<Rebalance>),
-    #[cfg_attr(feature = "openapi", schemars(skip))]
     Volumes {
         volumes: Vec<ListedVolume>,
     },
@@ -715,7 +733,6 @@ pub enum Response {
     },
     Answered(Box<Answered>),
     Generated(Generated),
-    #[cfg_attr(feature = "openapi", schemars(skip))]
     Backups(Box<BackupList>),
     #[cfg_attr(feature = "openapi", schemars(skip))]
     Update(super::update::UpdateResponse),
@@ -895,6 +912,10 @@ pub struct WebhookInfo {
     pub repo: Repo,
     pub branch: Branch,
     pub target: WebhookTarget,
+    /// The secret with which a private repository is read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "SecretName"))]
+    pub credential: Option<SecretName>,
     /// The delivery URL; null if the repository is polled.
     pub url: Option<String>,
     pub role: Role,
@@ -920,6 +941,7 @@ impl WebhookInfo {
             WebhookTarget::Infra { path: None } => "deploys its projects".to_owned(),
             WebhookTarget::Infra { path: Some(path) } => format!("deploys the projects in {path}"),
             WebhookTarget::Redeploy(service) => format!("redeploys {service}"),
+            WebhookTarget::Previews { project, .. } => format!("creates previews of {project}"),
         }
     }
 }
@@ -968,6 +990,7 @@ pub(super) mod tests {
             rollout: None,
             waiting: Vec::new(),
             pinned_by: Vec::new(),
+            autoscale: None,
             outdated_secrets: Vec::new(),
             why: None,
             recent: Window::default(),

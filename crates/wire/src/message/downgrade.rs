@@ -33,6 +33,9 @@ impl Downgrade for Response {
         } else if let Response::Why { service, diagnosis, .. } = self {
             service.downgrade_to_v1();
             diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v1);
+        } else if let Response::Webhooks { webhooks } = self {
+            // Any known target would claim that a push deploys something.
+            webhooks.retain(|webhook| !webhook.target.is_previews());
         }
     }
 }
@@ -83,6 +86,8 @@ impl Downgrade for NodeRejection {
     fn downgrade_to_v1(&mut self) {
         if let NodeRejection::Architecture { wanted, has } = self {
             *self = NodeRejection::Label { key: "arch".to_owned(), wanted: wanted.clone(), has: Some(has.clone()) };
+        } else if let NodeRejection::Gpu(shortage) = self {
+            *self = NodeRejection::Label { key: "gpu".to_owned(), wanted: shortage.wanted.to_string(), has: None };
         }
     }
 }
@@ -100,6 +105,7 @@ impl Downgrade for Diagnosis {
         self.code = match self.code {
             Code::VolumeMissing => Code::VolumeElsewhere,
             Code::LinkBlocked | Code::DnsFailing | Code::CallDenied => Code::Disconnected,
+            Code::AutoscaleLimited => Code::NoRoom,
             Code::CpuThrottled => Code::Late,
             Code::RequestsRejected => Code::Errors,
             other => other,

@@ -23,6 +23,7 @@ impl Request {
                 Requirement::new(orca_model::version::ClusterVersion::V2, "the metric history")
             }
             Request::SetMaintenance { service: _, enabled: _ } => orca_model::command::requirement::MAINTENANCE,
+            Request::EditWebhook { webhook: _, settings: _ } => orca_model::command::requirement::WEBHOOK_EDIT,
             Request::SetSecrets { secrets } => {
                 Requirement::all(secrets.iter().map(|secret| spec::secret_scope(&secret.name.scope())))
             }
@@ -32,10 +33,15 @@ impl Request {
             Request::RemoveSecret { name } => spec::secret_scope(&name.scope()),
             Request::PutPreview(request) => {
                 orca_model::command::requirement::preview_secrets(!request.secrets.is_empty())
+                    .max(orca_model::command::requirement::preview_data(request.with_data))
             }
             Request::CreateBackup { service: _, exclude } => {
                 Requirement::when(!exclude.is_empty(), orca_model::version::ClusterVersion::V2, "`--exclude`")
             }
+            Request::AddWebhook(new) => match new.previews {
+                Some(_) => orca_model::command::requirement::PULL_REQUESTS,
+                None => Requirement::NONE,
+            },
             Request::Stale(_) => Requirement::when(true, orca_model::version::ClusterVersion::V2, "a stale read"),
             Request::MissingModules { digests: _ }
             | Request::PutModule { digest: _, size: _ }
@@ -54,7 +60,7 @@ impl Request {
             | Request::Restart { service: _ }
             | Request::Redeploy { service: _ }
             | Request::Remove { service: _, volumes: _ }
-            | Request::RunOnce { service: _, command: _, attach: _ }
+            | Request::RunOnce { service: _, command: _, attach: _, input: _ }
             | Request::StopAttempt { service: _, attempt: _ }
             | Request::Attempts { service: _ }
             | Request::Promote { service: _ }
@@ -72,7 +78,6 @@ impl Request {
             | Request::ReadStateBackup { backup: _ }
             | Request::Certificates
             | Request::RetryCertificates { host: _ }
-            | Request::AddWebhook(_)
             | Request::ListWebhooks
             | Request::RemoveWebhook { webhook: _ }
             | Request::TestWebhook { webhook: _, deploy: _ }

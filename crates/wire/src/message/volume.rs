@@ -1,6 +1,7 @@
 //! Messages about volumes: the requests of clients, and the transfer between two nodes that the leader relays.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use orca_model::backup::VolumeName;
 use orca_model::command::volume::Deletion;
@@ -71,6 +72,7 @@ pub struct RestoreTarget {
 /// The progress of a move, for the client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum MoveStep {
     Note(String),
     /// In bytes. The total is an estimate, because the services keep writing.
@@ -85,6 +87,7 @@ pub enum MoveStep {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Moved {
     pub volumes: BTreeSet<VolumeName>,
     pub from: String,
@@ -115,6 +118,9 @@ pub enum TransferRpc {
     /// For each [`SendPass`] that follows, the node sends the volumes in this order as raw bytes, then
     /// [`TransferReply::PassDone`].
     Send(Vec<Location>),
+    /// As [`Send`](TransferRpc::Send), for volumes that stay in use. The containers that write to them are paused during the
+    /// final pass, which fails if it takes longer than `pause`.
+    SendInUse { locations: Vec<Location>, pause: Duration },
     /// Creates the volumes. The raw bytes of each pass follow, and [`TransferReply::PassDone`] confirms that they are
     /// verified and on disk.
     Receive(Vec<(VolumeName, Location)>),
@@ -126,7 +132,7 @@ pub enum TransferRpc {
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct SendPass {
-    /// No container may use the volumes.
+    /// No container may write to the volumes.
     pub is_final: bool,
 }
 

@@ -1,6 +1,7 @@
 //! `deploy` and `plan`: read the configuration files, show the changes, and apply them to the cluster.
 
-mod build;
+pub mod build;
+mod changed;
 mod compose;
 mod jobs;
 pub mod plan;
@@ -276,14 +277,18 @@ pub async fn deploy(
     let mut limit = if builds.is_needed() { WaitLimit::start(None) } else { WaitLimit::without_signals(None) };
     let built = limit.run(Box::pin(builds.run(session, output, &mut written))).await;
     built.map_err(|reason| reason.failure("the build was cancelled, and nothing was deployed"))??;
-    let asked = DeployTarget::of(&written, options)?;
+    let asked = DeployTarget::of(&written, options)?.without_settled(&outcome);
     let sending = Box::pin(async {
         upload(session, output, &written).await?;
         Box::pin(compose::seed::run(session, output, &options.seeds)).await?;
         asked.deploy(session).await.map_err(|failure| written.place(failure))
     });
     let sent = limit.run(sending).await;
-    let (reached, services) = sent.map_err(|reason| reason.failure("`orca plan` shows whether it was deployed"))??;
+    let (reached, deployed) = sent.map_err(|reason| reason.failure("`orca plan` shows whether it was deployed"))??;
+    // Settled services were not sent, so their outcome is that of the plan.
+    let settled = outcome.services.into_iter().filter(|(_, what)| what.is_settled());
+    let (reached, mut services) = (reached.max(index), settled.collect::<Services>());
+    services.extend(deployed);
     let waiting: Vec<_> =
         services.iter().filter_map(|(name, what)| Some((name.clone(), rollout::awaited(what)?))).collect();
     if waiting.is_empty() {
@@ -427,6 +432,15 @@ impl DeployTarget {
             allow_host: options.allow_host.clone(),
         };
         Ok(DeployTarget::Projects(wanted.into_iter().map(deploy).collect()))
+    }
+
+    fn without_settled(self, planned: &PutOutcome) -> DeployTarget {
+        match self {
+            DeployTarget::Projects(deploys) => DeployTarget::Projects(
+                deploys.into_iter().filter_map(|deploy| changed::reduce(deploy, planned)).collect(),
+            ),
+            DeployTarget::Settings(settings) => DeployTarget::Settings(settings),
+        }
     }
 
     fn deploys(&self) -> &[Deploy] {

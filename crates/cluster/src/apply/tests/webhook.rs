@@ -11,6 +11,7 @@ use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 use orca_model::webhook::delivery::{Commit, Push};
 use orca_model::webhook::repo::Branch;
+use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::*;
 
 use crate::apply::Apply as _;
@@ -106,6 +107,38 @@ impl World {
     fn webhook(&self) -> &Webhook {
         &self.state.webhooks.hooks[&self.id]
     }
+
+    /// Returns whether the webhook has changed.
+    fn edit(&mut self, at: u64, branch: &str, credential: Option<&str>) -> bool {
+        let settings = WebhookSettings {
+            repo: self.webhook().repo.clone(),
+            branch: branch.parse().unwrap(),
+            path: None,
+            credential: credential.map(|name| name.parse().unwrap()),
+            role: Role::Deployer,
+        };
+        let update = WebhookUpdate::Edit { id: self.id.clone(), settings: Box::new(settings) };
+        matches!(self.apply(at, update), Applied::Done { .. })
+    }
+}
+
+#[test]
+fn an_edit_keeps_a_pending_push_unless_the_source_changes() {
+    let mut world = World::new();
+    world.state.version = ClusterVersion::V2;
+    assert!(world.take(1, "d1", push(1, 2)));
+    assert!(!world.edit(2, "main", None));
+    let since = |world: &World| world.webhook().progress.pending.as_ref().map(|pending| pending.since);
+    let before = since(&world);
+    assert!(world.edit(3, "main", Some("GIT_TOKEN")));
+    assert!(since(&world) > before, "the push is retried with the new credential");
+    assert!(world.edit(4, "release", None));
+    assert_eq!(since(&world), None);
+    // The commit is new on this branch, but a recorded delivery is still a replay.
+    let to_release = || Push { branch: "release".parse().unwrap(), ..push(1, 2) };
+    assert!(!world.take(5, "d1", to_release()));
+    assert!(!world.take(6, "d2", push(2, 3)));
+    assert!(world.take(7, "d3", to_release()));
 }
 
 #[test]
