@@ -40,28 +40,7 @@ fn unpack_docker(cache: &Path) -> Result<PathBuf> {
         return Ok(unpacked);
     }
     docker::renew(&unpacked)?;
-    docker::renew(&work)?;
-    fs::create_dir_all(work.join("lists/partial"))?;
-    fs::write(work.join("sources.list"), UNSTABLE)?;
-    let apt = |arguments: &[&str]| {
-        let mut apt = Command::new("apt-get");
-        apt.current_dir(&work).args(["-o", "Dir::Etc::sourceparts=-", "-o", "Acquire::Languages=none"]);
-        for (option, name) in
-            [("Dir::Etc::sourcelist", "sources.list"), ("Dir::State::lists", "lists"), ("Dir::Cache", "")]
-        {
-            apt.arg("-o").arg(format!("{option}={}", work.join(name).display()));
-        }
-        docker::run(apt.args(arguments)).context("cannot download Docker from Debian unstable")
-    };
-    apt(&["update"])?;
-    apt(&["download", "docker.io", "containerd", "docker-cli", "docker-buildx"])?;
-    let files = work.join("files");
-    for package in fs::read_dir(&work)? {
-        let package = package?.path();
-        if package.extension().is_some_and(|extension| extension == "deb") {
-            docker::run(Command::new("dpkg").arg("--extract").args([&package, &files]))?;
-        }
-    }
+    let files = debian::unpack(UNSTABLE, &["docker.io", "containerd", "docker-cli", "docker-buildx"], &work)?;
     fs::rename(&files, &unpacked).with_context(|| format!("cannot create {}", unpacked.display()))?;
     fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))?;
     Ok(unpacked)

@@ -97,14 +97,11 @@ fn build_n8n(root: &Path, files: &Path) -> Result<()> {
     if docker::is_current(TAG, 0, &changes) {
         return Ok(());
     }
-    ensure!(docker::is_installed("micromamba"), "micromamba is needed to download Node.js for n8n; install it");
     docker::ensure_package("g++", "g++")?;
     docker::ensure_package("make", "make")?;
     bootstrap(files, "ca-certificates,libstdc++6")?;
     let (node, application) = (files.join("opt/node"), files.join("opt/n8n"));
-    let mut create = Command::new("micromamba");
-    create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"]);
-    run(create.arg(&node).arg(NODE))?;
+    crate::conda::program(&node, NODE, "node")?;
 
     docker::renew(&application)?;
     fs::write(application.join("package.json"), "{}")?;
