@@ -21,6 +21,7 @@ mod logs;
 mod mounts;
 mod network;
 mod pause;
+mod pid_namespace;
 mod process;
 mod pull;
 mod raw;

@@ -175,6 +175,9 @@ impl Watch {
         loop {
             let engine = self.docker.engine().await;
             let is_ready = matches!(engine, Engine::Ready { .. });
+            if is_ready {
+                self.docker.compare_pid_namespaces().await;
+            }
             if engine != self.engine {
                 self.engine = engine.clone();
                 if self.tell(ContainerEvent::Engine(engine)).await.is_err() {

@@ -32,7 +32,8 @@ const CONFIRMATION_TIME_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Processes {
     latest: watch::Sender<BTreeMap<ReplicaId, Process>>,
-    /// Set once a PID has been verified. From then on, a PID that does not exist means that the process has exited.
+    /// Set once the engine's process or a container's PID has been verified. From then on, a PID that does not exist
+    /// means that the process has exited.
     shares_pid_namespace: AtomicBool,
 }
 
@@ -53,6 +54,14 @@ enum State {
 }
 
 impl Docker {
+    /// Checks whether the engine's PIDs are valid here. Otherwise this is known only once a container has outlived its
+    /// inspection, and one that exits at once would count as running until Docker reports the exit.
+    pub(super) async fn compare_pid_namespaces(&self) {
+        if super::pid_namespace::is_shared(&self.config().socket).await {
+            self.inner.processes.shares_pid_namespace.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Runs a probe of a container, and accepts its result only if the container's process still exists afterwards.
     /// [`None`] if there is no result, or if a success cannot be confirmed.
     pub async fn confirm_probe(

@@ -320,7 +320,7 @@ impl Replica {
             Stage::BackOff { until, .. } => Some((*until, "a replica is retried")),
             // The replica waits for its removal from the tables, not for a timer.
             Stage::Running(_) if !matches!(self.duty(), DesiredPhase::Run | DesiredPhase::Once) => None,
-            Stage::Running(running) if running.is_unprobed() => {
+            Stage::Running(running) if running.is_unprobed() && self.exiting_since.is_none() => {
                 Some((running.since + backoff::STEADY_AFTER, "a replica's backoff is reset"))
             }
             Stage::Running(running) => running.deadline(),
@@ -480,7 +480,8 @@ impl Replica {
     /// Marks a replica without a probe as ready once it has been up long enough. Returns whether it became ready.
     pub fn steady(&mut self, now: Timestamp) -> bool {
         let Stage::Running(running) = &mut self.stage else { return false };
-        if !running.is_unprobed() || now.since(running.since) < backoff::STEADY_AFTER {
+        let is_steady = self.exiting_since.is_none() && now.since(running.since) >= backoff::STEADY_AFTER;
+        if !running.is_unprobed() || !is_steady {
             return false;
         }
         running.ready = true;
@@ -1134,6 +1135,20 @@ mod tests {
 
     fn ending(replica: &Replica) -> (Option<ExitReason>, u32) {
         (replica.last_exit.as_ref().map(|exit| exit.ending.clone()), replica.failures)
+    }
+
+    #[test]
+    fn the_wait_for_an_exit_status_does_not_count_as_uptime() {
+        let mut replica = serving();
+        let Stage::Running(running) = &mut replica.stage else { panic!("it runs") };
+        (running.ready, running.ready_since, replica.ready_after_ms) = (false, None, None);
+        replica.failures = 2;
+        replica.exiting(BEGIN);
+        assert_eq!(replica.deadline(), None);
+        assert!(!replica.steady(BEGIN + backoff::STEADY_AFTER));
+        assert_eq!((replica.phase(), replica.ready_after_ms), (Phase::Starting, None));
+        replica.exited(Exited::default(), BEGIN + backoff::STEADY_AFTER + backoff::STABLE_AFTER);
+        assert_eq!(replica.failures, 3);
     }
 
     #[test]

@@ -1,0 +1,65 @@
+//! Determines whether the Docker engine runs in this process's PID namespace.
+
+use std::fs;
+use std::path::Path;
+
+use tokio::net::UnixStream;
+
+/// The engine's default PID file.
+const PID_FILE: &str = "/run/docker.pid";
+
+/// False if it cannot be determined, for example because a proxy listens on the socket.
+pub(super) async fn is_shared(socket: &Path) -> bool {
+    let Ok(stream) = UnixStream::connect(socket).await else { return false };
+    let listener = stream.peer_cred().ok().and_then(|credentials| credentials.pid());
+    listener.is_some_and(|listener| is_local_engine(listener, Path::new("/proc"), Path::new(PID_FILE)))
+}
+
+fn is_local_engine(listener: i32, proc: &Path, pid_file: &Path) -> bool {
+    let engine = match listener {
+        // With socket activation, the socket was opened by systemd.
+        1 => fs::read_to_string(pid_file).ok().and_then(|text| text.trim().parse().ok()),
+        _ => Some(listener),
+    };
+    let status = |process: &str| fs::read_to_string(proc.join(process).join("status")).ok();
+    let (Some(engine), Some(own)) = (engine.and_then(|pid| status(&pid.to_string())), status("self")) else {
+        return false;
+    };
+    // A process has one PID for each namespace, from that of `/proc` down to its own.
+    let is_in_namespace_of_proc = |status| values(status, "NSpid:").len() == 1;
+    values(&engine, "Name:") == ["dockerd"] && is_in_namespace_of_proc(&engine) && is_in_namespace_of_proc(&own)
+}
+
+fn values<'a>(status: &'a str, field: &str) -> Vec<&'a str> {
+    status.lines().find_map(|line| line.strip_prefix(field)).unwrap_or_default().split_whitespace().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_engine_in_the_same_namespace_is_local() {
+        let directory = tempfile::tempdir().unwrap();
+        let (proc, pid_file) = (directory.path(), directory.path().join("docker.pid"));
+        let add = |process: &str, name: &str, pids: &str| {
+            fs::create_dir_all(proc.join(process)).unwrap();
+            fs::write(proc.join(process).join("status"), format!("Name:\t{name}\nNSpid:\t{pids}\n")).unwrap();
+        };
+        add("self", "orca", "70");
+        add("1", "systemd", "1");
+        add("20", "dockerd", "20");
+        add("30", "dockerd", "30\t7");
+        add("40", "socat", "40");
+        let is_local = |listener| is_local_engine(listener, proc, &pid_file);
+        // The kernel reports 0 for a listener in an outer namespace.
+        assert_eq!([20, 30, 40, 50, 0, 1].map(is_local), [true, false, false, false, false, false]);
+
+        for (content, expected) in [("20\n", true), ("30", false), ("40", false), ("", false)] {
+            fs::write(&pid_file, content).unwrap();
+            assert_eq!(is_local(1), expected, "{content:?}");
+        }
+        add("self", "orca", "70\t2");
+        assert!(!is_local(20));
+    }
+}
