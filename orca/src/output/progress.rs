@@ -9,7 +9,7 @@ use orca_cluster::verdict::{Awaited, Verdict, verdicts};
 use orca_model::diagnosis::phase_word;
 use orca_model::human::{age, count};
 use orca_model::id::{ReplicaId, ServiceName};
-use orca_model::report::replica::{Cause, Phase};
+use orca_model::report::replica::{self, Cause, Phase};
 use orca_model::status::{ReplicaStatus, ServiceState, ServiceStatus};
 use orca_model::time::Timestamp;
 use orca_wire::message::client::Progress;
@@ -163,10 +163,10 @@ impl TrackedRollout {
             if !self.old.contains(&replica.id) {
                 new_replica_news(before, replica, |ink, text| say(Some(replica), ink, text));
             }
-            if replica.last_exit != before.and_then(|before| before.last_exit.clone())
-                && !replica.leaving
+            if !replica.leaving
                 && (before.is_some() || !self.old.contains(&replica.id))
                 && let Some(exit) = &replica.last_exit
+                && before.and_then(|before| before.last_exit.as_ref()).is_none_or(|known| !is_same_exit(known, exit))
             {
                 let how = if exit.out_of_memory {
                     "ran out of memory and was killed".to_owned()
@@ -316,7 +316,13 @@ fn same_trouble(before: &ReplicaStatus, now: &ReplicaStatus) -> bool {
     kind(before) == kind(now)
 }
 
-fn pulled_words(pulled: orca_model::report::replica::Pulled) -> String {
+/// The time of an exit shifts between reports, because it is converted with the current offset between two clocks.
+fn is_same_exit(known: &replica::Exit, exit: &replica::Exit) -> bool {
+    const SHIFT_MAX_MS: u64 = 100;
+    known.at.0.abs_diff(exit.at.0) <= SHIFT_MAX_MS && *exit == replica::Exit { at: exit.at, ..known.clone() }
+}
+
+fn pulled_words(pulled: replica::Pulled) -> String {
     format!("pulled {} in {}", megabytes(pulled.bytes), moment::took(std::time::Duration::from_millis(pulled.millis)))
 }
 
@@ -519,6 +525,10 @@ mod tests {
         "#]]
         .assert_eq(&story);
         assert!(!tracker.is_over());
+
+        let mut shifted = crash.clone();
+        shifted.services[0].replicas[0].last_exit.as_mut().unwrap().at.0 += 1;
+        assert_eq!(show(&tracker.take(&shifted)), "");
 
         let stopped = tracker.explain(Failure::new(Exit::TimedOut, "not settled after 41s"), &screen());
         expect![[r#"
