@@ -70,7 +70,7 @@ fn own_certificates(tables: &Tables) -> impl Iterator<Item = (&RouteKey, &Tls, &
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use orca_model::certificate::KeyName;
     use orca_model::id::Label;
     use orca_model::route::{Absence, Upstream};
@@ -82,15 +82,19 @@ mod tests {
         ServiceName::new(Label::new("shop").unwrap(), Label::new(service).unwrap())
     }
 
-    /// Two services with rules.
-    fn tables() -> Tables {
+    pub fn empty_upstream() -> Upstream {
         let upstream = serde_json::json!({
             "backends": [],
             "absence": Absence::Starting,
             "response_timeout": { "secs": 60, "nanos": 0 },
             "module": false,
         });
-        let mut upstream: Upstream = serde_json::from_value(upstream).unwrap();
+        serde_json::from_value(upstream).unwrap()
+    }
+
+    /// Two services with rules.
+    fn tables() -> Tables {
+        let mut upstream = empty_upstream();
         upstream.edge.compress = true;
         let services = ["web", "api"].map(|service| (name(service), Arc::new(upstream.clone())));
         Tables { services: BTreeMap::from(services), ..Tables::default() }

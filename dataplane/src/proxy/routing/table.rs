@@ -512,13 +512,7 @@ mod tests {
     fn tables() -> Tables {
         let mut tables = Tables::default();
         for (id, service) in [(1, "api"), (2, "web")] {
-            let upstream = serde_json::json!({
-                "backends": [],
-                "absence": Absence::Starting,
-                "response_timeout": { "secs": 60, "nanos": 0 },
-                "module": false,
-            });
-            let mut upstream: Upstream = serde_json::from_value(upstream).unwrap();
+            let mut upstream = crate::compiled::tests::empty_upstream();
             upstream.backends.push(route::Backend {
                 replica: ReplicaId(id),
                 revision: Revision(1),
