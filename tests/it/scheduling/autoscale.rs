@@ -57,7 +57,7 @@ fn a_tenfold_load_adds_replicas_within_30_seconds_and_their_removal_drops_no_req
         assert_eq!(tally.failed(), 0, "{tally}");
     }
 
-    let events = cluster.orca(1, &["events", "it/web"]).succeeded().stdout;
+    let events = cluster.orca(1, &["events", "it/web", "--last", "500"]).succeeded().stdout;
     let count = |line: &str| line.split_once("autoscaled from ")?.1.split(' ').nth(2)?.parse::<u64>().ok();
     let counts: Vec<u64> = events.lines().filter_map(count).collect();
     let peak = counts.iter().position(|count| *count == NEEDED).unwrap();
