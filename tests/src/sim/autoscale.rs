@@ -1,5 +1,6 @@
 //! The workload that raises the load of an autoscaled service tenfold, holds it through a deploy and a change of leader,
 //! and lowers it again. The load varies by a few percent throughout. Odd seeds scale on CPU, and even ones on requests.
+//! Every other odd seed has a CPU limit, at which the step saturates the replica.
 //!
 //! The general invariants check that every replica is drained before it stops.
 
@@ -21,6 +22,8 @@ const SCALE_UP_WITHIN: Duration = Duration::from_secs(30);
 const SCALE_DOWN_AFTER: Duration = Duration::from_secs(40);
 /// The requests per second at which a replica reaches its target. With one millisecond of CPU time each, that is 50 %.
 const TARGET: u32 = 500;
+/// With a limit of a quarter CPU, a request takes a quarter of that time, so the percentages are the same.
+const LIMIT: Cpu = Cpu(250);
 
 struct Run {
     world: World,
@@ -63,11 +66,16 @@ pub fn run_seed(seed: u64) -> World {
 }
 
 impl Run {
+    fn is_limited(&self) -> bool {
+        self.world.seed % 4 == 3
+    }
+
     fn deploy(&mut self, tag: u32) {
         let target =
             if self.world.seed % 2 == 1 { "cpu = 50".to_owned() } else { format!("requests_per_second = {TARGET}") };
+        let limit = if self.is_limited() { "resources.cpu = 0.25" } else { "" };
         let text = format!(
-            "[[service]]\nname = \"web\"\nimage = \"ok:{tag}\"\nport = 80\nroutes = [\"/*\"]\n\
+            "[[service]]\nname = \"web\"\nimage = \"ok:{tag}\"\nport = 80\nroutes = [\"/*\"]\n{limit}\n\
              autoscale = {{ max = 20, {target}, scale_down_after_secs = {} }}\n",
             SCALE_DOWN_AFTER.as_secs()
         );
@@ -104,7 +112,9 @@ impl Run {
     fn sample_cpu(&mut self, rate: u32) {
         let upstream = self.world.nodes.values().find_map(|node| node.tables.services.get(&self.name));
         let Some(backends) = upstream.map(|upstream| &upstream.backends).filter(|all| !all.is_empty()) else { return };
-        let each = ReplicaUsage { memory: Memory(1 << 20), cpu: Cpu(rate / backends.len() as u32) };
+        let share = rate / backends.len() as u32;
+        let cpu = Cpu(if self.is_limited() { (share * LIMIT.0 / 1_000).min(LIMIT.0) } else { share });
+        let each = ReplicaUsage { memory: Memory(1 << 20), cpu };
         let usage: BTreeMap<_, _> = backends.iter().map(|backend| (backend.replica, each)).collect();
         for reconciler in self.world.nodes.values_mut().filter_map(|node| node.state_machine.as_mut()) {
             reconciler.handle_usage(usage.clone());

@@ -15,7 +15,7 @@ use orca_model::id::ServiceName;
 use orca_model::state::{Deployed, PlacementState};
 use orca_model::time::Timestamp;
 
-use self::load::{Demand, RequestCounts};
+use self::load::{CpuHistory, Demand, RequestCounts};
 use super::schedule::Capacity;
 use crate::view::View;
 
@@ -40,6 +40,7 @@ pub struct Decision {
 /// The recent measurements of one service, oldest first.
 #[derive(Debug, Default)]
 struct History {
+    cpu: CpuHistory,
     requests: VecDeque<RequestCounts>,
     /// The needed counts. The first one is older than both windows, unless measuring started later.
     needed: VecDeque<(Timestamp, u32)>,
@@ -97,7 +98,7 @@ impl Autoscaler {
 impl History {
     /// The demand of the metric that needs the most replicas. A metric without a measurement prevents their removal.
     fn measure(&mut self, view: View<'_>, name: &ServiceName, autoscale: &Autoscale, current: u32) -> Option<Demand> {
-        let cpu = autoscale.cpu.map(|target| load::cpu(view, name, target, current));
+        let cpu = autoscale.cpu.map(|target| self.cpu.measure(view, name, target, current));
         let counts = RequestCounts::of(view, name);
         let requests = autoscale
             .requests_per_second

@@ -3,11 +3,11 @@
 //! A proxy or a replica that has not been measured must neither add replicas nor allow their removal. The result is
 //! therefore a range: the count that the measured load needs, and the count if the unmeasured part is busy too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use orca_model::autoscale::{ReplicaLoad, ScalingMetric};
-use orca_model::id::{NodeId, ServiceName};
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::resource::Cpu;
 use orca_model::state::PlacementState;
@@ -24,6 +24,13 @@ const TOLERANCE_PERCENT: u64 = 10;
 const WARM_UP: Duration = Duration::from_secs(12);
 /// Replicas that use this many percent of their CPU limit are throttled, so their use understates the demand.
 const SATURATED_PERCENT: u64 = 95;
+/// Saturation starts at least this many points above the target, so that normal variation around a high target is none.
+const SATURATED_MARGIN: u64 = 8;
+/// A load that saturates the replicas is assumed to have grown by this factor. Measuring new replicas takes about 20 s,
+/// so a step is served within 30 s only if the first estimate covers it.
+const STEP_FACTOR: u64 = 10;
+/// The load before a step is the lowest of this many measurements, because the last ones may include its start.
+const BASELINE_MEASUREMENTS: usize = 4;
 /// Loads are counted in thousandths of their unit.
 const SCALE: u64 = 1_000;
 
@@ -47,6 +54,27 @@ struct RequestCount {
     started: Timestamp,
     at: Timestamp,
     requests: u64,
+}
+
+/// The earlier CPU measurements of a service.
+#[derive(Debug, Default)]
+pub(super) struct CpuHistory {
+    /// The replicas that have warmed up, each with its restart count at that time.
+    warm: BTreeMap<ReplicaId, u32>,
+    /// The last totals that were measured without saturation, oldest first.
+    unsaturated: VecDeque<u64>,
+}
+
+/// The CPU use of a service's serving replicas.
+#[derive(Debug, Clone, Copy)]
+struct CpuUse {
+    /// In thousandths of a percent.
+    total: u64,
+    measured: u32,
+    /// The replicas that are not measured or not ready.
+    uncertain: u32,
+    /// Whether each measured replica has a CPU limit.
+    is_limited: bool,
 }
 
 impl Demand {
@@ -93,36 +121,59 @@ impl RequestCounts {
     }
 }
 
-/// The demand of the replicas' CPU use. `None` if no replica has been measured.
-pub(super) fn cpu(view: View<'_>, name: &ServiceName, target: u32, current: u32) -> Option<Demand> {
-    let deployed = view.state.services.get(name)?;
-    // In thousandths of a percent.
-    let (mut total, mut measured, mut unmeasured, mut is_limited) = (0_u64, 0_u32, 0_u32, true);
-    for (id, placement) in view.state.placements_of(name).filter(|(_, it)| it.state == PlacementState::Serve) {
-        // A running container uses some memory, so none means that the node has no sample yet.
-        let report = view.inventory.replica(placement.node, id).filter(|report| {
-            report.phase == Phase::Ready
-                && view.now.since(report.since) >= WARM_UP
-                && report.usage.memory.0 > 0
-                && !view.inventory.is_silent(placement.node, view.now)
-        });
-        let Some(report) = report else {
-            unmeasured += 1;
-            continue;
-        };
-        let limit = deployed.revisions.get(&placement.revision).and_then(|record| record.spec.resources.cpu);
-        total += u64::from(report.usage.cpu.0) * 100 * SCALE / u64::from(limit.unwrap_or(Cpu(1_000)).0.max(1));
-        measured += 1;
-        is_limited &= limit.is_some();
+impl CpuHistory {
+    /// The demand of the replicas' CPU use. `None` if no replica has been measured.
+    pub fn measure(&mut self, view: View<'_>, name: &ServiceName, target: u32, current: u32) -> Option<Demand> {
+        let deployed = view.state.services.get(name)?;
+        let warm = std::mem::take(&mut self.warm);
+        let mut used = CpuUse { total: 0, measured: 0, uncertain: 0, is_limited: true };
+        for (id, placement) in view.state.placements_of(name).filter(|(_, it)| it.state == PlacementState::Serve) {
+            // A running container uses some memory, so none means that the node has no sample yet.
+            let report = view.inventory.replica(placement.node, id).filter(|report| {
+                is_warm(report.phase, view.now.since(report.since), warm.get(&id) == Some(&report.restarts))
+                    && report.usage.memory.0 > 0
+                    && !view.inventory.is_silent(placement.node, view.now)
+            });
+            let Some(report) = report else {
+                used.uncertain += 1;
+                continue;
+            };
+            self.warm.insert(id, report.restarts);
+            let limit = deployed.revisions.get(&placement.revision).and_then(|record| record.spec.resources.cpu);
+            used.total += u64::from(report.usage.cpu.0) * 100 * SCALE / u64::from(limit.unwrap_or(Cpu(1_000)).0.max(1));
+            used.measured += 1;
+            used.uncertain += u32::from(report.phase != Phase::Ready);
+            used.is_limited &= limit.is_some();
+        }
+        (used.measured > 0).then(|| self.demand(used, target, current))
     }
-    if measured == 0 {
-        return None;
+
+    fn demand(&mut self, used: CpuUse, target: u32, current: u32) -> Demand {
+        let of = |total: u64| Demand::new(ScalingMetric::Cpu, total, used.measured, target, current);
+        let demand = of(used.total);
+        let mut at_least = demand.at_least;
+        if used.is_limited && demand.load.value >= SATURATED_PERCENT.max(u64::from(target) + SATURATED_MARGIN) {
+            // The baseline stays the same during saturation, so the estimate does not grow while new replicas start.
+            let baseline = self.unsaturated.iter().copied().min().unwrap_or(0);
+            let estimate = of(baseline.saturating_mul(STEP_FACTOR)).at_least;
+            at_least = at_least.max(estimate).max(2 * used.measured.min(current));
+        } else {
+            self.unsaturated.push_back(used.total);
+            if self.unsaturated.len() > BASELINE_MEASUREMENTS {
+                self.unsaturated.pop_front();
+            }
+        }
+        Demand { at_least, at_most: at_least.saturating_add(used.uncertain), ..demand }
     }
-    let demand = Demand::new(ScalingMetric::Cpu, total, measured, target, current);
-    // The demand is unknown. Doubling finds it in fewer steps than the ratio to the target would.
-    let is_saturated = is_limited && demand.load.value >= SATURATED_PERCENT;
-    let at_least = if is_saturated { demand.at_least.max(2 * measured.min(current)) } else { demand.at_least };
-    Some(Demand { at_least, at_most: at_least.saturating_add(unmeasured), ..demand })
+}
+
+/// Whether a replica's CPU use counts. An overloaded replica may fail its readiness probe again and again, so a process
+/// warms up only once.
+fn is_warm(phase: Phase, in_phase_for: Duration, was_warm: bool) -> bool {
+    match was_warm {
+        true => matches!(phase, Phase::Ready | Phase::Unready),
+        false => phase == Phase::Ready && in_phase_for >= WARM_UP,
+    }
 }
 
 #[cfg(test)]
@@ -141,5 +192,45 @@ mod tests {
             Demand { at_most: u32::MAX, ..Demand::new(ScalingMetric::Requests, rate * SCALE, 4, 100, 4) }.needed(4)
         };
         assert_eq!([0, 900].map(needed), [4, 9]);
+    }
+
+    /// The counts that limited replicas need. Each measurement has their number and the percentage that each uses.
+    fn cpu_counts(target: u32, mut current: u32, measurements: &[(u32, u64)]) -> Vec<u32> {
+        let mut history = CpuHistory::default();
+        let mut counts = Vec::new();
+        for &(measured, percent) in measurements {
+            let total = u64::from(measured) * percent * SCALE;
+            let used = CpuUse { total, measured, uncertain: current - measured, is_limited: true };
+            current = history.demand(used, target, current).needed(current);
+            counts.push(current);
+        }
+        counts
+    }
+
+    #[test]
+    fn a_tenfold_step_that_saturates_the_replicas_is_covered_at_once() {
+        // The second measurement includes the start of the step. The new replicas are slow to start.
+        let measurements = [(2, 45), (2, 54), (2, 100), (2, 100), (2, 100), (2, 100), (2, 100), (2, 50), (18, 50)];
+        assert_eq!(cpu_counts(50, 2, &measurements), [2, 2, 18, 18, 18, 18, 18, 18, 18]);
+    }
+
+    #[test]
+    fn saturation_beyond_the_estimate_or_without_one_doubles_the_count() {
+        assert_eq!(cpu_counts(80, 1, &[(1, 80), (1, 100), (10, 100), (10, 100)]), [1, 10, 20, 20]);
+        assert_eq!(cpu_counts(80, 2, &[(2, 100), (4, 100)]), [4, 8]);
+    }
+
+    #[test]
+    fn variation_around_a_high_target_is_not_saturation() {
+        assert_eq!(cpu_counts(90, 4, &[(4, 88), (4, 96), (4, 89)]), [4, 4, 4]);
+    }
+
+    #[test]
+    fn a_warm_replica_is_measured_while_it_fails_its_readiness_probe() {
+        let briefly = Duration::from_secs(1);
+        assert!(is_warm(Phase::Ready, WARM_UP, false));
+        assert!(!is_warm(Phase::Ready, briefly, false) && !is_warm(Phase::Unready, WARM_UP, false));
+        assert!(is_warm(Phase::Unready, briefly, true) && is_warm(Phase::Ready, briefly, true));
+        assert!(!is_warm(Phase::BackOff, WARM_UP, true));
     }
 }
