@@ -17,3 +17,4 @@ mod restart;
 mod routes;
 mod secret;
 mod support;
+mod webhook;

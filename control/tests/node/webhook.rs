@@ -1,0 +1,102 @@
+//! Editing a webhook. No test delivers a push, so no Git host is contacted.
+
+use orca_model::state::Role;
+use orca_model::webhook::WebhookTarget;
+use orca_model::webhook::settings::WebhookSettings;
+use orca_wire::identity::Token;
+use orca_wire::message::client::{Reason, Request, Response};
+use serde_json::{Value, json};
+
+use crate::support::{Asker, Node, http, web};
+
+async fn send(node: &Node, token: &Token, method: &str, path: &str, body: &str) {
+    let answered = http(node, Some(token), method, &format!("/api/v1/{path}"), body).await;
+    assert!((200..300).contains(&answered.status), "{method} {path}: {}", answered.body);
+}
+
+/// Sets a webhook to `myorg/other` and the deployer role, with these changes.
+async fn edit(client: &Asker, webhook: &str, changes: Value) -> Response {
+    let mut settings = json!({ "repo": "myorg/other", "branch": "main", "role": Role::Deployer });
+    for (key, value) in changes.as_object().unwrap() {
+        settings[key.as_str()] = value.clone();
+    }
+    let settings: WebhookSettings = serde_json::from_value(settings).unwrap();
+    client.ask(Request::EditWebhook { webhook: webhook.to_owned(), settings: Box::new(settings) }).await
+}
+
+#[track_caller]
+fn expect_refusal(response: &Response, reason: Reason, text: &str) {
+    let Response::Refused(refused) = response else { panic!("not refused: {response:?}") };
+    assert!(refused.reason == reason && refused.message.contains(text), "{refused:?}");
+}
+
+#[tokio::test]
+async fn an_edit_passes_the_checks_of_a_new_webhook() {
+    let node = Node::found().await;
+    let _agent = node.agent().await;
+    let (token, admin) = (node.token(), node.admin().await);
+    send(&node, &token, "PUT", "projects/shop", &web("web:1")).await;
+    for new in [
+        json!({ "repo": "myorg/infra", "service_name": "infra", "infra": true }),
+        json!({ "repo": "myorg/shop", "service_name": "shop/web" }),
+        json!({ "repo": "myorg/shop", "service_name": "shop", "previews": { "images": { "web": "web:{commit}" } } }),
+    ] {
+        send(&node, &token, "POST", "webhooks", &new.to_string()).await;
+    }
+    let before = node.handle.state().borrow().webhooks.clone();
+    for (webhook, changes, reason, text) in [
+        ("missing", json!({}), Reason::NotFound, "there is no webhook missing"),
+        ("infra", json!({ "repo": "http://git.example.com/a/b" }), Reason::Invalid, "is not encrypted"),
+        ("infra", json!({ "path": "../up" }), Reason::Invalid, "not a directory within the repository"),
+        ("infra", json!({ "credential": "UNSET" }), Reason::NotFound, "UNSET"),
+        ("infra", json!({ "role": Role::Viewer }), Reason::Invalid, "a viewer cannot deploy"),
+        ("shop/web", json!({ "path": "app" }), Reason::Invalid, "does not read a repository"),
+        ("shop/web", json!({ "credential": "UNSET" }), Reason::Invalid, "does not read a repository"),
+        ("shop-pr", json!({}), Reason::Invalid, "cannot be edited"),
+    ] {
+        expect_refusal(&edit(&admin, webhook, changes).await, reason, text);
+    }
+    assert_eq!(node.handle.state().borrow().webhooks, before);
+
+    let edited = edit(&admin, "infra", json!({ "path": "./prod/" })).await;
+    assert!(!matches!(edited, Response::Refused(_)), "{edited:?}");
+    let after = node.handle.state().borrow().webhooks.clone();
+    let ((old_id, old), (new_id, new)) = (before.find("infra").unwrap(), after.find("infra").unwrap());
+    assert_eq!(new.target, WebhookTarget::Infra { path: Some("prod".to_owned()) });
+    assert!(new.repo.is_named("myorg/other") && new_id == old_id && new.secret == old.secret);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_token_edits_only_its_own_webhooks_and_uses_only_its_own_secrets() {
+    let node = Node::found().await;
+    let token = node.token();
+    let (blog, blog_token) = node.user(Role::Admin, Some("blog")).await;
+    let (deployer, _) = node.user(Role::Deployer, None).await;
+    for (token, name) in [(&token, "infra"), (&blog_token, "blog-infra")] {
+        let new = json!({ "repo": "myorg/infra", "service_name": name, "infra": true });
+        send(&node, token, "POST", "webhooks", &new.to_string()).await;
+    }
+    send(&node, &token, "PUT", "secrets/GIT_TOKEN", "hunter2").await;
+    let before = node.handle.state().borrow().webhooks.clone();
+    expect_refusal(&edit(&deployer, "infra", json!({})).await, Reason::Unauthorised, "");
+    expect_refusal(&edit(&blog, "infra", json!({})).await, Reason::NotFound, "there is no webhook infra");
+    expect_refusal(&edit(&blog, "blog-infra", json!({ "credential": "GIT_TOKEN" })).await, Reason::Unauthorised, "");
+    assert_eq!(node.handle.state().borrow().webhooks, before);
+
+    let edited = edit(&blog, "blog-infra", json!({})).await;
+    assert!(!matches!(edited, Response::Refused(_)), "{edited:?}");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn the_polled_repository_is_edited_only_in_the_settings() {
+    let node = Node::found().await;
+    // The poll fails, because this private address is not in `allow_hosts`.
+    let host = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let settings = format!("[gitops]\nrepo = \"https://{}/ops/infra.git\"\n", host.local_addr().unwrap());
+    send(&node, &node.token(), "PUT", "settings", &settings).await;
+    let response = edit(&node.admin().await, "gitops", json!({})).await;
+    expect_refusal(&response, Reason::Invalid, "configured in cluster.toml");
+    node.stop().await;
+}
