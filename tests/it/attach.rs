@@ -139,7 +139,7 @@ fn a_command_receives_all_of_its_input_and_may_exit_without_reading_it() {
     let node = deployed();
     let run = |words: &[&str], input: Vec<u8>| {
         let mut command = node.command();
-        command.args(["run", &node.name("web"), "--"]).args(words);
+        command.args(["run", "-i", &node.name("web"), "--"]).args(words);
         let mut client = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut stdin = client.stdin.take().unwrap();
         // A command may exit before it has read everything.
@@ -155,11 +155,31 @@ fn a_command_receives_all_of_its_input_and_may_exit_without_reading_it() {
 }
 
 #[test]
+fn piped_input_is_left_for_the_calling_script_unless_it_is_requested() {
+    requires_docker!();
+    let node = deployed();
+    let (mut reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(b"next line\n").unwrap();
+    // The pipe stays open until the command has exited.
+    let ended = {
+        let mut command = node.command();
+        command.args(["run", "--timeout", "60s", &node.name("web"), "--", "cat"]);
+        command.stdin(reader.try_clone().unwrap()).stdout(Stdio::piped()).stderr(Stdio::piped()).output().unwrap()
+    };
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    assert!(ended.status.success() && ended.stdout.is_empty() && stderr.contains("add -i"), "{stderr}");
+    drop(writer);
+    let mut rest = String::new();
+    reader.read_to_string(&mut rest).unwrap();
+    assert_eq!(rest, "next line\n");
+}
+
+#[test]
 fn a_command_is_stopped_if_its_client_leaves_before_the_end_of_the_input() {
     requires_docker!();
     let node = deployed();
     let mut command = node.command();
-    command.args(["run", "--timeout", "1s", &node.name("web"), "--", "cat"]);
+    command.args(["run", "-i", "--timeout", "1s", &node.name("web"), "--", "cat"]);
     let mut client = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let _open = client.stdin.take();
     let ended = client.wait_with_output().unwrap();

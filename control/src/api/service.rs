@@ -131,6 +131,10 @@ pub async fn run_once(
     }
     // A job is retried, and its input could not be repeated.
     let input = input.filter(|_| !command.is_empty());
+    // A terminal is optional, but a command must not take missing input for empty input.
+    if input == Some(InputMode::Pipe) {
+        version::require(core, requirement::ATTACH).await?;
+    }
     let command = match attach && requirement::ATTACH.check(state.version).is_ok() {
         true => Command::RunAttached { service, command, input },
         false => Command::RunOnce { service, command },

@@ -27,7 +27,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("logs", &["orca logs api -f", "orca logs shop/ --since 10m --grep timeout", "orca logs api/r12 -n 100"]),
     ("exec", &["orca exec api -- sh", "orca exec shop/db/r3 -- pg_dump shop"]),
     ("proxy", &["orca proxy db 5432", "orca proxy shop/db 15432:5432"]),
-    ("run", &["orca run api -- ./manage.py createsuperuser", "orca run -T api -- ./manage.py check"]),
+    ("run", &["orca run api -- ./manage.py createsuperuser", "orca run -i api -- ./manage.py shell < fix.py"]),
     ("job run", &["orca job run backup", "orca job run shop/report --detach"]),
     ("job ls", &["orca job ls", "orca job ls --json"]),
     ("job logs", &["orca job logs backup", "orca job logs backup --attempt 12"]),

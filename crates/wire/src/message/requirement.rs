@@ -3,6 +3,7 @@
 //! requests and fields are in [`orca_model::version`].
 
 use orca_model::command::requirement::{ATTACH, BUILDS, IMAGE_COMMANDS, REBALANCE, VOLUME_COMMANDS, spec};
+use orca_model::input::InputMode;
 use orca_model::spec::Project;
 use orca_model::version::Requirement;
 
@@ -16,7 +17,8 @@ impl Request {
             Request::PlanSettings(settings) | Request::SetSettings(settings) => spec::settings(settings),
             Request::PlanRebalance | Request::Rebalance { targets: _ } | Request::Moves => REBALANCE,
             Request::Volume(_) | Request::RestoreBackup { service: _, snapshot: _, target: Some(_) } => VOLUME_COMMANDS,
-            Request::Attach { service: _, attempt: _, resume: _ } => ATTACH,
+            Request::Attach { service: _, attempt: _, resume: _ }
+            | Request::RunOnce { service: _, command: _, attach: _, input: Some(InputMode::Pipe) } => ATTACH,
             Request::PushImage { name: _ } | Request::Cleanup { dry_run: _, recent: _ } => IMAGE_COMMANDS,
             Request::Build(_) => BUILDS,
             Request::Metrics { subject: _ } => {
@@ -104,5 +106,20 @@ impl Deploy {
         let Deploy { project, only: _, prune: _, replace: _, if_generation: _, settings, allow_host: _ } = self;
         let Project { name: _, services } = project;
         Requirement::all(services.values().map(spec::service).chain(settings.iter().map(spec::settings)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_older_server_may_omit_a_terminal_but_not_piped_input() {
+        let is_sent = |input: Option<InputMode>| {
+            let (service, command) = ("shop/db".parse().unwrap(), vec!["psql".to_owned()]);
+            Request::RunOnce { service, command, attach: true, input }.requirement().version.is_first()
+        };
+        assert!(is_sent(None) && is_sent(Some(InputMode::Terminal { columns: 80, rows: 24 })));
+        assert!(!is_sent(Some(InputMode::Pipe)));
     }
 }

@@ -34,6 +34,9 @@ use crate::session::{Session, unexpected};
 pub struct RunArgs {
     /// Service, as `service` or `project/service`
     pub service: ServiceArg,
+    /// Pass standard input to the command even without a terminal, such as from a file or a pipe
+    #[arg(short = 'i', long)]
+    pub interactive: bool,
     /// Do not allocate a terminal
     #[arg(short = 'T', long)]
     pub no_tty: bool,
@@ -98,11 +101,13 @@ pub async fn run(command: Jobs, global: &GlobalOptions, output: &Output) -> Resu
 
 /// A single command in a container of its own.
 pub async fn run_command(args: RunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let RunArgs { service, no_tty, command } = args;
+    let RunArgs { service, interactive, no_tty, command } = args;
     let session = patient_session(global).await?;
     let (service, _) = session.resolve(&service).await?;
-    let input = Input::open(!no_tty && !output.json).await;
-    let input = input.map_err(|error| Failure::general("the input cannot be read").why(error.to_string()))?;
+    let input = Input::open(interactive, !no_tty && !output.json);
+    if input.is_none() && Input::is_available() {
+        output.warn("standard input is not passed to the command; add -i to pass it, or `< /dev/null` to ignore it");
+    }
     let limit = WaitLimit::start(global.timeout);
     let number = ask(&session, &service, command, true, input.as_ref().map(|input| input.mode)).await?;
     let run = Run { session: &session, output, service, kind: RunKind::Command, timeout: global.timeout, input };

@@ -2,7 +2,6 @@
 //! connection, so the command receives each byte once.
 
 use std::io::{self, IsTerminal as _};
-use std::time::Duration;
 
 use orca_model::input::InputMode;
 use orca_model::secret::Opaque;
@@ -11,15 +10,12 @@ use orca_wire::stream::{Sender, StreamError};
 use tokio::io::{AsyncReadExt as _, Stdin};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, watch};
-use tokio::time::timeout;
 
 use crate::commands::terminal;
 
 const CHUNK_BYTES: usize = 64 << 10;
 /// Unconfirmed input at which reading pauses. It covers the round trip through two servers.
 const UNCONFIRMED_MAX: usize = 2 << 20;
-/// How long to wait for the first read, to find out whether the input is empty.
-const FIRST_READ_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub struct Input {
@@ -44,24 +40,22 @@ enum SendError {
 }
 
 impl Input {
-    /// Returns `None` if there is no input. Such a command runs independently of this process.
-    pub async fn open(may_use_terminal: bool) -> io::Result<Option<Input>> {
-        if terminal::is_in_background() {
-            return Ok(None);
-        }
-        let (mut stdin, mut unconfirmed) = (tokio::io::stdin(), Unconfirmed::default());
-        if !io::stdin().is_terminal() {
-            let mut chunk = vec![0; CHUNK_BYTES];
-            // After the timeout, `stdin` keeps the result for the next read.
-            match timeout(FIRST_READ_MAX, stdin.read(&mut chunk)).await {
-                Ok(Ok(0)) => return Ok(None),
-                Ok(read) => unconfirmed.bytes.extend_from_slice(&chunk[..read?]),
-                Err(_pending) => {}
-            }
-        }
+    /// Returns `None` if the command gets no input. It then runs independently of this process.
+    ///
+    /// A pipe or a file is read only on request, because it may be the rest of a script or the list of a loop.
+    pub fn open(is_requested: bool, may_use_terminal: bool) -> Option<Input> {
         let size = (may_use_terminal && terminal::is_interactive()).then(terminal::size);
+        if terminal::is_in_background() || (size.is_none() && !is_requested) {
+            return None;
+        }
         let mode = size.map_or(InputMode::Pipe, |size| InputMode::Terminal { columns: size.columns, rows: size.rows });
-        Ok(Some(Input { mode, source: Mutex::new((stdin, unconfirmed)), confirmed: watch::Sender::default() }))
+        let source = Mutex::new((tokio::io::stdin(), Unconfirmed::default()));
+        Some(Input { mode, source, confirmed: watch::Sender::default() })
+    }
+
+    /// Whether standard input is a pipe or a file with unread bytes. It reads none of them.
+    pub fn is_available() -> bool {
+        !io::stdin().is_terminal() && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0)
     }
 
     pub fn confirm(&self, progress: InputProgress) {
