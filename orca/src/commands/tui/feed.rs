@@ -153,7 +153,8 @@ pub async fn nodes(link: Arc<FeedConnection>, news: Sender) {
             // The feeds that reconnect report why there is no response.
             Ok(_) => {}
             Err(_) => {
-                link.session.leave_server();
+                // Also adds the servers that the cluster named, because the context may list only this one.
+                link.session.start_over();
                 send(&news, ModelUpdate::Lost(SILENT.to_owned())).await;
                 link.silent.send_replace(());
             }

@@ -59,6 +59,11 @@ pub async fn identity(session: &Session) -> Result<Identity, Failure> {
 
 /// Sends a request once. The page repeats a read, and only the user repeats a change.
 pub async fn execute(session: &Session, request: &Request) -> Result<Reply, Failure> {
+    // A request would wait for its whole timeout if the context lists only a server that has stopped.
+    if session.connect().await.is_err() {
+        session.start_over();
+        session.connect().await?;
+    }
     let reply = if matches!(request, Request::Logs(_)) {
         session.follow(request).await.map(stream_logs)
     } else {
