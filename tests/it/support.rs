@@ -33,7 +33,9 @@ mod node;
 mod ran;
 mod recorder;
 mod registry;
+mod terminal;
 mod wait;
+mod web;
 
 pub use cluster::Cluster;
 pub use collector::{Collector, Logged};
@@ -46,7 +48,9 @@ pub use node::{Node, Setup, container, module, orca_binary, probe, request, sign
 pub use ran::{Ran, Running};
 pub use recorder::Recorder;
 pub use registry::{PASSWORD_HASH, Registry};
+pub use terminal::Terminal;
 pub use wait::{WAIT_TIMEOUT, wait_for, wait_until};
+pub use web::WebDashboard;
 
 /// Skips the calling test and prints the reason if `cargo xtask test` found that no Docker engine is available.
 macro_rules! requires_docker {

@@ -1,90 +1,17 @@
 //! The dashboard in a real terminal, which tmux provides.
 
 use std::path::PathBuf;
-use std::process::Command;
 
-use crate::support::{Node, WAIT_TIMEOUT, container, docker, orca_binary, probe, requires_docker, wait_until};
-
-/// A terminal with a shell in it, on a tmux server of its own.
-struct Terminal<'a> {
-    node: &'a Node,
-    socket: PathBuf,
-}
-
-impl Terminal<'_> {
-    fn open(node: &Node) -> Terminal<'_> {
-        let terminal = Terminal { node, socket: node.directory().join("tmux") };
-        terminal.tmux(&["-f", "/dev/null", "new-session", "-d", "-x", "100", "-y", "30", "env PS1='$ ' sh"]);
-        terminal.sees("$");
-        terminal
-    }
-
-    /// A terminal in which the dashboard has connected.
-    fn dashboard(node: &Node) -> Terminal<'_> {
-        let terminal = Terminal::open(node);
-        terminal.runs(&format!("{} tui", orca_binary().display()));
-        terminal.sees("running");
-        terminal
-    }
-
-    /// With the node's contexts, like every command of the tests.
-    fn tmux(&self, arguments: &[&str]) -> String {
-        let mut command = Command::new("tmux");
-        command.env_clear().current_dir(self.node.directory()).arg("-S").arg(&self.socket).args(arguments);
-        for (name, value) in self.node.command().get_envs() {
-            if let Some(value) = value {
-                command.env(name, value);
-            }
-        }
-        let ran = command.env("TERM", "xterm-256color").output().unwrap();
-        assert!(ran.status.success(), "tmux {arguments:?}: {}", String::from_utf8_lossy(&ran.stderr));
-        String::from_utf8_lossy(&ran.stdout).into_owned()
-    }
-
-    fn screen(&self) -> String {
-        self.tmux(&["capture-pane", "-p"])
-    }
-
-    fn types(&self, text: &str) {
-        self.tmux(&["send-keys", "-l", text]);
-    }
-
-    fn presses(&self, key: &str) {
-        self.tmux(&["send-keys", key]);
-    }
-
-    fn runs(&self, line: &str) {
-        self.types(line);
-        self.presses("Enter");
-    }
-
-    #[track_caller]
-    fn sees(&self, text: &str) {
-        wait_until(&format!("`{text}` on the screen"), WAIT_TIMEOUT, || self.screen().contains(text));
-    }
-
-    /// Whether the pane shows the alternate screen, and whether it has a cursor.
-    fn flags(&self) -> String {
-        self.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]).trim().to_owned()
-    }
-}
-
-impl Drop for Terminal<'_> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("--- the terminal\n{}", self.screen());
-        }
-        // The tmux server has already exited if its shell has.
-        drop(Command::new("tmux").arg("-S").arg(&self.socket).arg("kill-server").output());
-    }
-}
+use crate::support::{
+    Node, Terminal, WAIT_TIMEOUT, container, docker, orca_binary, probe, requires_docker, wait_until,
+};
 
 #[test]
 fn the_dashboard_shows_a_service_and_its_logs_and_leaves_the_terminal_as_it_was() {
     let node = Node::start();
     node.deploy(&probe("web", "")).succeeded();
     node.deploy(&probe("other", "")).succeeded();
-    let terminal = Terminal::open(&node);
+    let terminal = Terminal::open(node.command());
     let orca = orca_binary().display().to_string();
     terminal.runs("stty -g >before; echo begun with $?");
     terminal.sees("begun with 0");
@@ -138,7 +65,7 @@ fn the_dashboard_manages_webhooks_exports_toml_drains_and_switches_contexts() {
     let address = other.control().to_string();
     let add = ["context", "add", "second", "--keep-current", "--address", &address];
     node.orca_with_input(&add, other.token()).succeeded();
-    let terminal = Terminal::dashboard(&node);
+    let terminal = Terminal::dashboard(node.command());
 
     // The exported file includes the dependency, and deploying it changes nothing.
     terminal.runs(&format!("/{}", node.name("web")));
@@ -212,7 +139,7 @@ fn the_dashboard_backs_up_and_restores_a_volume_and_runs_a_job() {
         PathBuf::from(docker(&["volume", "inspect", "--format", "{{.Mountpoint}}", &volume]).trim()).join("file")
     };
     std::fs::write(file(), "original").unwrap();
-    let terminal = Terminal::dashboard(&node);
+    let terminal = Terminal::dashboard(node.command());
 
     terminal.runs(":jobs");
     terminal.sees("on demand");

@@ -1,44 +1,14 @@
 //! The HTTP server of `orca web`, against a real cluster. `cargo xtask long web` tests the pages in a browser.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 
-use serde_json::Value;
+use crate::support::{Node, WAIT_TIMEOUT, WebDashboard, probe, request, signal, wait_until};
 
-use crate::support::{Node, Running, WAIT_TIMEOUT, probe, request, signal, wait_for, wait_until};
-
-struct Dashboard {
-    process: Running,
-    address: SocketAddr,
-    /// The code of the one-time link.
-    code: String,
-}
-
-impl Dashboard {
-    fn start(node: &Node, token: &str) -> Dashboard {
-        let mut command = node.command();
-        command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string()).args(["web", "--json"]);
-        let process = Running::start(command, b"");
-        let (link, _) = wait_for("the link", WAIT_TIMEOUT, || serde_json::from_str::<Value>(&process.stdout()).ok());
-        let address: SocketAddr = link["address"].as_str().unwrap().parse().unwrap();
-        assert!(address.ip().is_loopback(), "{link}");
-        let code = link["url"].as_str().unwrap().strip_prefix(&format!("http://{address}/#code=")).unwrap().to_owned();
-        Dashboard { process, address, code }
-    }
-
-    /// Sends a request as the page does, and returns the status and the body.
-    fn send(&self, method: &str, path: &str, key: &str) -> (u16, Value) {
-        let (origin, bearer) = (format!("http://{}", self.address), format!("Bearer {key}"));
-        let headers = [("origin", origin.as_str()), ("authorization", bearer.as_str())];
-        let response = request(self.address, method, &format!("/api/{path}"), &headers, b"").unwrap();
-        (response.status, response.json())
-    }
-
-    fn sign_in(&self) -> String {
-        let (status, body) = self.send("POST", "session", &self.code);
-        assert_eq!(status, 200, "{body}");
-        body["key"].as_str().unwrap().to_owned()
-    }
+fn dashboard(node: &Node, token: &str) -> WebDashboard {
+    let mut client = node.command();
+    client.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string());
+    WebDashboard::start(client)
 }
 
 #[test]
@@ -47,7 +17,7 @@ fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli()
     node.set_secret("PASSWORD", "hidden-secret");
     node.deploy(&probe("web", "env = { A = \"${secrets.PASSWORD}\", B = \"hidden-literal\" }")).succeeded();
     let service = format!("services/{}", node.name("web"));
-    let admin = Dashboard::start(&node, node.token());
+    let admin = dashboard(&node, node.token());
     let address = admin.address;
 
     let page = request(address, "GET", "/", &[], b"").unwrap();
@@ -83,7 +53,7 @@ fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli()
     assert!(BufReader::new(logs).lines().any(|line| line.unwrap().contains(r#""text":"first-line""#)));
 
     let token = node.json(&["token", "create", "team", "--role", "viewer"]);
-    let viewer = Dashboard::start(&node, token["token"].as_str().unwrap());
+    let viewer = dashboard(&node, token["token"].as_str().unwrap());
     assert_eq!(viewer.send("GET", "overview", &key).0, 401);
     let viewer_key = viewer.sign_in();
     let (status, refusal) = viewer.send("POST", &scale, &viewer_key);

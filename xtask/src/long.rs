@@ -7,6 +7,7 @@ mod compose;
 mod fuzz;
 mod network;
 mod nixpacks;
+mod operations;
 mod templates;
 mod web;
 
@@ -78,6 +79,13 @@ pub enum Task {
     Images,
     /// Pass a stand-in GPU to a container with Docker 28, and test autoscaling and bin-packing on three machines
     Scheduling,
+    /// Test previews, `orca run`, the HTTP API and both dashboards on three machines. Tests the `orca` in
+    /// ORCA_TEST_BINARY if it is set
+    Operations {
+        /// Run only the steps whose name contains this, such as preview, run, api, tui or web
+        #[arg(long, default_value = "", value_name = "NAME")]
+        only: String,
+    },
     /// Test the tunnel with Docker 28 and behind ufw, lookups by musl and Go during restarts, and 250 projects on one
     /// node. Tests the `orca` in ORCA_TEST_BINARY if it is set
     Network {
@@ -105,6 +113,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Fuzz { target, seconds } => fuzz::test(root, target.as_deref(), seconds),
         Task::Images => network::test(root, "images", ""),
         Task::Scheduling => network::test(root, "scheduling", ""),
+        Task::Operations { only } => operations::test(root, &only),
         Task::Network { only } => network::test(root, "network", &only),
         Task::Web => web::test(root),
         Task::Workflows => workflows::check(root),

@@ -1,0 +1,48 @@
+//! `orca run` with its client on one follower and its container on the other.
+
+use super::install::{Install, list, machine_of};
+use super::project::Project;
+use crate::support::{Terminal, WAIT_TIMEOUT, orca_binary, wait_for, wait_until};
+
+pub fn with_input(install: &Install) {
+    let [client, node] = install.followers();
+    let project = Project::pinned(install, "import", node);
+    let script = format!(
+        "head -c 5000000 /dev/urandom >input; cat input | orca run {} -- cat >output; \
+         wc -c <output; sha256sum <input; sha256sum <output",
+        project.service
+    );
+    let printed = install.cluster.shell(client, &script);
+    let lines: Vec<&str> = printed.lines().collect();
+    assert!(matches!(lines[..], ["5000000", sent, received] if sent == received), "{printed}");
+}
+
+pub fn with_terminal(install: &Install) {
+    let [client, node] = install.followers();
+    let project = Project::pinned(install, "console", node);
+    let terminal = Terminal::open(install.client(client));
+    let run = |command: &str| {
+        let orca = orca_binary();
+        terminal.runs(&format!(
+            "{} run {} -- {command}; echo {command} ended with $?",
+            orca.display(),
+            project.service
+        ));
+    };
+
+    run("cat");
+    let find_node = || {
+        let history = install.cluster.orca(1, &["job", "history", &project.service, "--json"]);
+        let attempts = list(Some(history).filter(|ran| ran.code == 0)?.json().get("attempts")?);
+        attempts.last()?.get("node").map(machine_of)
+    };
+    assert_eq!(wait_for("the node of the command", WAIT_TIMEOUT, find_node).0, node);
+    terminal.runs("typed-line");
+    wait_until("the echo and the output", WAIT_TIMEOUT, || terminal.screen().matches("typed-line").count() >= 2);
+    terminal.presses("C-d");
+    terminal.sees("cat ended with 0");
+
+    run("size");
+    terminal.sees("100x30");
+    terminal.sees("size ended with 0");
+}
