@@ -93,8 +93,11 @@ impl Observed {
 }
 
 pub fn share<K: Ord, V: PartialEq>(now: &mut BTreeMap<K, Arc<V>>, before: &BTreeMap<K, Arc<V>>) {
+    // Both maps are sorted, so one pass replaces a lookup for each key.
+    let mut before = before.iter().peekable();
     for (key, value) in now {
-        if let Some(same) = before.get(key).filter(|before| *before == value) {
+        while before.next_if(|&(other, _)| other < key).is_some() {}
+        if let Some((_, same)) = before.next_if(|&(other, same)| other == key && *same == *value) {
             *value = Arc::clone(same);
         }
     }
