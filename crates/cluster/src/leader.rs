@@ -17,9 +17,9 @@ use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, LogDestina
 use orca_model::event;
 use orca_model::event::{Event, EventKind};
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
-use orca_model::report::replica::{CRASH_LOOP_AFTER, Observed, Phase, ReplicaReport, share};
+use orca_model::report::replica::{CRASH_LOOP_AFTER, Observed, Phase, ReplicaReport};
 use orca_model::report::waiting::Waiting;
-use orca_model::route::{Tables, Upstream};
+use orca_model::route::Tables;
 use orca_model::secret::SecretName;
 use orca_model::spec::VolumeSource;
 use orca_model::spec::image::can_move;
@@ -35,7 +35,8 @@ use crate::inventory::{Inventory, Restart};
 use crate::plan::autoscale::{Autoscaler, Decision};
 use crate::plan::cause::Explain;
 use crate::plan::outage::Outages;
-use crate::plan::{cron, job, plan, preview, rollout, route, version, volume};
+use crate::plan::route::cache::TableCache;
+use crate::plan::{cron, job, plan, preview, rollout, version, volume};
 use crate::view::View;
 
 /// How far back `before` in a receipt looks.
@@ -61,8 +62,7 @@ pub struct Leader {
     /// Counts the desired states of this term.
     desired_sender: u64,
     desired_states: BTreeMap<NodeId, DesiredState>,
-    /// Each service's entry in the last routing tables.
-    upstreams: BTreeMap<ServiceName, Arc<Upstream>>,
+    table_cache: TableCache,
     /// The inputs from which each replica's part of the desired state was last built.
     parts: BTreeMap<ReplicaId, Part>,
     /// The secrets that existed at that time, which determine how a secret name resolves.
@@ -129,7 +129,7 @@ impl Leader {
             inventory: Inventory::new(now),
             desired_sender: 0,
             desired_states: BTreeMap::new(),
-            upstreams: BTreeMap::new(),
+            table_cache: TableCache::default(),
             parts: BTreeMap::new(),
             secrets_there: BTreeSet::new(),
             volumes_there: BTreeMap::new(),
@@ -310,10 +310,9 @@ impl Leader {
             return;
         }
         self.decided = now;
-        let mut tables = route::tables(self.view(&BTreeMap::new(), now));
-        // Share unchanged entries, so that each node's desired state is cheap to compare.
-        share(&mut tables.services, &self.upstreams);
-        self.upstreams.clone_from(&tables.services);
+        let mut cache = std::mem::take(&mut self.table_cache);
+        let tables = cache.tables(&self.state, self.view(&BTreeMap::new(), now));
+        self.table_cache = cache;
         self.send_desired_states(&tables, now);
         self.note_drains(now);
         if self.proposing {
@@ -379,7 +378,7 @@ impl Leader {
                 continue;
             }
             let replicas = self.desired_replicas(*node);
-            let tables = route::tables_of(self.view(&BTreeMap::new(), now), tables, *node);
+            let tables = self.table_cache.tables_of(self.view(&BTreeMap::new(), now), tables, *node);
             let forwarding = LogDestinations::of(&self.state, *node);
             let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
             let volumes = DesiredVolumes { copies: copies_on(&self.state, *node), rescan };

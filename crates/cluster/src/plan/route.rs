@@ -24,6 +24,8 @@
 //!    service of the same project or host serves those requests through a more general route, it continues to do so
 //!    until the new service is ready. A catch-all route of another project never serves a named host.
 
+pub mod cache;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -56,6 +58,14 @@ pub fn tables(view: View<'_>) -> Tables {
     let services =
         services.map(|(name, deployed)| (name.clone(), Arc::new(upstream(view, name, deployed, &[])))).collect();
     let routes = Claims::new(view).settle(&services);
+    assemble(view, services, routes)
+}
+
+fn assemble(
+    view: View<'_>,
+    services: BTreeMap<ServiceName, Arc<Upstream>>,
+    routes: BTreeMap<RouteKey, ServiceName>,
+) -> Tables {
     let certificates = certificates(view.state);
     let (number, generation, neighbours) = Default::default();
     let service_cidr = Some(view.state.settings.service_cidr());
@@ -126,6 +136,29 @@ fn exposed(view: View<'_>) -> BTreeMap<ExposedPort, Exposed> {
 
 /// The tables for this node, whose local replicas are reached directly.
 pub fn tables_of(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
+    let mut own = specialize(view, tables, node);
+    for upstream in own.services.values_mut() {
+        localize(view, upstream, node);
+    }
+    own
+}
+
+/// Gives the backends on this node their local addresses.
+fn localize(view: View<'_>, upstream: &mut Arc<Upstream>, node: NodeId) {
+    if !upstream.backends.iter().any(|backend| backend.reach == Reach::Via(node)) {
+        return;
+    }
+    for backend in &mut Arc::make_mut(upstream).backends {
+        if backend.reach == Reach::Via(node) {
+            let address = view.inventory.replica(node, backend.replica).and_then(|report| report.address);
+            backend.reach = address.map_or(Reach::Module, Reach::Here);
+            backend.routed = None;
+        }
+    }
+}
+
+/// The tables for this node, except for the addresses of its local replicas.
+fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
     let mut own = tables.clone();
     let hidden: Vec<NodeId> =
         view.state.nodes.keys().copied().filter(|other| view.is_hidden_from(*other, node)).collect();
@@ -136,18 +169,6 @@ pub fn tables_of(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
         {
             // Weights and the choice between revisions depend on the replicas that remain.
             *shared = Arc::new(upstream(view, name, deployed, &hidden));
-        }
-    }
-    for upstream in own.services.values_mut() {
-        if !upstream.backends.iter().any(|backend| backend.reach == Reach::Via(node)) {
-            continue;
-        }
-        for backend in &mut Arc::make_mut(upstream).backends {
-            if backend.reach == Reach::Via(node) {
-                let address = view.inventory.replica(node, backend.replica).and_then(|report| report.address);
-                backend.reach = address.map_or(Reach::Module, Reach::Here);
-                backend.routed = None;
-            }
         }
     }
     let others =
@@ -230,13 +251,28 @@ struct Claim<'a> {
 
 impl<'a> Claims<'a> {
     fn new(view: View<'a>) -> Claims<'a> {
-        let mut routes: BTreeMap<&Route, Claim<'_>> = BTreeMap::new();
-        for (route, holder) in &view.state.routes {
-            let holder = view.state.services.get_key_value(holder).map(|(name, _)| name);
-            routes.insert(&route.0, Claim { holder, ..Claim::default() });
-        }
+        let state: &'a State = view.state;
+        let held = state.routes.iter().map(|(route, holder)| {
+            let holder = state.services.get_key_value(holder).map(|(name, _)| name);
+            (&route.0, Claim { holder, ..Claim::default() })
+        });
+        let mut routes: BTreeMap<&'a Route, Claim<'a>> = held.collect();
         for (name, deployed) in &view.state.services {
             let settled = deployed.settled_record();
+            let (wanted, asked) = (&deployed.spec().routes, &deployed.newest_record().spec.routes);
+            if deployed.removal.is_none()
+                && wanted == asked
+                && settled.is_some_and(|record| record.spec.routes == *wanted)
+            {
+                // The usual case needs one lookup for each route instead of three.
+                for route in wanted {
+                    let claim = routes.entry(route).or_default();
+                    claim.holder.get_or_insert(name);
+                    claim.wanting.push(name);
+                    claim.asked.push(name);
+                }
+                continue;
+            }
             // Covers routes that predate holder records or were only just added.
             for route in settled.iter().flat_map(|record| &record.spec.routes) {
                 routes.entry(route).or_default().holder.get_or_insert(name);
@@ -244,10 +280,10 @@ impl<'a> Claims<'a> {
             if deployed.removal.is_some() {
                 continue;
             }
-            for route in &deployed.spec().routes {
+            for route in wanted {
                 routes.entry(route).or_default().wanting.push(name);
             }
-            for route in &deployed.newest_record().spec.routes {
+            for route in asked {
                 routes.entry(route).or_default().asked.push(name);
             }
         }
@@ -256,16 +292,18 @@ impl<'a> Claims<'a> {
 
     /// The service for each route. Routes that no service serves are omitted.
     fn settle(&self, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> BTreeMap<RouteKey, ServiceName> {
-        let mut answering = BTreeMap::new();
+        let mut held = Vec::with_capacity(self.routes.len());
         for (route, claim) in &self.routes {
             if let Some(holder) = claim.holder
                 && let Some(name) = self.held(route, claim, holder, services)
             {
                 let taker = || self.taker(claim, name, services);
                 let stand_in = || self.stand_in(route, services).or_else(taker).unwrap_or(name);
-                answering.insert(*route, if answers(services, name) { name } else { stand_in() });
+                held.push((*route, if answers(services, name) { name } else { stand_in() }));
             }
         }
+        // Collecting sorted entries is faster than inserting them.
+        let mut answering: BTreeMap<&Route, &ServiceName> = held.into_iter().collect();
         let mut new = BTreeMap::new();
         for (route, claim) in self.routes.iter().filter(|(_, claim)| claim.holder.is_none()) {
             let ready = claim.wanting.iter().find(|name| is_ready_for_new(self.view, name, services));
@@ -401,7 +439,8 @@ fn is_routed(state: &State, placement: &Placement, address: SocketAddr) -> bool 
     own.is_some_and(|(block, index)| overlay::subnet(*block, *index).contains(&ip))
 }
 
-/// A service's entry in the tables, without its replicas on the `hidden` nodes.
+/// A service's entry in the tables, without its replicas on the `hidden` nodes. A new input must also be compared in
+/// [`cache`].
 fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, hidden: &[NodeId]) -> Upstream {
     let spec = deployed.spec();
     // A service may be switching between a container and a module.
@@ -656,6 +695,40 @@ mod tests {
 
     fn pairs(all: &[(&str, &str)]) -> Vec<(String, String)> {
         all.iter().map(|(route, name)| ((*route).to_owned(), (*name).to_owned())).collect()
+    }
+
+    #[test]
+    fn cached_tables_follow_changes_and_keep_the_entries_of_other_services() {
+        let mut cache = cache::TableCache::default();
+        let mut cached = |world: &World| {
+            let state = Arc::new(world.state.clone());
+            let own = world.with_view(|view| {
+                let tables = cache.tables(&state, view);
+                cache.tables_of(view, &tables, NODE)
+            });
+            assert_eq!(own, world.tables_of(NODE));
+            own
+        };
+        let (blog, shop): (ServiceName, ServiceName) = ("blog/web".parse().unwrap(), "shop/web".parse().unwrap());
+        let mut world = World::of_two();
+        world.deploy("blog", "domain = \"blog.test\"");
+        world.deploy("shop", "domain = \"shop.test\"");
+        world.serve("blog/web");
+        let first = cached(&world);
+        world.serve_at("10.224.1.2:80");
+        assert_eq!(cached(&world).services[&shop].backends.len(), 1);
+
+        // Only the report changes.
+        let address: SocketAddr = "10.224.1.3:80".parse().unwrap();
+        Arc::make_mut(world.ready.values_mut().next_back().unwrap()).address = Some(address);
+        assert_eq!(cached(&world).services[&shop].backends[0].reach, Reach::Here(address));
+        world.ready.pop_last();
+        assert!(cached(&world).services[&shop].backends.is_empty());
+
+        assert!(world.state.services.remove(&shop));
+        let last = cached(&world);
+        assert_eq!((last.services.len(), last.routes.len()), (1, 1));
+        assert!(Arc::ptr_eq(&first.services[&blog], &last.services[&blog]));
     }
 
     #[test]

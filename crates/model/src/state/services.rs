@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Deployed;
 use crate::id::ServiceName;
-use crate::shared::chunked::{ChunkedMap, Iter, Keys, Values};
+use crate::shared::chunked::{ChunkedMap, Entries, Iter, Keys, Values};
 
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -45,6 +45,11 @@ impl Services {
 
     pub fn iter(&self) -> Pairs<'_> {
         self.0.iter()
+    }
+
+    /// The services with the values that states share.
+    pub fn entries(&self) -> Entries<'_, ServiceName, Deployed> {
+        self.0.entries()
     }
 
     pub fn keys(&self) -> Keys<'_, ServiceName, Deployed> {

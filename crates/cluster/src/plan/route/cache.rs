@@ -1,0 +1,138 @@
+//! Builds the routing tables incrementally. The leader needs them for every step of a rollout, and a step changes only
+//! one of possibly hundreds of services. An unchanged entry keeps its pointer, so it is also cheap to compare.
+//!
+//! Every input of `upstream` must be compared here. Debug builds check each result against a complete computation.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::report::replica::share;
+use orca_model::route::{Reach, RouteKey, Tables, Upstream};
+use orca_model::state::{Deployed, Placement, State};
+
+use super::{Claims, assemble, localize, specialize, upstream};
+use crate::view::View;
+
+#[derive(Debug, Default)]
+pub struct TableCache {
+    /// The state of the last tables.
+    state: Option<Arc<State>>,
+    /// Sorted by name.
+    entries: Vec<Entry>,
+    routes: BTreeMap<RouteKey, ServiceName>,
+}
+
+/// A service's entry in the tables, and the inputs it was built from.
+#[derive(Debug)]
+struct Entry {
+    name: ServiceName,
+    deployed: Arc<Deployed>,
+    replicas: Vec<(ReplicaId, Placement, Serving)>,
+    upstream: Arc<Upstream>,
+    /// The entry for each node that has one of the backends.
+    local: BTreeMap<NodeId, Arc<Upstream>>,
+}
+
+/// Whether a replica may receive requests and, if so, its reported address.
+type Serving = Option<Option<SocketAddr>>;
+
+impl TableCache {
+    /// Returns the same as [`super::tables`]. `state` is the state of the view.
+    pub fn tables(&mut self, state: &Arc<State>, view: View<'_>) -> Tables {
+        let last = self.state.replace(Arc::clone(state));
+        let is_reusable = last.is_some_and(|last| has_same_cluster_inputs(&last, state));
+        let mut has_changed = !is_reusable || self.entries.len() != state.services.len();
+        let mut entries = Vec::with_capacity(state.services.len());
+        let mut before = std::mem::take(&mut self.entries).into_iter().peekable();
+        for (name, deployed) in state.services.entries() {
+            while before.next_if(|entry| entry.name < *name).is_some() {}
+            match before.next_if(|entry| entry.name == *name) {
+                Some(entry) if is_reusable && entry.is_current(view, deployed) => entries.push(entry),
+                outdated => {
+                    has_changed = true;
+                    entries.push(Entry::new(view, name, deployed, outdated));
+                }
+            }
+        }
+        let services: BTreeMap<ServiceName, Arc<Upstream>> =
+            entries.iter().map(|entry| (entry.name.clone(), Arc::clone(&entry.upstream))).collect();
+        self.entries = entries;
+        if has_changed {
+            self.routes = Claims::new(view).settle(&services);
+        }
+        let tables = assemble(view, services, self.routes.clone());
+        debug_assert_eq!(tables, super::tables(view));
+        tables
+    }
+
+    /// Returns the same as [`super::tables_of`] for the last tables and their view.
+    pub fn tables_of(&self, view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
+        let mut own = specialize(view, tables, node);
+        let mut entries = self.entries.iter();
+        for shared in own.services.values_mut() {
+            let entry = entries.next().filter(|entry| Arc::ptr_eq(&entry.upstream, &*shared));
+            match entry.and_then(|entry| entry.local.get(&node)) {
+                Some(local) => *shared = Arc::clone(local),
+                None => localize(view, shared, node),
+            }
+        }
+        debug_assert_eq!(own, super::tables_of(view, tables, node));
+        own
+    }
+}
+
+impl Entry {
+    /// The parts that equal those of the `outdated` entry keep their pointers.
+    fn new(view: View<'_>, name: &ServiceName, deployed: &Arc<Deployed>, outdated: Option<Entry>) -> Entry {
+        let mut shared = Arc::new(upstream(view, name, deployed, &[]));
+        let mut local: BTreeMap<NodeId, Arc<Upstream>> = BTreeMap::new();
+        for backend in &shared.backends {
+            if let Reach::Via(node) = backend.reach {
+                local.entry(node).or_insert_with(|| {
+                    let mut own = Arc::clone(&shared);
+                    localize(view, &mut own, node);
+                    own
+                });
+            }
+        }
+        if let Some(outdated) = outdated {
+            share(&mut local, &outdated.local);
+            if outdated.upstream == shared {
+                shared = outdated.upstream;
+            }
+        }
+        let placements = view.state.placements_of(name);
+        let replicas = placements.map(|(id, placement)| (id, placement.clone(), serving(view, id, placement)));
+        Entry {
+            name: name.clone(),
+            deployed: Arc::clone(deployed),
+            replicas: replicas.collect(),
+            upstream: shared,
+            local,
+        }
+    }
+
+    fn is_current(&self, view: View<'_>, deployed: &Arc<Deployed>) -> bool {
+        let placements = view.state.placements_of(&self.name);
+        let now = placements.map(|(id, placement)| (id, placement, serving(view, id, placement)));
+        let before = self.replicas.iter().map(|(id, placement, address)| (*id, placement, *address));
+        Arc::ptr_eq(&self.deployed, deployed) && now.eq(before)
+    }
+}
+
+fn serving(view: View<'_>, replica: ReplicaId, placement: &Placement) -> Serving {
+    view.serving_report(replica, placement).map(|report| report.address)
+}
+
+/// Compares everything that entries and routes depend on, apart from services and their placements.
+fn has_same_cluster_inputs(before: &State, now: &State) -> bool {
+    before.version == now.version
+        && before.settings.service_cidr() == now.settings.service_cidr()
+        && before.routes.is_shared_with(&now.routes)
+        && before.secrets.is_shared_with(&now.secrets)
+        && before.previews == now.previews
+        && before.overlay == now.overlay
+        && before.volume_move == now.volume_move
+}
