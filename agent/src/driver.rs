@@ -66,6 +66,9 @@ impl Driver {
     pub async fn run(mut self) {
         let mut engine = Engine::Unknown;
         let (mut reported, mut has_news) = (Instant::now(), false);
+        // A report sent right after a new desired state would show no progress, and would delay the one that does by
+        // `REPORT_PAUSE`. Until this time, changes are reported only once the resulting operations have finished.
+        let mut deferred: Option<Instant> = None;
         let mut named = BTreeSet::new();
         let mut intake = Intake::new(self.checkpoint.clone());
         self.configure();
@@ -88,10 +91,12 @@ impl Driver {
             has_news |= self.state_machine.take_changed();
             let mut due = reported + self.state_machine.report_interval();
             if has_news {
-                due = due.min(reported + REPORT_PAUSE);
+                let earliest = reported + REPORT_PAUSE;
+                let limit = deferred.filter(|_| self.state_machine.is_busy());
+                due = due.min(limit.map_or(earliest, |limit| limit.max(earliest)));
             }
             if Instant::now() >= due {
-                (reported, has_news) = (Instant::now(), false);
+                (reported, has_news, deferred) = (Instant::now(), false, None);
                 due = reported + self.state_machine.report_interval();
                 self.report(&engine, intake.fault().as_deref());
             }
@@ -113,6 +118,10 @@ impl Driver {
                     intake.take(empty_desired_state(newest));
                 }
                 desired = intake.written() => {
+                    // A rollout's baseline needs the counters from before its first replica is ready.
+                    let known = &self.state_machine.desired().replicas;
+                    let adds_replica = desired.replicas.keys().any(|id| !known.contains_key(id));
+                    deferred = (!adds_replica && !has_news).then(|| Instant::now() + REPORT_PAUSE);
                     self.state_machine.handle_desired_state(desired, steady());
                     self.configure();
                     self.sweep_modules(&mut named);

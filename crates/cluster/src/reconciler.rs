@@ -427,6 +427,11 @@ impl Reconciler {
         std::mem::take(&mut self.changed)
     }
 
+    /// Whether tables are being applied, or an operation on a replica is in progress.
+    pub fn is_busy(&self) -> bool {
+        self.applying.is_some() || !self.under_way.is_empty()
+    }
+
     /// Whether the node can report: it has discovered its replicas, or discovery has timed out.
     pub fn is_oriented(&self, now: Timestamp) -> bool {
         self.oriented || now >= self.oriented_by || self.is_settled()
@@ -859,8 +864,9 @@ mod tests {
         node.handle_finished(first, applied(), now);
         let (second, repeated) = next_tables(&mut node).unwrap();
         assert_eq!((repeated, node.observed().1.0), (number, number));
+        assert!(node.is_busy());
         node.handle_finished(second, applied(), now);
-        assert!(next_tables(&mut node).is_none());
+        assert!(next_tables(&mut node).is_none() && !node.is_busy());
     }
 
     #[test]
