@@ -32,6 +32,8 @@ use crate::options::{ServiceArg, StaleMarker};
 
 /// The timeout for one response, unless `--timeout` overrides it.
 const ANSWER: Duration = Duration::from_secs(15);
+/// The timeout of a request for which the cluster reads a backup repository or a Git repository.
+const SLOW_RESPONSE: Duration = Duration::from_secs(10 * 60);
 /// The timeout for finding a node that responds: one handshake's deadline plus a margin.
 const CONNECT: Duration = Duration::from_secs(4);
 /// A local server responds within this time. After that, the client checks whether one exists at all.
@@ -288,6 +290,17 @@ impl Session {
     /// The server in use or the leader was lost: the next request tries all other servers of the cluster.
     pub fn start_over(&self) {
         self.client.start_over(self.servers.get().map(Vec::as_slice).unwrap_or_default());
+    }
+
+    /// Sends a request whose response may take longer than the session's timeout.
+    pub async fn ask_slow(&self, request: &Request) -> Result<Response, Failure> {
+        let mut stream = self.follow(request).await?;
+        match timeout(SLOW_RESPONSE, stream.next::<Response>()).await {
+            Ok(Ok(Some(response))) => Ok(response),
+            Ok(Ok(None)) => Err(self.broken(&StreamError::Ended)),
+            Ok(Err(error)) => Err(error.into_failure(self)),
+            Err(_) => Err(self.broken(&StreamError::Deadline(SLOW_RESPONSE))),
+        }
     }
 
     /// Sends a request whose response is a stream.

@@ -19,7 +19,6 @@ use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{NewWebhook, Request, Response};
 
 use super::feed::{FeedConnection, FeedMessage, Sender, one_line, send};
-use super::load::slow_request;
 use crate::context::{ClientEnvironment, choose};
 use crate::exit::Failure;
 use crate::output::backup::STATE;
@@ -90,7 +89,7 @@ pub async fn webhook(link: Arc<FeedConnection>, news: Sender, name: String, acti
         WebhookAction::Deploy => (Request::TestWebhook { webhook, deploy: true }, "triggered"),
     };
     let is_test = !request.may_change();
-    let response = if is_test { slow_request(session, &request).await } else { session.ask(&request).await };
+    let response = if is_test { session.ask_slow(&request).await } else { session.ask(&request).await };
     let done = format!("webhook {name} was {done}");
     let (result, report) = match response {
         Ok(Response::Webhook { name, url, secret, .. }) => (Ok(done), Some(created(&name, &url, secret))),

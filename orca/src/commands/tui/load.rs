@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use orca_config::export::{Export, required_services};
 use orca_model::event::{EVENTS_MAX, Event};
@@ -14,8 +13,6 @@ use orca_model::webhook::{PushOutcome, WebhookTarget};
 use orca_tui::{BackupListing, CertificateRow, ContextRow, Load, ModelUpdate, SecretRow, WebhookKind, WebhookRow};
 use orca_wire::message::backup::BackupList;
 use orca_wire::message::client::{EventsQuery, Request, Response, SecretInfo, WebhookInfo};
-use orca_wire::stream::StreamError;
-use tokio::time::timeout;
 
 use super::feed::{FeedConnection, FeedMessage, Sender, one_line};
 use super::page;
@@ -25,9 +22,6 @@ use crate::context::ClientEnvironment;
 use crate::exit::{Exit, Failure};
 use crate::output::Screen;
 use crate::session::{Session, unexpected};
-
-/// The timeout of a request for which the cluster reads a backup repository or a Git repository.
-const SLOW_RESPONSE: Duration = Duration::from_secs(10 * 60);
 
 /// The running loads. A burst of events repeats a load once, instead of starting it once for each event.
 #[derive(Debug, Default)]
@@ -90,7 +84,7 @@ async fn request(link: &FeedConnection, what: &Load) -> Result<FeedMessage, Fail
         }
     };
     let response = match what {
-        Load::Backups => slow_request(session, &request).await?,
+        Load::Backups => session.ask_slow(&request).await?,
         _ => session.ask(&request).await?,
     };
     Ok(FeedMessage::Fact(match (response, what) {
@@ -114,17 +108,6 @@ async fn request(link: &FeedConnection, what: &Load) -> Result<FeedMessage, Fail
         }
         (other, _) => return Err(unexpected(&other)),
     }))
-}
-
-/// Sends a request whose response may take longer than the session's timeout.
-pub async fn slow_request(session: &Session, request: &Request) -> Result<Response, Failure> {
-    let mut stream = session.follow(request).await?;
-    match timeout(SLOW_RESPONSE, stream.next::<Response>()).await {
-        Ok(Ok(Some(response))) => Ok(response),
-        Ok(Ok(None)) => Err(session.broken(&StreamError::Ended)),
-        Ok(Err(error)) => Err(error.into_failure(session)),
-        Err(_) => Err(session.broken(&StreamError::Deadline(SLOW_RESPONSE))),
-    }
 }
 
 /// Includes the services that it refers to, because a file without them is invalid.

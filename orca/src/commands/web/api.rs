@@ -64,10 +64,11 @@ pub async fn execute(session: &Session, request: &Request) -> Result<Reply, Fail
         session.start_over();
         session.connect().await?;
     }
-    let reply = if matches!(request, Request::Logs(_)) {
-        session.follow(request).await.map(stream_logs)
-    } else {
-        session.ask(request).await.and_then(|response| present(request, response)).map(Reply::Json)
+    let to_reply = |response| present(request, response).map(Reply::Json);
+    let reply = match request {
+        Request::Logs(_) => session.follow(request).await.map(stream_logs),
+        Request::Backups => session.ask_slow(request).await.and_then(to_reply),
+        _ => session.ask(request).await.and_then(to_reply),
     };
     if reply.as_ref().is_err_and(Failure::is_transient) {
         // The connection to a machine that lost power would appear healthy for half a minute.
