@@ -36,6 +36,7 @@ mod registry;
 mod terminal;
 mod wait;
 mod web;
+mod webhook;
 
 pub use cluster::Cluster;
 pub use collector::{Collector, Logged};
@@ -51,6 +52,7 @@ pub use registry::{PASSWORD_HASH, Registry};
 pub use terminal::Terminal;
 pub use wait::{WAIT_TIMEOUT, wait_for, wait_until};
 pub use web::WebDashboard;
+pub use webhook::signature;
 
 /// Skips the calling test and prints the reason if `cargo xtask test` found that no Docker engine is available.
 macro_rules! requires_docker {

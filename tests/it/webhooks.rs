@@ -9,10 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use aws_lc_rs::hmac;
 use serde_json::{Value, json};
 
-use crate::support::{Node, Registry, WAIT_TIMEOUT, container, docker, request, requires_docker, wait_until};
+use crate::support::{
+    Node, Registry, WAIT_TIMEOUT, container, docker, request, requires_docker, signature, wait_until,
+};
 
 const INFRA_SECRET: &str = "the infra repository signs with this";
 const APP_SECRET: &str = "and the application's with this";
@@ -118,17 +119,8 @@ fn serve(mut stream: TcpStream, root: &Path) {
     let _ = stream.write_all(&answer);
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn percent_encoded(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("%{byte:02X}")).collect()
-}
-
-pub fn signature(secret: &str, body: &[u8]) -> String {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
-    format!("sha256={}", hex(hmac::sign(&key, body).as_ref()))
 }
 
 /// GitHub's payload for a push.

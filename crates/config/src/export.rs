@@ -181,7 +181,8 @@ mod tests {
             r#"labels = { "com.example.team" = "a = b" }"#,
             "entrypoint = []\ncommand = [\"sh\", \"-c\", \"echo ${HOME}\"]",
             "resources = { memory = \"100M\", gpu = { vendor = \"amd\", vram_min = \"16Gi\" } }",
-            "autoscale = { min = 2, max = 9, cpu = 70 }\nplacement = { strategy = \"binpack\" }",
+            "autoscale = { min = 2, max = 9, cpu = 70 }",
+            "resources = { memory = \"1Gi\" }\nplacement = { strategy = \"binpack\" }",
             "expose = [\"7000-7002/udp\", \"5433:5432/tcp\"]\nrate_limit = { connections_per_second = 5 }",
             "file = [{ path = \"/etc/a\", content = \"\\n\\ta\\r\\n\\\"\\\"\\\"\", mode = \"0400\" }]",
         ] {

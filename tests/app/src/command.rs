@@ -179,9 +179,13 @@ fn size() {
     if !io::stdin().is_terminal() {
         return sys::print(b"no terminal\n");
     }
+    let deadline = Instant::now() + RESIZE_WAIT_MAX;
+    // Docker 20.10 can set the size only after the start.
+    while sys::terminal_size().is_none_or(|size| size == (0, 0)) && Instant::now() < deadline {
+        thread::sleep(Duration::from_millis(5));
+    }
     let first = sys::terminal_size();
     print_size(first);
-    let deadline = Instant::now() + RESIZE_WAIT_MAX;
     while Instant::now() < deadline {
         let now = sys::terminal_size();
         if now != first {

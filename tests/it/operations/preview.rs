@@ -1,11 +1,10 @@
 //! Previews from a project's directory and from a pull request.
 
-use aws_lc_rs::hmac;
 use serde_json::json;
 
 use super::install::{Install, list};
 use super::project::{NOTE, Project};
-use crate::support::{Running, WAIT_TIMEOUT, wait_for, wait_until};
+use crate::support::{Running, WAIT_TIMEOUT, signature, wait_for, wait_until};
 
 fn has_preview(install: &Install, project: &str) -> bool {
     list(&install.json(&["env", "list"])["previews"]).iter().any(|preview| preview["from"] == project)
@@ -62,7 +61,7 @@ pub fn of_pull_request(install: &Install) {
     let image = "site=orca-test/app:{number}";
     let webhook = install.json(&["webhooks", "add", "myorg/site", "--previews", "site", "--image", image]);
     let (_, path) = webhook["url"].as_str().unwrap().split_once("/api/v1/").unwrap();
-    let key = hmac::Key::new(hmac::HMAC_SHA256, webhook["secret"].as_str().unwrap().as_bytes());
+    let secret = webhook["secret"].as_str().unwrap();
     let deliver = |action: &str, second: u8| {
         let repo = json!({"id": 1, "full_name": "myorg/site"});
         let pull_request = json!({
@@ -71,9 +70,7 @@ pub fn of_pull_request(install: &Install) {
             "base": {"ref": "main", "repo": repo},
         });
         let body = json!({"action": action, "pull_request": pull_request}).to_string();
-        let digits: Vec<String> =
-            hmac::sign(&key, body.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        let signature = format!("X-Hub-Signature-256: sha256={}", digits.concat());
+        let signature = format!("X-Hub-Signature-256: {}", signature(secret, body.as_bytes()));
         let headers = ["X-GitHub-Event: pull_request", "Content-Type: application/json", signature.as_str()];
         let mut options = vec!["--data-binary", body.as_str(), "--write-out", "%{stderr}status %{http_code}"];
         options.extend(headers.into_iter().flat_map(|header| ["--header", header]));

@@ -7,8 +7,8 @@ use std::time::Duration;
 use orca_test_bed::Init;
 
 use crate::acceptance::clients::http;
-use crate::support::{Cluster, Ran, WAIT_TIMEOUT, requires_machines, wait_until};
-use crate::webhooks::{Origin, payload, signature};
+use crate::support::{Cluster, Ran, WAIT_TIMEOUT, requires_machines, signature, wait_until};
+use crate::webhooks::{Origin, payload};
 
 /// Replaces a second Docker client that the host may have, which may lack buildx.
 const DOCKER: &str = r#"#!/bin/sh
