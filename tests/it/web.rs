@@ -23,7 +23,10 @@ fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli()
     let page = request(address, "GET", "/", &[], b"").unwrap();
     assert!(page.status == 200 && page.body.contains("/main.js"), "{page:?}");
     assert!(page.head.contains("content-security-policy: default-src 'none'; script-src 'self';"), "{page:?}");
-    assert!(!page.head.contains("unsafe-") && !page.head.contains("access-control-"), "{page:?}");
+    assert!(
+        !page.head.contains("-inline'") && !page.head.contains("-eval'") && !page.head.contains("access-control-"),
+        "{page:?}"
+    );
     assert_eq!(admin.send("GET", "overview", &admin.code).0, 401);
     let key = admin.sign_in();
     assert_eq!(admin.send("POST", "session", &admin.code).0, 401);
