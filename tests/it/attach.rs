@@ -195,12 +195,18 @@ fn a_command_gets_a_terminal_and_its_keys() {
     let command = node.command();
     let mut script = Command::new("script");
     script.env_clear().envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let line = format!("stty cols 91 rows 33; {} run {} -- size", orca_binary().display(), node.name("web"));
+    let run = format!("{} run {}", orca_binary().display(), node.name("web"));
+    let line = format!("stty cols 91 rows 33; read -r first; {run} -- cat; {run} -- size");
     script.current_dir(node.directory()).args(["--quiet", "--return", "--command", &line, "/dev/null"]);
     let shown = node.directory().join("terminal");
     let mut script = script.stdin(Stdio::piped()).stdout(std::fs::File::create(&shown).unwrap()).spawn().unwrap();
     let mut keyboard = script.stdin.take().unwrap();
-    wait_until("the size", WAIT_TIMEOUT, || std::fs::read_to_string(&shown).is_ok_and(|text| text.contains("91x33")));
+    let count = |word: &str| std::fs::read_to_string(&shown).map_or(0, |text| text.matches(word).count());
+    // The second line is typed before the client starts. Both terminals echo it, and `cat` prints it.
+    keyboard.write_all(b"first\ntyped-ahead\n").unwrap();
+    wait_until("the line that was typed ahead", WAIT_TIMEOUT, || count("typed-ahead") == 3);
+    keyboard.write_all(b"\x04").unwrap();
+    wait_until("the size", WAIT_TIMEOUT, || count("91x33") > 0);
     // Ctrl-C reaches the container's terminal, so the command fails and the client is not interrupted.
     keyboard.write_all(b"\x03").unwrap();
     let status = script.wait().unwrap();

@@ -20,21 +20,21 @@ pub struct TerminalMode {
 }
 
 impl TerminalMode {
-    /// Passes all keys to the process unchanged.
+    /// Passes all keys to the process unchanged, including those that were typed ahead.
     pub fn raw() -> io::Result<TerminalMode> {
-        TerminalMode::change(Termios::make_raw)
+        TerminalMode::change(OptionalActions::Drain, Termios::make_raw)
     }
 
-    /// Disables echo.
+    /// Disables echo, and discards input that has already been echoed.
     fn hidden() -> io::Result<TerminalMode> {
-        TerminalMode::change(|mode| mode.local_modes.remove(LocalModes::ECHO))
+        TerminalMode::change(OptionalActions::Flush, |mode| mode.local_modes.remove(LocalModes::ECHO))
     }
 
-    fn change(change: impl FnOnce(&mut Termios)) -> io::Result<TerminalMode> {
+    fn change(when: OptionalActions, change: impl FnOnce(&mut Termios)) -> io::Result<TerminalMode> {
         let before = tcgetattr(io::stdin())?;
         let mut mode = before.clone();
         change(&mut mode);
-        tcsetattr(io::stdin(), OptionalActions::Flush, &mode)?;
+        tcsetattr(io::stdin(), when, &mode)?;
         Ok(TerminalMode { before })
     }
 }

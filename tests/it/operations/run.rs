@@ -8,7 +8,7 @@ pub fn with_input(install: &Install) {
     let [client, node] = install.followers();
     let project = Project::pinned(install, "import", node);
     let script = format!(
-        "head -c 5000000 /dev/urandom >input; cat input | orca run {} -- cat >output; \
+        "head -c 5000000 /dev/urandom >input; cat input | orca run -i {} -- cat >output; \
          wc -c <output; sha256sum <input; sha256sum <output",
         project.service
     );
