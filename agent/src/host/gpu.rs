@@ -1,10 +1,11 @@
 //! Discovers the node's GPUs: NVIDIA devices with `nvidia-smi`, which every driver package has, and AMD devices in the
 //! `amdgpu` driver's sysfs files. No vendor library is linked.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
-use std::{fs, io};
+use std::{env, fs, io};
 
 use orca_model::gpu::{Gpu, GpuId};
 use orca_model::resource::{GpuVendor, Memory};
@@ -68,10 +69,15 @@ async fn nvidia() -> HostGpus {
             let text = [output.stdout, output.stderr].join(&b'\n');
             parse_nvidia(&String::from_utf8_lossy(&text), output.status.success())
         }
-        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => HostGpus::default(),
+        Ok(Err(error)) if is_not_installed(&error, &env::var_os("PATH").unwrap_or_default()) => HostGpus::default(),
         Ok(Err(error)) => failed(format!("cannot run {NVIDIA_SMI}: {error}")),
         Err(_) => failed(format!("{NVIDIA_SMI} did not finish within {} s", QUERY_TIMEOUT.as_secs())),
     }
+}
+
+/// The search for a missing program fails with "Permission denied" if `path` has an inaccessible directory.
+fn is_not_installed(error: &io::Error, path: &OsStr) -> bool {
+    error.kind() == io::ErrorKind::NotFound || env::split_paths(path).all(|place| !place.join(NVIDIA_SMI).exists())
 }
 
 /// Errors are printed among the devices, so that one faulty device does not hide the others.
@@ -145,6 +151,14 @@ mod tests {
 
     fn described(found: &HostGpus) -> Vec<String> {
         found.devices.iter().map(|device| format!("{} {}", device.gpu.id, device.gpu)).collect()
+    }
+
+    #[test]
+    fn a_denied_search_is_an_error_only_if_the_program_exists() {
+        let (directory, denied) = (tempfile::tempdir().unwrap(), io::ErrorKind::PermissionDenied.into());
+        assert!(is_not_installed(&denied, directory.path().as_os_str()));
+        fs::write(directory.path().join(NVIDIA_SMI), "").unwrap();
+        assert!(!is_not_installed(&denied, directory.path().as_os_str()));
     }
 
     #[test]
