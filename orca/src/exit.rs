@@ -55,7 +55,7 @@ impl Exit {
         match self {
             Exit::Done => "success",
             Exit::General => "failed for another reason",
-            Exit::Input => "invalid input or usage; nothing was sent",
+            Exit::Input => "invalid input or usage",
             Exit::Changes => "`plan --exit-code` or `import compose --check` found changes",
             Exit::Unauthorised => "not authorised",
             Exit::NotFound => "not found",
