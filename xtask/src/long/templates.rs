@@ -111,6 +111,8 @@ fn build_n8n(root: &Path, files: &Path) -> Result<()> {
         let mut npm = Command::new(node.join("bin/npm"));
         // Native modules are compiled with the local headers, instead of being downloaded from other hosts.
         npm.env("PATH", &path).env("npm_config_nodedir", &node).env("npm_config_build_from_source", "true");
+        // conda-forge keeps the headers of libuv outside those of Node.js. Optimizing SQLite would take minutes.
+        npm.env("CPATH", node.join("include")).env("CFLAGS", "-O0");
         run(npm.current_dir(&application).args(arguments))
     };
     npm(&["install", "--ignore-scripts", "--no-audit", "--no-fund", package.as_str()])?;
