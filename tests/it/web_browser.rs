@@ -57,8 +57,7 @@ fn every_page_and_action_works_by_keyboard_at_both_widths_and_in_both_colour_sch
 fn the_overview_of_500_services_with_2000_replicas_is_usable_within_a_second() {
     let node = Node::start();
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
-    let service =
-        |number| format!("[[service]]\nname = \"s{number}\"\nmodule = \"{}\"\nreplicas = 4\n", file.display());
+    let service = |number| module(&format!("s{number}"), &file, "replicas = 4");
     node.deploy_with(&(0..500).map(service).collect::<String>(), &["--detach"]).succeeded();
     wait_until("2,000 ready replicas", 10 * WAIT_TIMEOUT, || {
         let status = node.json(&["status"]);
