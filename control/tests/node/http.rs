@@ -550,7 +550,7 @@ async fn the_patterns_of_the_document_are_what_is_enforced() {
         for operation in item.as_object().unwrap().values() {
             for parameter in operation["parameters"].as_array().into_iter().flatten() {
                 let name = parameter["name"].as_str().unwrap();
-                let is_name = matches!(name, "project" | "service" | "name" | "id" | "digest");
+                let is_name = matches!(name, "project" | "service" | "volume" | "name" | "id" | "digest");
                 assert_eq!(parameter["schema"].get("$ref").is_some(), is_name, "{path} {name}");
             }
         }
