@@ -339,6 +339,12 @@ impl Services {
         self.0.registry.flight(replica).board(TrafficKind::Connection)
     }
 
+    /// Delays the drain of a replica until the result is dropped. It counts as a flow, because a receipt would report
+    /// a connection as cut.
+    pub fn delay_drain(&self, replica: ReplicaId) -> InFlightGuard {
+        self.0.registry.flight(replica).board(TrafficKind::Flow)
+    }
+
     /// How long a request may wait for a replica of this service, measured from its start. Client requests have the
     /// same limit.
     pub fn hold(&self, service: &ServiceName) -> Duration {
@@ -573,4 +579,20 @@ impl ReplicaHandle for Arc<Replica> {
 
 fn millis_since(began: Instant) -> u64 {
     u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::report::traffic::Traffic;
+
+    use super::*;
+
+    #[test]
+    fn a_delayed_drain_is_in_flight_but_is_not_a_connection() {
+        let (services, replica, mut traffic) = (Services::default(), ReplicaId(1), Traffic::default());
+        let _guards = [services.delay_drain(replica), services.board(replica)];
+        services.0.registry.add_to(&mut traffic);
+        let busy = traffic.in_flight[&replica];
+        assert_eq!((busy.requests, busy.connections), (2, 1));
+    }
 }

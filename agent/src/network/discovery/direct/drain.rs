@@ -67,7 +67,7 @@ impl Drains {
         let ready: BTreeSet<ReplicaId> = backends.map(|backend| backend.replica).collect();
         self.range = tables.overlay.as_ref().map(|overlay| overlay.range);
         for replica in std::mem::replace(&mut self.remote, remote).difference(&ready) {
-            self.held.push((Instant::now() + REMOTE_HOLD, services.board(*replica)));
+            self.held.push((Instant::now() + REMOTE_HOLD, services.delay_drain(*replica)));
         }
         self.draining.retain(|replica, _| !ready.contains(replica));
         let mut has_docker = true;
