@@ -30,6 +30,7 @@ use crate::docker::{ContainerEvent, Events, Measurements};
 use crate::executor::Executor;
 use crate::fence::{Fence, empty_desired_state};
 use crate::host::facts;
+use crate::host::gpu::HostGpus;
 use crate::mesh::Mesh;
 use crate::network::expose::PortsStatus;
 use crate::network::tunnel::TunnelHandle;
@@ -46,6 +47,7 @@ pub struct Driver {
     pub events: Events,
     pub usage: Measurements,
     pub symptoms: watch::Receiver<Option<Arc<Symptoms>>>,
+    pub gpus: watch::Receiver<HostGpus>,
     pub dataplane: DataPlane,
     pub desired_states: mpsc::Receiver<DesiredState>,
     pub fence: Fence,
@@ -64,6 +66,9 @@ impl Driver {
     pub async fn run(mut self) {
         let mut engine = Engine::Unknown;
         let (mut reported, mut has_news) = (Instant::now(), false);
+        // A report sent right after a new desired state would show no progress, and would delay the one that does by
+        // `REPORT_PAUSE`. Until this time, changes are reported only once the resulting operations have finished.
+        let mut deferred: Option<Instant> = None;
         let mut named = BTreeSet::new();
         let mut intake = Intake::new(self.checkpoint.clone());
         self.configure();
@@ -86,10 +91,12 @@ impl Driver {
             has_news |= self.state_machine.take_changed();
             let mut due = reported + self.state_machine.report_interval();
             if has_news {
-                due = due.min(reported + REPORT_PAUSE);
+                let earliest = reported + REPORT_PAUSE;
+                let limit = deferred.filter(|_| self.state_machine.is_busy());
+                due = due.min(limit.map_or(earliest, |limit| limit.max(earliest)));
             }
             if Instant::now() >= due {
-                (reported, has_news) = (Instant::now(), false);
+                (reported, has_news, deferred) = (Instant::now(), false, None);
                 due = reported + self.state_machine.report_interval();
                 self.report(&engine, intake.fault().as_deref());
             }
@@ -111,6 +118,10 @@ impl Driver {
                     intake.take(empty_desired_state(newest));
                 }
                 desired = intake.written() => {
+                    // A rollout's baseline needs the counters from before its first replica is ready.
+                    let known = &self.state_machine.desired().replicas;
+                    let adds_replica = desired.replicas.keys().any(|id| !known.contains_key(id));
+                    deferred = (!adds_replica && !has_news).then(|| Instant::now() + REPORT_PAUSE);
                     self.state_machine.handle_desired_state(desired, steady());
                     self.configure();
                     self.sweep_modules(&mut named);
@@ -187,7 +198,10 @@ impl Driver {
         let PortsStatus { closed: closed_ports, served: exposes, hooks, traffic: ports } =
             self.executor.exposed().seen();
         let peers = self.mesh.links().borrow().clone();
+        let HostGpus { devices, error: gpu_error } = self.gpus.borrow().clone();
         HostFacts {
+            gpus: devices.into_iter().map(|device| device.gpu).collect(),
+            gpu_error,
             containers: engine.clone(),
             proxy: self.dataplane.addresses(),
             https: self.dataplane.secure_addresses(),
@@ -305,6 +319,7 @@ mod tests {
             events: docker.events(),
             usage: docker.measure(USAGE_INTERVAL),
             symptoms: watch::channel(None).1,
+            gpus: watch::channel(HostGpus::default()).1,
             dataplane,
             desired_states: desired_receiver,
             fence: Fence::default(),

@@ -1,6 +1,7 @@
 //! Creates, lists, removes and tests webhooks, and accepts deliveries from Git hosts. A delivery is authenticated by
 //! its signature, which requires the webhook's secret.
 
+pub(crate) mod edit;
 pub(crate) mod sync;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -8,20 +9,23 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use aws_lc_rs::{constant_time, digest, hmac};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use orca_model::command::requirement::PULL_REQUESTS;
 use orca_model::command::{Command, Refusal};
 use orca_model::event::Actor;
 use orca_model::id::{Label, ServiceName};
-use orca_model::secret::{Scope, TokenId};
+use orca_model::secret::{Scope, SecretName, TokenId};
 use orca_model::spec::gitops::{directory, trimmed};
 use orca_model::state::{Role, State};
 use orca_model::webhook::delivery::{Commit, Push, Signature, form_payload, from_form};
 use orca_model::webhook::image::TaggedImage;
+use orca_model::webhook::pull_request::{PullRequestChange, PullRequestEvent};
+use orca_model::webhook::repo::Scheme;
 use orca_model::webhook::{Ignored, POLLED, Progress, Webhook, WebhookTarget, WebhookUpdate};
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
 
 use super::secret::{authorise_change, data_key, vault};
-use super::{ApiResult, Core, actor_name, invalid, not_found, refused};
-use crate::auth::{Caller, Verb};
+use super::{ApiResult, Core, actor_name, conflict, invalid, not_found, refused, version};
+use crate::auth::{Caller, Object, Verb};
 use crate::clock::now;
 use crate::pki::vault::{SealContext, Secret, VaultError};
 use crate::session::servers_of;
@@ -35,23 +39,43 @@ type DeliveryResult = Result<Result<String, Ignored>, Refused>;
 
 /// A webhook is a credential and outlives the token that created it, so this requires permission to create tokens.
 pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
-    let NewWebhook { repo, service_name, branch, secret, infra, path, credential, role } = new;
+    let NewWebhook { repo, service_name, branch, secret, infra, path, credential, role, previews } = new;
     let state = core.read().await?;
-    let (name, target, project) = match infra {
-        true => {
-            let name = Label::new(&service_name).map_err(|error| invalid(format!("service_name: {error}"), None))?;
-            let path = path.as_deref().and_then(trimmed).map(str::to_owned);
-            if let Some(Err(problem)) = path.as_deref().map(directory) {
-                return Err(invalid(format!("path: {problem}"), None));
-            }
-            (name.to_string(), WebhookTarget::Infra { path }, caller.project.clone())
+    let label = || Label::new(&service_name).map_err(|error| invalid(format!("service_name: {error}"), None));
+    let (name, target, project) = match (infra, previews) {
+        (true, Some(_)) => return Err(invalid("`infra` and `previews` need separate webhooks".to_owned(), None)),
+        (true, None) => {
+            let path = repository_path(path.as_deref())?;
+            (label()?.to_string(), WebhookTarget::Infra { path }, caller.project.clone())
         }
-        false => {
+        (false, Some(rules)) => {
+            let project = label()?;
+            core.authorise_name(caller, Verb::ChangeTokens, Object::Project(&project))?;
+            version::require(core, PULL_REQUESTS).await?;
+            if role == Some(Role::Admin) {
+                let message = "a pull request cannot have the admin role".to_owned();
+                return Err(invalid(message, Some("omit `role`")));
+            }
+            // Without a key, ssh uses those of the server's user.
+            if repo.scheme() == Scheme::Ssh && credential.is_none() {
+                core.authorise(caller, Verb::ReachHost, Object::Cluster)?;
+            }
+            sync::preview::check(&state, &project, &repo, &rules)?;
+            // Two webhooks with one prefix would share the names of their previews.
+            let name = format!("{project}-{}", rules.prefix());
+            if state.webhooks.find(&name).is_some() {
+                let hint = "for another repository of the project, choose another prefix with `--prefix`";
+                return Err(conflict(format!("webhook {name} already exists"), hint));
+            }
+            let path = repository_path(path.as_deref())?;
+            (name, WebhookTarget::Previews { project: project.clone(), path, rules }, Some(project))
+        }
+        (false, None) => {
             let service = service(&state, caller, &service_name)?;
             if path.is_some() || credential.is_some() {
                 let message =
                     "a webhook that redeploys a service does not read a repository; `path` and `credential` require \
-                     `infra`"
+                     `infra` or `previews`"
                         .to_owned();
                 return Err(invalid(message, None));
             }
@@ -64,17 +88,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
     };
     core.authorise(caller, Verb::ChangeTokens, project.as_ref().into())?;
     if let Some(name) = &credential {
-        authorise_change(core, caller, name)?;
-        // The webhook would outlive the preview, and read the secret of the next project of that name.
-        if name.project().is_some_and(|project| state.previews.contains_key(project)) {
-            return Err(invalid(
-                format!("{name} is a secret of a preview"),
-                Some("use a secret of the original project"),
-            ));
-        }
-        if state.credential(name).is_none() {
-            return Err(refused(Refusal::NoSecret(name.clone())));
-        }
+        check_credential(core, caller, &state, name)?;
     }
     if let Some(why) = state.settings.gitops.clone().unwrap_or_default().refuses(&repo).filter(|_| infra) {
         return Err(invalid(why, None));
@@ -83,9 +97,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
         let message = format!("the name {POLLED} is reserved for the repository in cluster.toml");
         return Err(invalid(message, Some("choose another `service_name`")));
     }
-    if role == Some(Role::Viewer) {
-        return Err(invalid("a viewer cannot deploy".to_owned(), Some("omit `role`, or use deployer or admin")));
-    }
+    role.map_or(Ok(()), check_role)?;
     let made = secret.is_none().then(|| letters(SECRET_LENGTH));
     let text = secret.or_else(|| made.clone()).unwrap_or_default();
     if text.is_empty() {
@@ -110,6 +122,32 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
     let url = url(&state, &id);
     put(core, caller, WebhookUpdate::Add { id: id.clone(), webhook: Box::new(webhook) }).await?;
     Ok(Response::Webhook { id, name, url, secret: made })
+}
+
+/// A directory of the repository; `None` for its root.
+fn repository_path(path: Option<&str>) -> Result<Option<String>, Refused> {
+    let Some(path) = path.and_then(trimmed) else { return Ok(None) };
+    directory(path).map_err(|problem| invalid(format!("path: {problem}"), None))?;
+    Ok(Some(path.to_owned()))
+}
+
+fn check_credential(core: &Core, caller: &Caller, state: &State, name: &SecretName) -> Result<(), Refused> {
+    authorise_change(core, caller, name)?;
+    // The webhook would outlive the preview, and read the secret of the next project of that name.
+    if name.project().is_some_and(|project| state.previews.contains_key(project)) {
+        return Err(invalid(format!("{name} is a secret of a preview"), Some("use a secret of the original project")));
+    }
+    if state.credential(name).is_none() {
+        return Err(refused(Refusal::NoSecret(name.clone())));
+    }
+    Ok(())
+}
+
+fn check_role(role: Role) -> Result<(), Refused> {
+    if role == Role::Viewer {
+        return Err(invalid("a viewer cannot deploy".to_owned(), Some("omit `role`, or use deployer or admin")));
+    }
+    Ok(())
 }
 
 /// `shop/api`, or `api` where only one project has it.
@@ -161,6 +199,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
         repo: webhook.repo.clone(),
         branch: webhook.branch.clone(),
         target: webhook.target.clone(),
+        credential: webhook.credential.clone(),
         url,
         role: webhook.role,
         project: webhook.project.clone(),
@@ -223,6 +262,10 @@ pub async fn test(core: &Core, caller: &Caller, named: &str, deploy: bool) -> Ap
             Ok(Response::WebhookTested { commit: None, would })
         }
         WebhookTarget::Redeploy(service) => Err(refused(Refusal::NoService(service.clone()))),
+        WebhookTarget::Previews { project, path: _, rules } => {
+            let would = sync::preview::check(&state, project, &webhook.repo, rules)?;
+            Ok(Response::WebhookTested { commit: None, would })
+        }
         WebhookTarget::Infra { .. } => {
             let (commit, would) =
                 Box::pin(sync::rehearse(core, &id, &webhook)).await.map_err(|why| invalid(why, None))?;
@@ -294,6 +337,7 @@ pub async fn deliver_workflow(
         WebhookTarget::Redeploy(_) => deliver_push(core, source, id, delivery, push).await,
         // It would deploy the head of the branch, which the workflow may not have tested.
         WebhookTarget::Infra { .. } => Ok(Err(Ignored::PushesOnly)),
+        WebhookTarget::Previews { .. } => Ok(Err(Ignored::PullRequestsOnly)),
     }
 }
 
@@ -320,6 +364,34 @@ pub async fn deliver_image(
     let caller = Caller { source, ..caller(id, webhook, None) };
     let taken = put(core, &caller, WebhookUpdate::Publish { id: id.clone(), fingerprint }).await?;
     Ok(if taken.detail.is_some() { Ok(format!("{}:{}", image.name, image.tag)) } else { Err(Ignored::Seen) })
+}
+
+pub async fn creates_previews(core: &Core, id: &TokenId) -> Result<bool, Refused> {
+    let state = core.read().await?;
+    Ok(addressed(&state, id)?.target.is_previews())
+}
+
+/// Accepts an event of a pull request. Its preview is changed after the response, by the leader at that time.
+pub async fn deliver_pull_request(
+    core: &Core,
+    source: SocketAddr,
+    id: &TokenId,
+    event: PullRequestEvent,
+) -> DeliveryResult {
+    let state = core.read().await?;
+    let webhook = addressed(&state, id)?;
+    // An ignored event creates no log entry.
+    let mut trial = webhook.progress.pull_requests.clone();
+    if let Err(ignored) = trial.take((&webhook.repo, &webhook.branch), event.clone(), now()) {
+        return Ok(Err(ignored));
+    }
+    let subject = match &event.change {
+        PullRequestChange::Updated { number, .. } => format!("pull request {number}"),
+        PullRequestChange::WorkflowSucceeded { commit } => commit.clone(),
+    };
+    let caller = Caller { source, ..caller(id, webhook, None) };
+    let taken = put(core, &caller, WebhookUpdate::TakePullRequest { id: id.clone(), event }).await?;
+    Ok(if taken.detail.is_some() { Ok(subject) } else { Err(Ignored::Outdated) })
 }
 
 fn addressed<'a>(state: &'a State, id: &TokenId) -> Result<&'a Webhook, Refused> {

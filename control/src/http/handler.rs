@@ -1,5 +1,8 @@
 //! Route handlers. Each parses the request, calls the API operation and encodes the response.
 
+pub mod job;
+pub mod storage;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -18,6 +21,7 @@ use orca_model::event::Event;
 use orca_model::id::{Generation, Label, ReplicaId, Revision, ServiceName};
 use orca_model::secret::{SecretName, TokenId};
 use orca_model::spec::{Project, Settings};
+use orca_model::state::Availability;
 use orca_model::state::preview::{LIFETIME, PreviewParams};
 use orca_model::time::Timestamp;
 use orca_wire::message::agent::LogLine;
@@ -25,6 +29,7 @@ use orca_wire::message::client::{
     Ask, CreateToken, Deploy, EventsQuery, Generate, LogsQuery, NewWebhook, PreviewRequest, Progress, Refused,
     Response as Message, SetSecret,
 };
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -33,8 +38,8 @@ use super::problem::{Authenticated, PathParams, Problem, QueryParams, json};
 use crate::api;
 use crate::api::status::events;
 use crate::api::{
-    Core, Items, ask, certificate, deploy, doctor, invalid, logs, notify, preview, secret, service, status, token,
-    webhook,
+    Core, Items, ask, certificate, deploy, doctor, invalid, logs, node, notify, preview, secret, service, status,
+    token, webhook,
 };
 use crate::auth::{Object as Subject, Verb};
 use crate::http::metrics;
@@ -47,12 +52,19 @@ fn content(answer: api::ApiResult) -> JsonResult {
         Message::Refused(refused) => return Err(refused.into()),
         message => message,
     };
-    let value = serde_json::to_value(&message)
+    // `to_value` would compile the serializers of all responses again for its own format.
+    let value = serde_json::to_vec(&message)
+        .and_then(|text| serde_json::from_slice::<Value>(&text))
         .map_err(|error| api::failed(format!("cannot encode the response as JSON: {error}")))?;
     Ok(Json(match value {
         Value::Object(named) => named.into_iter().next().map_or(Value::Null, |(_, content)| content),
         other => other,
     }))
+}
+
+/// Decodes a body that may be omitted.
+fn optional_json<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, Problem> {
+    if body.is_empty() { Ok(T::default()) } else { json(body) }
 }
 
 /// One JSON document a line, until there are no more or the token is revoked. That it is not all is said as over QUIC.
@@ -291,7 +303,7 @@ pub async fn rollback(
     at: Name,
     BufferedBody(body): BufferedBody,
 ) -> JsonResult {
-    let RollbackBody { to } = if body.is_empty() { RollbackBody::default() } else { json(&body)? };
+    let RollbackBody { to } = optional_json(&body)?;
     content(service::rollback(&core, &caller, name(at), to).await)
 }
 
@@ -313,19 +325,22 @@ pub struct NewPreview {
     secrets: BTreeMap<String, String>,
     #[serde(default)]
     inherit: Vec<String>,
+    /// Start a new preview with copies of the project's volumes.
+    #[serde(default)]
+    with_data: bool,
 }
 
 pub async fn put_preview(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
     PathParams(from): PathParams<Label>,
-    JsonBody(NewPreview { name, lifetime_secs, images, schedules, secrets, inherit }): JsonBody<NewPreview>,
+    JsonBody(NewPreview { name, lifetime_secs, images, schedules, secrets, inherit, with_data }): JsonBody<NewPreview>,
 ) -> JsonResult {
     let lifetime = lifetime_secs.map_or(LIFETIME, Duration::from_secs);
     let wish = PreviewParams { from, name, lifetime, images, schedules };
     let secrets = secrets.into_iter().map(|(name, value)| Ok(SetSecret { name: secret_name(None, &name)?, value }));
     let secrets = secrets.collect::<Result<_, Problem>>()?;
-    content(preview::put(&core, &caller, PreviewRequest { wish, secrets, inherit }).await)
+    content(preview::put(&core, &caller, PreviewRequest { wish, secrets, inherit, with_data }).await)
 }
 
 pub async fn remove_preview(
@@ -469,6 +484,22 @@ pub async fn put_module(
 
 pub async fn nodes(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(status::nodes(&core, &caller).await)
+}
+
+pub async fn drain(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    PathParams(name): PathParams<String>,
+) -> JsonResult {
+    content(node::set_duty(&core, &caller, &name, Availability::Drain).await)
+}
+
+pub async fn undrain(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    PathParams(name): PathParams<String>,
+) -> JsonResult {
+    content(node::set_duty(&core, &caller, &name, Availability::Serve).await)
 }
 
 #[derive(Deserialize)]

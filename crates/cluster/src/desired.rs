@@ -34,6 +34,7 @@ pub(crate) fn desired_replica(
         revision,
         duty,
         attach_timeout: None,
+        input: None,
         workload: workload(spec, template),
         port: spec.listens_on().map(|(port, _)| port),
         datagrams: matches!(spec.listens_on(), Some((_, Transport::Udp))),
@@ -94,6 +95,7 @@ pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
             host: spec.host,
             init: spec.init,
             options: Box::new(spec.container.clone()),
+            gpus: Vec::new(),
         }),
         Source::Module(module) => Workload::Module(DesiredModule {
             path: module.path.clone(),

@@ -17,9 +17,9 @@ use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, LogDestina
 use orca_model::event;
 use orca_model::event::{Event, EventKind};
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
-use orca_model::report::replica::{CRASH_LOOP_AFTER, Observed, Phase, ReplicaReport, share};
+use orca_model::report::replica::{CRASH_LOOP_AFTER, Observed, Phase, ReplicaReport};
 use orca_model::report::waiting::Waiting;
-use orca_model::route::{Tables, Upstream};
+use orca_model::route::Tables;
 use orca_model::secret::SecretName;
 use orca_model::spec::VolumeSource;
 use orca_model::spec::image::can_move;
@@ -32,9 +32,11 @@ use orca_model::volume::scan::DesiredVolumes;
 
 use crate::desired::{attach_timeout, desired_attempt, desired_replica};
 use crate::inventory::{Inventory, Restart};
+use crate::plan::autoscale::{Autoscaler, Decision};
 use crate::plan::cause::Explain;
 use crate::plan::outage::Outages;
-use crate::plan::{cron, job, plan, preview, rollout, route, version, volume};
+use crate::plan::route::cache::TableCache;
+use crate::plan::{cron, job, plan, preview, rollout, version, volume};
 use crate::view::View;
 
 /// How far back `before` in a receipt looks.
@@ -60,8 +62,7 @@ pub struct Leader {
     /// Counts the desired states of this term.
     desired_sender: u64,
     desired_states: BTreeMap<NodeId, DesiredState>,
-    /// Each service's entry in the last routing tables.
-    upstreams: BTreeMap<ServiceName, Arc<Upstream>>,
+    table_cache: TableCache,
     /// The inputs from which each replica's part of the desired state was last built.
     parts: BTreeMap<ReplicaId, Part>,
     /// The secrets that existed at that time, which determine how a secret name resolves.
@@ -83,6 +84,7 @@ pub struct Leader {
     decided: Timestamp,
     waiting: BTreeMap<ServiceName, Vec<Waiting>>,
     outages: Outages,
+    autoscaler: Autoscaler,
     announced: BTreeMap<ReplicaId, Announced>,
     /// The announcements of the proposal in flight, and the announced state before it.
     announcing: Option<(Vec<Announcement>, BTreeMap<ReplicaId, Announced>)>,
@@ -127,7 +129,7 @@ impl Leader {
             inventory: Inventory::new(now),
             desired_sender: 0,
             desired_states: BTreeMap::new(),
-            upstreams: BTreeMap::new(),
+            table_cache: TableCache::default(),
             parts: BTreeMap::new(),
             secrets_there: BTreeSet::new(),
             volumes_there: BTreeMap::new(),
@@ -141,6 +143,7 @@ impl Leader {
             decided: Timestamp::default(),
             waiting: BTreeMap::new(),
             outages: Outages::default(),
+            autoscaler: Autoscaler::default(),
             announced: BTreeMap::new(),
             announcing: None,
             orders: VecDeque::new(),
@@ -269,6 +272,7 @@ impl Leader {
             preview::deadline(view),
             version::deadline(view),
             self.outages.deadline(now),
+            self.autoscaler.deadline(now),
         ]
         .into_iter()
         .flatten()
@@ -306,10 +310,9 @@ impl Leader {
             return;
         }
         self.decided = now;
-        let mut tables = route::tables(self.view(&BTreeMap::new(), now));
-        // Share unchanged entries, so that each node's desired state is cheap to compare.
-        share(&mut tables.services, &self.upstreams);
-        self.upstreams.clone_from(&tables.services);
+        let mut cache = std::mem::take(&mut self.table_cache);
+        let tables = cache.tables(&self.state, self.view(&BTreeMap::new(), now));
+        self.table_cache = cache;
         self.send_desired_states(&tables, now);
         self.note_drains(now);
         if self.proposing {
@@ -322,6 +325,12 @@ impl Leader {
             return;
         }
         self.recent = Arc::new(self.measure_recent());
+        if let Some(command) = self.autoscale(now) {
+            // The next plan uses the new counts.
+            self.proposing = true;
+            self.orders.push_back(LeaderAction::Propose(command));
+            return;
+        }
         let made = plan(self.view(&self.recent, now), &tables, self.explain);
         if !made.is_partial {
             self.waiting = made.waiting;
@@ -345,6 +354,16 @@ impl Leader {
         self.orders.push_back(LeaderAction::Propose(command));
     }
 
+    /// The command that changes the counts of autoscaled services, if an evaluation is due and changes any.
+    fn autoscale(&mut self, now: Timestamp) -> Option<Command> {
+        let mut autoscaler = std::mem::take(&mut self.autoscaler);
+        let decision = autoscaler.next(self.view(&self.recent, now));
+        self.autoscaler = autoscaler;
+        let Decision { steps, evaluations } = decision?;
+        self.inventory.note_evaluations(evaluations);
+        (!steps.is_empty()).then(|| Command::Adopt { parent: self.state.generation, steps, announcements: Vec::new() })
+    }
+
     fn is_informed(&mut self, now: Timestamp) -> bool {
         self.informed = self.informed || self.view(&BTreeMap::new(), now).is_informed();
         self.informed
@@ -359,7 +378,7 @@ impl Leader {
                 continue;
             }
             let replicas = self.desired_replicas(*node);
-            let tables = route::tables_of(self.view(&BTreeMap::new(), now), tables, *node);
+            let tables = self.table_cache.tables_of(self.view(&BTreeMap::new(), now), tables, *node);
             let forwarding = LogDestinations::of(&self.state, *node);
             let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
             let volumes = DesiredVolumes { copies: copies_on(&self.state, *node), rescan };
@@ -445,7 +464,7 @@ impl Leader {
             before.clear();
             self.secrets_there = self.state.secrets.keys().cloned().collect();
         }
-        let volumes_changed = self.state.volumes != self.volumes_there;
+        let volumes_changed = *self.state.volumes != self.volumes_there;
         if volumes_changed {
             self.volumes_there.clone_from(&self.state.volumes);
         }
@@ -508,10 +527,12 @@ impl Leader {
         let attempt = deployed.attempts.of(id);
         let purpose = attempt.map(|attempt| &attempt.purpose);
         desired.attach_timeout = attempt.filter(|attempt| attempt.attached).map(|_| attach_timeout(&template.spec));
+        desired.input = attempt.and_then(|attempt| attempt.input);
         if let Workload::Container(container) = &mut desired.workload {
             if let Some(attempt) = attempt {
                 container.omit_volumes(&attempt.omitted_volumes);
             }
+            container.gpus.clone_from(&placement.gpus);
             container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
             let is_command = matches!(purpose, Some(AttemptPurpose::Command { .. })) && deployed.spec().job.is_none();
             container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);
@@ -702,7 +723,9 @@ mod tests {
             let id = ReplicaId(self.state.replicas_made);
             let (service, revision) = ("shop/web".parse().unwrap(), Revision(1));
             let state = PlacementState::Serve;
-            self.state.placements.insert(id, Placement { service, revision, node: NODE, since: self.now, state });
+            self.state
+                .placements
+                .insert(id, Placement { service, revision, node: NODE, since: self.now, state, gpus: Vec::new() });
             id
         }
 

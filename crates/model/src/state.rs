@@ -20,7 +20,6 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -32,9 +31,11 @@ use self::preview::Preview;
 use self::problem::Problem;
 pub use self::services::Services;
 use self::volume_move::VolumeMove;
+use crate::autoscale::Autoscaled;
 use crate::backup::{Backups, VolumeName};
 use crate::certificate::Certificates;
-use crate::event::{Actor, DeliveryCursors, Event};
+use crate::event::{Actor, DeliveryCursors, Events};
+use crate::gpu::GpuId;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::report::traffic::{TrafficBaseline, TrafficDelta};
 use crate::route::RouteKey;
@@ -42,6 +43,8 @@ pub use crate::secret::Role;
 use crate::secret::{
     DataKeyId, Sealed, SealedDataKey, SealedRoot, SealedValue, SealingPublicKey, SecretName, TokenHash, TokenId,
 };
+use crate::shared::CowMap;
+use crate::shared::chunked::ChunkedMap;
 use crate::spec::{ExposedPort, Route, Service, Settings};
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
@@ -71,8 +74,8 @@ pub struct State {
     pub moves: BTreeMap<ServiceName, Vec<Move>>,
     /// Who holds each route; `orca_cluster::plan::route` says what that means.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub routes: BTreeMap<RouteKey, ServiceName>,
-    pub secrets: BTreeMap<SecretName, SecretRecord>,
+    pub routes: CowMap<RouteKey, ServiceName>,
+    pub secrets: CowMap<SecretName, SecretRecord>,
     pub data_keys: BTreeMap<DataKeyId, DataKey>,
     pub tokens: BTreeMap<TokenId, Token>,
     /// A used token is kept until it expires, so that a node can retry if the response was lost.
@@ -92,7 +95,7 @@ pub struct State {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_volumes: BTreeSet<Label>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub volumes: BTreeMap<VolumeName, VolumeRecord>,
+    pub volumes: CowMap<VolumeName, VolumeRecord>,
     /// The last [`VolumeId`](crate::volume::VolumeId) given out.
     #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
     pub volumes_created: u64,
@@ -100,8 +103,7 @@ pub struct State {
     pub volume_move: Option<VolumeMove>,
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
-    /// Shared by the states that have them.
-    pub events: VecDeque<Arc<Event>>,
+    pub events: Events,
     /// How far those who get events outside the cluster are.
     #[serde(default, skip_serializing_if = "DeliveryCursors::is_empty")]
     pub notified: DeliveryCursors,
@@ -207,7 +209,7 @@ impl Availability {
 /// A service with its history and its current rollout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Deployed {
-    pub revisions: BTreeMap<Revision, RevisionRecord>,
+    pub revisions: ChunkedMap<Revision, RevisionRecord>,
     /// The desired revision.
     pub target: Revision,
     /// The newest revision whose rollout ended well: what a failed one returns to.
@@ -237,6 +239,9 @@ pub struct Deployed {
     /// `orca maintenance on`: the replicas run, and external requests get the maintenance page.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,
+    /// Kept when a revision has no `autoscale`, because its rollout may return to one that has. From cluster version 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub autoscaled: Option<Autoscaled>,
 }
 
 /// The progress of a schedule. The leader decides each due time once, by assigning it to a replica or skipping it. That
@@ -504,6 +509,9 @@ pub struct Placement {
     pub node: NodeId,
     pub since: Timestamp,
     pub state: PlacementState,
+    /// Two placements have the same GPU only while one of them is prepared or has never run. From cluster version 2.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gpus: Vec<GpuId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -832,7 +840,19 @@ impl Deployed {
 
     /// How many replicas are wanted now.
     pub fn wanted(&self) -> u32 {
-        if self.stopped || self.removal.is_some() || self.spec().job.is_some() { 0 } else { self.spec().replicas }
+        if self.stopped || self.removal.is_some() || self.spec().job.is_some() {
+            0
+        } else {
+            self.replicas_of(self.spec())
+        }
+    }
+
+    /// The replica count of one of its revisions, after autoscaling.
+    pub fn replicas_of(&self, spec: &Service) -> u32 {
+        match (&spec.autoscale, self.autoscaled) {
+            (Some(autoscale), Some(autoscaled)) => autoscale.bound(autoscaled.replicas),
+            (None, _) | (_, None) => spec.replicas,
+        }
     }
 
     /// Whether its schedules count.
@@ -856,6 +876,12 @@ impl Deployed {
     /// Whether what is wanted now would run as replicas of the settled revision, which are known to get ready.
     pub fn is_proven(&self) -> bool {
         self.settled_record().is_some_and(|record| record.template == self.template())
+    }
+}
+
+impl Placement {
+    pub fn shares_gpu_with(&self, other: &Placement) -> bool {
+        self.node == other.node && self.gpus.iter().any(|gpu| other.gpus.contains(gpu))
     }
 }
 

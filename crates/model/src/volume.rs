@@ -41,6 +41,7 @@ pub struct VolumeRecord {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum VolumeKind {
     /// Declared by name in a service file.
     Named,
@@ -53,6 +54,7 @@ pub enum VolumeKind {
 /// Where a copy is stored on its node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum Location {
     /// The name of a Docker volume.
     Docker(String),
@@ -62,6 +64,7 @@ pub enum Location {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum VolumeStatus {
     /// Assigned to a node, which may create it empty.
     New,
@@ -76,6 +79,14 @@ pub enum VolumeStatus {
     /// Only retained copies remain; `node` and `location` are those of the last current copy. A service that needs the
     /// volume gets a new one.
     Absent,
+}
+
+/// A complete copy of another volume, which no record names yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopiedVolume {
+    pub kind: VolumeKind,
+    pub node: NodeId,
+    pub location: Location,
 }
 
 /// A copy that is no longer the current one.
@@ -96,6 +107,7 @@ pub struct RetainedCopy {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum RetainedReason {
     /// The volume was moved to, or restored on, another node.
     Superseded,

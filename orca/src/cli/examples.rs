@@ -27,7 +27,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("logs", &["orca logs api -f", "orca logs shop/ --since 10m --grep timeout", "orca logs api/r12 -n 100"]),
     ("exec", &["orca exec api -- sh", "orca exec shop/db/r3 -- pg_dump shop"]),
     ("proxy", &["orca proxy db 5432", "orca proxy shop/db 15432:5432"]),
-    ("run", &["orca run api -- ./manage.py createsuperuser --noinput"]),
+    ("run", &["orca run api -- ./manage.py createsuperuser", "orca run -i api -- ./manage.py shell < fix.py"]),
     ("job run", &["orca job run backup", "orca job run shop/report --detach"]),
     ("job ls", &["orca job ls", "orca job ls --json"]),
     ("job logs", &["orca job logs backup", "orca job logs backup --attempt 12"]),
@@ -46,7 +46,8 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     (
         "env create",
         &[
-            "orca env create pr-123 --from shop",
+            "orca env create pr-123",
+            "orca env create pr-123 --with-data",
             "orca env create pr-123 --from shop --image api=myorg/api:pr-123 --ttl 12h",
         ],
     ),
@@ -58,6 +59,13 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
             "orca secrets set DB_URL --project shop --restart",
             "orca secrets set API_KEY --file api.key",
             "orca secrets set SMTP_PASSWORD --settings",
+        ],
+    ),
+    (
+        "secrets generate",
+        &[
+            "orca secrets generate DB_PASSWORD SESSION_KEY --project shop",
+            "orca secrets generate JWT_SECRET --jwt ANON_KEY=anon --project shop",
         ],
     ),
     ("secrets list", &["orca secrets list", "orca secrets list --project shop"]),
@@ -79,7 +87,11 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("certs trust", &["orca certs trust", "orca certs trust --print", "orca certs trust --api"]),
     (
         "webhooks add",
-        &["orca webhooks add myorg/infra --infra", "orca webhooks add https://git.example.com/shop/api.git shop/api"],
+        &[
+            "orca webhooks add myorg/infra --infra",
+            "orca webhooks add https://git.example.com/shop/api.git shop/api",
+            "orca webhooks add myorg/shop --previews shop --with-data",
+        ],
     ),
     ("webhooks list", &["orca webhooks list"]),
     ("webhooks rm", &["orca webhooks rm infra"]),
@@ -148,6 +160,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("man", &["orca man /usr/local/share/man/man1"]),
     ("notify test", &["orca notify test"]),
     ("version", &["orca version"]),
+    ("web", &["orca web", "orca web --context production --port 7070"]),
     ("tui", &["orca tui", "orca tui --context production"]),
     (
         "update",

@@ -1,4 +1,4 @@
-//! Terminal modes: hidden prompts, and raw mode for `exec`. The previous mode is restored on every exit path.
+//! Terminal modes: hidden prompts, and raw mode for `exec` and `run`. The previous mode is restored on every exit path.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
@@ -20,21 +20,21 @@ pub struct TerminalMode {
 }
 
 impl TerminalMode {
-    /// Passes all keys to the process unchanged.
+    /// Passes all keys to the process unchanged, including those that were typed ahead.
     pub fn raw() -> io::Result<TerminalMode> {
-        TerminalMode::change(Termios::make_raw)
+        TerminalMode::change(OptionalActions::Drain, Termios::make_raw)
     }
 
-    /// Disables echo.
+    /// Disables echo, and discards input that has already been echoed.
     fn hidden() -> io::Result<TerminalMode> {
-        TerminalMode::change(|mode| mode.local_modes.remove(LocalModes::ECHO))
+        TerminalMode::change(OptionalActions::Flush, |mode| mode.local_modes.remove(LocalModes::ECHO))
     }
 
-    fn change(change: impl FnOnce(&mut Termios)) -> io::Result<TerminalMode> {
+    fn change(when: OptionalActions, change: impl FnOnce(&mut Termios)) -> io::Result<TerminalMode> {
         let before = tcgetattr(io::stdin())?;
         let mut mode = before.clone();
         change(&mut mode);
-        tcsetattr(io::stdin(), OptionalActions::Flush, &mode)?;
+        tcsetattr(io::stdin(), when, &mode)?;
         Ok(TerminalMode { before })
     }
 }
@@ -57,6 +57,11 @@ pub fn size() -> Size {
 
 pub fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
+}
+
+/// Whether a shell runs this process in the background, where reading the terminal would suspend it.
+pub fn is_in_background() -> bool {
+    rustix::termios::tcgetpgrp(io::stdin()).is_ok_and(|group| group != rustix::process::getpgrp())
 }
 
 /// Discards input that follows a prompt's line, and returns whether there was any. The shell would otherwise run the rest

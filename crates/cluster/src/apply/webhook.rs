@@ -6,6 +6,7 @@ use orca_model::secret::TokenId;
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 use orca_model::webhook::image::TaggedImage;
+use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::{
     Handled, POLLED, Pending, Polled, Progress, PushOutcome, WEBHOOKS_MAX, Webhook, WebhookTarget, WebhookUpdate,
 };
@@ -16,6 +17,7 @@ impl Change<'_> {
     pub(super) fn update_webhooks(&mut self, update: WebhookUpdate) -> Result<Option<Detail>, Refusal> {
         match update {
             WebhookUpdate::Add { id, webhook } => self.add_webhook(id, *webhook),
+            WebhookUpdate::Edit { id, settings } => self.edit_webhook(&id, *settings),
             WebhookUpdate::Remove { id } => {
                 let webhook = self.state.webhooks.hooks.remove(&id).ok_or(Refusal::NoWebhook(id.to_string()))?;
                 self.say(EventKind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
@@ -47,6 +49,25 @@ impl Change<'_> {
                 progress.publish(fingerprint, at);
                 Ok(Some(Detail::None))
             }
+            WebhookUpdate::TakePullRequest { id, event } => {
+                let at = self.at;
+                let Webhook { repo, branch, progress, .. } = self.webhook(&id)?;
+                if progress.pull_requests.take((&*repo, &*branch), event, at).is_err() {
+                    return Ok(None);
+                }
+                progress.schedule_pull_requests();
+                Ok(Some(Detail::None))
+            }
+            WebhookUpdate::FinishPullRequest { id, number, since, handled } => {
+                Ok(self.finish_pull_request(&id, number, since, handled))
+            }
+            WebhookUpdate::Ask { id: Some(id) } if self.creates_previews(&id) => {
+                let at = self.at;
+                let progress = &mut self.webhook(&id)?.progress;
+                progress.pull_requests.retry(at);
+                progress.schedule_pull_requests();
+                Ok(Some(Detail::None))
+            }
             WebhookUpdate::Ask { id } => {
                 let since = self.at;
                 let progress = match &id {
@@ -64,11 +85,15 @@ impl Change<'_> {
         self.state.webhooks.hooks.get_mut(id).ok_or_else(|| Refusal::NoWebhook(id.to_string()))
     }
 
+    fn creates_previews(&self, id: &TokenId) -> bool {
+        self.state.webhooks.hooks.get(id).is_some_and(|webhook| webhook.target.is_previews())
+    }
+
     /// Whether the webhook redeploys a service whose image a pull can change.
     fn follows_tag(&self, id: &TokenId) -> bool {
         let deployed = self.state.webhooks.hooks.get(id).and_then(|webhook| match &webhook.target {
             WebhookTarget::Redeploy(service) => self.state.services.get(service),
-            WebhookTarget::Infra { .. } => None,
+            WebhookTarget::Infra { .. } | WebhookTarget::Previews { .. } => None,
         });
         deployed.is_some_and(|deployed| TaggedImage::of(&deployed.spec().source).is_some())
     }
@@ -94,13 +119,46 @@ impl Change<'_> {
         if let Some(key) = self.state.data_keys.get_mut(&webhook.secret.key) {
             key.uses += 1;
         }
-        let what = match &webhook.target {
-            WebhookTarget::Infra { .. } => "deploys its projects".to_owned(),
-            WebhookTarget::Redeploy(service) => format!("redeploys {service}"),
+        let (event, what) = match &webhook.target {
+            WebhookTarget::Infra { .. } => ("push", "deploys its projects".to_owned()),
+            WebhookTarget::Redeploy(service) => ("push", format!("redeploys {service}")),
+            WebhookTarget::Previews { project, .. } => ("pull request", format!("creates a preview of {project}")),
         };
-        let text = format!("webhook {} created: a push to {} of {} {what}", webhook.name, webhook.branch, webhook.repo);
+        let text =
+            format!("webhook {} created: a {event} to {} of {} {what}", webhook.name, webhook.branch, webhook.repo);
         self.say(EventKind::WebhookCreated, None, text);
         self.state.webhooks.hooks.insert(id, webhook);
+        Ok(Some(Detail::None))
+    }
+
+    /// The webhook may have been removed meanwhile.
+    fn finish_pull_request(&mut self, id: &TokenId, number: u64, since: Timestamp, handled: Handled) -> Option<Detail> {
+        let handled = Handled { at: self.wall(), ..handled };
+        let failed = handled.ending == PushOutcome::Failed;
+        let Webhook { name, progress, .. } = self.state.webhooks.hooks.get_mut(id)?;
+        let text = format!("{name}: {}", handled.outcome);
+        progress.pull_requests.finish(number, since, failed);
+        progress.schedule_pull_requests();
+        progress.last = Some(handled);
+        self.say(if failed { EventKind::PushFailed } else { EventKind::Pushed }, None, text);
+        Some(Detail::None)
+    }
+
+    fn edit_webhook(&mut self, id: &TokenId, settings: WebhookSettings) -> Result<Option<Detail>, Refusal> {
+        let at = self.at;
+        let webhook = self.webhook(id)?;
+        let mut edited = webhook.with_settings(settings);
+        if edited == *webhook {
+            return Ok(None);
+        }
+        // A new time restarts a push that is waiting for a credential that works.
+        if let Some(pending) = edited.progress.pending.as_mut().filter(|_| edited.credential != webhook.credential) {
+            pending.since = at;
+        }
+        let role = format!("{:?}", edited.role).to_lowercase();
+        let text = format!("webhook {} changed: {} of {}, as {role}", edited.name, edited.branch, edited.repo);
+        *webhook = edited;
+        self.say(EventKind::SettingsChanged, None, text);
         Ok(Some(Detail::None))
     }
 

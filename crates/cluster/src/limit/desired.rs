@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::certificate::{CHAIN_BYTES_MAX, CHALLENGE_BYTES_MAX};
 use orca_model::desired::{DesiredPhase, Workload};
+use orca_model::gpu::GpuId;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::resource::Memory;
 use orca_model::route::{Absence, Backend, Endpoint, Exposed, Reach, Rewrite, RouteKey, Upstream};
@@ -18,8 +20,22 @@ use super::json_bytes;
 use crate::desired::desired_replica;
 use crate::plan::certificate::wanted;
 
+/// The size of each service as last measured. A measurement serializes the service several times, so a caller that checks
+/// many commands keeps this cache.
+#[derive(Debug, Default)]
+pub struct ServiceSizes(BTreeMap<ServiceName, Measurement>);
+
+/// A service's size and the inputs that determine it.
+#[derive(Debug)]
+struct Measurement {
+    deployed: Arc<Deployed>,
+    replicas: Replicas,
+    held: Vec<Route>,
+    bytes: u64,
+}
+
 /// The maximum size of all services' replicas and the tables in one desired state.
-pub(super) fn desired_state_bytes(state: &State) -> u64 {
+pub(super) fn desired_state_bytes(state: &State, sizes: &mut ServiceSizes) -> u64 {
     let mut replicas: BTreeMap<&ServiceName, Replicas> = BTreeMap::new();
     for placement in state.placements.values() {
         let Replicas { serving, leaving } = replicas.entry(&placement.service).or_default();
@@ -33,11 +49,22 @@ pub(super) fn desired_state_bytes(state: &State) -> u64 {
     for (route, holder) in &state.routes {
         held.entry(holder).or_default().insert(&route.0);
     }
-    let services = state.services.iter().map(|(name, deployed)| {
-        let replicas = replicas.remove(name).unwrap_or_default();
-        service_bytes(name, deployed, replicas, held.remove(name).unwrap_or_default())
-    });
-    services.sum::<u64>() + certificate_bytes(state) + overlay_bytes(state)
+    sizes.0.retain(|name, _| state.services.contains_key(name));
+    for name in state.services.keys() {
+        let Some(deployed) = state.services.shared(name) else { continue };
+        let (replicas, held) = (replicas.remove(name).unwrap_or_default(), held.remove(name).unwrap_or_default());
+        let is_current = sizes.0.get(name).is_some_and(|last| {
+            Arc::ptr_eq(&last.deployed, deployed)
+                && last.replicas == replicas
+                && last.held.iter().eq(held.iter().copied())
+        });
+        if !is_current {
+            let routes = held.iter().copied().cloned().collect();
+            let bytes = service_bytes(name, deployed, replicas.clone(), held);
+            sizes.0.insert(name.clone(), Measurement { deployed: Arc::clone(deployed), replicas, held: routes, bytes });
+        }
+    }
+    sizes.0.values().map(|last| last.bytes).sum::<u64>() + certificate_bytes(state) + overlay_bytes(state)
 }
 
 /// The maximum size of one tunnel peer, and of the overlay's fixed fields.
@@ -62,7 +89,7 @@ fn certificate_bytes(state: &State) -> u64 {
 }
 
 /// How many replicas a service has of each template.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, PartialEq, Default)]
 struct Replicas {
     serving: BTreeMap<Revision, u64>,
     leaving: BTreeMap<Revision, u64>,
@@ -79,7 +106,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
         let count = serving.entry(record.template).or_default();
         // One-off containers are counted in addition.
         let once = record.spec.release.is_some() || record.spec.job.is_some();
-        *count = (*count).max(u64::from(record.spec.replicas) + u64::from(once));
+        *count = (*count).max(u64::from(record.spec.replicas_max()) + u64::from(once));
     }
     let mut bytes = 0;
     for (template, count) in serving.iter().chain(&leaving) {
@@ -142,6 +169,8 @@ fn replica_bytes(name: &ServiceName, deployed: &Deployed, template: Revision, ke
             // The first replica resolves the digest.
             container.digest = Some(format!("sha256:{}", "0".repeat(64)));
             container.pull = false;
+            let gpus = made_from.spec.resources.gpu.map_or(0, |request| request.count as usize);
+            container.gpus = vec![GpuId("0".repeat(GpuId::LENGTH_MAX)); gpus];
         }
         json_bytes(&(ReplicaId(u64::MAX), desired))
     };

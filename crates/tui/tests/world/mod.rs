@@ -2,6 +2,8 @@
 
 #![allow(dead_code, reason = "not all that look at this world need everything of it")]
 
+pub mod resources;
+
 use std::collections::BTreeMap;
 
 use orca_model::diagnosis::{Code, Diagnosis};
@@ -77,6 +79,7 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         rollout: None,
         waiting: Vec::new(),
         pinned_by: Vec::new(),
+        autoscale: None,
         outdated_secrets: Vec::new(),
         backups: Vec::new(),
         why: None,
@@ -105,6 +108,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         last_heard: Some(at(if condition == NodeCondition::Alive { 0 } else { 12 })),
         replicas: 4,
         keeps: Vec::new(),
+        assigned_gpus: BTreeMap::new(),
         cluster_version: Default::default(),
         paths: Default::default(),
         facts: Some(HostFacts {

@@ -3,6 +3,7 @@
 //! requests and fields are in [`orca_model::version`].
 
 use orca_model::command::requirement::{ATTACH, BUILDS, IMAGE_COMMANDS, REBALANCE, VOLUME_COMMANDS, spec};
+use orca_model::input::InputMode;
 use orca_model::spec::Project;
 use orca_model::version::Requirement;
 
@@ -16,10 +17,15 @@ impl Request {
             Request::PlanSettings(settings) | Request::SetSettings(settings) => spec::settings(settings),
             Request::PlanRebalance | Request::Rebalance { targets: _ } | Request::Moves => REBALANCE,
             Request::Volume(_) | Request::RestoreBackup { service: _, snapshot: _, target: Some(_) } => VOLUME_COMMANDS,
-            Request::Attach { service: _, attempt: _, resume: _ } => ATTACH,
+            Request::Attach { service: _, attempt: _, resume: _ }
+            | Request::RunOnce { service: _, command: _, attach: _, input: Some(InputMode::Pipe) } => ATTACH,
             Request::PushImage { name: _ } | Request::Cleanup { dry_run: _, recent: _ } => IMAGE_COMMANDS,
             Request::Build(_) => BUILDS,
+            Request::Metrics { subject: _ } => {
+                Requirement::new(orca_model::version::ClusterVersion::V2, "the metric history")
+            }
             Request::SetMaintenance { service: _, enabled: _ } => orca_model::command::requirement::MAINTENANCE,
+            Request::EditWebhook { webhook: _, settings: _ } => orca_model::command::requirement::WEBHOOK_EDIT,
             Request::SetSecrets { secrets } => {
                 Requirement::all(secrets.iter().map(|secret| spec::secret_scope(&secret.name.scope())))
             }
@@ -29,10 +35,15 @@ impl Request {
             Request::RemoveSecret { name } => spec::secret_scope(&name.scope()),
             Request::PutPreview(request) => {
                 orca_model::command::requirement::preview_secrets(!request.secrets.is_empty())
+                    .max(orca_model::command::requirement::preview_data(request.with_data))
             }
             Request::CreateBackup { service: _, exclude } => {
                 Requirement::when(!exclude.is_empty(), orca_model::version::ClusterVersion::V2, "`--exclude`")
             }
+            Request::AddWebhook(new) => match new.previews {
+                Some(_) => orca_model::command::requirement::PULL_REQUESTS,
+                None => Requirement::NONE,
+            },
             Request::Stale(_) => Requirement::when(true, orca_model::version::ClusterVersion::V2, "a stale read"),
             Request::MissingModules { digests: _ }
             | Request::PutModule { digest: _, size: _ }
@@ -51,7 +62,7 @@ impl Request {
             | Request::Restart { service: _ }
             | Request::Redeploy { service: _ }
             | Request::Remove { service: _, volumes: _ }
-            | Request::RunOnce { service: _, command: _, attach: _ }
+            | Request::RunOnce { service: _, command: _, attach: _, input: _ }
             | Request::StopAttempt { service: _, attempt: _ }
             | Request::Attempts { service: _ }
             | Request::Promote { service: _ }
@@ -69,7 +80,6 @@ impl Request {
             | Request::ReadStateBackup { backup: _ }
             | Request::Certificates
             | Request::RetryCertificates { host: _ }
-            | Request::AddWebhook(_)
             | Request::ListWebhooks
             | Request::RemoveWebhook { webhook: _ }
             | Request::TestWebhook { webhook: _, deploy: _ }
@@ -96,5 +106,20 @@ impl Deploy {
         let Deploy { project, only: _, prune: _, replace: _, if_generation: _, settings, allow_host: _ } = self;
         let Project { name: _, services } = project;
         Requirement::all(services.values().map(spec::service).chain(settings.iter().map(spec::settings)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_older_server_may_omit_a_terminal_but_not_piped_input() {
+        let is_sent = |input: Option<InputMode>| {
+            let (service, command) = ("shop/db".parse().unwrap(), vec!["psql".to_owned()]);
+            Request::RunOnce { service, command, attach: true, input }.requirement().version.is_first()
+        };
+        assert!(is_sent(None) && is_sent(Some(InputMode::Terminal { columns: 80, rows: 24 })));
+        assert!(!is_sent(Some(InputMode::Pipe)));
     }
 }

@@ -1,0 +1,74 @@
+//! The HTTP server of `orca web`, against a real cluster. `cargo xtask long web` tests the pages in a browser.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
+
+use crate::support::{Node, WAIT_TIMEOUT, WebDashboard, probe, request, signal, wait_until};
+
+fn dashboard(node: &Node, token: &str) -> WebDashboard {
+    let mut client = node.command();
+    client.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string());
+    WebDashboard::start(client)
+}
+
+#[test]
+fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli() {
+    let node = Node::start();
+    node.set_secret("PASSWORD", "hidden-secret");
+    node.deploy(&probe("web", "env = { A = \"${secrets.PASSWORD}\", B = \"hidden-literal\" }")).succeeded();
+    let service = format!("services/{}", node.name("web"));
+    let admin = dashboard(&node, node.token());
+    let address = admin.address;
+
+    let page = request(address, "GET", "/", &[], b"").unwrap();
+    assert!(page.status == 200 && page.body.contains("/main.js"), "{page:?}");
+    assert!(page.head.contains("content-security-policy: default-src 'none'; script-src 'self';"), "{page:?}");
+    assert!(
+        !page.head.contains("-inline'") && !page.head.contains("-eval'") && !page.head.contains("access-control-"),
+        "{page:?}"
+    );
+    assert_eq!(admin.send("GET", "overview", &admin.code).0, 401);
+    let key = admin.sign_in();
+    assert_eq!(admin.send("POST", "session", &admin.code).0, 401);
+
+    let (scale, bearer) = (format!("{service}/scale/2"), format!("Bearer {key}"));
+    let (own_origin, foreign_host) = (format!("http://{address}"), format!("other.test:{}", address.port()));
+    for (host, origin) in [(foreign_host, own_origin.as_str()), (address.to_string(), "http://other.test")] {
+        let headers = [("host", host.as_str()), ("origin", origin), ("authorization", bearer.as_str())];
+        assert_eq!(request(address, "POST", &format!("/api/{scale}"), &headers, b"").unwrap().status, 403);
+    }
+
+    let of_service = ["", "/history", "/metrics"].map(|part| format!("{service}{part}"));
+    for path in of_service.iter().map(String::as_str).chain(["identity", "overview", "backups", "certificates"]) {
+        let (status, body) = admin.send("GET", path, &key);
+        let text = body.to_string();
+        assert_eq!(status, 200, "{path}: {text}");
+        assert!(!text.contains("hidden-") && !text.contains(node.token()), "{path}: {text}");
+    }
+    assert_eq!(admin.send("GET", "overview", &key).1["services"]["rows"][0]["service"], node.name("web"));
+    assert_eq!(admin.send("GET", &format!("services/{}", node.name("missing")), &key).0, 404);
+
+    node.text("web", "/log?first-line");
+    let mut logs = TcpStream::connect(address).unwrap();
+    logs.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let head = format!("GET /api/{service}/logs HTTP/1.0\r\nhost: {address}\r\nauthorization: {bearer}\r\n\r\n");
+    logs.write_all(head.as_bytes()).unwrap();
+    assert!(BufReader::new(logs).lines().any(|line| line.unwrap().contains(r#""text":"first-line""#)));
+
+    let token = node.json(&["token", "create", "team", "--role", "viewer"]);
+    let viewer = dashboard(&node, token["token"].as_str().unwrap());
+    assert_eq!(viewer.send("GET", "overview", &key).0, 401);
+    let viewer_key = viewer.sign_in();
+    let (status, refusal) = viewer.send("POST", &scale, &viewer_key);
+    assert!(status == 403 && refusal.to_string().contains("is a viewer"), "{refusal}");
+    assert_eq!(viewer.send("GET", &service, &viewer_key).1["replicas"], 1);
+    node.orca(&["token", "revoke", token["id"].as_str().unwrap(), "-y"]).succeeded();
+    assert_ne!(viewer.send("GET", &service, &viewer_key).0, 200);
+
+    assert_eq!(admin.send("POST", &scale, &key).0, 200);
+    wait_until("two ready replicas", WAIT_TIMEOUT, || node.status("web")["ready"] == 2);
+
+    node.orca(&["web", "--port", &address.port().to_string()]).exited(1).says(&["cannot listen", "--port"]);
+    signal(admin.process.id(), "INT");
+    admin.process.end().exited(130);
+}
