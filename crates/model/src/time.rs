@@ -59,6 +59,9 @@ impl fmt::Debug for Timestamp {
 /// The minimum difference between two readings that indicates a clock step rather than drift or slewing.
 pub const SET_MIN: Duration = Duration::from_secs(60);
 
+/// Both clocks are read in whole milliseconds. Following the resulting error would shift every converted time.
+const ROUNDING_MAX: Duration = Duration::from_millis(2);
+
 /// The system clock, relative to the monotonic time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct WallClock {
@@ -72,8 +75,10 @@ impl WallClock {
     /// Records that the system clock shows `wall` at `now`.
     pub fn read(&mut self, wall: Timestamp, now: Timestamp) {
         let expected = self.at(now);
-        if self.ahead.is_some() && wall.since(expected).max(expected.since(wall)) >= SET_MIN {
-            self.set = Some((expected, wall));
+        match self.ahead.map(|_| wall.since(expected).max(expected.since(wall))) {
+            Some(difference) if difference <= ROUNDING_MAX => return,
+            Some(difference) if difference >= SET_MIN => self.set = Some((expected, wall)),
+            Some(_) | None => {}
         }
         self.ahead = i64::try_from(i128::from(wall.0) - i128::from(now.0)).ok();
     }
@@ -109,6 +114,15 @@ mod tests {
     use super::*;
 
     const HOUR: u64 = 3_600_000;
+
+    #[test]
+    fn rounding_does_not_shift_converted_times_but_drift_does() {
+        let mut clock = WallClock::default();
+        for (now, error, ahead) in [(0, 1, 1), (10, 0, 1), (20, 2, 1), (30, 3, 1), (40, 4, 4), (50, 3, 4)] {
+            clock.read(Timestamp(HOUR + now + error), Timestamp(now));
+            assert_eq!(clock.at(Timestamp(0)), Timestamp(HOUR + ahead), "at {now}");
+        }
+    }
 
     #[test]
     fn a_wall_clock_is_told_from_the_steady_time_and_what_it_skips_is_known() {

@@ -316,7 +316,7 @@ fn same_trouble(before: &ReplicaStatus, now: &ReplicaStatus) -> bool {
     kind(before) == kind(now)
 }
 
-/// The time of an exit shifts between reports, because it is converted with the current offset between two clocks.
+/// The time of an exit is converted with the leader's clock, so it shifts when that clock drifts or the leader changes.
 fn is_same_exit(known: &replica::Exit, exit: &replica::Exit) -> bool {
     const SHIFT_MAX_MS: u64 = 100;
     known.at.0.abs_diff(exit.at.0) <= SHIFT_MAX_MS && *exit == replica::Exit { at: exit.at, ..known.clone() }
