@@ -19,13 +19,13 @@ use orca_model::state::{Role, State};
 use orca_model::webhook::delivery::{Commit, Push, Signature, form_payload, from_form};
 use orca_model::webhook::image::TaggedImage;
 use orca_model::webhook::pull_request::{PullRequestChange, PullRequestEvent};
-use orca_model::webhook::repo::Scheme;
+use orca_model::webhook::repo::{Repo, Scheme};
 use orca_model::webhook::{Ignored, POLLED, Progress, Webhook, WebhookTarget, WebhookUpdate};
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
 
 use super::secret::{authorise_change, data_key, vault};
 use super::{ApiResult, Core, actor_name, conflict, invalid, not_found, refused, version};
-use crate::auth::{Caller, Object, Verb};
+use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
 use crate::pki::vault::{SealContext, Secret, VaultError};
 use crate::session::servers_of;
@@ -55,10 +55,6 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
             if role == Some(Role::Admin) {
                 let message = "a pull request cannot have the admin role".to_owned();
                 return Err(invalid(message, Some("omit `role`")));
-            }
-            // Without a key, ssh uses those of the server's user.
-            if repo.scheme() == Scheme::Ssh && credential.is_none() {
-                core.authorise(caller, Verb::ReachHost, Object::Cluster)?;
             }
             sync::preview::check(&state, &project, &repo, &rules)?;
             // Two webhooks with one prefix would share the names of their previews.
@@ -90,8 +86,11 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
     if let Some(name) = &credential {
         check_credential(core, caller, &state, name)?;
     }
-    if let Some(why) = state.settings.gitops.clone().unwrap_or_default().refuses(&repo).filter(|_| infra) {
-        return Err(invalid(why, None));
+    if infra {
+        check_encryption(&state, &repo)?;
+    }
+    if !matches!(target, WebhookTarget::Redeploy(_)) {
+        check_ssh_key(caller, &repo, credential.as_ref())?;
     }
     if name == POLLED {
         let message = format!("the name {POLLED} is reserved for the repository in cluster.toml");
@@ -129,6 +128,20 @@ fn repository_path(path: Option<&str>) -> Result<Option<String>, Refused> {
     let Some(path) = path.and_then(trimmed) else { return Ok(None) };
     directory(path).map_err(|problem| invalid(format!("path: {problem}"), None))?;
     Ok(Some(path.to_owned()))
+}
+
+fn check_encryption(state: &State, repo: &Repo) -> Result<(), Refused> {
+    state.settings.gitops.clone().unwrap_or_default().refuses(repo).map_or(Ok(()), |why| Err(invalid(why, None)))
+}
+
+/// Without a credential, ssh uses the keys of the server's user, which only an admin of the whole cluster may do.
+fn check_ssh_key(caller: &Caller, repo: &Repo, credential: Option<&SecretName>) -> Result<(), Refused> {
+    let uses_host_keys = repo.scheme() == Scheme::Ssh && credential.is_none();
+    if uses_host_keys && auth::authorise(caller, Verb::ReachHost, Object::Cluster).is_err() {
+        let hint = "store the key as a secret of the project, and name it in `credential` (`--credential`)";
+        return Err(invalid(format!("{repo} needs an SSH key"), Some(hint)));
+    }
+    Ok(())
 }
 
 fn check_credential(core: &Core, caller: &Caller, state: &State, name: &SecretName) -> Result<(), Refused> {

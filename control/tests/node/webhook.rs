@@ -1,4 +1,4 @@
-//! Editing a webhook. No test delivers a push, so no Git host is contacted.
+//! Adding and editing a webhook. No test delivers a push, so no Git host is contacted.
 
 use orca_model::state::Role;
 use orca_model::webhook::WebhookTarget;
@@ -86,6 +86,33 @@ async fn a_token_edits_only_its_own_webhooks_and_uses_only_its_own_secrets() {
 
     let edited = edit(&blog, "blog-infra", json!({})).await;
     assert!(!matches!(edited, Response::Refused(_)), "{edited:?}");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn only_an_admin_of_the_cluster_may_fetch_with_the_ssh_keys_of_the_server() {
+    let node = Node::found().await;
+    let _agent = node.agent().await;
+    let token = node.token();
+    let (shop, shop_token) = node.user(Role::Admin, Some("shop")).await;
+    send(&node, &token, "PUT", "projects/shop", &web("web:1")).await;
+    let own = json!({ "repo": "myorg/infra", "service_name": "own", "infra": true });
+    send(&node, &shop_token, "POST", "webhooks", &own.to_string()).await;
+    for repo in ["ssh://git@git.example.com/a/b", "git@git.example.com:a/b"] {
+        expect_refusal(&edit(&shop, "own", json!({ "repo": repo })).await, Reason::Invalid, "needs an SSH key");
+        for new in [
+            json!({ "repo": repo, "service_name": "other", "infra": true }),
+            json!({ "repo": repo, "service_name": "shop", "previews": { "images": { "web": "web:{commit}" } } }),
+        ] {
+            let answered = http(&node, Some(&shop_token), "POST", "/api/v1/webhooks", &new.to_string()).await;
+            assert!(answered.status >= 400 && answered.body.contains("needs an SSH key"), "{}", answered.body);
+        }
+    }
+    let repo = "git@git.example.com:a/b";
+    let redeploy = json!({ "repo": repo, "service_name": "shop/web" });
+    send(&node, &shop_token, "POST", "webhooks", &redeploy.to_string()).await;
+    let infra = json!({ "repo": repo, "service_name": "infra", "infra": true });
+    send(&node, &token, "POST", "webhooks", &infra.to_string()).await;
     node.stop().await;
 }
 

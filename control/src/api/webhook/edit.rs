@@ -3,7 +3,7 @@
 use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::{POLLED, WebhookTarget, WebhookUpdate};
 
-use super::{check_credential, check_role, find, put, repository_path};
+use super::{check_credential, check_encryption, check_role, check_ssh_key, find, put, repository_path};
 use crate::api::{ApiResult, Core, invalid};
 use crate::auth::{Caller, Verb};
 
@@ -17,9 +17,8 @@ pub async fn edit(core: &Core, caller: &Caller, named: &str, mut settings: Webho
     }
     match webhook.target {
         WebhookTarget::Infra { .. } => {
-            if let Some(why) = state.settings.gitops.clone().unwrap_or_default().refuses(&settings.repo) {
-                return Err(invalid(why, None));
-            }
+            check_encryption(&state, &settings.repo)?;
+            check_ssh_key(caller, &settings.repo, settings.credential.as_ref())?;
             settings.path = repository_path(settings.path.as_deref())?;
         }
         WebhookTarget::Redeploy(_) if settings.path.is_none() && settings.credential.is_none() => {}

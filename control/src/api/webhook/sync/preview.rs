@@ -54,6 +54,9 @@ pub fn check(state: &State, project: &Label, repo: &Repo, rules: &PreviewRules) 
     };
     let mut built = built_services(state, project, repo, rules);
     built.retain(|service| copied.as_ref().is_none_or(|copied| copied.contains_key(&service.name)));
+    if !built.is_empty() {
+        crate::api::webhook::check_encryption(state, repo)?;
+    }
     let built = built.iter().map(|service| format!("{project}/{}: builds the pull request's commit", service.name));
     let pulled = rules.images.iter().map(|(service, image)| format!("{project}/{service}: runs {image}"));
     let lines: Vec<String> = built.chain(pulled).collect();
