@@ -73,7 +73,7 @@ fn tables(reach: Reach) -> Result<Tables, Box<dyn std::error::Error>> {
         leaving: BTreeMap::new(),
     };
     Ok(Tables {
-        routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned())?, name.clone())]),
+        routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned())?, name.clone())]).into(),
         services: BTreeMap::from([(name, Arc::new(upstream))]),
         ..Tables::default()
     })

@@ -220,7 +220,7 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
         endpoint: Default::default(),
     };
     let tables = Tables {
-        routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned()).expect("a route"), name.clone())]),
+        routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned()).expect("a route"), name.clone())]).into(),
         services: BTreeMap::from([(name, Arc::new(upstream))]),
         ..Tables::default()
     };

@@ -49,7 +49,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         endpoint: Default::default(),
     };
     let tables = Tables {
-        routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned())?, name.clone())]),
+        routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned())?, name.clone())]).into(),
         services: BTreeMap::from([(name, Arc::new(upstream))]),
         ..Tables::default()
     };

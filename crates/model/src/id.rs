@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum length of a [`Label`]: the limit of one DNS label (RFC 1035, section 2.3.4).
 pub const LABEL_LENGTH_MAX: usize = 63;
+const PREFIX_LENGTH: usize = size_of::<u128>();
 
 /// A user-defined name: `[a-z0-9_-]`, 1 to 63 characters, not starting or ending with a hyphen or an underscore, so
 /// that it is also one DNS label. Compose files allow underscores but host names do not (RFC 952), so `my_app` is
@@ -21,6 +22,8 @@ pub const LABEL_LENGTH_MAX: usize = 63;
 pub struct Label(Arc<Spelling>);
 
 struct Spelling {
+    /// The first bytes of `name`, big-endian and padded with zeros. It has the same order, and decides most comparisons.
+    prefix: u128,
     /// The form used for comparison, with hyphens only.
     name: Box<str>,
     /// The original spelling, if it differs.
@@ -58,7 +61,9 @@ impl Label {
         }
         let hyphenated = text.replace('_', "-");
         let written = (hyphenated != text).then(|| text.into());
-        Ok(Label(Arc::new(Spelling { name: hyphenated.into(), written })))
+        let mut prefix = [0; PREFIX_LENGTH];
+        prefix.iter_mut().zip(hyphenated.bytes()).for_each(|(slot, byte)| *slot = byte);
+        Ok(Label(Arc::new(Spelling { prefix: u128::from_be_bytes(prefix), name: hyphenated.into(), written })))
     }
 
     pub fn as_str(&self) -> &str {
@@ -72,22 +77,29 @@ impl Label {
 }
 
 impl PartialEq for Label {
+    #[inline]
     fn eq(&self, other: &Label) -> bool {
-        Arc::ptr_eq(&self.0, &other.0) || self.0.name == other.0.name
+        self.cmp(other).is_eq()
     }
 }
 
 impl Eq for Label {}
 
 impl PartialOrd for Label {
+    #[inline]
     fn partial_cmp(&self, other: &Label) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
 impl Ord for Label {
+    #[inline]
     fn cmp(&self, other: &Label) -> Ordering {
-        if Arc::ptr_eq(&self.0, &other.0) { Ordering::Equal } else { self.0.name.cmp(&other.0.name) }
+        let (own, other) = (&*self.0, &*other.0);
+        match own.prefix.cmp(&other.prefix) {
+            Ordering::Equal if own.name.len() >= PREFIX_LENGTH => own.name.cmp(&other.name),
+            order => order,
+        }
     }
 }
 
@@ -291,5 +303,25 @@ pub struct DesiredStateVersion {
 impl fmt::Display for DesiredStateVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.term, self.count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn labels_are_ordered_like_their_hyphenated_text(
+            common in "a{1,18}",
+            own in "([a0_-]{0,2}[a0])?",
+            other in "([a0_-]{0,2}[a0])?",
+        ) {
+            let [own, other] = [own, other].map(|end| Label::new(&format!("{common}{end}")).unwrap());
+            prop_assert_eq!(own.cmp(&other), own.hyphenated().cmp(other.hyphenated()));
+            prop_assert_eq!(own == other, own.hyphenated() == other.hyphenated());
+        }
     }
 }

@@ -19,6 +19,7 @@ use crate::network::overlay::Overlay;
 use crate::network::xdp::XdpMode;
 use crate::resource::Memory;
 use crate::secret::SecretName;
+use crate::shared::CowMap;
 use crate::spec::edge::{HeaderRules, PortRoute};
 use crate::spec::{Edge, ExposedPort, Exposure, Host, Protocol, ProxySettings, Route, Service};
 
@@ -28,7 +29,7 @@ pub struct Tables {
     pub number: DesiredStateVersion,
     pub generation: Generation,
     /// Each route belongs to one service, which `orca_cluster::plan::route` selects.
-    pub routes: BTreeMap<RouteKey, ServiceName>,
+    pub routes: CowMap<RouteKey, ServiceName>,
     /// Shared by the tables of all nodes in which they are the same.
     pub services: BTreeMap<ServiceName, Arc<Upstream>>,
     #[serde(default, skip_serializing_if = "Certificates::is_empty")]

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// A copy-on-write [`BTreeMap`]. Any mutable access copies a map that is shared.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 #[serde(transparent)]
 pub struct CowMap<K, V>(Arc<BTreeMap<K, V>>);
 
@@ -27,6 +27,26 @@ impl<K, V> CowMap<K, V> {
 impl<K, V> Default for CowMap<K, V> {
     fn default() -> CowMap<K, V> {
         CowMap(Arc::default())
+    }
+}
+
+impl<K: PartialEq, V: PartialEq> PartialEq for CowMap<K, V> {
+    fn eq(&self, other: &CowMap<K, V>) -> bool {
+        self.is_shared_with(other) || self.0 == other.0
+    }
+}
+
+impl<K: Eq, V: Eq> Eq for CowMap<K, V> {}
+
+impl<K, V> From<BTreeMap<K, V>> for CowMap<K, V> {
+    fn from(map: BTreeMap<K, V>) -> CowMap<K, V> {
+        CowMap(Arc::new(map))
+    }
+}
+
+impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> CowMap<K, V> {
+        BTreeMap::from_iter(entries).into()
     }
 }
 
@@ -70,6 +90,8 @@ mod tests {
         assert!(copy.contains_key(&1) && copy.is_shared_with(&original));
         copy.insert(3, 4);
         assert!(!copy.is_shared_with(&original));
+        assert_ne!(copy, original);
+        assert_eq!(copy, CowMap::from_iter([(1, 2), (3, 4)]));
         assert_eq!(serde_json::to_string(&(original, copy)).unwrap(), r#"[{"1":2},{"1":2,"3":4}]"#);
     }
 }

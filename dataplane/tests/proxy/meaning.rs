@@ -39,7 +39,7 @@ async fn routed(routes: &[(&str, &'static str)]) -> DataPlane {
         services.insert(service, Arc::new(upstream(&[(number, dump(name).await)])));
     }
     let plane = start(1, limits());
-    plane.apply(Arc::new(Tables { routes: keys, services, ..Tables::default() })).await;
+    plane.apply(Arc::new(Tables { routes: keys.into(), services, ..Tables::default() })).await;
     plane
 }
 

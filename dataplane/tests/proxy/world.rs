@@ -61,7 +61,7 @@ pub fn upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
 
 pub fn tables_with(upstream: Upstream) -> Tables {
     Tables {
-        routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned()).unwrap(), service())]),
+        routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned()).unwrap(), service())]).into(),
         services: BTreeMap::from([(service(), Arc::new(upstream))]),
         ..Tables::default()
     }

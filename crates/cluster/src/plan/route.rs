@@ -37,6 +37,7 @@ use orca_model::network::overlay;
 use orca_model::route::{
     Absence, Backend, Certificates, Endpoint, Exposed, Ingress, Reach, Rewrite, RouteKey, Tables, Upstream,
 };
+use orca_model::shared::CowMap;
 use orca_model::spec::{ExposedPort, Route, Service, Strategy};
 use orca_model::state::{Availability, Deployed, Direction, Placement, PlacementState, State};
 use orca_model::version::ClusterVersion;
@@ -64,7 +65,7 @@ pub fn tables(view: View<'_>) -> Tables {
 fn assemble(
     view: View<'_>,
     services: BTreeMap<ServiceName, Arc<Upstream>>,
-    routes: BTreeMap<RouteKey, ServiceName>,
+    routes: CowMap<RouteKey, ServiceName>,
 ) -> Tables {
     let certificates = certificates(view.state);
     let (number, generation, neighbours) = Default::default();
@@ -193,6 +194,9 @@ fn stays_in_mesh(view: View<'_>, node: NodeId) -> bool {
 /// The steps that record which service holds each route.
 pub fn next(view: View<'_>, tables: &Tables) -> Vec<Step> {
     let held = &view.state.routes;
+    if held.iter().eq(&tables.routes) {
+        return Vec::new();
+    }
     let has_settled = |name: &ServiceName, route: &Route| {
         let settled = view.state.services.get(name).and_then(Deployed::settled_record);
         settled.is_some_and(|record| record.spec.routes.contains(route))
@@ -291,7 +295,7 @@ impl<'a> Claims<'a> {
     }
 
     /// The service for each route. Routes that no service serves are omitted.
-    fn settle(&self, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> BTreeMap<RouteKey, ServiceName> {
+    fn settle(&self, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> CowMap<RouteKey, ServiceName> {
         let mut held = Vec::with_capacity(self.routes.len());
         for (route, claim) in &self.routes {
             if let Some(holder) = claim.holder
@@ -647,7 +651,7 @@ mod tests {
         /// The service for each route.
         fn routes(&self) -> Vec<(String, String)> {
             let routes = self.tables().routes;
-            routes.into_iter().map(|(route, name)| (String::from(route), name.to_string())).collect()
+            routes.iter().map(|(route, name)| (String::from(route.clone()), name.to_string())).collect()
         }
 
         fn tables(&self) -> Tables {

@@ -169,7 +169,10 @@ impl DesiredStateDelta {
         desired.generation = generation;
         (desired.tables.number, desired.tables.generation) = tables;
         replicas.apply_to(&mut desired.replicas);
-        routes.apply_to(&mut desired.tables.routes);
+        // Mutable access would copy the shared map.
+        if !routes.is_empty() {
+            routes.apply_to(&mut desired.tables.routes);
+        }
         exposed.apply_to(&mut desired.tables.exposed);
         aliases.apply_to(&mut desired.tables.aliases);
         services.apply_to(&mut desired.tables.services);
@@ -229,12 +232,21 @@ impl<K, V> MapDelta<K, V> {
 
 impl<K: Ord + Clone, V: PartialEq + Clone> MapDelta<K, V> {
     fn between(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> MapDelta<K, V> {
-        let other = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
-        let gone = before.keys().filter(|key| !after.contains_key(*key));
-        MapDelta {
-            set: other.map(|(key, value)| (key.clone(), value.clone())).collect(),
-            gone: gone.cloned().collect(),
+        let mut delta = MapDelta::default();
+        if std::ptr::eq(before, after) {
+            return delta;
         }
+        let mut before = before.iter().peekable();
+        for (key, value) in after {
+            while let Some((gone, _)) = before.next_if(|(old, _)| *old < key) {
+                delta.gone.insert(gone.clone());
+            }
+            if before.next_if(|(old, _)| *old == key).is_none_or(|(_, old)| old != value) {
+                delta.set.insert(key.clone(), value.clone());
+            }
+        }
+        delta.gone.extend(before.map(|(gone, _)| gone.clone()));
+        delta
     }
 
     fn apply_to(self, map: &mut BTreeMap<K, V>) {

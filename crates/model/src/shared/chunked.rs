@@ -102,6 +102,12 @@ impl<K: Ord, V> ChunkedMap<K, V> {
         Entries { chunks: &self.chunks, start, end }
     }
 
+    /// The first key for which `is_before` is false. It must be false for all later keys too.
+    pub fn first_key_not(&self, is_before: impl Fn(&K) -> bool) -> Option<&K> {
+        let (chunk, index) = self.partition_point(is_before);
+        Some(&self.chunks.get(chunk)?[index].0)
+    }
+
     /// Whether both maps have the same keys. It is fast if one is a copy of the other in which only values changed.
     pub fn has_keys_of(&self, other: &ChunkedMap<K, V>) -> bool {
         let is_same = |(own, other): (&Chunk<K, V>, &Chunk<K, V>)| {
@@ -343,6 +349,7 @@ mod tests {
             }
             let (start, end) = (bounds.0, bounds.0 + bounds.1);
             prop_assert_eq!(map.get(&start), model.get(&start));
+            prop_assert_eq!(map.first_key_not(|key| *key < start), model.keys().find(|key| **key >= start));
             prop_assert!(map.range(start..end).eq(model.range(start..end)));
             prop_assert!(map.range(..=end).rev().eq(model.range(..=end).rev()));
             let after = (Bound::Excluded(start), Bound::Unbounded);

@@ -102,8 +102,7 @@ impl State {
         let workers = self.workers();
         self.overlay.keys.retain(|node, _| workers.contains(node));
         self.overlay.allocate_blocks(self.settings.container_cidr(), &workers);
-        let mut projects: Vec<&Label> = self.services.keys().map(|name| &name.project).collect();
-        projects.dedup();
+        let projects: Vec<&Label> = self.services.projects().collect();
         self.overlay.allocate_indexes(&projects);
     }
 

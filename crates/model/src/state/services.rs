@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::Deployed;
-use crate::id::ServiceName;
+use crate::id::{Label, ServiceName};
 use crate::shared::chunked::{ChunkedMap, Entries, Iter, Keys, Values};
 
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
@@ -54,6 +54,13 @@ impl Services {
 
     pub fn keys(&self) -> Keys<'_, ServiceName, Deployed> {
         self.0.keys()
+    }
+
+    /// The projects that have services, in order. It does not visit each service.
+    pub fn projects(&self) -> impl Iterator<Item = &Label> {
+        let first = self.0.keys().next();
+        let following = |last: &&ServiceName| self.0.first_key_not(|name| name.project <= last.project);
+        std::iter::successors(first, following).map(|name| &name.project)
     }
 
     pub fn values(&self) -> Values<'_, ServiceName, Deployed> {

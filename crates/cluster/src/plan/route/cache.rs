@@ -10,6 +10,7 @@ use std::sync::Arc;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::share;
 use orca_model::route::{Reach, RouteKey, Tables, Upstream};
+use orca_model::shared::CowMap;
 use orca_model::state::{Deployed, Placement, State};
 
 use super::{Claims, assemble, localize, specialize, upstream};
@@ -21,7 +22,7 @@ pub struct TableCache {
     state: Option<Arc<State>>,
     /// Sorted by name.
     entries: Vec<Entry>,
-    routes: BTreeMap<RouteKey, ServiceName>,
+    routes: CowMap<RouteKey, ServiceName>,
 }
 
 /// A service's entry in the tables, and the inputs it was built from.
@@ -60,7 +61,10 @@ impl TableCache {
             entries.iter().map(|entry| (entry.name.clone(), Arc::clone(&entry.upstream))).collect();
         self.entries = entries;
         if has_changed {
-            self.routes = Claims::new(view).settle(&services);
+            let routes = Claims::new(view).settle(&services);
+            if routes != self.routes {
+                self.routes = routes;
+            }
         }
         let tables = assemble(view, services, self.routes.clone());
         debug_assert_eq!(tables, super::tables(view));
