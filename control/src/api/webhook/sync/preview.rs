@@ -187,3 +187,37 @@ impl Update<'_> {
         Box::pin(mirror.check_out(&head.commit, repo)).await.map_err(unreadable)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use orca_cluster::apply::Apply as _;
+    use orca_config::toml::{SourceFile, project};
+    use orca_model::command::put::PutServices;
+    use orca_model::command::{Applied, Command, Entry};
+    use orca_model::event::Actor;
+    use orca_model::version::ClusterVersion;
+
+    use super::*;
+
+    #[test]
+    fn an_unencrypted_repository_is_refused_only_if_it_would_be_fetched() {
+        let shop = Label::new("shop").unwrap();
+        let text = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n".to_owned();
+        let project = project(&SourceFile { name: "service.toml".to_owned(), text }, &shop).unwrap();
+        let command = Command::PutServices(PutServices::replacing(project));
+        let mut state = State { version: ClusterVersion::NEWEST, ..State::default() };
+        let applied = state.apply(1, Entry { at: Timestamp::default(), actor: Actor::Orca, source: None, command });
+        assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+        let deployed = state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
+        deployed.revisions.values_mut().for_each(|record| record.spec.build = Some(Box::default()));
+
+        let check = |url: &str, rules| check(&state, &shop, &url.parse().unwrap(), rules);
+        let built = PreviewRules::default();
+        let images = [(Label::new("web").unwrap(), "web:{commit}".to_owned())].into();
+        let pulled = PreviewRules { images, ..PreviewRules::default() };
+        let refused = check("http://git.example.com/a/b", &built).unwrap_err();
+        assert!(refused.message.contains("is not encrypted"), "{refused:?}");
+        assert!(check("https://git.example.com/a/b", &built).is_ok());
+        assert!(check("http://git.example.com/a/b", &pulled).is_ok());
+    }
+}
