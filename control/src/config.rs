@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use orca_model::id::Label;
 use zeroize::Zeroizing;
@@ -30,6 +31,8 @@ pub struct Config {
     /// The address that reachability checks connect to, instead of port 80 of a host's addresses. Tests set it, because
     /// they control neither DNS nor that port.
     pub acme_check_address: Option<SocketAddr>,
+    /// How long after the start requests wait for agents to connect.
+    pub reconnect_wait: Duration,
 }
 
 /// The source of the unseal key.

@@ -40,3 +40,4 @@ pub use self::listener::ApiListener;
 pub use self::pki::cluster_ca::CaError;
 pub use self::server::rejoin::{SERVERS_FILE, has_peers};
 pub use self::server::{Control, Handle};
+pub use self::session::reconnect::RECONNECT_WAIT;

@@ -7,6 +7,7 @@ mod clones;
 mod expired;
 pub mod image;
 pub mod inbox;
+pub mod reconnect;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,6 +33,7 @@ use tokio::sync::watch;
 use tracing::{debug, error, info, warn};
 
 use self::inbox::Inbox;
+use self::reconnect::ExpectedAgents;
 use crate::clock::{now, steady};
 use crate::pki::cluster_ca::open_authority;
 use crate::pki::vault::Vault;
@@ -45,9 +47,10 @@ const CHUNK_LENGTH: usize = 64 * 1024;
 const REFUSAL_PAUSE: Duration = Duration::from_secs(3);
 
 /// The connected agents. Cheap to clone.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct Sessions {
     held: Arc<Mutex<SessionTable>>,
+    expected: ExpectedAgents,
 }
 
 #[derive(Debug, Default)]
@@ -80,6 +83,12 @@ pub enum AgentRpcError {
 }
 
 impl Sessions {
+    /// For a server that starts with this state. Requests wait up to `wait` from now for the agents to connect.
+    pub fn new(state: &State, wait: Duration) -> Sessions {
+        let nodes = state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id).collect();
+        Sessions { held: Arc::default(), expected: ExpectedAgents::new(nodes, wait) }
+    }
+
     /// Sends a node its desired state. A disconnected node receives it on reconnecting, because the state machine is
     /// notified then.
     pub fn send_desired_state(&self, node: NodeId, desired: DesiredState) {
@@ -90,13 +99,15 @@ impl Sessions {
         });
     }
 
-    /// The nodes whose agents are connected.
+    /// The nodes whose agents are connected right now.
     pub fn connected(&self) -> Vec<NodeId> {
         self.with(|held| held.sessions.keys().copied().collect())
     }
 
-    /// The connected nodes that can have replicas, images and volumes: all except witnesses.
-    pub fn workers(&self) -> Vec<NodeId> {
+    /// The connected nodes that can have replicas, images and volumes: all except witnesses. Just after the server's
+    /// start, it waits for the agents to connect, as [`rpc`](Sessions::rpc) does.
+    pub async fn workers(&self) -> Vec<NodeId> {
+        self.expected.wait_for_all().await;
         self.with(|held| {
             held.sessions.iter().filter(|(_, session)| !session.is_witness).map(|(node, _)| *node).collect()
         })
@@ -104,6 +115,7 @@ impl Sessions {
 
     /// Opens an RPC stream to the agent of a node. `name` identifies the node in errors.
     pub async fn rpc(&self, node: NodeId, name: &str, rpc: &AgentRpc) -> Result<Stream, AgentRpcError> {
+        self.expected.wait_for(node).await;
         let connection = self.with(|held| held.sessions.get(&node).map(|session| session.connection.clone()));
         let connection = connection.ok_or_else(|| AgentRpcError::NotConnected(name.to_owned()))?;
         let opened =
@@ -127,6 +139,7 @@ impl Sessions {
             let session = Session { serial: held.opened, connection, desired, instance: None, is_witness };
             (held.opened, held.sessions.insert(node, session))
         });
+        self.expected.note_connected(node);
         if let Some(older) = older {
             older.connection.close("this node has a newer session");
         }
@@ -489,7 +502,7 @@ pub mod tests {
                 stream.closed().await;
             }
         });
-        let sessions = Sessions::default();
+        let sessions = Sessions::new(&State::default(), Duration::ZERO);
         sessions.open(NODE, ours, false);
         let asking = async {
             let service: ServiceName = "shop/web".parse().unwrap();

@@ -208,7 +208,7 @@ pub(super) async fn look_at_images(core: &Core, state: &State, put: &mut PutServ
     put.images.clear();
     let mut names: BTreeSet<String> = put.images_that_may_have_moved(state).into_iter().map(str::to_owned).collect();
     let copies_images = state.version >= ClusterVersion::V2;
-    if copies_images || core.sessions.workers().len() > 1 {
+    if copies_images || core.sessions.workers().await.len() > 1 {
         // Any of them may be in no registry.
         let images = put.services.values().filter_map(|service| match &service.source {
             Source::Image(image) => Some(image.clone()),

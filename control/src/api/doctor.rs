@@ -83,9 +83,9 @@ async fn cluster(core: &Core, caller: &Caller) -> Result<Vec<Finding>, String> {
 
 /// Checks the `docker` program of the nodes that have an engine. Other checks report nodes that do not respond.
 async fn builders(core: &Core, overview: &Overview) -> Vec<Finding> {
-    let (state, connected) = (&*overview.state, core.sessions.workers());
+    let (state, connected) = (&*overview.state, core.sessions.connected());
     let mut checks = Vec::new();
-    for node in connected.into_iter().filter(|_| state.version >= ClusterVersion::V2) {
+    for node in connected.into_iter().filter(|node| state.version >= ClusterVersion::V2 && !state.is_witness(*node)) {
         let has_engine = |seen: &Observed| matches!(seen.facts.containers, Engine::Ready { .. });
         if overview.inventory.observed(node).is_some_and(has_engine) && !overview.inventory.is_silent(node, steady()) {
             checks.push(async move {

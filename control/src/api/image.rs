@@ -80,7 +80,7 @@ impl Transfer<'_> {
 
 /// The images that these names refer to on each node. Nodes that do not respond are omitted.
 pub async fn look_up(core: &Core, state: &State, names: &BTreeSet<String>) -> BTreeMap<NodeId, NodeImages> {
-    let asked = core.sessions.workers().into_iter().map(|node| {
+    let asked = core.sessions.workers().await.into_iter().map(|node| {
         let names = names.clone();
         async move { (node, timeout(IMAGES_WAIT_MAX, images_on(core, node, names)).await) }
     });
@@ -156,7 +156,7 @@ async fn store(core: &Core, caller: &Caller, name: &str, client: &mut Stream) ->
         return Err(invalid("a push must start with an offer".to_owned(), None));
     };
     let state = core.read().await?;
-    let connected = core.sessions.workers();
+    let connected = core.sessions.workers().await;
     let mut nodes = candidates(core, &state, &offer.architecture);
     nodes.retain(|node| connected.contains(node));
     // A node with an earlier version needs the fewest layers.

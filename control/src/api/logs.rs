@@ -155,7 +155,7 @@ fn sources(core: &Core, state: &State, query: &LogsQuery) -> BTreeSet<(ReplicaId
 /// The removed replicas of a service, and the nodes that still have their logs. A node that does not respond is treated
 /// as having none: its other replicas cannot be read either, which is reported.
 async fn past(core: &Arc<Core>, query: &LogsQuery) -> BTreeSet<(ReplicaId, NodeId)> {
-    let asked = core.sessions.workers().into_iter().map(|node| async move {
+    let asked = core.sessions.workers().await.into_iter().map(|node| async move {
         let rpc = AgentRpc::PastLogs(query.service.clone());
         let answer = async { core.call_agent(node, &rpc).await.ok()?.next::<PastLogs>().await.ok()? };
         match timeout(PAST_WAIT_MAX, answer).await {
@@ -181,7 +181,7 @@ async fn remembered(
     let service = service.clone();
     let rpc = LogsRpc { replica, service, module, since: None, tail: Some(1), follow: false };
     let mut asked = JoinSet::new();
-    for node in core.sessions.workers() {
+    for node in core.sessions.workers().await {
         let (core, rpc) = (core.clone(), rpc.clone());
         asked.spawn(async move {
             // The receiver stays open, and the queue has room for one line.

@@ -108,7 +108,8 @@ impl Control {
         clock::advance(raft.state().newest().max(now()));
 
         let published = Driver::overview(&raft);
-        let (vault, sessions, inbox) = (Arc::new(vault), Sessions::default(), Arc::new(Inbox::default()));
+        let (vault, inbox) = (Arc::new(vault), Arc::new(Inbox::default()));
+        let sessions = Sessions::new(&raft.state(), config.reconnect_wait);
         // This server has missed any restart notice, and nodes need a moment to notice that it is back.
         raft.state().nodes.keys().for_each(|node| inbox.restarting(*node, clock::steady()));
         let core = Arc::new(Core {

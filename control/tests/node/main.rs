@@ -12,6 +12,7 @@ mod http;
 mod image;
 mod metrics;
 mod preview;
+mod reconnect;
 mod rejoin;
 mod restart;
 mod routes;

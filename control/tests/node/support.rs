@@ -54,6 +54,8 @@ pub fn config(root: &Path) -> Config {
         names: Vec::new(),
         acme_root: Some(root.join(ACME_ROOT)),
         acme_check_address: None,
+        // Many tests have no agent.
+        reconnect_wait: Duration::ZERO,
     }
 }
 

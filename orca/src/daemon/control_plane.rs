@@ -119,6 +119,7 @@ pub fn control_config(args: &ServerArgs, data: &Path) -> Result<orca_control::Co
         names: names(args, listen),
         acme_root: std::env::var_os(ACME_ROOT).filter(|path| !path.is_empty()).map(PathBuf::from),
         acme_check_address: None,
+        reconnect_wait: orca_control::RECONNECT_WAIT,
     })
 }
 

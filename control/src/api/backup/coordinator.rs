@@ -186,7 +186,7 @@ pub async fn check_password(core: &Core, password: &str) -> Result<(), Refused> 
     let state = core.read().await?;
     let access = access_with(core, &state, password)?;
     let hint = "`orca backup key` shows the current key";
-    let nodes = core.sessions.workers();
+    let nodes = core.sessions.workers().await;
     if nodes.is_empty() {
         let message = "the key was not changed: no node is connected to verify it against the repository";
         return Err(conflict(message.to_owned(), hint));
@@ -332,7 +332,13 @@ pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
     }
     let access = access(core, &state)?;
     let mut listed = RepositoryListing::default();
-    for node in core.sessions.workers() {
+    let mut nodes = core.sessions.workers().await;
+    // A disconnected node is reported, so that its backups do not appear to be missing.
+    let may_have_backups = |node: NodeId| nodes.is_empty() || state.backups.expects(node, &access.repository);
+    let others = state.nodes.iter().filter(|(id, node)| !node.witness && !nodes.contains(id));
+    let disconnected: Vec<NodeId> = others.map(|(id, _)| *id).filter(|id| may_have_backups(*id)).collect();
+    nodes.extend(disconnected);
+    for node in nodes {
         let mut asked = ask(core, node, &access, BackupTask::List).await;
         while let Some(step) = asked.next().await {
             match step {

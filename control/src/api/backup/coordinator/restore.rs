@@ -26,8 +26,8 @@ use crate::api::{Core, failed, invalid, not_found};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
 
-/// The interval for polling whether a node is connected.
-const CONNECTED_EVERY: Duration = Duration::from_millis(200);
+/// The interval for polling whether a service is ready.
+const READY_POLL: Duration = Duration::from_millis(200);
 /// How long services may take to stop for a restore, including draining.
 const STOP_MAX: Duration = Duration::from_secs(15 * 60);
 
@@ -44,15 +44,8 @@ pub async fn resume(core: &Core) {
     let homes: BTreeSet<NodeId> = stopped.filter_map(|name| state.data_node(name)).collect();
     if let Ok(access) = access(core, &state) {
         for node in homes {
-            // No node is connected right after startup. An unreachable node is not notified, and the services start
-            // anyway.
-            let connected = async {
-                while !core.sessions.connected().contains(&node) {
-                    sleep(CONNECTED_EVERY).await;
-                }
-            };
-            let _ = timeout(PAUSE, connected).await;
-            // A node that is swapping the volumes responds when it has finished.
+            // A node that is swapping the volumes responds when it has finished. An unreachable node is not notified,
+            // and the services start anyway.
             if let Err(why) = ask(core, node, &access, BackupTask::Discard).await.end().await {
                 warn!(why, "staged restore data stays on disk until the next backup or restore");
             }
@@ -333,6 +326,6 @@ async fn wait_until_ready(core: &Core, name: &ServiceName) -> Result<(), Refused
             let hint = Some(format!("`orca why {name}` shows the cause"));
             return Err(Refused { hint, ..failed(format!("the volumes were restored, but {name} is not ready")) });
         }
-        sleep(CONNECTED_EVERY).await;
+        sleep(READY_POLL).await;
     }
 }

@@ -33,7 +33,7 @@ pub async fn create(core: &Core, access: &Access, tell: &ProgressSender) -> BTre
     match archive::export(&core.raft, &core.blobs).await {
         Ok(Exported { file: bytes, without_module }) => {
             incomplete = without_module;
-            for node in servers(core, &state) {
+            for node in servers(core, &state).await {
                 // All nodes see the same repository.
                 if !made.is_empty() && !access.repository.is_directory() {
                     break;
@@ -75,9 +75,9 @@ pub async fn fail(core: &Core, why: String, tell: &ProgressSender) {
     say(tell, BackupStep::StateFailed { why }).await;
 }
 
-fn servers(core: &Core, state: &State) -> Vec<NodeId> {
+async fn servers(core: &Core, state: &State) -> Vec<NodeId> {
     let is_server = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.role == NodeRole::Server);
-    let mut servers = core.sessions.workers();
+    let mut servers = core.sessions.workers().await;
     servers.retain(is_server);
     // This server first, which avoids a network transfer.
     servers.sort_by_key(|node| *node != core.raft.id().node());
@@ -239,7 +239,7 @@ pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>)
     let is_wanted = |one: &&Snapshot| {
         volumes.contains(&one.volume) && id.map_or(Some(one.at) >= known, |id| one.id.starts_with(id))
     };
-    for node in core.sessions.workers() {
+    for node in core.sessions.workers().await {
         match snapshots_on(core, node, &access).await {
             Ok(all) => found.extend(all.iter().filter(is_wanted).map(|one| one.at).max().map(|at| (at, node))),
             Err(why) => reasons.push(format!("{}: {why}", state.node_name(node))),
