@@ -20,6 +20,7 @@ pub mod listening;
 mod logs;
 mod mounts;
 mod network;
+mod oom;
 mod pause;
 mod pid_namespace;
 mod process;

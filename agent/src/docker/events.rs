@@ -22,6 +22,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::oom::{self, OomKills, Termination};
 use super::process::Process;
 use super::{Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, error, healthcheck, is_running, now, timestamp};
 
@@ -127,7 +128,7 @@ impl Docker {
             sender,
             engine: Engine::Unknown,
             told: BTreeMap::new(),
-            oom: BTreeSet::new(),
+            oom: OomKills::default(),
             ours: BTreeMap::new(),
             unreadable: BTreeSet::new(),
             again: Instant::now(),
@@ -150,8 +151,7 @@ struct Watch {
     engine: Engine,
     /// The last reported exit of each replica.
     told: BTreeMap<ReplicaId, Exit>,
-    /// Containers with an OOM kill since their start.
-    oom: BTreeSet<String>,
+    oom: OomKills,
     /// The replica of each container.
     ours: BTreeMap<String, ReplicaId>,
     /// Containers that could not be inspected, the time of the next retry, and the retry delay.
@@ -209,6 +209,7 @@ impl Watch {
     /// Lists all containers, then forwards events until the stream is interrupted.
     async fn follow(&mut self, pause: &mut Duration) -> Result<(), Gap> {
         let since = now() - OVERLAP;
+        self.count_oom_kills();
         self.list().await?;
         *pause = PAUSE_MIN;
 
@@ -217,7 +218,7 @@ impl Watch {
             // The last one stands for `health_status: healthy` and `health_status: unhealthy`.
             (
                 "event",
-                ["start", "die", "destroy", "oom", "connect", "disconnect", "health_status"]
+                ["start", "die", "destroy", "oom", "kill", "connect", "disconnect", "health_status"]
                     .map(str::to_owned)
                     .to_vec(),
             ),
@@ -226,6 +227,7 @@ impl Watch {
         let client = self.docker.client()?;
         let mut events = std::pin::pin!(client.events(Some(options)));
         loop {
+            self.count_oom_kills();
             let silent = Instant::now() + SILENCE_MAX;
             let again = (!self.unreadable.is_empty()).then_some(self.again);
             match timeout_at(again.unwrap_or(silent), events.next()).await {
@@ -240,6 +242,10 @@ impl Watch {
                 }
             }
         }
+    }
+
+    fn count_oom_kills(&mut self) {
+        self.oom.record_count(oom::kernel_count(), Instant::now());
     }
 
     async fn list(&mut self) -> Result<(), Gap> {
@@ -324,10 +330,15 @@ impl Watch {
         let Some(replica) = labels.get(LABEL_REPLICA).and_then(|label| label.parse().ok()) else { return Ok(()) };
         match event.action.as_deref() {
             Some("oom") => {
-                self.oom.insert(id);
+                self.oom.record_oom_event(id);
+                Ok(())
+            }
+            Some("kill") => {
+                self.oom.record_signal(id);
                 Ok(())
             }
             Some("start") => {
+                self.oom.forget(&id);
                 self.ours.insert(id.clone(), replica);
                 self.readdressed(id, replica).await
             }
@@ -340,7 +351,7 @@ impl Watch {
             }
             Some("destroy") => {
                 self.unreadable.remove(&id);
-                self.oom.remove(&id);
+                self.oom.forget(&id);
                 self.ours.remove(&id);
                 self.told.remove(&replica);
                 self.docker.inner.processes.forget(replica);
@@ -370,7 +381,7 @@ impl Watch {
     }
 
     async fn died(&mut self, replica: ReplicaId, id: &str, code: i64, end: Timestamp) -> Result<(), Gap> {
-        let mut out_of_memory = self.oom.remove(id);
+        let mut exit = Termination { code, oom_killed: false, has_memory_limit: false };
         let mut last_lines = Vec::new();
         if let Inspection::Here(inspected) = self.look(id).await? {
             let state = inspected.state.clone().unwrap_or_default();
@@ -379,10 +390,13 @@ impl Watch {
             if before.is_some_and(|before| before.finished == finished) {
                 return Ok(());
             }
-            out_of_memory |= state.oom_killed.unwrap_or_default();
+            exit.oom_killed = state.oom_killed.unwrap_or_default();
+            exit.has_memory_limit = inspected.host_config.as_ref().and_then(|host| host.memory) > Some(0);
             last_lines = self.docker.last_lines(&inspected, before.map(|before| before.end)).await;
             self.told.insert(replica, Exit { finished, end });
         }
+        self.count_oom_kills();
+        let out_of_memory = self.oom.attribute(id, exit);
         self.see(RuntimeEvent::Exited { replica, exited: Exited { code, out_of_memory, last_lines } }).await
     }
 

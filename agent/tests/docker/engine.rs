@@ -1,15 +1,17 @@
 //! Tests with an engine that becomes unavailable and returns, refuses a request, or stops mid-response.
 
-use std::sync::Arc;
+use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use orca_agent::docker::{ContainerEvent, Docker};
 use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica, Exited, RuntimeEvent};
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{Cause, Engine, ProbeFailure};
+use orca_model::resource::Memory;
 use tokio::net::UnixListener;
 
-use super::bed::{Bed, Relay, open, run, wait, wait_seen};
+use super::bed::{Bed, Relay, eventually, get, open, run, wait, wait_seen};
 
 #[tokio::test]
 async fn without_an_engine_everything_says_what_to_do() {
@@ -153,6 +155,44 @@ async fn an_exit_is_detected_and_fails_a_running_probe_without_an_event_from_doc
     // A client without a pidfd for the process inspects the container instead.
     let other = Docker::new(bed.config.clone());
     assert_eq!(other.confirm_probe(replica, Some(address), async { Some(Ok(())) }).await, result);
+}
+
+#[tokio::test]
+async fn an_oom_kill_is_detected_when_the_engine_has_missed_it() {
+    requires_docker!();
+    let bed = Bed::new("missed");
+    let replica = ReplicaId(1);
+    let desired = bed.desired_with(|desired, _| desired.resources.memory = Some(Memory(32 << 20)));
+    let address = bed.up(replica, &desired).await;
+    eventually(async || get(address, "/healthz").await).await;
+    let id = run("docker", &["inspect", "--format", "{{.Id}}", &bed.container(replica)]).unwrap().trim().to_owned();
+    let inspection: OnceLock<String> = OnceLock::new();
+    // Events are requested after the listing. The kernel kills the container then, and the engine reports only an exit.
+    let (docker, _relay) = bed.relayed(move |request| {
+        let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n";
+        if request.contains(&format!("/containers/{id}/json")) {
+            return inspection.get().map(|body| format!("{head}content-length: {}\r\n\r\n{body}", body.len()));
+        }
+        request.contains("/events?").then(|| {
+            let mut connection = std::net::TcpStream::connect(address).unwrap();
+            connection.write_all(b"GET /eat HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
+            let code = run("docker", &["wait", &id]).unwrap();
+            let inspected: serde_json::Value =
+                serde_json::from_str(&run("docker", &["inspect", &id]).unwrap()).unwrap();
+            let mut inspected = inspected[0].clone();
+            inspected["State"]["OOMKilled"] = false.into();
+            let mut attributes = inspected["Config"]["Labels"].clone();
+            attributes["exitCode"] = code.trim().into();
+            inspection.set(inspected.to_string()).unwrap();
+            let event = serde_json::json!({ "Action": "die", "Actor": { "ID": id, "Attributes": attributes } });
+            let line = format!("{event}\n");
+            format!("{head}transfer-encoding: chunked\r\n\r\n{:x}\r\n{line}\r\n", line.len())
+        })
+    });
+    let mut events = docker.events();
+    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    let is_oom_kill = |exited: &Exited| exited.code == 137 && exited.out_of_memory;
+    assert!(matches!(&exited, RuntimeEvent::Exited { exited, .. } if is_oom_kill(exited)), "{exited:?}");
 }
 
 /// The exit of a container that was killed by SIGKILL and wrote no output.

@@ -1,0 +1,126 @@
+//! Determines whether a container exited because of an OOM kill.
+//!
+//! On a busy machine, containerd can send the OOM event after the exit, or not at all if the cgroup is removed first
+//! (containerd issue 8893). Docker then reports an ordinary SIGKILL. The kernel's host-wide count of OOM kills outlasts
+//! the cgroup, so a recent kill is attributed to a container with a memory limit that was killed, but not by Docker.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+const EXIT_BY_SIGKILL: i64 = 137;
+/// How long a kill can be attributed to an exit. It exceeds the longest interval between two samples.
+const ATTRIBUTABLE_FOR: Duration = Duration::from_secs(45);
+/// The number of kills that are recorded from one sample.
+const KILLS_PER_SAMPLE_MAX: u64 = 256;
+
+/// The number of OOM kills since the host started.
+pub(super) fn kernel_count() -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/vmstat").ok()?;
+    text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
+}
+
+/// Docker's information about an exit.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Termination {
+    pub(super) code: i64,
+    pub(super) oom_killed: bool,
+    pub(super) has_memory_limit: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct OomKills {
+    sample: Option<(u64, Instant)>,
+    /// The earliest possible time of each kill that is not attributed to an exit.
+    unattributed: VecDeque<Instant>,
+    /// Containers with an `oom` event since their start.
+    reported: BTreeSet<String>,
+    /// Containers that Docker has sent a signal since their start.
+    signalled: BTreeSet<String>,
+}
+
+impl OomKills {
+    pub(super) fn record_count(&mut self, count: Option<u64>, now: Instant) {
+        let previous = std::mem::replace(&mut self.sample, count.map(|count| (count, now)));
+        if let (Some((previous, since)), Some(count)) = (previous, count) {
+            let kills = count.saturating_sub(previous).min(KILLS_PER_SAMPLE_MAX);
+            self.unattributed.extend((0..kills).map(|_| since));
+        }
+        self.unattributed.retain(|since| now.duration_since(*since) <= ATTRIBUTABLE_FOR);
+    }
+
+    pub(super) fn record_oom_event(&mut self, container: String) {
+        self.reported.insert(container);
+    }
+
+    pub(super) fn record_signal(&mut self, container: String) {
+        self.signalled.insert(container);
+    }
+
+    /// Discards the events of a container's previous run.
+    pub(super) fn forget(&mut self, container: &str) {
+        self.reported.remove(container);
+        self.signalled.remove(container);
+    }
+
+    /// Whether the container ran out of memory. Each kill of the kernel's count is attributed at most once.
+    pub(super) fn attribute(&mut self, container: &str, exit: Termination) -> bool {
+        let is_reported = exit.oom_killed || self.reported.contains(container);
+        let is_candidate = exit.code == EXIT_BY_SIGKILL && exit.has_memory_limit && !self.signalled.contains(container);
+        self.forget(container);
+        let is_counted = (is_reported || is_candidate) && self.unattributed.pop_front().is_some();
+        is_reported || is_counted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KILLED: Termination = Termination { code: 137, oom_killed: false, has_memory_limit: true };
+
+    /// The state after one kill, which happened at most `age` ago.
+    fn one_kill(age: Duration) -> OomKills {
+        let (mut kills, start) = (OomKills::default(), Instant::now());
+        kills.record_count(Some(7), start);
+        kills.record_count(Some(8), start + age);
+        kills
+    }
+
+    #[test]
+    fn a_kill_without_an_event_is_attributed_once() {
+        let mut kills = one_kill(ATTRIBUTABLE_FOR);
+        assert!(kills.attribute("a", KILLED));
+        assert!(!kills.attribute("b", KILLED));
+    }
+
+    #[test]
+    fn a_kill_is_not_attributed_to_an_exit_with_another_cause() {
+        let mut kills = one_kill(Duration::ZERO);
+        kills.record_signal("stopped".to_owned());
+        assert!(!kills.attribute("stopped", KILLED));
+        assert!(!kills.attribute("exited", Termination { code: 1, ..KILLED }));
+        assert!(!kills.attribute("unlimited", Termination { has_memory_limit: false, ..KILLED }));
+        kills.record_oom_event("reported".to_owned());
+        assert!(kills.attribute("reported", KILLED));
+        assert!(!kills.attribute("other", KILLED));
+    }
+
+    #[test]
+    fn old_kills_are_not_attributed() {
+        assert!(!one_kill(ATTRIBUTABLE_FOR + Duration::from_secs(1)).attribute("a", KILLED));
+        let mut kills = OomKills::default();
+        kills.record_count(Some(7), Instant::now());
+        assert!(!kills.attribute("a", KILLED));
+    }
+
+    #[test]
+    fn a_report_of_docker_needs_no_count_and_does_not_apply_to_the_next_run() {
+        let mut kills = OomKills::default();
+        assert!(kills.attribute("a", Termination { oom_killed: true, ..KILLED }));
+        kills.record_oom_event("a".to_owned());
+        kills.forget("a");
+        assert!(!kills.attribute("a", Termination { code: 1, ..KILLED }));
+    }
+}
