@@ -262,15 +262,16 @@ fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_
 
 /// Version 2 fails to start. Version 1 is unaffected, and the deploy reports the cause.
 #[track_caller]
-fn bad_revision_under_load(more: &str, says: &[&str]) {
+fn bad_revision_under_load(ready_timeout_secs: u64, more: &str, says: &[&str]) {
     let node = Node::start();
-    let timeout = "[service.deploy]\nready_timeout_secs = 4\nstop_grace_secs = 1\n";
-    node.deploy(&container("web", "1", timeout)).succeeded();
+    let grace = "[service.deploy]\nstop_grace_secs = 1\n";
+    node.deploy(&container("web", "1", grace)).succeeded();
     let ids = container_ids(&node, "web");
     let started = started_at(&ids);
     let load = Load::start(node.target("web"), Rates::default());
     load.go_on(300);
-    let deployed = node.deploy(&container("web", "2", &format!("{timeout}{more}")));
+    let deployed =
+        node.deploy(&container("web", "2", &format!("{grace}ready_timeout_secs = {ready_timeout_secs}\n{more}")));
     load.go_on(200);
     let tally = load.stop();
     eprintln!("{tally}\n{deployed}");
@@ -289,14 +290,16 @@ fn bad_revision_under_load(more: &str, says: &[&str]) {
 #[test]
 fn a_revision_that_never_gets_ready_leaves_the_old_one_alone() {
     requires_docker!();
-    bad_revision_under_load("[service.env]\nSTART_DELAY_MS = \"600000\"\n", &["listens on no port; expected 8080"]);
+    // The timeout includes the start of the container, which takes several seconds on a busy engine.
+    bad_revision_under_load(15, "[service.env]\nSTART_DELAY_MS = \"600000\"\n", &["listens on no port; expected 8080"]);
 }
 
 #[test]
 fn a_revision_that_exits_at_once_leaves_the_old_one_alone() {
     requires_docker!();
     let says = ["code 3", "fatal: told to exit with 3 at start"];
-    bad_revision_under_load("[service.env]\nEXIT_AT_START = \"3\"\n", &says);
+    // The crash loop fails the deploy. A short timeout could expire before a busy engine reports the first exit.
+    bad_revision_under_load(40, "[service.env]\nEXIT_AT_START = \"3\"\n", &says);
 }
 
 #[test]

@@ -89,7 +89,7 @@ fn a_pull_that_takes_longer_than_a_replica_may_take_to_get_ready_is_told_and_wai
     let node = Node::start();
     let toml = format!(
         "[[service]]\nname = \"web\"\nimage = \"{image}\"\nport = 8080\ndomain = \"web.test\"\nroutes = [\"/*\"]\n\
-         [service.deploy]\nready_timeout_secs = 5\n"
+         [service.deploy]\nready_timeout_secs = 9\n"
     );
     let deploying = node.start_deploy(&toml, &[]);
     wait_until("what has come of the whole, after the time to get ready", WAIT_TIMEOUT, || {
