@@ -182,6 +182,10 @@ impl Tunnel {
             return Err(Unavailable::DeviceInUse { pins: owner.to_owned() });
         }
         let (owner, mut pins) = (pins, Pins::open(pins)?);
+        // The caller retries, and loading the programs parses the kernel's type information, which takes about 20 MB.
+        if config.kind == Kind::Wireguard && existing.is_none() && wireguard::is_missing() {
+            return Err(Unavailable::Unsupported(config.kind));
+        }
         let mut programs = l4::load(&pins, OBJECT, &LAYOUTS)?;
         for name in [CONTAINER_EGRESS, TUNNEL_EGRESS, TUNNEL_INGRESS] {
             classifier(&mut programs, name).load().map_err(unloaded)?;

@@ -12,10 +12,11 @@ mod skip;
 mod world;
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::path::Path;
+use std::process::Command;
 
 use cluster::{Container, Node, TUNNEL_PORT, exchange, peer, udp};
 use orca_dataplane::tunnel::{self, Config, DEVICE, Kind, Peer, Tunnel, Unavailable};
@@ -216,6 +217,24 @@ fn containers_stay_attached_when_the_port_and_the_underlay_change() {
     }
     nodes[0].probe(&nodes[1]).unwrap();
     exchange(&udp(&client.host, client.address, 0), &udp(&server.host, server.address, 53), 1000);
+}
+
+#[test]
+fn programs_are_loaded_only_if_the_kernel_has_wireguard() {
+    if skip::unless_root() {
+        return;
+    }
+    let [node, _] = cluster::nodes(Kind::Wireguard);
+    let opened = node.host.inside(|| Tunnel::open(&node.pins, node.config.clone()));
+    let directories = fs::read_dir(&node.pins).unwrap().map(|entry| entry.unwrap().path());
+    let pinned = directories.flat_map(|directory| fs::read_dir(directory).unwrap()).count();
+    let probe = Command::new("unshare").args(["--net", "ip", "link", "add", "type", "wireguard"]).output().unwrap();
+    if probe.status.success() {
+        assert!(opened.is_ok() && pinned > 0);
+    } else {
+        assert!(matches!(opened, Err(Unavailable::Unsupported(Kind::Wireguard))));
+        assert_eq!(pinned, 0);
+    }
 }
 
 #[test]

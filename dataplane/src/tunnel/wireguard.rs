@@ -21,6 +21,11 @@ use crate::netlink;
 /// The size of `struct genlmsghdr`.
 const HEADER_LENGTH: usize = 4;
 
+/// Whether the kernel lacks WireGuard. The request loads the module if it is installed.
+pub fn is_missing() -> bool {
+    family_id().is_err_and(|error| error.raw_os_error() == Some(libc::ENOENT))
+}
+
 /// Sets the key and the port. The kernel ignores values that are already in effect.
 pub fn configure(device: u32, config: &Config) -> io::Result<()> {
     let settings =
