@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::host::facts::cgroup::field;
+
 const EXIT_BY_SIGKILL: i64 = 137;
 /// How long a kill can be attributed to an exit. It exceeds the longest interval between two samples.
 const ATTRIBUTABLE_FOR: Duration = Duration::from_secs(45);
@@ -17,8 +19,7 @@ const KILLS_PER_SAMPLE_MAX: u64 = 256;
 
 /// The number of OOM kills since the host started.
 pub(super) fn kernel_count() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/vmstat").ok()?;
-    text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
+    field(&std::fs::read_to_string("/proc/vmstat").ok()?, "oom_kill")
 }
 
 /// Docker's information about an exit.

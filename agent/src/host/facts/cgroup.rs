@@ -153,7 +153,8 @@ fn share(quota: u64, period: u64) -> Option<Cpu> {
     u32::try_from(thousandths + u64::from(!exact)).ok().map(|share| Cpu(share.max(1)))
 }
 
-fn field(stat: &str, name: &str) -> Option<u64> {
+/// Reads a counter from the kernel's `name value` lines.
+pub(crate) fn field(stat: &str, name: &str) -> Option<u64> {
     stat.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
