@@ -350,6 +350,10 @@ for round in $(seq "$rounds"); do
             before=$(cpu "${process[$of]}")
             answered=$(load "$scenario" "$proxy")
             after=$(cpu "${process[$of]}")
+            if [ "$answered" -lt "$connections" ]; then
+                echo "$proxy served only $answered requests in scenario $scenario; use rounds longer than $seconds s" >&2
+                exit 1
+            fi
             awk -v s="$scenario" -v p="$proxy" -v c=$((after - before)) -v t="$ticks" -v n="$answered" -v w="$seconds" \
                 'BEGIN { print s, p, c / t / n * 100000, n / w }' | tee -a "$scratch/results" |
                 awk -v r="$round" '{ printf "round %d: %-6s %-8s %6.2f s per 100,000, %7d requests/s\n", r, $1, $2, $3, $4 }' >&2
