@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::time::SystemTime;
 
-use serde_json::{Map, Value};
+use orca_model::version::ClusterVersion;
+use serde_json::{Map, Value, json};
 
 use super::compare::walk;
-use super::release::{FORMAT_1, FORMAT_2, Release, fixtures};
+use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, Release, fixtures};
 use crate::support::{Node, Setup, WAIT_TIMEOUT, docker, requires_docker, wait_for, wait_until};
 
 /// The project that `write-cluster.sh` leaves running.
@@ -66,6 +67,11 @@ fn start_server(release: Release, engine: Engine) -> Node {
     redirect(&node, "contexts.toml", &node);
     node.boot();
     node
+}
+
+/// An agent that is not started blocks a new cluster version, and delays the first rollout by 30 seconds.
+fn remove_agent(server: &Node) {
+    server.orca(&["node", "rm", "n3", "--force", "--yes"]).succeeded();
 }
 
 /// The module `on-NAME` runs only on the node with that name, and responds with the secret.
@@ -145,6 +151,9 @@ fn check_stored_data(release: Release) -> Node {
         node.api_as(token.trim(), "GET", "/api/v1/status", "").status
     };
     assert_eq!((status("viewer.token"), status("revoked.token")), (200, 401));
+    if release != FORMAT_1 {
+        remove_agent(&node);
+    }
     // Rotation decrypts every secret of the project, and a restart needs the result.
     node.orca(&["secrets", "rotate", "--project", PROJECT]).succeeded();
     node.orca(&["restart", "compat/on-n1"]).succeeded();
@@ -166,15 +175,61 @@ fn a_server_of_format_1_keeps_its_services_secrets_and_tokens() {
     check_agent_state(FORMAT_1);
 }
 
-#[test]
-fn a_server_of_format_2_keeps_its_services_secrets_and_tokens() {
-    check_stored_data(FORMAT_2);
-    check_agent_state(FORMAT_2);
+/// Declares the tests of a release that supports clusters.
+macro_rules! release_tests {
+    ($module:ident, $release:ident) => {
+        mod $module {
+            use super::*;
+
+            #[test]
+            fn a_server_keeps_its_services_secrets_and_tokens() {
+                check_stored_data($release);
+                check_agent_state($release);
+            }
+
+            #[test]
+            fn a_joined_server_decrypts_secrets_without_an_unseal_key() {
+                check_joined_server($release);
+            }
+
+            #[test]
+            fn an_agent_reconnects_and_commands_and_metrics_keep_their_fields() {
+                check_agent_and_output($release);
+            }
+
+            #[test]
+            fn a_snapshot_restores_a_cluster() {
+                check_snapshot_restore($release);
+            }
+
+            #[test]
+            fn a_backup_restores_a_volume_and_the_cluster_state() {
+                requires_docker!();
+                check_backup_restore($release);
+            }
+        }
+    };
 }
 
+release_tests!(format_2, FORMAT_2);
+release_tests!(format_3, FORMAT_3);
+
 #[test]
-fn a_joined_server_of_format_2_decrypts_secrets_without_an_unseal_key() {
-    let mut node = extract(FORMAT_2, "n2", Engine::Absent);
+fn a_compose_project_of_format_3_is_unchanged_after_the_version_is_raised() {
+    let node = start_server(FORMAT_3, Engine::Absent);
+    remove_agent(&node);
+    wait_until("the newest cluster version", WAIT_TIMEOUT, || {
+        node.json(&["nodes"])["cluster_version"] == ClusterVersion::NEWEST.0
+    });
+
+    let plan = node.json(&["plan", "--file", "compose/compose.yaml"]);
+    FORMAT_3.check_value("compose-plan.json", &json!({ "changes": plan["changes"], "services": plan["services"] }));
+    let volumes = node.json(&["volume", "ls"]);
+    FORMAT_3.check_value("volumes.json", &volumes);
+}
+
+fn check_joined_server(release: Release) {
+    let mut node = extract(release, "n2", Engine::Absent);
     redirect(&node, "contexts.toml", &node);
     node.spawn();
     wait_until("a healthy server", WAIT_TIMEOUT, || node.is_healthy());
@@ -183,9 +238,7 @@ fn a_joined_server_of_format_2_decrypts_secrets_without_an_unseal_key() {
     wait_for_secret(&node, "n2");
 }
 
-#[test]
-fn an_agent_of_format_2_reconnects_and_commands_and_metrics_keep_their_fields() {
-    let release = FORMAT_2;
+fn check_agent_and_output(release: Release) {
     let server = start_server(release, Engine::Absent);
     wait_for_secret(&server, "n1");
     let mut agent = extract(release, "n3", Engine::Absent);
@@ -207,9 +260,7 @@ fn an_agent_of_format_2_reconnects_and_commands_and_metrics_keep_their_fields() 
     check_shapes(release, &server, "json");
 }
 
-#[test]
-fn a_snapshot_of_format_2_restores_a_cluster() {
-    let release = FORMAT_2;
+fn check_snapshot_restore(release: Release) {
     let mut node = extract(release, "n1", Engine::Absent);
     let token = node.directory().join("admin.token");
     let modules = node.directory().join("modules");
@@ -219,8 +270,10 @@ fn a_snapshot_of_format_2_restores_a_cluster() {
     let control = node.control().to_string();
     let server = ["--data-dir", "data", "--name", "n1", "--listen", &control];
     node.orca(&[&["snapshot", "restore", "final.orca"], server.as_slice()].concat()).succeeded();
-    // A snapshot contains no modules.
-    fs::rename(modules, node.data_dir().join("modules")).unwrap();
+    if release == FORMAT_2 {
+        // Its snapshots contain no modules.
+        fs::rename(modules, node.data_dir().join("modules")).unwrap();
+    }
     node.boot();
     wait_for_secret(&node, "n1");
     let token = fs::read_to_string(token).unwrap();
@@ -260,12 +313,10 @@ impl Drop for DockerProject {
     }
 }
 
-#[test]
-fn a_backup_of_format_2_restores_a_volume_and_the_cluster_state() {
-    requires_docker!();
-    let release = FORMAT_2;
+fn check_backup_restore(release: Release) {
     let _project = DockerProject::claim();
     let node = start_server(release, Engine::Docker);
+    remove_agent(&node);
     let settings = format!("[backup]\nrepository = \"{}\"\n", node.directory().join("backups").display());
     fs::write(node.directory().join("cluster.toml"), settings).unwrap();
     node.orca(&["deploy", "--yes", "--file", "cluster.toml"]).succeeded();
@@ -273,6 +324,12 @@ fn a_backup_of_format_2_restores_a_volume_and_the_cluster_state() {
     node.orca(&["backup", "restore", "--state", "restored.orca"]).succeeded();
     let read = |file: &str| fs::read(node.directory().join(file)).unwrap();
     assert!(read("restored.orca") == read("backed-up.orca"), "the state differs from the one that was backed up");
+
+    // From format 3, the volume has a record, and its service does not start without it.
+    let has_volume_record = release != FORMAT_2;
+    if has_volume_record {
+        node.orca(&["backup", "restore", "compat/db", "--yes"]).succeeded();
+    }
 
     // The fixture pins the id that the test image had when it was written. Every build of the image has another one.
     for service in ["compat/db", "compat/task"] {
@@ -283,8 +340,10 @@ fn a_backup_of_format_2_restores_a_volume_and_the_cluster_state() {
         let served = || node.get("db", "/file?/data/row").ok().filter(|response| response.status != 503);
         wait_for("a ready replica of db", WAIT_TIMEOUT, served).0
     };
-    assert_eq!(row().status, 404);
-    node.orca(&["backup", "restore", "compat/db", "--yes"]).succeeded();
+    if !has_volume_record {
+        assert_eq!(row().status, 404);
+        node.orca(&["backup", "restore", "compat/db", "--yes"]).succeeded();
+    }
     assert_eq!(row().body, SECRET);
     check_shapes(release, &node, "json-docker");
 }

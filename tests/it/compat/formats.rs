@@ -8,14 +8,14 @@ use orca_config::toml::{FileReadError, SourceFile};
 use orca_model::command::{Applied, Entry};
 use orca_model::report::{log_export, traffic};
 use orca_model::{desired, event, state};
-use orca_wire::message::{agent, backup, client, mesh, peer};
+use orca_wire::message::{agent, backup, build, client, image, mesh, peer, seed, update, volume};
 use orca_wire::version::Hello;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::compare::{assert_no_losses, encoded, round_trip};
-use super::release::{FORMAT_2, Release, fixtures};
+use super::release::{RECORDED, Release, fixtures};
 use super::sampler::{Fill, Sampler};
 
 /// One sample per line: the name of the format, a space, and JSON.
@@ -69,6 +69,17 @@ fn formats() -> Vec<Format> {
         format::<peer::Forwarded>("peer-forwarded"),
         format::<peer::Go>("peer-proceed"),
         format::<peer::KeepModuleResponse>("peer-module-stored"),
+        format::<agent::AttachInput>("attach-input"),
+        format::<agent::AttachOutput>("attach-output"),
+        format::<build::BuildMessage>("build-message"),
+        format::<build::NodeMessage>("build-node-message"),
+        format::<image::ImageMessage>("image-message"),
+        format::<mesh::Notice>("mesh-notice"),
+        format::<seed::SeedMessage>("seed-message"),
+        format::<update::UpdateEvent>("update-event"),
+        format::<update::UpdateResponse>("update-response"),
+        format::<volume::MoveStep>("volume-move-step"),
+        format::<volume::TransferReply>("volume-transfer-reply"),
     ]
 }
 
@@ -86,7 +97,10 @@ fn record_samples(release: Release) {
 
 #[test]
 fn every_released_field_and_variant_survives_decoding_and_encoding() {
-    let release = FORMAT_2;
+    RECORDED.into_iter().for_each(check_samples);
+}
+
+fn check_samples(release: Release) {
     if release.is_recording() {
         record_samples(release);
     }
@@ -104,13 +118,17 @@ fn every_released_field_and_variant_survives_decoding_and_encoding() {
 
 #[test]
 fn every_released_toml_key_keeps_its_meaning() {
-    let release = FORMAT_2;
+    RECORDED.into_iter().for_each(check_toml_keys);
+}
+
+fn check_toml_keys(release: Release) {
     let text = |name: &str| release.read(&format!("every-key/{name}"));
     let file = |name: &str| SourceFile { name: name.to_owned(), text: text(name) };
     let beside = |_: &SourceFile, name: &str| fs::read_to_string(release.path("every-key").join(name));
-    let projects = toml::projects(&[(file("service.toml"), "unnamed".parse().unwrap())], &|file, name| {
-        beside(file, name).map_err(|_| FileReadError::Absent)
-    });
+    let names = ["service.toml", "build.toml"].into_iter().filter(|name| release.path("every-key").join(name).exists());
+    let files: Vec<_> = names.map(|name| (file(name), "unnamed".parse().unwrap())).collect();
+
+    let projects = toml::projects(&files, &|file, name| beside(file, name).map_err(|_| FileReadError::Absent));
     let settings = toml::settings(&file("cluster.toml"));
     release.check_value(
         "every-key.json",

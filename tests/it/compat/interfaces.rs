@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::compare::walk;
-use super::release::FORMAT_2;
+use super::release::RECORDED;
 use crate::support::{Node, Setup};
 
 /// Adds the subcommands, flags, arguments, defaults and exit codes in the help of `command` and its subcommands.
@@ -64,7 +64,9 @@ fn read_help(node: &Node, command: &[&str], lines: &mut BTreeSet<String>) {
 fn every_released_command_and_flag_exists() {
     let mut lines = BTreeSet::new();
     read_help(&Node::prepare(Setup::default()), &[], &mut lines);
-    FORMAT_2.check_lines("command-line.txt", &lines);
+    for release in RECORDED {
+        release.check_lines("command-line.txt", &lines);
+    }
 }
 
 #[test]
@@ -79,5 +81,7 @@ fn the_openapi_document_has_every_released_route_and_field() {
             }
         });
     }
-    FORMAT_2.check_lines("openapi.txt.zst", &lines);
+    for release in RECORDED {
+        release.check_lines("openapi.txt.zst", &lines);
+    }
 }

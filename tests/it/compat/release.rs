@@ -14,13 +14,17 @@ use crate::support::Running;
 const RECORD: &str = "ORCA_COMPAT_RECORD";
 
 /// The name of a directory in `fixtures/compat`.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Release(pub &'static str);
 
 /// Commit 1821386.
 pub const FORMAT_1: Release = Release("format-1");
 /// Commit 2177392.
 pub const FORMAT_2: Release = Release("format-2");
+/// Commit 3cd9543e.
+pub const FORMAT_3: Release = Release("format-3");
+/// The releases whose interfaces are recorded. Format 1 has only stored data.
+pub const RECORDED: [Release; 2] = [FORMAT_2, FORMAT_3];
 
 pub fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/compat")
@@ -55,6 +59,8 @@ impl Release {
         fs::write(archive.path(), self.bytes("cluster.tar.zst")).unwrap();
         let mut tar = Command::new("tar");
         tar.args(["--extract", "--no-same-owner", "--touch", "--strip-components=1", "--file"]).arg(archive.path());
+        // A joined server has an absolute link to its sealing key.
+        tar.arg(format!("--transform=s,^/tmp/orca-fixture/{directory},{},RH", into.display()));
         tar.arg("--directory").arg(into).arg(directory);
         Running::start(tar, b"").end().succeeded();
     }

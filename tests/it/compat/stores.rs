@@ -10,10 +10,12 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition}
 use serde_json::Value;
 
 use super::compare::{assert_no_losses, encoded, losses, round_trip};
-use super::release::{FORMAT_1, FORMAT_2, Release};
+use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, Release};
 
 /// The checksum, version and kind that precede the JSON of a stored value.
 const FRAME_HEADER_BYTES: usize = 6;
+/// The kind of a frame that contains length-prefixed parts: a snapshot, followed by its modules.
+const ARCHIVE_KIND: u8 = 7;
 
 struct Store {
     /// The commands in the log, with their indexes.
@@ -50,7 +52,12 @@ fn saved_snapshots(directory: &Path) -> Vec<Value> {
 }
 
 fn payload(frame: &[u8]) -> Value {
-    serde_json::from_slice(&frame[FRAME_HEADER_BYTES..]).unwrap()
+    let (header, body) = frame.split_at(FRAME_HEADER_BYTES);
+    if header.ends_with(&[ARCHIVE_KIND]) {
+        let (length, parts) = body.split_first_chunk().unwrap();
+        return payload(&parts[..usize::try_from(u64::from_le_bytes(*length)).unwrap()]);
+    }
+    serde_json::from_slice(body).unwrap()
 }
 
 /// The wording of an event may change.
@@ -63,7 +70,7 @@ fn without_event_texts(mut state: Value) -> Value {
 
 #[test]
 fn released_logs_and_snapshots_survive_decoding_and_encoding() {
-    for release in [FORMAT_1, FORMAT_2] {
+    for release in [FORMAT_1, FORMAT_2, FORMAT_3] {
         let Store { entries, snapshots } = Store::of(release);
         let entries = entries.iter().flat_map(|(_, entry)| round_trip::<Entry>("entry", &entry.to_string()));
         let states = snapshots.iter().flat_map(|snapshot| round_trip::<State>("state", &snapshot["state"].to_string()));
@@ -73,7 +80,7 @@ fn released_logs_and_snapshots_survive_decoding_and_encoding() {
 
 #[test]
 fn replaying_a_released_log_gives_the_released_state() {
-    for release in [FORMAT_1, FORMAT_2] {
+    for release in [FORMAT_1, FORMAT_2, FORMAT_3] {
         let Store { entries, snapshots } = Store::of(release);
         for snapshot in snapshots {
             let last = snapshot["last"]["index"].as_u64().unwrap();
