@@ -51,8 +51,9 @@ impl ClusterVersion {
     /// The releases that had no cluster version. A state or a report without the field means this one.
     pub const V1: ClusterVersion = ClusterVersion(1);
     pub const V2: ClusterVersion = ClusterVersion(2);
+    pub const V3: ClusterVersion = ClusterVersion(3);
     /// The newest version that this build supports. A new cluster starts with it.
-    pub const NEWEST: ClusterVersion = ClusterVersion::V2;
+    pub const NEWEST: ClusterVersion = ClusterVersion::V3;
 
     /// Whether the field can be omitted.
     pub fn is_first(&self) -> bool {
