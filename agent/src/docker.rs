@@ -54,7 +54,7 @@ pub use self::build::CacheRecord;
 pub use self::error::Error;
 pub(crate) use self::error::words;
 pub use self::events::{ContainerEvent, Events};
-pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, Size, StartErrorFilter, ending};
+pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, RunError, Size, StartErrorFilter, ending};
 pub use self::image::{Export, TransferError};
 pub use self::logs::{LogEntry, LogLine, LogRequest, Source};
 pub use self::network::{DnsMode, NetworkMember};

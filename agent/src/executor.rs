@@ -45,7 +45,7 @@ use self::secret_sets::SecretSets;
 use crate::clock::steady;
 use crate::docker;
 use crate::docker::{Docker, LogRequest, UnsealError, arguments, concealed, resolve};
-use crate::health::{Get, ProbeRequest, probe};
+use crate::health::{ContainerProbe, Get, ProbeRequest, probe};
 use crate::logs::LogExporter;
 use crate::mesh::Mesh;
 use crate::network::discovery::Discovery;
@@ -262,8 +262,8 @@ impl Executor {
                 self.tools.shipper.started();
                 started
             }
-            Task::Probe { replica, purpose: _, probe, address, desired, secrets } => {
-                let probing = Box::pin(self.probe(replica, &probe, address, &desired, &secrets));
+            Task::Probe { replica, purpose: _, probe, startup_response_wait, address, desired, secrets } => {
+                let probing = Box::pin(self.probe(replica, &probe, startup_response_wait, address, &desired, &secrets));
                 let result = match &desired.workload {
                     Workload::Container(_) => self.tools.docker.confirm_probe(replica, address, probing).await,
                     Workload::Module(_) => probing.await,
@@ -329,6 +329,7 @@ impl Executor {
         &self,
         replica: ReplicaId,
         asked: &Probe,
+        startup_response_wait: Option<Duration>,
         address: Option<SocketAddr>,
         desired: &DesiredReplica,
         secrets: &Secrets,
@@ -338,15 +339,22 @@ impl Executor {
         let open = |name: &SecretName| self.open_own(&own, secrets, name);
         let question = match &asked.check {
             Check::OfImage => return self.tools.docker.own_check(replica).await,
-            Check::Tcp => Ok(ProbeRequest::Tcp),
-            Check::Grpc => Ok(ProbeRequest::Grpc),
-            Check::Exec(command) => arguments(command, desired, &open).map(ProbeRequest::Exec),
+            Check::Tcp => {
+                Ok(ContainerProbe::Network(match desired.startup_request.clone().zip(startup_response_wait) {
+                    Some((request, wait)) => ProbeRequest::Startup { request, wait },
+                    None => ProbeRequest::Tcp,
+                }))
+            }
+            Check::Grpc => Ok(ContainerProbe::Network(ProbeRequest::Grpc)),
+            Check::Exec(command) => arguments(command, desired, &open).map(ContainerProbe::Command),
             Check::Http(path) => {
                 let HttpRequest { host, headers, scheme, protocol } = &asked.http;
                 let header = |(name, value): (&String, &Template)| Ok((name.clone(), resolve(value, desired, &open)?));
                 let headers = headers.iter().map(header).collect::<Result<_, Cause>>();
                 let (path, host, scheme, protocol) = (path.clone(), host.clone(), *scheme, *protocol);
-                headers.map(|headers| ProbeRequest::Http(Get { path, host, headers, scheme, protocol }))
+                headers
+                    .map(|headers| ProbeRequest::Http(Get { path, host, headers, scheme, protocol }))
+                    .map(ContainerProbe::Network)
             }
         };
         let question = match question {
@@ -359,8 +367,13 @@ impl Executor {
         let mut pauses = self.tools.docker.standing();
         let result = loop {
             let before = pauses.begin();
-            let exec = async |argv: Vec<String>, longest| self.tools.docker.run(replica, &argv, longest).await;
-            let result = probe(&question, address, asked.timeout, exec).await;
+            let result = match &question {
+                ContainerProbe::Network(request) => probe(request, address, asked.timeout).await,
+                ContainerProbe::Command(argv) => {
+                    let argv: Vec<String> = argv.iter().map(|argument| argument.to_string()).collect();
+                    self.tools.docker.run_probe(replica, &argv, asked.timeout).await?
+                }
+            };
             // A probe that fails while a backup has paused containers does not indicate the replica's health.
             if result.is_ok() || !pauses.disturbed(before).await {
                 break result;

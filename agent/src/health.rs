@@ -1,6 +1,8 @@
 //! Runs one health probe against one replica and describes the result for the user. The reconciler decides how to
 //! handle a failure.
 
+mod startup;
+
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use http_body_util::{BodyExt as _, Empty, Full};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use orca_model::report::replica::ProbeFailure;
-use orca_model::spec::{Protocol, Scheme};
+use orca_model::spec::{HttpRequest, Protocol, Scheme};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -22,8 +24,6 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use zeroize::Zeroizing;
-
-use crate::docker::ExecResult;
 
 const USER_AGENT: &str = concat!("orca-probe/", env!("CARGO_PKG_VERSION"));
 const GRPC_PATH: &str = "/grpc.health.v1.Health/Check";
@@ -36,10 +36,20 @@ const GRPC_ANSWER_MAX: usize = 4096;
 
 /// A probe with its secrets resolved.
 #[expect(missing_debug_implementations, reason = "it has secrets in it")]
+pub enum ContainerProbe {
+    Network(ProbeRequest),
+    Command(Vec<Zeroizing<String>>),
+}
+
+#[expect(missing_debug_implementations, reason = "it has secrets in it")]
 pub enum ProbeRequest {
     Http(Get),
     Tcp,
-    Exec(Vec<Zeroizing<String>>),
+    /// A TCP connection, and any response to an HTTP request within `wait`.
+    Startup {
+        request: HttpRequest,
+        wait: Duration,
+    },
     Grpc,
 }
 
@@ -54,13 +64,11 @@ pub struct Get {
     pub protocol: Protocol,
 }
 
-/// Runs a check within `timeout`. `address` is the replica's address; `exec` runs a command in its container with the
-/// same timeout.
+/// Runs a check within `timeout`. `address` is the replica's address.
 pub async fn probe(
     question: &ProbeRequest,
     address: Option<SocketAddr>,
     timeout: Duration,
-    exec: impl AsyncFnOnce(Vec<String>, Duration) -> Result<ExecResult, ProbeFailure>,
 ) -> Result<(), ProbeFailure> {
     let reach = || {
         address.ok_or_else(|| {
@@ -70,15 +78,8 @@ pub async fn probe(
     match question {
         ProbeRequest::Http(get) => within(timeout, http(reach()?, get)).await,
         ProbeRequest::Tcp => within(timeout, async { connect(reach()?).await.map(drop) }).await,
+        ProbeRequest::Startup { request, wait } => startup::probe(reach()?, request, timeout, *wait).await,
         ProbeRequest::Grpc => within(timeout, grpc(reach()?)).await,
-        ProbeRequest::Exec(argv) => {
-            let ended = exec(argv.iter().map(|argument| argument.to_string()).collect(), timeout).await;
-            match ended {
-                Ok(ExecResult { code: 0, .. }) => Ok(()),
-                Ok(ExecResult { code, output }) => Err(ProbeFailure::Exit { code, output }),
-                Err(saw) => Err(saw),
-            }
-        }
     }
 }
 
@@ -370,7 +371,7 @@ mod tests {
     }
 
     async fn check(question: ProbeRequest, address: SocketAddr, timeout: Duration) -> Result<(), ProbeFailure> {
-        probe(&question, Some(address), timeout, async |_, _| panic!("nothing to run")).await
+        probe(&question, Some(address), timeout).await
     }
 
     fn get(path: &str) -> ProbeRequest {
@@ -521,21 +522,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_missing_address_is_not_blamed_on_the_port_setting() {
-        let result = probe(&ProbeRequest::Tcp, None, SECOND, async |_, _| panic!("nothing to run")).await;
+        let result = probe(&ProbeRequest::Tcp, None, SECOND).await;
         assert!(matches!(&result, Err(ProbeFailure::Error(text)) if text.contains("probably exited")), "{result:?}");
-    }
-
-    #[tokio::test]
-    async fn a_command_passes_with_0() {
-        let run = async |code| {
-            let exec = async |given: Vec<String>, _| {
-                assert_eq!(given, ["true"]);
-                Ok(ExecResult { code, output: "why".to_owned() })
-            };
-            probe(&ProbeRequest::Exec(vec!["true".to_owned().into()]), None, SECOND, exec).await
-        };
-        assert_eq!(run(0).await, Ok(()));
-        assert_eq!(run(3).await, Err(ProbeFailure::Exit { code: 3, output: "why".to_owned() }));
     }
 
     #[tokio::test]

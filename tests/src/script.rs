@@ -109,6 +109,12 @@ fn step(world: &mut World, command: &str) -> Option<String> {
             world.kill_container(rest.parse().expect("kill r1"));
             return None;
         }
+        // The replicas whose probes time out from now on: `overload r1 r2`.
+        "overload" => {
+            let replicas: BTreeSet<_> = rest.split_whitespace().map(|id| id.parse().expect("overload r1")).collect();
+            world.nodes.values_mut().for_each(|node| node.runtime.overloaded.clone_from(&replicas));
+            return None;
+        }
         "connect" => {
             world.connect(&service(rest, world));
             return None;

@@ -3,6 +3,9 @@
 //! The connection is taken over from HTTP here and not by bollard, which guesses from each piece of output whether it
 //! is framed and so garbles what a terminal program may write.
 
+mod kill;
+mod run;
+
 use std::path::Path;
 use std::time::Duration;
 use std::{fmt, io};
@@ -17,13 +20,13 @@ use hyper::client::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use orca_model::id::ReplicaId;
-use orca_model::report::replica::ProbeFailure;
 use rustix::process::Signal;
 use serde::Deserialize;
 use tokio::io::WriteHalf;
 use tokio::net::UnixStream;
 use tokio_util::codec::{BytesCodec, Decoder, FramedRead};
 
+pub use self::run::RunError;
 use super::logs::Source;
 use super::{ANSWER_MAX, Docker, Error, error};
 
@@ -136,42 +139,6 @@ impl Docker {
         }
         Ok(Exec { control, input, output })
     }
-
-    /// Runs a command to completion. On timeout the command is killed, if this process has permission.
-    pub async fn run(
-        &self,
-        replica: ReplicaId,
-        argv: &[String],
-        longest: Duration,
-    ) -> Result<ExecResult, ProbeFailure> {
-        let request = ExecRequest { argv: argv.to_vec(), ..Default::default() };
-        let begun = tokio::time::timeout(longest, self.exec(replica, request));
-        let mut exec = match begun.await {
-            Ok(Ok(exec)) => exec,
-            Ok(Err(error)) => return Err(ProbeFailure::Error(error.to_string())),
-            Err(_late) => return Err(ProbeFailure::TimedOut),
-        };
-        let finish = async {
-            let mut end = Vec::new();
-            while let Some(piece) = exec.output.next().await {
-                end.extend_from_slice(&piece.map_err(|error| ProbeFailure::Error(error.to_string()))?.bytes);
-                end.drain(..end.len().saturating_sub(PROBE_OUTPUT_KEPT));
-            }
-            let code = exec.control.code().await.map_err(|error| ProbeFailure::Error(error.to_string()))?;
-            let output = String::from_utf8_lossy(&end).trim().to_owned();
-            match not_started(&output) {
-                Some(reason) if code != 0 => Err(ProbeFailure::Error(reason.to_owned())),
-                _ => Ok(ExecResult { code, output }),
-            }
-        };
-        match tokio::time::timeout(longest, finish).await {
-            Ok(ended) => ended,
-            Err(_late) => {
-                exec.control.kill().await;
-                Err(ProbeFailure::TimedOut)
-            }
-        }
-    }
 }
 
 /// The displayed tail of a probe's output.
@@ -269,25 +236,15 @@ impl ExecControl {
     }
 
     /// Signals a hangup to the command, as a disconnected terminal does. A command that ignores both this and the end
-    /// of its input keeps running.
+    /// of its input keeps running. The engine has no API for this, and an agent that is not root may lack permission.
     pub async fn hang_up(&self) {
-        self.signal(Signal::HUP).await;
-    }
-
-    async fn kill(&self) {
-        self.signal(Signal::KILL).await;
-    }
-
-    /// The engine has no API for this, so the process is signalled directly. A non-root agent may lack permission, in
-    /// which case the command runs until it exits.
-    async fn signal(&self, signal: Signal) {
         let Ok(client) = self.docker.client() else { return };
         let Ok(found) = client.inspect_exec(&self.id).await else { return };
         let pid = found.pid.and_then(|pid| i32::try_from(pid).ok()).and_then(rustix::process::Pid::from_raw);
         if let (Some(true), Some(pid)) = (found.running, pid)
-            && let Err(error) = rustix::process::kill_process(pid, signal)
+            && let Err(error) = rustix::process::kill_process(pid, Signal::HUP)
         {
-            tracing::debug!(exec = self.id, %error, ?signal, "cannot signal a command");
+            tracing::debug!(exec = self.id, %error, "cannot signal a command");
         }
     }
 }

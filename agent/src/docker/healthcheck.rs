@@ -11,7 +11,7 @@ use bollard::models::{ContainerInspectResponse, Health, HealthConfig, HealthStat
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::ProbeFailure;
 
-use super::{Docker, ExecResult, is_running};
+use super::{Docker, is_running};
 
 /// The engine's default for a check that specifies no timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
@@ -47,23 +47,24 @@ impl Docker {
         match health.and_then(|health| health.status) {
             Some(HealthStatusEnum::HEALTHY) => Some(Ok(())),
             Some(HealthStatusEnum::UNHEALTHY) => Some(Err(health.map_or(ProbeFailure::TimedOut, last_result))),
-            Some(HealthStatusEnum::STARTING) => Some(self.run_check(replica, &inspected).await),
+            Some(HealthStatusEnum::STARTING) => self.run_check(replica, &inspected).await,
             Some(HealthStatusEnum::NONE | HealthStatusEnum::EMPTY) | None => {
                 Some(Err(ProbeFailure::Error("Docker does not run the image's health check".to_owned())))
             }
         }
     }
 
-    async fn run_check(&self, replica: ReplicaId, inspected: &ContainerInspectResponse) -> Result<(), ProbeFailure> {
+    async fn run_check(
+        &self,
+        replica: ReplicaId,
+        inspected: &ContainerInspectResponse,
+    ) -> Option<Result<(), ProbeFailure>> {
         let shell = inspected.config.as_ref().and_then(|config| config.shell.clone());
         let (argv, timeout) = match config(inspected) {
             Some(check) => (command(check, shell), timeout(check)),
             None => (Vec::new(), TIMEOUT_DEFAULT),
         };
-        match self.run(replica, &argv, timeout).await? {
-            ExecResult { code: 0, .. } => Ok(()),
-            ExecResult { code, output } => Err(ProbeFailure::Exit { code, output }),
-        }
+        self.run_probe(replica, &argv, timeout).await
     }
 }
 

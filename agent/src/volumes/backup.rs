@@ -15,7 +15,6 @@ use std::{fs, io};
 use orca_backup::{Access, Creation, Job, Member, Outcome, RunningJob, Secret, Task, WorkerInput, WorkerMessage};
 use orca_model::backup::{Drill, Lineage, Snapshot, VolumeName};
 use orca_model::id::ReplicaId;
-use orca_model::report::replica::ProbeFailure;
 use orca_model::secret::Opaque;
 use orca_model::spec::BackupSettings;
 use orca_model::volume::Location;
@@ -263,10 +262,10 @@ impl Backups<'_> {
                     let output = docker::ending(&output);
                     return Err(format!("the pre-backup command `{program}` exited with {code}: {output}"));
                 }
-                Err(ProbeFailure::Error(why)) => {
+                Err(why @ (docker::RunError::Failed(_) | docker::RunError::EngineUnavailable(_))) => {
                     return Err(format!("the pre-backup command `{program}` did not run: {why}"));
                 }
-                Err(_late) => {
+                Err(docker::RunError::TimedOut) => {
                     let limit = BEFORE_MAX.as_secs() / 60;
                     return Err(format!("the pre-backup command `{program}` took longer than {limit} minutes"));
                 }

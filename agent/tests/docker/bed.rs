@@ -80,6 +80,8 @@ impl Bed {
             resources: Resources::default(),
             liveness: None,
             readiness: None,
+            startup_request: None,
+            probe_timeouts: Default::default(),
             runs: BTreeMap::new(),
             deploy: Deploy {
                 strategy: Strategy::Rolling,

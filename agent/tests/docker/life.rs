@@ -491,8 +491,7 @@ async fn a_loopback_address_is_the_evidence_for_a_failing_probe() {
         other => Err(other),
     })
     .await;
-    let no_exec = async |_: Vec<String>, _| panic!("nothing to run");
-    let saw = probe(&http("/healthz"), Some(address), GRACE, no_exec).await;
+    let saw = probe(&http("/healthz"), Some(address), GRACE).await;
     assert_eq!(saw, Err(ProbeFailure::Refused));
     assert_eq!(bed.docker.listening(ReplicaId(99)).await, None);
 }
@@ -503,35 +502,11 @@ async fn probes_look_at_a_real_replica() {
     let bed = Bed::new("probes");
     let desired = bed.desired();
     let address = bed.up(R1, &desired).await;
-    let look = async |question: ProbeRequest, timeout: Duration| {
-        let exec = async |argv: Vec<String>, timeout| bed.docker.run(R1, &argv, timeout).await;
-        probe(&question, Some(address), timeout, exec).await
-    };
-    let exec = |argv: &[&str]| ProbeRequest::Exec(argv.iter().map(|a| (*a).to_owned().into()).collect());
+    let look = async |request: ProbeRequest, timeout: Duration| probe(&request, Some(address), timeout).await;
     eventually(async || look(ProbeRequest::Tcp, GRACE).await).await;
     assert_eq!(look(http("/healthz"), GRACE).await, Ok(()));
     assert_eq!(look(http("/nothing"), GRACE).await, Err(ProbeFailure::Status(404)));
     assert_eq!(look(http("/hang"), Duration::from_millis(100)).await, Err(ProbeFailure::TimedOut));
-    assert_eq!(look(exec(&["/orca-test-app", "echo", "fine"]), GRACE).await, Ok(()));
-    let failed = ProbeFailure::Exit { code: 7, output: "exit 7".to_owned() };
-    assert_eq!(look(exec(&["/orca-test-app", "exit", "7"]), GRACE).await, Err(failed));
-    let absent = look(exec(&["/nope"]), GRACE).await;
-    assert!(
-        matches!(&absent, Err(ProbeFailure::Exit { output, .. } | ProbeFailure::Error(output)) if output.contains("/nope")),
-        "{absent:?}"
-    );
-    let begun = Instant::now();
-    assert_eq!(
-        look(exec(&["/orca-test-app", "sleep", "60000"]), Duration::from_millis(300)).await,
-        Err(ProbeFailure::TimedOut)
-    );
-    assert!(begun.elapsed() < Duration::from_secs(10));
-    // The command was killed on timeout.
-    eventually(async || match run("docker", &["top", &bed.container(R1)]).unwrap() {
-        processes if processes.contains("sleep 60000") => Err(processes),
-        _ => Ok(()),
-    })
-    .await;
     // An HTTP/1.1 server fails a gRPC probe.
     assert!(matches!(look(ProbeRequest::Grpc, GRACE).await, Err(ProbeFailure::Error(_))));
     get(address, "/unready").await.unwrap();

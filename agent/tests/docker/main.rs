@@ -19,4 +19,5 @@ mod life;
 mod logs;
 mod network;
 mod own;
+mod probe;
 mod talk;

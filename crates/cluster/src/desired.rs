@@ -6,11 +6,11 @@ mod delta_tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use orca_model::desired::{Container, DesiredModule, DesiredPhase, DesiredReplica, Workload};
+use orca_model::desired::{Container, DesiredModule, DesiredPhase, DesiredReplica, ProbeTimeoutPolicy, Workload};
 use orca_model::id::{Revision, ServiceName};
 use orca_model::secret::SecretName;
 use orca_model::spec::container::PullPolicy;
-use orca_model::spec::{Check, Probe, Protocol, Scheme, Service, Source, Transport};
+use orca_model::spec::{Check, HttpRequest, Probe, Protocol, Scheme, Service, Source, Transport};
 use orca_model::state::RevisionRecord;
 use orca_model::time::Timestamp;
 
@@ -28,7 +28,7 @@ pub(crate) fn desired_replica(
     let spec = &template.spec;
     let named = spec.secrets().into_iter().chain(newest.spec.probe_secrets());
     let secrets = named.filter_map(|name| Some((name.to_owned(), means(name)?))).collect();
-    let probe = |probe: &Option<Probe>| probe.as_ref().map(|probe| as_asked(probe, &newest.spec));
+    let probe = |probe: &Option<Probe>| probe.as_ref().map(|probe| adapt_probe(probe, &newest.spec));
     DesiredReplica {
         service: service.clone(),
         revision,
@@ -43,6 +43,8 @@ pub(crate) fn desired_replica(
         resources: spec.resources,
         liveness: probe(&newest.spec.liveness),
         readiness: probe(&newest.spec.readiness),
+        startup_request: startup_request(&newest.spec),
+        probe_timeouts: ProbeTimeoutPolicy::Fail,
         runs,
         deploy: newest.spec.deploy.clone(),
     }
@@ -65,18 +67,28 @@ pub(crate) fn attach_timeout(spec: &Service) -> Duration {
     spec.job.as_ref().map_or(ATTACH_TIMEOUT, |job| ATTACH_TIMEOUT.min(job.timeout / 2))
 }
 
-/// Adapts a probe to match the proxy's requests: it uses the replicas' protocol and, unless overridden, the host that
-/// clients use. Many frameworks reject unknown hosts.
-fn as_asked(probe: &Probe, spec: &Service) -> Probe {
+fn adapt_probe(probe: &Probe, spec: &Service) -> Probe {
     let mut probe = probe.clone();
     if let Check::Http(_) = probe.check {
-        match spec.edge.protocol {
-            Protocol::Https => probe.http.scheme = Scheme::Https,
-            protocol @ (Protocol::Http1 | Protocol::H2c) => probe.http.protocol = protocol,
-        }
-        probe.http.host = probe.http.host.or_else(|| spec.probe_host().map(str::to_owned));
+        probe.http = adapt_request(probe.http, spec);
     }
     probe
+}
+
+fn startup_request(spec: &Service) -> Option<HttpRequest> {
+    let is_needed = spec.readiness.is_none() && !spec.is_module() && spec.served_routes().next().is_some();
+    is_needed.then(|| adapt_request(HttpRequest::default(), spec))
+}
+
+/// Adapts a probe's request to match the proxy's: it uses the replicas' protocol and, unless overridden, the host that
+/// clients use. Many frameworks reject unknown hosts.
+fn adapt_request(mut request: HttpRequest, spec: &Service) -> HttpRequest {
+    match spec.edge.protocol {
+        Protocol::Https => request.scheme = Scheme::Https,
+        protocol @ (Protocol::Http1 | Protocol::H2c) => request.protocol = protocol,
+    }
+    request.host = request.host.or_else(|| spec.probe_host().map(str::to_owned));
+    request
 }
 
 pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {

@@ -18,6 +18,7 @@ use orca_model::event;
 use orca_model::event::{Event, EventKind};
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::{CRASH_LOOP_AFTER, Observed, Phase, ReplicaReport};
+use orca_model::report::traffic::Counters;
 use orca_model::report::waiting::Waiting;
 use orca_model::route::Tables;
 use orca_model::secret::SecretName;
@@ -36,7 +37,7 @@ use crate::plan::autoscale::{Autoscaler, Decision};
 use crate::plan::cause::Explain;
 use crate::plan::outage::Outages;
 use crate::plan::route::cache::TableCache;
-use crate::plan::{cron, job, plan, preview, rollout, version, volume};
+use crate::plan::{cron, job, plan, preview, probe_timeouts, rollout, version, volume};
 use crate::view::View;
 
 /// How far back `before` in a receipt looks.
@@ -373,11 +374,18 @@ impl Leader {
     fn send_desired_states(&mut self, tables: &Tables, now: Timestamp) {
         let mut changed = Vec::new();
         self.make_parts();
+        let timeout_policies =
+            probe_timeouts::policies(self.view(&self.recent, now), tables, |name| self.latest_traffic(name, now));
         for node in self.state.nodes.keys() {
             if self.inventory.heard(*node).is_none() {
                 continue;
             }
-            let replicas = self.desired_replicas(*node);
+            let mut replicas = self.desired_replicas(*node);
+            for (id, policy) in &timeout_policies {
+                if let Some(replica) = replicas.get_mut(id) {
+                    Arc::make_mut(replica).probe_timeouts = *policy;
+                }
+            }
             let tables = self.table_cache.tables_of(self.view(&BTreeMap::new(), now), tables, *node);
             let forwarding = LogDestinations::of(&self.state, *node);
             let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
@@ -567,6 +575,12 @@ impl Leader {
     /// Each service's traffic in the last minute.
     pub fn recent(&self) -> &Arc<BTreeMap<ServiceName, Window>> {
         &self.recent
+    }
+
+    /// A service's traffic over the last one or two sample intervals.
+    fn latest_traffic(&self, name: &ServiceName, now: Timestamp) -> Counters {
+        let Some(sample) = self.samples.iter().rev().take(2).next_back() else { return Counters::default() };
+        self.view(&self.recent, now).counted_since_reports(name, &sample.nodes, sample.at).counters
     }
 
     /// From the oldest sample kept until now.

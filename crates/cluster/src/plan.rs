@@ -14,6 +14,7 @@ pub mod job;
 mod next;
 pub mod outage;
 pub mod preview;
+pub mod probe_timeouts;
 pub mod rebalance;
 pub mod rollout;
 pub mod route;

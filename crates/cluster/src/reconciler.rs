@@ -63,6 +63,8 @@ pub enum Task {
         replica: ReplicaId,
         purpose: ProbeKind,
         probe: Box<Probe>,
+        /// A TCP probe also sends the replica's start-up request, and passes at the response or after this time.
+        startup_response_wait: Option<Duration>,
         address: Option<SocketAddr>,
         desired: Arc<DesiredReplica>,
         secrets: Arc<Secrets>,
@@ -547,7 +549,7 @@ impl Reconciler {
                 .or_insert_with(|| Replica::new(*id, wanted.service.clone(), wanted.revision, stage, now));
             if replica.desired.as_ref() != Some(wanted) {
                 replica.desired = Some(Arc::clone(wanted));
-                replica.set_probes(wanted.readiness.as_ref(), wanted.liveness.as_ref(), now);
+                replica.update_probes(now);
             }
         }
         for (id, replica) in &mut self.replicas {
@@ -593,7 +595,11 @@ impl Reconciler {
         self.scans.invalidate(id);
         let replica =
             self.replicas.entry(id).or_insert_with(|| Replica::new(id, service, revision, Stage::Unknown, now));
+        let is_from_checkpoint = matches!(replica.stage, Stage::Unknown);
         replica.found(digest, condition, now);
+        if is_from_checkpoint && let Some(address) = self.told.get(&id) {
+            replica.mark_routed_at(*address);
+        }
     }
 
     fn exited(&mut self, id: ReplicaId, exited: Exited, now: Timestamp) {
@@ -630,7 +636,7 @@ impl Reconciler {
             self.scans.invalidate_unrecorded(id);
         }
         self.changed |= match finished {
-            ActionResult::Probed(result) => replica.take_probe(action, Some(result), now),
+            ActionResult::Probed(result) => replica.take_probe(action, Some(&result), now),
             ActionResult::Unprobed => replica.take_probe(action, None, now),
             ActionResult::Listening(sockets) => replica.take_listening(action, sockets),
             finished => {
@@ -723,7 +729,7 @@ impl Reconciler {
                 let grace = desired.deploy.stop_grace;
                 (Task::Stop { replica: id, grace }, Some(PendingOperation::Restarting))
             }
-            (NextOperation::Probe(purpose), Some(desired)) => match replica.probe(purpose, desired, secrets) {
+            (NextOperation::Probe(purpose), Some(desired)) => match replica.probe(purpose, desired, secrets, now) {
                 Some(task) => (task, None),
                 None => return false,
             },
@@ -810,7 +816,7 @@ mod tests {
         DesiredState { number, generation: Generation(count), tables, ..DesiredState::default() }
     }
 
-    fn container() -> DesiredReplica {
+    pub(super) fn container() -> DesiredReplica {
         let volume = Volume {
             path: "/data".to_owned(),
             source: VolumeSource::Named(Label::new("data").unwrap()),

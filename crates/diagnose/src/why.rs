@@ -62,13 +62,14 @@ pub fn why(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Option<Di
 /// Up to `most` diagnoses of a service, worst first.
 pub fn every(view: View<'_>, name: &ServiceName, waiting: &[Waiting], most: usize) -> Vec<Diagnosis> {
     let Some(deployed) = view.state.services.get(name) else { return Vec::new() };
-    let checks: [&dyn Fn() -> Option<Diagnosis>; 18] = [
+    let checks: [&dyn Fn() -> Option<Diagnosis>; 19] = [
         &|| unready(view, name, waiting),
         &|| in_maintenance(name, deployed),
         &|| certificate::expired(view, &name.project, deployed),
         &|| short_of_memory(view, name),
         &|| unfit(view, name, deployed),
         &|| erring(view, name),
+        &|| probe::slow(view, name),
         &|| unrouted(view, name, deployed),
         &|| certificate::failing(view, &name.project, deployed),
         &|| unwatched(view, name),

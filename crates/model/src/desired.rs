@@ -23,11 +23,14 @@ use crate::certificate::KeyName;
 use crate::gpu::GpuId;
 use crate::id::{DesiredStateVersion, Generation, Label, ReplicaId, Revision, ServiceName};
 use crate::input::InputMode;
+use crate::report::traffic::is_zero;
 use crate::resource::Resources;
 use crate::route::Tables;
 use crate::secret::{Sealed, SecretName};
 use crate::spec::template::{Template, argument_secrets};
-use crate::spec::{ContainerOptions, Deploy, HostAccess, ModuleLimits, Probe, Registry, SecretsAs, Volume};
+use crate::spec::{
+    ContainerOptions, Deploy, HostAccess, HttpRequest, ModuleLimits, Probe, Registry, SecretsAs, Volume,
+};
 use crate::time::Timestamp;
 use crate::volume::scan::{DesiredVolumes, Mount};
 
@@ -90,10 +93,29 @@ pub struct DesiredReplica {
     pub resources: Resources,
     pub liveness: Option<Probe>,
     pub readiness: Option<Probe>,
+    /// How to send an HTTP request to a service that has routes but no readiness probe.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub startup_request: Option<HttpRequest>,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub probe_timeouts: ProbeTimeoutPolicy,
     /// The scheduled runs that this replica must execute once: due times by cron expression.
     #[serde(default)]
     pub runs: BTreeMap<String, Timestamp>,
     pub deploy: Deploy,
+}
+
+/// How a node treats the probe timeouts of a ready replica. The leader chooses it, because only the leader knows the
+/// other replicas and the traffic of every proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProbeTimeoutPolicy {
+    /// A timeout is a failure.
+    #[default]
+    Fail,
+    /// No other replica can take the traffic, so the probe that would reach the threshold gets more time.
+    Extend,
+    /// No other replica can take the traffic, and the service is responding to requests.
+    Ignore,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,6 +180,13 @@ pub struct DesiredModule {
     /// The hex SHA-256 by which the node requests the module from a control node.
     pub digest: String,
     pub limits: ModuleLimits,
+}
+
+impl Container {
+    /// Whether it writes to a volume or a host directory that outlives it.
+    pub fn has_data(&self) -> bool {
+        self.volumes.iter().any(|volume| !volume.read_only) || self.mounts.values().any(|mount| mount.exclusive)
+    }
 }
 
 impl DesiredReplica {

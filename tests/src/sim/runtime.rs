@@ -43,6 +43,8 @@ pub struct Runtime {
     pub storage: Storage,
     /// Running containers are unaffected, but the engine accepts no requests.
     pub engine_down: bool,
+    /// The replicas whose probes time out.
+    pub overloaded: BTreeSet<ReplicaId>,
     /// The one-off containers created on this node. Each is recorded before its creation.
     made: BTreeSet<ReplicaId>,
     /// The digest that each replica fetched last.
@@ -217,6 +219,9 @@ impl Runtime {
                 }
                 None => (5, ActionResult::Failed(Cause::Refused { reason: "no such container".to_owned() })),
             },
+            Task::Probe { replica, probe, .. } if self.overloaded.contains(replica) => {
+                (probe.timeout.as_millis() as u64, ActionResult::Probed(Err(ProbeFailure::TimedOut)))
+            }
             Task::Probe { replica, probe, .. } => {
                 // A probe of `/broken` never succeeds.
                 let asked = !matches!(&probe.check, Check::Http(path) if path == "/broken");

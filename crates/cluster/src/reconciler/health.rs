@@ -1,36 +1,66 @@
 //! Probe thresholds and scheduling: when a result changes a replica's health, and when the next probe is due.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use orca_model::report::replica::ProbeFailure;
+use orca_model::desired::ProbeTimeoutPolicy;
+use orca_model::report::replica::{Cause, ProbeFailure, ProbeKind, ReplicaError};
 use orca_model::spec::{Check, HttpRequest, Probe};
 use orca_model::time::Timestamp;
+
+use super::ActionId;
 
 /// The initial retry delay of a readiness probe that has not passed yet. It grows by half each time, up to the probe's
 /// interval or a fixed limit, so that a ready service gets traffic promptly.
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
+/// The leader chooses a timeout policy in response to the first timeout, so that one never reaches the threshold.
+const TIMEOUT_THRESHOLD_MIN: u32 = 2;
+/// The additional time under [`ProbeTimeoutPolicy::Extend`]. It also delays the restart of a replica that hangs.
+const TIMEOUT_EXTENSION: Duration = Duration::from_secs(15);
 
 /// One probe of one running replica.
 #[derive(Debug, Clone)]
 pub struct Health {
     pub probe: Probe,
-    started: Timestamp,
+    kind: ProbeKind,
+    pub started: Timestamp,
     pub passed_once: bool,
     /// This probe replaced another while the replica was ready, and has not passed yet. A probe that has never passed
     /// cannot take a replica out of service.
     pub on_trial: bool,
     passing: u32,
     failing: u32,
-    /// Failures in a row, and since when.
+    /// The number of consecutive probes that failed or were slow.
     pub tries: u32,
-    pub failing_since: Option<Timestamp>,
+    failing_since: Option<Timestamp>,
+    last_result_at: Timestamp,
     pub last: Option<ProbeFailure>,
-    /// `None` while a probe is in progress.
-    pub due: Option<Timestamp>,
-    /// The status changed during the probe. The result may be stale, so the probe is repeated immediately.
-    again: bool,
+    schedule: Schedule,
     retry: Duration,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Schedule {
+    Due(Timestamp),
+    InProgress {
+        action: ActionId,
+        /// When the normal timeout expires, if this probe has an extended one.
+        slow_after: Option<Timestamp>,
+        /// The status changed during the probe, so it is repeated immediately.
+        is_stale: bool,
+    },
+}
+
+/// The meaning of one probe for the replica's health.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ProbeOutcome {
+    Pass,
+    Fail(ProbeFailure),
+    /// It exceeded its timeout, but the replica is known to respond.
+    Slow,
+    /// It could not be run, so the last known health stays in effect.
+    Unknown,
 }
 
 /// The effect of a probe result.
@@ -43,10 +73,11 @@ pub enum Verdict {
 }
 
 impl Health {
-    pub fn new(probe: Probe, now: Timestamp) -> Health {
-        let due = Some(now + probe.initial_delay);
+    pub fn new(kind: ProbeKind, probe: Probe, now: Timestamp) -> Health {
         Health {
+            schedule: Schedule::Due(now + probe.initial_delay),
             probe,
+            kind,
             started: now,
             passed_once: false,
             on_trial: false,
@@ -54,83 +85,157 @@ impl Health {
             failing: 0,
             tries: 0,
             failing_since: None,
+            last_result_at: now,
             last: None,
-            due,
-            again: false,
             retry: FIRST_RETRY,
         }
     }
 
-    pub fn handle_result(&mut self, result: Result<(), ProbeFailure>, now: Timestamp) -> Verdict {
-        let verdict = self.judge(result, now);
-        if std::mem::take(&mut self.again) {
-            self.due = Some(now);
-        }
-        verdict
+    /// A different probe for a running replica. `ready` is its status under the previous probe.
+    pub fn changed(kind: ProbeKind, probe: Probe, ready: bool, now: Timestamp) -> Health {
+        Health { passed_once: ready, on_trial: ready, ..Health::new(kind, probe, now) }
     }
 
-    /// Handles a probe that had no result. The last known health stays in effect.
-    pub fn handle_silence(&mut self, now: Timestamp) {
-        self.again = false;
-        self.due = Some(now + self.probe.interval.min(RETRY_MAX));
+    /// Discards all results, because the replica has a new address.
+    pub fn reset(&mut self, now: Timestamp) {
+        *self = Health { schedule: Schedule::Due(now), ..Health::new(self.kind, self.probe.clone(), now) };
+    }
+
+    /// `None` while a probe is in progress.
+    pub fn due(&self) -> Option<Timestamp> {
+        match self.schedule {
+            Schedule::Due(due) => Some(due),
+            Schedule::InProgress { .. } => None,
+        }
     }
 
     /// Probes immediately, because the result is believed to have changed.
-    pub fn ask_now(&mut self, now: Timestamp) {
-        match &mut self.due {
-            Some(due) => *due = now,
-            None => self.again = true,
+    pub fn schedule_now(&mut self, now: Timestamp) {
+        match &mut self.schedule {
+            Schedule::Due(due) => *due = now,
+            Schedule::InProgress { is_stale, .. } => *is_stale = true,
         }
     }
 
-    fn judge(&mut self, result: Result<(), ProbeFailure>, now: Timestamp) -> Verdict {
-        match result {
-            Ok(()) => {
+    /// The timeout of the next probe.
+    pub fn timeout(&self, policy: ProbeTimeoutPolicy) -> Duration {
+        let reaches_threshold = self.has_timed_out() && self.failing.saturating_add(1) >= self.failure_threshold();
+        if policy != ProbeTimeoutPolicy::Fail && reaches_threshold {
+            return self.probe.timeout + TIMEOUT_EXTENSION;
+        }
+        self.probe.timeout
+    }
+
+    pub fn start_probe(&mut self, action: ActionId, policy: ProbeTimeoutPolicy, now: Timestamp) {
+        let is_extended = self.timeout(policy) > self.probe.timeout;
+        let slow_after = is_extended.then(|| now + self.probe.timeout);
+        self.schedule = Schedule::InProgress { action, slow_after, is_stale: false };
+    }
+
+    /// Classifies the result of an action. Returns `None` unless that action is the probe in progress.
+    pub fn outcome(
+        &self,
+        finished: ActionId,
+        result: Option<&Result<(), ProbeFailure>>,
+        policy: ProbeTimeoutPolicy,
+        now: Timestamp,
+    ) -> Option<ProbeOutcome> {
+        let Schedule::InProgress { action, slow_after, .. } = self.schedule else { return None };
+
+        (action == finished).then(|| match result {
+            None => ProbeOutcome::Unknown,
+            Some(Ok(())) if slow_after.is_some_and(|limit| now > limit) => ProbeOutcome::Slow,
+            Some(Ok(())) => ProbeOutcome::Pass,
+            Some(Err(ProbeFailure::TimedOut)) if policy == ProbeTimeoutPolicy::Ignore => ProbeOutcome::Slow,
+            Some(Err(failure)) => ProbeOutcome::Fail(failure.clone()),
+        })
+    }
+
+    pub fn handle_outcome(&mut self, outcome: ProbeOutcome, now: Timestamp) -> Verdict {
+        let delay = self.next_delay(&outcome);
+        self.schedule = Schedule::Due(now + delay);
+
+        match outcome {
+            ProbeOutcome::Pass => self.record_pass(),
+            ProbeOutcome::Fail(failure) => {
+                self.failing = self.failing.saturating_add(1);
+                self.record_failure(failure, now);
+                if self.failing < self.failure_threshold() { Verdict::Open } else { Verdict::Failed }
+            }
+            ProbeOutcome::Slow => {
                 self.failing = 0;
-                self.tries = 0;
-                self.failing_since = None;
-                self.last = None;
-                self.passing += 1;
-                self.due = Some(now + self.probe.interval);
-                if self.passing < self.probe.success_threshold {
-                    return Verdict::Open;
-                }
-                self.passed_once = true;
-                self.on_trial = false;
-                Verdict::Passed
+                self.record_failure(ProbeFailure::TimedOut, now);
+                Verdict::Open
             }
-            Err(saw) => {
-                self.passing = 0;
-                self.failing += 1;
-                self.tries += 1;
-                self.failing_since.get_or_insert(if self.passed_once { now } else { self.started });
-                self.last = Some(saw);
-                let wait = if self.passed_once {
-                    self.probe.interval
-                } else {
-                    let wait = self.retry;
-                    self.retry = (self.retry * 3 / 2).min(RETRY_MAX);
-                    wait.min(self.probe.interval)
-                };
-                self.due = Some(now + wait);
-                if self.failing < self.probe.failure_threshold { Verdict::Open } else { Verdict::Failed }
-            }
+            ProbeOutcome::Unknown => Verdict::Open,
         }
     }
 
-    /// A different probe for a running replica. `ready` is its status under the previous probe.
-    pub fn changed(probe: Probe, ready: bool, now: Timestamp) -> Health {
-        Health { passed_once: ready, on_trial: ready, ..Health::new(probe, now) }
+    fn next_delay(&mut self, outcome: &ProbeOutcome) -> Duration {
+        let is_starting = self.kind == ProbeKind::Readiness && !self.passed_once;
+        let is_stale = matches!(self.schedule, Schedule::InProgress { is_stale: true, .. });
+
+        match outcome {
+            ProbeOutcome::Unknown => self.probe.interval.min(RETRY_MAX),
+            _ if is_stale => Duration::ZERO,
+            ProbeOutcome::Fail(_) if is_starting => {
+                let delay = self.retry.min(self.probe.interval);
+                self.retry = (self.retry * 3 / 2).min(RETRY_MAX);
+                delay
+            }
+            ProbeOutcome::Pass | ProbeOutcome::Fail(_) | ProbeOutcome::Slow => self.probe.interval,
+        }
     }
 
-    /// Restarts the same probe for a running replica that has a new address.
-    pub fn again(probe: Probe, now: Timestamp) -> Health {
-        Health { due: Some(now), ..Health::new(probe, now) }
+    fn record_pass(&mut self) -> Verdict {
+        self.failing = 0;
+        self.tries = 0;
+        self.failing_since = None;
+        self.last = None;
+        self.passing = self.passing.saturating_add(1);
+        if self.passing < self.probe.success_threshold {
+            return Verdict::Open;
+        }
+
+        self.passed_once = true;
+        self.on_trial = false;
+        Verdict::Passed
+    }
+
+    fn record_failure(&mut self, failure: ProbeFailure, now: Timestamp) {
+        self.passing = 0;
+        self.tries = self.tries.saturating_add(1);
+        self.failing_since.get_or_insert(if self.passed_once { now } else { self.started });
+        self.last_result_at = now;
+        self.last = Some(failure);
+    }
+
+    fn failure_threshold(&self) -> u32 {
+        let threshold = self.probe.failure_threshold;
+        if self.has_timed_out() { threshold.max(TIMEOUT_THRESHOLD_MIN) } else { threshold }
+    }
+
+    pub fn has_timed_out(&self) -> bool {
+        self.last == Some(ProbeFailure::TimedOut)
     }
 
     /// Whether the consecutive failures have reached the threshold.
     pub fn has_failed(&self) -> bool {
-        self.failing >= self.probe.failure_threshold && !self.on_trial
+        self.failing >= self.failure_threshold() && !self.on_trial
+    }
+
+    /// The current series of failed or slow probes, if there is one.
+    pub fn error(&self, port: Option<u16>, listening: Option<Vec<SocketAddr>>) -> Option<ReplicaError> {
+        let duration = self.last_result_at.since(self.failing_since?);
+        let cause = Cause::ProbeFailing {
+            purpose: self.kind,
+            check: self.check_text(port),
+            saw: self.last.clone()?,
+            tries: self.tries,
+            for_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
+            listening,
+        };
+        Some(ReplicaError { at: self.last_result_at, cause, retry_at: None })
     }
 
     /// A human-readable description of the check, such as `GET /healthz`.

@@ -1,6 +1,8 @@
 //! The lifecycle of one replica on its node: fetch, create, start, probe, serve, stop, remove. At most one operation is
 //! in progress at a time. A change of the desired phase takes effect when that operation finishes.
 
+mod probing;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,14 +11,14 @@ use std::time::Duration;
 use orca_model::desired::{Container, DesiredPhase, DesiredReplica, Workload};
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{
-    Cause, Exit, ExitReason, Phase, ProbeFailure, Pulled, Pulling, ReplicaError, ReplicaReport, ReplicaUsage,
+    Cause, Exit, ExitReason, Phase, Pulled, Pulling, ReplicaError, ReplicaReport, ReplicaUsage,
 };
-use orca_model::spec::{Check, Probe, VolumeSource};
+use orca_model::spec::VolumeSource;
 use orca_model::time::Timestamp;
 use orca_model::volume::Location;
 
-use super::health::{Health, Verdict, readiness_of_container};
-use super::{ActionId, ActionResult, Condition, Exited, ProbeKind, Secrets, Task, backoff};
+use super::health::Health;
+use super::{ActionId, ActionResult, Condition, Exited, ProbeKind, backoff};
 
 /// The exit codes of a process that was terminated by SIGKILL or SIGTERM.
 const SIGKILLED: i64 = 128 + 9;
@@ -28,8 +30,6 @@ const INSPECT_AFTER: u32 = 3;
 const RESTART_SEEN: Duration = Duration::from_secs(1);
 /// A stopping engine gives each container about ten seconds, several at a time.
 const ENGINE_STOP_MAX: Duration = Duration::from_secs(30);
-/// How long the liveness probe is ignored while an exit status is awaited. A restart would hide the cause of the exit.
-const EXIT_STATUS_WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
 pub struct Replica {
@@ -53,6 +53,8 @@ pub struct Replica {
     pub failures: u32,
     /// Failures in a row of fetching, creating or starting.
     setup_failures: u32,
+    /// The number of consecutive starts that have timed out.
+    start_timeouts: u32,
     last_exit: Option<Exit>,
     pub trouble: Option<ReplicaError>,
     pub usage: ReplicaUsage,
@@ -97,7 +99,7 @@ pub enum PendingOperation {
     Fetching,
     Creating,
     Starting,
-    /// Stopping for a restart, because the liveness probe failed.
+    /// Stopping for a restart, because the liveness probe failed or the start timed out.
     Restarting,
     Stopping,
     Removing,
@@ -130,7 +132,10 @@ pub struct Running {
     /// The number of failed probes after which the sockets are inspected again, because a process may be slow to
     /// listen.
     pub inspect_after: u32,
-    pub probing: Option<(ActionId, ProbeKind)>,
+    /// It was in the routing tables of the previous Orca process, and this process has no probe result yet.
+    was_routed: bool,
+    /// It did not become ready in time, and must be restarted.
+    has_start_timed_out: bool,
     pub inspecting: Option<ActionId>,
 }
 
@@ -165,6 +170,7 @@ impl Replica {
             restarts: 0,
             failures: 0,
             setup_failures: 0,
+            start_timeouts: 0,
             last_exit: None,
             trouble: None,
             usage: ReplicaUsage::default(),
@@ -301,7 +307,7 @@ impl Replica {
             (Stage::Stopped, DesiredPhase::Prepare) => None,
             // The replica was started externally.
             (Stage::Running(_), DesiredPhase::Prepare) => Some(NextOperation::Stop),
-            (Stage::Running(running), DesiredPhase::Run) => running.want(now),
+            (Stage::Running(running), DesiredPhase::Run) => running.next_operation(now),
             // A one-off replica is not probed and runs until it exits.
             (Stage::Running(_), DesiredPhase::Once) => None,
             (Stage::Running(_) | Stage::Unreadable(_), DesiredPhase::Stop | DesiredPhase::StopAndErase) => {
@@ -355,29 +361,23 @@ impl Replica {
     pub fn running(&mut self, address: Option<SocketAddr>, since: Timestamp, now: Timestamp) {
         self.setup_failures = 0;
         self.trouble.take_if(|trouble| trouble.cause.precedes_start());
-        let desired = self.desired.clone();
-        let port = desired.as_ref().and_then(|desired| desired.accepts_on());
         let is_container = self.is_container();
-        let readiness = desired.as_ref().and_then(|desired| desired.readiness.as_ref());
-        let readiness = match is_container {
-            true => readiness_of_container(readiness, self.has_check, port),
-            false => readiness.cloned(),
-        };
-        let readiness = readiness.filter(|_| self.duty() != DesiredPhase::Once);
-        let liveness = desired.as_ref().and_then(|desired| desired.liveness.clone());
+        let readiness = self.desired_probe(ProbeKind::Readiness);
+        let liveness = self.desired_probe(ProbeKind::Liveness);
         let steady = !is_container || now.since(since) >= backoff::STEADY_AFTER;
         let ready = readiness.is_none() && steady;
         let running = Running {
             address,
             detached: false,
             since,
-            readiness: readiness.map(|probe| Health::new(probe, now)),
-            liveness: liveness.map(|probe| Health::new(probe, now)),
+            readiness: readiness.map(|probe| Health::new(ProbeKind::Readiness, probe, now)),
+            liveness: liveness.map(|probe| Health::new(ProbeKind::Liveness, probe, now)),
             ready,
             ready_since: ready.then_some(now),
             listening: None,
             inspect_after: INSPECT_AFTER,
-            probing: None,
+            was_routed: false,
+            has_start_timed_out: false,
             inspecting: None,
         };
         self.enter(Stage::Running(Box::new(running)), now);
@@ -431,10 +431,10 @@ impl Replica {
         running.detached = false;
         running.listening = None;
         running.inspect_after = INSPECT_AFTER;
-        running.probing = None;
+        running.was_routed = false;
         running.inspecting = None;
         for health in [&mut running.readiness, &mut running.liveness].into_iter().flatten() {
-            *health = Health::again(health.probe.clone(), now);
+            health.reset(now);
         }
         if running.readiness.is_some() {
             running.ready = false;
@@ -491,108 +491,8 @@ impl Replica {
         true
     }
 
-    /// The probes were changed without new replicas.
-    pub fn set_probes(&mut self, readiness: Option<&Probe>, liveness: Option<&Probe>, now: Timestamp) {
-        let (is_container, port) =
-            (self.is_container(), self.desired.as_ref().and_then(|desired| desired.accepts_on()));
-        let (has_check, is_once) = (self.has_check, self.duty() == DesiredPhase::Once);
-        let Stage::Running(running) = &mut self.stage else { return };
-        let wanted = match is_container {
-            true => readiness_of_container(readiness, has_check, port),
-            false => readiness.cloned(),
-        };
-        let wanted = wanted.filter(|_| !is_once);
-        if running.readiness.as_ref().map(|health| &health.probe) != wanted.as_ref() {
-            running.readiness = wanted.map(|probe| Health::changed(probe, running.ready, now));
-            running.forget_probe(ProbeKind::Readiness);
-        }
-        if running.liveness.as_ref().map(|health| &health.probe) != liveness {
-            running.liveness = liveness.map(|probe| Health::changed(probe.clone(), running.ready, now));
-            running.forget_probe(ProbeKind::Liveness);
-        }
-        // An earlier probe's error no longer applies to a ready replica.
-        if running.ready && !running.is_on_trial() {
-            self.trouble = None;
-        }
-    }
-
-    pub fn probed(&mut self, purpose: ProbeKind, result: Result<(), ProbeFailure>, now: Timestamp) -> bool {
-        let port = self.desired.as_ref().and_then(|desired| desired.port);
-        let Stage::Running(running) = &mut self.stage else { return false };
-        running.probing = None;
-        let was_ready = running.ready;
-        let Some(health) = running.health_mut(purpose) else { return false };
-        let on_trial = health.on_trial;
-        let verdict = health.handle_result(result, now);
-        let check = health.check_text(port);
-        if on_trial {
-            return self.tried(check, verdict, purpose, now);
-        }
-        match (purpose, verdict) {
-            (ProbeKind::Readiness, Verdict::Passed) => {
-                running.ready = true;
-                running.listening = None;
-                running.inspect_after = INSPECT_AFTER;
-                if !was_ready {
-                    running.ready_since = Some(now);
-                    self.since = now;
-                    self.became_ready(now);
-                }
-                true
-            }
-            (ProbeKind::Readiness, Verdict::Failed | Verdict::Open) => {
-                if verdict == Verdict::Failed && was_ready {
-                    running.ready = false;
-                    running.ready_since = None;
-                    self.since = now;
-                }
-                if !running.ready
-                    && let Some(Health { last: Some(saw), failing_since: Some(since), tries, .. }) = &running.readiness
-                {
-                    let (saw, tries) = (saw.clone(), *tries);
-                    let listening = running.listening.clone();
-                    let for_ms = u64::try_from(now.since(*since).as_millis()).unwrap_or(u64::MAX);
-                    let cause = Cause::ProbeFailing { purpose, check, saw, tries, for_ms, listening };
-                    self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
-                }
-                true
-            }
-            (ProbeKind::Liveness, Verdict::Failed) => {
-                let saw =
-                    running.liveness.as_ref().and_then(|health| health.last.clone()).unwrap_or(ProbeFailure::TimedOut);
-                self.trouble = Some(ReplicaError { at: now, cause: Cause::NotAlive { check, saw }, retry_at: None });
-                true
-            }
-            (ProbeKind::Liveness, Verdict::Passed | Verdict::Open) => false,
-        }
-    }
-
-    /// Handles a status change of the image's health check, which matters only if that check is used as the probe.
-    pub fn checked(&mut self, now: Timestamp) {
-        if let Stage::Running(running) = &mut self.stage
-            && let Some(health) = running.readiness.as_mut().filter(|health| health.probe.check == Check::OfImage)
-        {
-            health.ask_now(now);
-        }
-    }
-
-    /// Handles the result of a replacement probe. Only whether it passes counts as a change.
-    fn tried(&mut self, check: String, verdict: Verdict, purpose: ProbeKind, now: Timestamp) -> bool {
-        let Stage::Running(running) = &self.stage else { return false };
-        match (verdict, running.health(purpose)) {
-            (Verdict::Passed, _) if !running.is_on_trial() => self.trouble = None,
-            (Verdict::Failed, Some(Health { last: Some(saw), failing_since: Some(since), tries, .. })) => {
-                let for_ms = u64::try_from(now.since(*since).as_millis()).unwrap_or(u64::MAX);
-                let (saw, tries, listening) = (saw.clone(), *tries, None);
-                let cause = Cause::ProbeFailing { purpose, check, saw, tries, for_ms, listening };
-                self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
-            }
-            (Verdict::Passed | Verdict::Failed | Verdict::Open, _) => {}
-        }
-        true
-    }
-
     fn became_ready(&mut self, now: Timestamp) {
+        self.start_timeouts = 0;
         self.trouble = None;
         self.ready_after_ms = Some(u64::try_from(now.since(self.begun).as_millis()).unwrap_or(u64::MAX));
     }
@@ -808,14 +708,7 @@ impl Replica {
                 self.early_address = None;
                 self.exiting_since = None;
             }
-            NextOperation::Probe(purpose) => {
-                if let Stage::Running(running) = &mut self.stage {
-                    running.probing = Some((action, purpose));
-                    if let Some(health) = running.health_mut(purpose) {
-                        health.due = None;
-                    }
-                }
-            }
+            NextOperation::Probe(kind) => self.start_probe(kind, action, now),
             NextOperation::Inspect => {
                 if let Stage::Running(running) = &mut self.stage {
                     running.inspecting = Some(action);
@@ -835,53 +728,6 @@ impl Replica {
         if let Some(doing) = doing {
             self.enter(Stage::Busy(action, doing), now);
         }
-    }
-
-    /// The probe that is due, with all its parameters.
-    pub fn probe(&self, purpose: ProbeKind, desired: Arc<DesiredReplica>, secrets: Arc<Secrets>) -> Option<Task> {
-        let Stage::Running(running) = &self.stage else { return None };
-        let health = running.health(purpose)?;
-        Some(Task::Probe {
-            replica: self.id,
-            purpose,
-            probe: Box::new(health.probe.clone()),
-            // Port 0 means that the container has no port to probe.
-            address: running.address.filter(|address| address.port() != 0),
-            desired,
-            secrets,
-        })
-    }
-
-    pub fn take_probe(&mut self, action: ActionId, result: Option<Result<(), ProbeFailure>>, now: Timestamp) -> bool {
-        let Stage::Running(running) = &mut self.stage else { return false };
-        // Ignore results from an earlier start of this replica.
-        let Some((_, purpose)) = running.probing.filter(|(probing, _)| *probing == action) else { return false };
-        let awaits_exit = self.exiting_since.is_some_and(|since| now.since(since) < EXIT_STATUS_WAIT_MAX);
-        match result.filter(|_| !(awaits_exit && purpose == ProbeKind::Liveness)) {
-            Some(result) => self.probed(purpose, result, now),
-            None => {
-                running.probing = None;
-                if let Some(health) = running.health_mut(purpose) {
-                    health.handle_silence(now);
-                }
-                false
-            }
-        }
-    }
-
-    pub fn take_listening(&mut self, action: ActionId, sockets: Option<Vec<SocketAddr>>) -> bool {
-        let Stage::Running(running) = &mut self.stage else { return false };
-        if running.inspecting != Some(action) {
-            return false;
-        }
-        running.inspecting = None;
-        let tries = running.readiness.as_ref().map_or(0, |health| health.tries);
-        running.inspect_after = tries.max(INSPECT_AFTER).saturating_mul(2);
-        running.listening.clone_from(&sockets);
-        if let Some(ReplicaError { cause: Cause::ProbeFailing { listening, .. }, .. }) = &mut self.trouble {
-            *listening = sockets;
-        }
-        true
     }
 
     /// Records that the replica must wait for a volume that another replica holds. Always returns false.
@@ -954,11 +800,7 @@ impl Replica {
                 self.exit_due = self.early_exit.is_none();
                 let exited = self.early_exit.take().unwrap_or(Exited { code: SIGTERMED, ..Exited::default() });
                 self.exited(Exited { out_of_memory: false, ..exited }, now);
-                if let (Some(ReplicaError { cause: Cause::NotAlive { check, saw }, .. }), Some(exit)) =
-                    (why, &mut self.last_exit)
-                {
-                    exit.ending = ExitReason::NotAlive { check, saw };
-                }
+                self.record_restart_cause(why);
             }
             (PendingOperation::Stopping, ActionResult::Stopped) => self.enter(Stage::Stopped, now),
             (PendingOperation::Removing, ActionResult::Removed) => self.enter(Stage::Gone, now),
@@ -1031,7 +873,7 @@ impl Replica {
             restarts: self.restarts,
             failures: self.failures,
             last_exit: self.last_exit.clone(),
-            trouble: trouble.cloned(),
+            trouble: trouble.cloned().or_else(|| self.slow_probe_error()),
             usage: self.usage,
             pulled: self.pulled,
             unasked: self.unasked.clone(),
@@ -1043,77 +885,10 @@ impl Replica {
     }
 }
 
-impl Running {
-    fn health(&self, purpose: ProbeKind) -> Option<&Health> {
-        match purpose {
-            ProbeKind::Readiness => self.readiness.as_ref(),
-            ProbeKind::Liveness => self.liveness.as_ref(),
-        }
-    }
-
-    fn health_mut(&mut self, purpose: ProbeKind) -> Option<&mut Health> {
-        match purpose {
-            ProbeKind::Readiness => self.readiness.as_mut(),
-            ProbeKind::Liveness => self.liveness.as_mut(),
-        }
-    }
-
-    /// Whether the replica is not ready and has no probe that could make it ready.
-    fn is_unprobed(&self) -> bool {
-        !self.ready && self.readiness.is_none()
-    }
-
-    /// A probe was changed and has not passed yet.
-    fn is_on_trial(&self) -> bool {
-        [&self.readiness, &self.liveness].into_iter().flatten().any(|health| health.on_trial)
-    }
-
-    /// Discards the pending result of a probe that no longer applies.
-    fn forget_probe(&mut self, purpose: ProbeKind) {
-        self.probing = self.probing.take().filter(|(_, probing)| *probing != purpose);
-    }
-
-    fn want(&self, now: Timestamp) -> Option<NextOperation> {
-        if self.detached {
-            return None;
-        }
-        let is_due = |health: &Option<Health>| health.as_ref().and_then(|h| h.due).is_some_and(|due| now >= due);
-        if self.liveness.as_ref().is_some_and(Health::has_failed) {
-            return Some(NextOperation::Restart);
-        }
-        if self.probing.is_none() {
-            if is_due(&self.readiness) {
-                return Some(NextOperation::Probe(ProbeKind::Readiness));
-            }
-            if self.has_started() && is_due(&self.liveness) {
-                return Some(NextOperation::Probe(ProbeKind::Liveness));
-            }
-        }
-        let puzzling = self.readiness.as_ref().is_some_and(|health| health.tries >= self.inspect_after);
-        (puzzling && self.inspecting.is_none()).then_some(NextOperation::Inspect)
-    }
-
-    fn deadline(&self) -> Option<(Timestamp, &'static str)> {
-        if self.probing.is_some() || self.detached {
-            return None;
-        }
-        let liveness = self.liveness.as_ref().filter(|_| self.has_started());
-        [self.readiness.as_ref(), liveness]
-            .into_iter()
-            .filter_map(|health| health?.due)
-            .min()
-            .map(|due| (due, "a probe is due"))
-    }
-
-    /// A replica counts as starting until it is first ready. The rollout limits that time, not the liveness probe.
-    fn has_started(&self) -> bool {
-        self.ready || self.readiness.as_ref().is_none_or(|health| health.passed_once)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use orca_model::id::Label;
+    use orca_model::report::replica::ProbeFailure;
 
     use super::*;
 
@@ -1161,7 +936,8 @@ mod tests {
         replica.running(None, BEGIN, BEGIN);
         let fails = |replica: &mut Replica, times| {
             for _ in 0..times {
-                replica.probed(ProbeKind::Readiness, Err(ProbeFailure::Refused), BEGIN);
+                replica.start_probe(ProbeKind::Readiness, ActionId(1), BEGIN);
+                replica.take_probe(ActionId(1), Some(&Err(ProbeFailure::Refused)), BEGIN);
             }
         };
         let looks = |replica: &mut Replica, sockets: &[&str]| {

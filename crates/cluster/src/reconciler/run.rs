@@ -126,6 +126,8 @@ pub(super) mod tests {
             resources: Resources::default(),
             liveness: None,
             readiness: None,
+            startup_request: None,
+            probe_timeouts: Default::default(),
             runs: runs.iter().map(|(cron, due)| ((*cron).to_owned(), *due)).collect(),
             deploy: Deploy {
                 strategy: Strategy::Rolling,

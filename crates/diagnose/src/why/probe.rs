@@ -3,11 +3,16 @@
 use std::net::SocketAddr;
 
 use orca_cluster::reconciler::health::CHECK_OF_IMAGE;
+use orca_cluster::view::View;
 use orca_model::diagnosis::{Code, Diagnosis};
-use orca_model::report::replica::{ProbeFailure, ProbeKind};
+use orca_model::id::ServiceName;
+use orca_model::report::replica::{Cause, ExitReason, Phase, ProbeFailure, ProbeKind, ReplicaReport};
 use orca_model::spec::{Check, Probe, Service};
 
 use super::{Evidence, saw_words};
+
+/// Fewer consecutive timeouts are within the default failure threshold.
+const SLOW_PROBES_MIN: u32 = 3;
 
 /// The node's observation of a probe.
 #[derive(Debug, Clone, Copy)]
@@ -80,6 +85,54 @@ pub fn failing(spec: &Service, seen: Seen<'_>) -> Diagnosis {
         diagnosis.evidence.push(Evidence::Seen(format!("it printed: {output}")));
     }
     diagnosis
+}
+
+/// Diagnoses a replica that keeps its traffic although its probes time out.
+pub fn slow(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+    view.state.placements_of(name).find_map(|(id, placement)| {
+        let report = view.inventory.replica(placement.node, id)?;
+        let Cause::ProbeFailing { check, tries, for_ms, .. } = &report.trouble.as_ref()?.cause else { return None };
+        if report.slow_probes() < SLOW_PROBES_MIN {
+            return None;
+        }
+
+        let diagnosis = Diagnosis::new(
+            Code::ProbeTimeout,
+            format!("it serves, but {id} is overloaded or blocked: its probes time out"),
+            "add replicas or workers; if the check itself is slow, raise the probe's `timeout_secs`",
+        );
+        let evidence = format!("{check} exceeded its timeout {tries} times in {} s", for_ms / 1000);
+        Some(Diagnosis { replica: Some(id), ..diagnosis.seen([evidence]) })
+    })
+}
+
+/// Describes what the start deadline has done, or will not do, to a replica that is still starting.
+pub fn start_timeout_evidence(
+    view: View<'_>,
+    name: &ServiceName,
+    spec: &Service,
+    report: &ReplicaReport,
+) -> Option<Evidence> {
+    let Cause::ProbeFailing { for_ms, .. } = report.trouble.as_ref()?.cause else { return None };
+    if report.phase != Phase::Starting {
+        return None;
+    }
+
+    if let Some(exit) = &report.last_exit
+        && let ExitReason::NotAlive { start_timeout_secs: Some(seconds), .. } = exit.ending
+    {
+        return Some(Evidence::Seen(format!("its previous start was aborted after {seconds} s")));
+    }
+
+    let timeout = spec.deploy.ready_timeout;
+    let has_data =
+        spec.volumes.iter().any(|volume| !volume.read_only) || view.state.detected_volumes(name, spec).next().is_some();
+    (has_data && u128::from(for_ms) > timeout.as_millis()).then(|| {
+        let seconds = timeout.as_secs();
+        Evidence::Seen(format!(
+            "it has been starting for over {seconds} s, and is not restarted because it may be recovering its data"
+        ))
+    })
 }
 
 /// Diagnoses a process that does not listen on the probed address.

@@ -56,6 +56,7 @@ pub fn replica(
         }
         (cause, _) => caused(view, name, spec, report, cause),
     };
+    diagnosis.evidence.extend(probe::start_timeout_evidence(view, name, spec, report));
     diagnosis.evidence.extend(next_try(trouble));
     diagnosis.replica = Some(id);
     Some(diagnosis)
@@ -86,6 +87,10 @@ pub fn engine_away(view: View<'_>, id: ReplicaId) -> Option<Diagnosis> {
 
 /// A crash-looping replica is unready between exits, but the exits are the real problem.
 fn ends_again(report: &ReplicaReport, exit: &Exit, probed_ms: u64) -> bool {
+    // After a start that timed out, the failing probe is the more specific cause.
+    if matches!(exit.ending, ExitReason::NotAlive { start_timeout_secs: Some(_), .. }) {
+        return false;
+    }
     report.failures > 0 && report.phase == Phase::Starting && probed_ms < exit.after_ms + OUTLIVED_MS
 }
 
@@ -353,7 +358,12 @@ pub fn exited(
     let found = found.filter(|found| exit.code != 0 || found.is_recognized() && found.is_error());
     let mut diagnosis = match &exit.ending {
         ExitReason::Removed => removed(name),
-        ExitReason::NotAlive { check, saw } => not_alive(check, &saw_words(saw), &times),
+        ExitReason::NotAlive { check, saw, start_timeout_secs: None } => not_alive(check, &saw_words(saw), &times),
+        ExitReason::NotAlive { check, saw, start_timeout_secs: Some(seconds) } => Diagnosis::new(
+            Code::NotAlive,
+            format!("it was not ready within {seconds} s, so it was restarted{times}: {check} -> {}", saw_words(saw)),
+            "read its logs to find out what blocks its start; if it is only slow, raise `ready_timeout_secs`",
+        ),
         ExitReason::WithEngine => ended_with_engine(),
         ExitReason::Own => ended(view, name, spec, exit, found.as_ref(), &times),
     };

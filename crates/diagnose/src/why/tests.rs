@@ -724,7 +724,11 @@ fn exits_are_told_by_how_they_were() {
           fix: make it listen on another port, or stop the process that uses this one
     "#]],
     );
-    let ending = ExitReason::NotAlive { check: "GET /healthz".to_owned(), saw: ProbeFailure::TimedOut };
+    let ending = ExitReason::NotAlive {
+        check: "GET /healthz".to_owned(),
+        saw: ProbeFailure::TimedOut,
+        start_timeout_secs: None,
+    };
     exits(
         "",
         3,

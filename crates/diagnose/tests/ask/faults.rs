@@ -319,7 +319,11 @@ pub const FAULTS: &[Fault] = &[
         make: || {
             let text = "[[service]]\nname = \"search\"\nimage = \"acme/search:1\"\nport = 7700\nhealth = \"/health\"\n";
             let mut world = alone(text, "shop/search", Way::Well);
-            let ending = ExitReason::NotAlive { check: "GET /health".to_owned(), saw: ProbeFailure::TimedOut };
+            let ending = ExitReason::NotAlive {
+                check: "GET /health".to_owned(),
+                saw: ProbeFailure::TimedOut,
+                start_timeout_secs: None,
+            };
             world.turns(
                 "shop/search",
                 Way::Restarted(orca_model::report::replica::Exit { ending, ..exit(143, &["indexing"]) }),

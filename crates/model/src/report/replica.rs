@@ -138,6 +138,18 @@ impl ReplicaReport {
         }
     }
 
+    /// The number of consecutive probes that have timed out while the replica stayed ready.
+    pub fn slow_probes(&self) -> u32 {
+        if self.phase != Phase::Ready || self.on_trial {
+            return 0;
+        }
+
+        match &self.trouble {
+            Some(ReplicaError { cause: Cause::ProbeFailing { saw: ProbeFailure::TimedOut, tries, .. }, .. }) => *tries,
+            _ => 0,
+        }
+    }
+
     /// The address of a container that has a port.
     pub fn service_address(&self) -> Option<SocketAddr> {
         self.address.filter(|address| address.port() != 0)
@@ -377,8 +389,14 @@ pub enum ExitReason {
     /// Its own, or a signal's.
     #[default]
     Own,
-    /// Ours: its liveness probe had failed often enough.
-    NotAlive { check: String, saw: ProbeFailure },
+    /// Orca restarted it, because its liveness probe had failed or its start had timed out.
+    NotAlive {
+        check: String,
+        saw: ProbeFailure,
+        /// The time within which it did not become ready, if that was the reason.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        start_timeout_secs: Option<u64>,
+    },
     /// Somebody removed its container.
     Removed,
     /// Its node's container engine stopped, and took it along.

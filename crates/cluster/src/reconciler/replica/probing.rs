@@ -1,0 +1,328 @@
+//! The probes of a running replica, and their effect on its phase.
+//!
+//! A replica is in its start-up phase until it is first ready. That phase has a deadline and no liveness probe. Afterwards,
+//! the two probes run independently, so a readiness probe that times out does not delay the liveness probe.
+
+#[cfg(test)]
+mod tests;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_model::desired::{DesiredPhase, DesiredReplica, ProbeTimeoutPolicy};
+use orca_model::report::replica::{Cause, ExitReason, Phase, ProbeFailure, ProbeKind, ReplicaError};
+use orca_model::spec::{Check, Probe};
+use orca_model::time::Timestamp;
+
+use super::{INSPECT_AFTER, NextOperation, Replica, Running, Stage};
+use crate::reconciler::health::{Health, ProbeOutcome, Verdict, readiness_of_container};
+use crate::reconciler::{ActionId, Secrets, Task};
+
+const PROBE_KINDS: [ProbeKind; 2] = [ProbeKind::Readiness, ProbeKind::Liveness];
+/// How long the liveness probe is ignored while an exit status is awaited. A restart would hide the cause of the exit.
+const EXIT_STATUS_WAIT_MAX: Duration = Duration::from_secs(30);
+/// A rollout has the same timeout as a start. This margin lets it fail first, with the probe's result as its cause.
+const START_TIMEOUT_MARGIN: Duration = Duration::from_secs(3);
+/// Keeps the arithmetic in range. With the default timeout, the last deadline is more than a day.
+const START_TIMEOUT_DOUBLINGS_MAX: u32 = 10;
+/// After this uptime, an open port is enough, because a working service may never respond to the start-up request.
+const STARTUP_RESPONSE_WAIT_MAX: Duration = Duration::from_secs(60);
+
+impl Replica {
+    pub(super) fn desired_probe(&self, kind: ProbeKind) -> Option<Probe> {
+        let desired = self.desired.as_ref()?;
+        match kind {
+            ProbeKind::Liveness => desired.liveness.clone(),
+            ProbeKind::Readiness if desired.duty == DesiredPhase::Once => None,
+            ProbeKind::Readiness if self.is_container() => {
+                readiness_of_container(desired.readiness.as_ref(), self.has_check, desired.accepts_on())
+            }
+            ProbeKind::Readiness => desired.readiness.clone(),
+        }
+    }
+
+    /// Applies probes that were changed without new replicas.
+    pub fn update_probes(&mut self, now: Timestamp) {
+        let desired_probes = PROBE_KINDS.map(|kind| (kind, self.desired_probe(kind)));
+        let Stage::Running(running) = &mut self.stage else { return };
+
+        for (kind, probe) in desired_probes {
+            if running.health(kind).map(|health| &health.probe) != probe.as_ref() {
+                *running.health_mut(kind) = probe.map(|probe| Health::changed(kind, probe, running.ready, now));
+            }
+        }
+
+        // An earlier probe's error no longer applies to a ready replica.
+        if running.ready && !running.is_on_trial() {
+            self.trouble = None;
+        }
+    }
+
+    /// Records the address that a discovered replica had in the tables of the previous Orca process.
+    pub fn mark_routed_at(&mut self, address: SocketAddr) {
+        if let Stage::Running(running) = &mut self.stage {
+            running.was_routed = running.address == Some(address);
+        }
+    }
+
+    /// Handles a status change of the image's health check, which matters only if that check is used as the probe.
+    pub fn checked(&mut self, now: Timestamp) {
+        if let Stage::Running(running) = &mut self.stage
+            && let Some(health) = running.readiness.as_mut().filter(|health| health.probe.check == Check::OfImage)
+        {
+            health.schedule_now(now);
+        }
+    }
+
+    /// The probe that is due, with all its parameters.
+    pub fn probe(
+        &self,
+        kind: ProbeKind,
+        desired: Arc<DesiredReplica>,
+        secrets: Arc<Secrets>,
+        now: Timestamp,
+    ) -> Option<Task> {
+        let Stage::Running(running) = &self.stage else { return None };
+        let health = running.health(kind)?;
+
+        Some(Task::Probe {
+            replica: self.id,
+            purpose: kind,
+            probe: Box::new(Probe { timeout: health.timeout(desired.probe_timeouts), ..health.probe.clone() }),
+            startup_response_wait: running.startup_response_wait(&desired, now),
+            // Port 0 means that the container has no port to probe.
+            address: running.address.filter(|address| address.port() != 0),
+            desired,
+            secrets,
+        })
+    }
+
+    pub(super) fn start_probe(&mut self, kind: ProbeKind, action: ActionId, now: Timestamp) {
+        let policy = self.timeout_policy();
+        if let Stage::Running(running) = &mut self.stage
+            && let Some(health) = running.health_mut(kind)
+        {
+            health.start_probe(action, policy, now);
+        }
+    }
+
+    /// Handles the result of a probe, which is `None` if it could not be run. Returns whether a report is due.
+    pub fn take_probe(&mut self, action: ActionId, result: Option<&Result<(), ProbeFailure>>, now: Timestamp) -> bool {
+        let Some((kind, outcome)) = self.probe_outcome(action, result, now) else { return false };
+        let Stage::Running(running) = &mut self.stage else { return false };
+        let Some(health) = running.health_mut(kind) else { return false };
+
+        let is_unknown = outcome == ProbeOutcome::Unknown;
+        let was_on_trial = health.on_trial;
+        let verdict = health.handle_outcome(outcome, now);
+        if is_unknown {
+            return false;
+        }
+
+        match kind {
+            _ if was_on_trial => self.handle_trial_verdict(kind, verdict),
+            ProbeKind::Readiness => self.handle_readiness_verdict(verdict, now),
+            ProbeKind::Liveness => self.handle_liveness_verdict(verdict, now),
+        }
+        true
+    }
+
+    /// Returns `None` for a probe of an earlier start, an earlier address or earlier settings.
+    fn probe_outcome(
+        &self,
+        action: ActionId,
+        result: Option<&Result<(), ProbeFailure>>,
+        now: Timestamp,
+    ) -> Option<(ProbeKind, ProbeOutcome)> {
+        let Stage::Running(running) = &self.stage else { return None };
+        let awaits_exit = self.exiting_since.is_some_and(|since| now.since(since) < EXIT_STATUS_WAIT_MAX);
+
+        PROBE_KINDS.into_iter().find_map(|kind| {
+            let result = result.filter(|_| !(awaits_exit && kind == ProbeKind::Liveness));
+            Some((kind, running.health(kind)?.outcome(action, result, self.timeout_policy(), now)?))
+        })
+    }
+
+    /// A replacement probe only reports whether it passes.
+    fn handle_trial_verdict(&mut self, kind: ProbeKind, verdict: Verdict) {
+        let Stage::Running(running) = &self.stage else { return };
+        match verdict {
+            Verdict::Passed if !running.is_on_trial() => self.trouble = None,
+            Verdict::Failed => self.trouble = running.health(kind).and_then(|health| health.error(self.port(), None)),
+            Verdict::Passed | Verdict::Open => {}
+        }
+    }
+
+    fn handle_readiness_verdict(&mut self, verdict: Verdict, now: Timestamp) {
+        let port = self.port();
+        let start_timeout = self.start_timeout();
+        let Stage::Running(running) = &mut self.stage else { return };
+        let Some(health) = &mut running.readiness else { return };
+
+        // A restart of Orca must not take a busy replica out of service before the threshold is reached.
+        let stays_routed = std::mem::take(&mut running.was_routed) && health.has_timed_out();
+        if verdict == Verdict::Passed || stays_routed {
+            health.passed_once = true;
+            running.listening = None;
+            running.inspect_after = INSPECT_AFTER;
+            if !running.ready {
+                running.ready = true;
+                running.ready_since = Some(now);
+                self.since = now;
+                self.became_ready(now);
+            }
+            return;
+        }
+
+        if verdict == Verdict::Failed && running.ready {
+            running.ready = false;
+            running.ready_since = None;
+            self.since = now;
+        }
+
+        if !running.ready
+            && let Some(error) = health.error(port, running.listening.clone())
+        {
+            let deadline = start_timeout.map(|timeout| health.started + timeout + START_TIMEOUT_MARGIN);
+            let is_starting = !health.passed_once && self.exiting_since.is_none();
+            running.has_start_timed_out = is_starting && deadline.is_some_and(|deadline| now >= deadline);
+            self.trouble = Some(error);
+        }
+    }
+
+    fn handle_liveness_verdict(&mut self, verdict: Verdict, now: Timestamp) {
+        if verdict == Verdict::Failed
+            && let Stage::Running(running) = &self.stage
+            && let Some(health) = &running.liveness
+            && let Some(failure) = &health.last
+        {
+            let cause = Cause::NotAlive { check: health.check_text(self.port()), saw: failure.clone() };
+            self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
+        }
+    }
+
+    /// The time after which the current start is aborted. Only a liveness probe permits a restart. A replica with data is
+    /// exempt, because it may be in crash recovery, which would start again from the beginning.
+    fn start_timeout(&self) -> Option<Duration> {
+        let desired = self.desired.as_ref().filter(|desired| desired.liveness.is_some())?;
+        let has_data = self.container().is_some_and(|container| container.has_data());
+        let factor = 1 << self.start_timeouts.min(START_TIMEOUT_DOUBLINGS_MAX);
+        (!has_data).then(|| desired.deploy.ready_timeout.saturating_mul(factor))
+    }
+
+    /// Attributes the last exit to the probe that caused the restart.
+    pub(super) fn record_restart_cause(&mut self, error: Option<ReplicaError>) {
+        let start_timeout_secs = self.start_timeout().map(|timeout| timeout.as_secs());
+        let (Some(error), Some(exit)) = (error, &mut self.last_exit) else { return };
+
+        if let Cause::NotAlive { check, saw } = error.cause {
+            exit.ending = ExitReason::NotAlive { check, saw, start_timeout_secs: None };
+        } else if let Cause::ProbeFailing { check, saw, .. } = error.cause {
+            exit.ending = ExitReason::NotAlive { check, saw, start_timeout_secs };
+            self.start_timeouts = self.start_timeouts.saturating_add(1);
+        }
+    }
+
+    /// The probe timeouts of a replica that is still ready.
+    pub(super) fn slow_probe_error(&self) -> Option<ReplicaError> {
+        let Stage::Running(running) = &self.stage else { return None };
+        if self.phase() != Phase::Ready || running.is_on_trial() {
+            return None;
+        }
+
+        let mut probes = PROBE_KINDS.into_iter().filter_map(|kind| running.health(kind));
+        probes.find(|health| health.has_timed_out())?.error(self.port(), None)
+    }
+
+    pub fn take_listening(&mut self, action: ActionId, sockets: Option<Vec<SocketAddr>>) -> bool {
+        let Stage::Running(running) = &mut self.stage else { return false };
+        if running.inspecting != Some(action) {
+            return false;
+        }
+        running.inspecting = None;
+        let tries = running.readiness.as_ref().map_or(0, |health| health.tries);
+        running.inspect_after = tries.max(INSPECT_AFTER).saturating_mul(2);
+        running.listening.clone_from(&sockets);
+        if let Some(ReplicaError { cause: Cause::ProbeFailing { listening, .. }, .. }) = &mut self.trouble {
+            *listening = sockets;
+        }
+        true
+    }
+
+    fn timeout_policy(&self) -> ProbeTimeoutPolicy {
+        self.desired.as_ref().map_or(ProbeTimeoutPolicy::Fail, |desired| desired.probe_timeouts)
+    }
+
+    fn port(&self) -> Option<u16> {
+        self.desired.as_ref()?.port
+    }
+}
+
+impl Running {
+    fn health(&self, kind: ProbeKind) -> Option<&Health> {
+        match kind {
+            ProbeKind::Readiness => self.readiness.as_ref(),
+            ProbeKind::Liveness => self.liveness.as_ref(),
+        }
+    }
+
+    fn health_mut(&mut self, kind: ProbeKind) -> &mut Option<Health> {
+        match kind {
+            ProbeKind::Readiness => &mut self.readiness,
+            ProbeKind::Liveness => &mut self.liveness,
+        }
+    }
+
+    /// Whether the replica is not ready and has no probe that could make it ready.
+    pub(super) fn is_unprobed(&self) -> bool {
+        !self.ready && self.readiness.is_none()
+    }
+
+    /// Whether a probe was changed and has not passed yet.
+    pub(super) fn is_on_trial(&self) -> bool {
+        [&self.readiness, &self.liveness].into_iter().flatten().any(|health| health.on_trial)
+    }
+
+    fn is_starting(&self) -> bool {
+        !self.ready && self.readiness.as_ref().is_some_and(|health| !health.passed_once)
+    }
+
+    /// How much longer the default probe requires an HTTP response. The wait leaves half of the ready timeout unused, so
+    /// that it cannot fail a rollout.
+    fn startup_response_wait(&self, desired: &DesiredReplica, now: Timestamp) -> Option<Duration> {
+        if desired.startup_request.is_none() || !self.is_starting() || self.was_routed {
+            return None;
+        }
+
+        let limit = STARTUP_RESPONSE_WAIT_MAX.min(desired.deploy.ready_timeout / 2);
+        limit.checked_sub(now.since(self.since))
+    }
+
+    pub(super) fn next_operation(&self, now: Timestamp) -> Option<NextOperation> {
+        if self.detached {
+            return None;
+        }
+        if self.has_start_timed_out || self.liveness.as_ref().is_some_and(Health::has_failed) {
+            return Some(NextOperation::Restart);
+        }
+        if let Some(kind) = PROBE_KINDS.into_iter().find(|kind| self.probe_due(*kind).is_some_and(|due| now >= due)) {
+            return Some(NextOperation::Probe(kind));
+        }
+
+        let needs_inspection = self.readiness.as_ref().is_some_and(|health| health.tries >= self.inspect_after);
+        (needs_inspection && self.inspecting.is_none()).then_some(NextOperation::Inspect)
+    }
+
+    pub(super) fn deadline(&self) -> Option<(Timestamp, &'static str)> {
+        let due = PROBE_KINDS.into_iter().filter_map(|kind| self.probe_due(kind)).min()?;
+        (!self.detached).then_some((due, "a probe is due"))
+    }
+
+    fn probe_due(&self, kind: ProbeKind) -> Option<Timestamp> {
+        if kind == ProbeKind::Liveness && self.is_starting() {
+            return None;
+        }
+        self.health(kind)?.due()
+    }
+}

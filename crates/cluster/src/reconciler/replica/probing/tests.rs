@@ -1,0 +1,211 @@
+use orca_model::desired::Workload;
+use orca_model::id::ReplicaId;
+use orca_model::spec::HttpRequest;
+
+use super::*;
+use crate::reconciler::ActionResult;
+use crate::reconciler::health::default_readiness;
+use crate::reconciler::replica::PendingOperation;
+use crate::reconciler::tests::container;
+
+const START: Timestamp = Timestamp(1_000_000);
+const STEP: Duration = Duration::from_millis(50);
+
+type ProbeResult = Option<Result<(), ProbeFailure>>;
+
+/// The application's response to a probe.
+#[derive(Clone, Copy)]
+enum Response {
+    OkAfter(u64),
+    Unavailable,
+    Never,
+    EngineDown,
+}
+
+/// Drives one replica with a simulated clock.
+struct Harness {
+    replica: Replica,
+    now: Timestamp,
+    actions: u64,
+    pending: Vec<(Timestamp, ActionId, ProbeResult)>,
+    /// The seconds at which the replica was restarted.
+    restarts: Vec<u64>,
+}
+
+impl Harness {
+    fn start(desired: DesiredReplica) -> Harness {
+        let mut replica = Replica::new(ReplicaId(1), desired.service.clone(), desired.revision, Stage::Stopped, START);
+        replica.desired = Some(Arc::new(desired));
+        replica.running(Some(address()), START, START);
+        Harness { replica, now: START, actions: 0, pending: Vec::new(), restarts: Vec::new() }
+    }
+
+    fn start_ready(desired: DesiredReplica) -> Harness {
+        let mut harness = Harness::start(desired);
+        harness.run(1, Response::OkAfter(0), Response::OkAfter(0));
+        assert_eq!(harness.replica.phase(), Phase::Ready);
+        harness
+    }
+
+    fn run(&mut self, seconds: u64, readiness: Response, liveness: Response) {
+        let end = self.now + Duration::from_secs(seconds);
+        while self.now < end {
+            for (_, action, result) in self.pending.extract_if(.., |(at, ..)| *at <= self.now) {
+                self.replica.take_probe(action, result.as_ref(), self.now);
+            }
+            while let Some(operation) = self.replica.want(self.now) {
+                let is_liveness = operation == NextOperation::Probe(ProbeKind::Liveness);
+                self.execute(operation, if is_liveness { liveness } else { readiness });
+            }
+            self.now = self.now + STEP;
+        }
+    }
+
+    fn execute(&mut self, operation: NextOperation, response: Response) {
+        self.actions += 1;
+        let action = ActionId(self.actions);
+
+        match operation {
+            NextOperation::Probe(kind) => {
+                let (timeout, _) = self.probe_limits(kind);
+                let (delay, result) = match response {
+                    Response::OkAfter(secs) if secs < timeout.as_secs() => (Duration::from_secs(secs), Some(Ok(()))),
+                    Response::OkAfter(_) | Response::Never => (timeout, Some(Err(ProbeFailure::TimedOut))),
+                    Response::Unavailable => (Duration::ZERO, Some(Err(ProbeFailure::Status(503)))),
+                    Response::EngineDown => (Duration::ZERO, None),
+                };
+                self.pending.push((self.now + delay, action, result));
+                self.replica.begin(action, operation, None, self.now);
+            }
+            NextOperation::Restart => {
+                self.restarts.push(self.now.since(START).as_secs());
+                self.replica.begin(action, operation, Some(PendingOperation::Restarting), self.now);
+                self.replica.take_result(action, ActionResult::Stopped, self.now);
+                self.replica.running(Some(address()), self.now, self.now);
+            }
+            NextOperation::Inspect => self.replica.begin(action, operation, None, self.now),
+            other => panic!("unexpected operation {other:?}"),
+        }
+    }
+
+    /// The timeout of the next probe, and its wait for a response to the start-up request.
+    fn probe_limits(&self, kind: ProbeKind) -> (Duration, Option<Duration>) {
+        let task = self.replica.probe(kind, self.replica.desired.clone().unwrap(), Arc::default(), self.now);
+        let Some(Task::Probe { probe, startup_response_wait, .. }) = task else { panic!("{task:?}") };
+        (probe.timeout, startup_response_wait)
+    }
+}
+
+fn address() -> SocketAddr {
+    "172.18.0.2:8080".parse().unwrap()
+}
+
+fn http_probe(interval_secs: u64) -> Option<Probe> {
+    let interval = Duration::from_secs(interval_secs);
+    Some(Probe { check: Check::Http("/".to_owned()), interval, timeout: Probe::TIMEOUT, ..default_readiness() })
+}
+
+fn database() -> DesiredReplica {
+    DesiredReplica { port: Some(8080), readiness: http_probe(1), liveness: http_probe(30), ..container() }
+}
+
+fn web() -> DesiredReplica {
+    let mut desired = database();
+    if let Workload::Container(container) = &mut desired.workload {
+        container.volumes.clear();
+    }
+    desired
+}
+
+#[test]
+fn liveness_keeps_its_interval_before_it_has_passed() {
+    let mut harness = Harness::start(web());
+    harness.run(70, Response::OkAfter(0), Response::Unavailable);
+    assert_eq!(harness.restarts, [60]);
+}
+
+#[test]
+fn readiness_timeouts_do_not_delay_liveness() {
+    let readiness = http_probe(1).map(|probe| Probe { timeout: Duration::from_secs(100), ..probe });
+    let mut harness = Harness::start_ready(DesiredReplica { readiness, ..web() });
+    harness.run(100, Response::Never, Response::Unavailable);
+    assert_eq!(harness.restarts, [90]);
+}
+
+#[test]
+fn the_start_deadline_doubles_until_a_start_succeeds() {
+    let mut harness = Harness::start(web());
+    harness.run(900, Response::Unavailable, Response::Unavailable);
+    assert_eq!(harness.restarts.iter().map(|second| second / 20 * 20).collect::<Vec<_>>(), [120, 360, 840]);
+    let reason = harness.replica.report().last_exit.unwrap().ending;
+    assert!(matches!(reason, ExitReason::NotAlive { start_timeout_secs: Some(480), .. }), "{reason:?}");
+
+    harness.run(2, Response::OkAfter(0), Response::OkAfter(0));
+    assert_eq!(harness.replica.start_timeout(), Some(Duration::from_secs(120)));
+}
+
+#[test]
+fn a_start_is_not_aborted_with_data_or_without_liveness_or_without_results() {
+    for (desired, response) in [
+        (database(), Response::Unavailable),
+        (DesiredReplica { liveness: None, ..web() }, Response::Unavailable),
+        (web(), Response::EngineDown),
+    ] {
+        let mut harness = Harness::start(desired);
+        harness.run(600, response, response);
+        assert_eq!((harness.replica.phase(), harness.restarts), (Phase::Starting, vec![]));
+    }
+}
+
+#[test]
+fn unknown_results_keep_a_replica_ready() {
+    let mut harness = Harness::start_ready(web());
+    harness.run(300, Response::EngineDown, Response::EngineDown);
+    assert_eq!((harness.replica.phase(), harness.replica.report().trouble), (Phase::Ready, None));
+}
+
+#[test]
+fn the_timeout_policy_protects_slow_replicas_but_not_failing_ones() {
+    for (probe_timeouts, response, is_protected) in [
+        (ProbeTimeoutPolicy::Fail, Response::OkAfter(5), false),
+        (ProbeTimeoutPolicy::Extend, Response::OkAfter(5), true),
+        (ProbeTimeoutPolicy::Extend, Response::Never, false),
+        (ProbeTimeoutPolicy::Ignore, Response::Never, true),
+        (ProbeTimeoutPolicy::Ignore, Response::Unavailable, false),
+    ] {
+        let mut harness = Harness::start_ready(DesiredReplica { probe_timeouts, ..web() });
+        harness.run(40, response, response);
+        assert_eq!(harness.replica.report().slow_probes() > 0, is_protected, "{probe_timeouts:?}");
+        assert_eq!(harness.replica.phase() == Phase::Ready, is_protected, "{probe_timeouts:?}");
+
+        harness.run(200, response, response);
+        assert_eq!(harness.restarts.is_empty(), is_protected, "{probe_timeouts:?}");
+    }
+}
+
+#[test]
+fn a_busy_replica_stays_ready_across_a_restart_of_orca() {
+    let mut harness = Harness::start(web());
+    harness.replica.mark_routed_at(address());
+    harness.run(4, Response::Never, Response::Never);
+    assert_eq!(harness.replica.phase(), Phase::Ready);
+
+    harness.run(10, Response::Never, Response::Never);
+    assert_eq!(harness.replica.phase(), Phase::Unready);
+}
+
+#[test]
+fn an_http_response_is_required_only_early_in_the_start_of_a_routed_service() {
+    let routed = DesiredReplica { readiness: None, startup_request: Some(HttpRequest::default()), ..web() };
+    let mut starting = Harness::start(routed.clone());
+    starting.run(10, Response::Unavailable, Response::Unavailable);
+    assert_eq!(starting.probe_limits(ProbeKind::Readiness).1, Some(Duration::from_secs(50)));
+
+    starting.run(51, Response::Unavailable, Response::Unavailable);
+    let mut adopted = Harness::start(routed.clone());
+    adopted.replica.mark_routed_at(address());
+    let unrouted = Harness::start(DesiredReplica { readiness: None, ..web() });
+    for harness in [starting, adopted, unrouted, Harness::start_ready(routed)] {
+        assert_eq!(harness.probe_limits(ProbeKind::Readiness).1, None);
+    }
+}
