@@ -120,6 +120,8 @@ pub struct Core {
     pub backup_work: std::sync::Mutex<String>,
     /// Held by the task that runs a volume move.
     pub volume_move: tokio::sync::Mutex<()>,
+    /// Held from the check of a change to mounts until the change is applied.
+    pub mount_changes: tokio::sync::Mutex<()>,
     /// The requests that are awaited when the control plane shuts down.
     pub under_way: TaskTracker,
 }
@@ -436,7 +438,9 @@ async fn answer(
         Request::Logs(query) => return follow(stream, logs::logs(core, caller, query).await).await,
         Request::Exec(exec) => return exec::exec(core, caller, exec, stream).await,
         Request::Connect(connect) => return exec::connect(core, caller, connect, stream).await,
-        Request::Scale { service, replicas } => service::scale(core, caller, service, replicas).await,
+        Request::Scale { service, replicas, allow_empty_volumes } => {
+            service::scale(core, caller, service, replicas, allow_empty_volumes).await
+        }
         Request::Stop { service } => service::stop(core, caller, service).await,
         Request::Start { service } => service::start(core, caller, service).await,
         Request::SetMaintenance { service, enabled } => service::set_maintenance(core, caller, service, enabled).await,
@@ -452,7 +456,9 @@ async fn answer(
         Request::StopAttempt { service, attempt } => service::stop_attempt(core, caller, service, attempt).await,
         Request::Attempts { service } => status::attempts(core, caller, service).await,
         Request::Promote { service } => service::promote(core, caller, service).await,
-        Request::Rollback { service, to } => service::rollback(core, caller, service, to).await,
+        Request::Rollback { service, to, allow_empty_volumes } => {
+            service::rollback(core, caller, service, to, allow_empty_volumes).await
+        }
         Request::SetSecrets { secrets } => secret::set(core, caller, secrets).await,
         Request::SetBinarySecret { name, value } => secret::set_bytes(core, caller, name, value.0).await,
         Request::ListSecrets { project } => secret::list(core, caller, project).await,
@@ -500,6 +506,7 @@ async fn answer(
         Request::Generate(wanted) => ask::generate(core, caller, wanted).await,
         Request::Volume(VolumeRequest::List) => volume::list(core, caller).await,
         Request::Volume(VolumeRequest::Remove(deletion)) => volume::remove(core, caller, deletion).await,
+        Request::Volume(VolumeRequest::Rename { volume, to }) => volume::rename(core, caller, volume, to).await,
         Request::Volume(VolumeRequest::PlanMove { volume, to }) => {
             volume::plan_move(core, caller, &volume, to.as_deref()).await
         }

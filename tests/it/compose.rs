@@ -103,6 +103,8 @@ fn services_share_a_volume_and_are_reached_by_both_spellings() {
     let node = Node::start();
     let volume = "volume = { name = \"up_loads\", path = \"/data\" }";
     let services = [container("my_api", "1", volume), container("worker", "1", volume)].concat();
+    // The second deploy adds a writer beside an unchanged one.
+    node.deploy(&container("worker", "1", volume)).succeeded();
     node.deploy(&services.replace("my_api.test", "my-api.test")).succeeded();
     let api = container_ids(&node, "my_api");
     let written = node.directory().join("photo");

@@ -34,6 +34,10 @@ fn the_simulator_notices_a_start_without_data() {
 #[test]
 fn the_simulator_notices_two_writers() {
     assert_caught(1, "", "deploy db image=ok:1 host_path=/srv/db\nsettle\nrestart db\nsettle\n", "both write to");
+
+    // Without records, the guard cannot tell a host directory from a socket.
+    let rename = "deploy db image=ok:1 host_path=/srv/db\nsettle\ndeploy pg image=ok:1 host_path=/srv/db\nsettle\n";
+    assert_caught(1, "", rename, "both write to");
 }
 
 #[test]
@@ -71,6 +75,7 @@ fn an_image_volume_is_kept_from_its_first_file_until_a_command_deletes_it() {
     assert!(!exists(&empty));
 
     write(&node, "db", "/store/row");
+    node.orca(&["scale", "-y", &name, "2"]).exited(6).says(&["/store", "--allow-empty-volumes"]);
     node.orca(&["restart", &name]).succeeded();
     assert_eq!(node.text("db", "/file?/store/row"), "a line\n");
     node.orca(&["status", &name]).succeeded().prints(&["pinned", "ephemeral_paths = [\"/store\"]"]);
@@ -80,9 +85,21 @@ fn an_image_volume_is_kept_from_its_first_file_until_a_command_deletes_it() {
     node.deploy(&file).succeeded();
     assert_eq!(node.text("db", "/file?/store/row"), "a line\n");
     let kept = volume_of(&node, "db");
+
+    let image_volume = node.json(&["volume", "ls"])["volumes"][0]["name"].as_str().unwrap().to_owned();
+    let named = format!("{file}\nvolume = {{ name = \"store\", path = \"/store\" }}");
+    node.deploy(&named).exited(6).says(&[&image_volume]);
+    node.orca(&["volume", "rename", &image_volume, "store"]).succeeded();
+
+    let moved = format!("moved-{}", node.project());
+    docker(&["commit", "--change", "VOLUME /moved", &base, &format!("orca-test/app:{moved}")]);
+    let updated = node.deploy(&named.replace(&tag, &moved)).succeeded();
+    assert_eq!(updated.stderr.matches("VOLUME /moved").count(), 1, "{updated}");
+    assert_eq!(node.text("db", "/file?/store/row"), "a line\n");
+
     node.orca(&["rm", "-y", "--volumes", &name]).succeeded();
     assert!(!exists(&kept));
-    docker(&["rmi", &format!("orca-test/app:{tag}")]);
+    docker(&["rmi", &format!("orca-test/app:{tag}"), &format!("orca-test/app:{moved}")]);
 }
 
 #[test]

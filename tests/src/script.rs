@@ -19,6 +19,7 @@ use orca_cluster::view::View;
 use orca_diagnose::status;
 use orca_model::command::image::{ImageCommand, ResolvedImage};
 use orca_model::command::put::PutPreview;
+use orca_model::command::volume::VolumeUpdate;
 use orca_model::command::{Applied, Command};
 use orca_model::id::{Label, NodeId};
 use orca_model::spec::Source;
@@ -33,6 +34,7 @@ use crate::sim::{Faults, Setup, World, gpus};
 
 /// How long a story may take to settle.
 const SETTLE_MAX: Duration = Duration::from_secs(600);
+const ALLOW_EMPTY: &str = " --allow-empty-volumes";
 
 /// Runs the commands of a story and records the result of each block.
 pub fn run(story: &str) -> String {
@@ -80,6 +82,8 @@ pub fn run(story: &str) -> String {
 
 /// Runs one command and returns its immediate output, if any.
 fn step(world: &mut World, command: &str) -> Option<String> {
+    let allow_empty_volumes = command.ends_with(ALLOW_EMPTY);
+    let command = command.trim_end_matches(ALLOW_EMPTY);
     let (verb, rest) = command.split_once(' ').unwrap_or((command, ""));
     let service = |name: &str, world: &World| world.service(&format!("app/{name}"));
     let command = match verb {
@@ -343,6 +347,16 @@ fn step(world: &mut World, command: &str) -> Option<String> {
             let id = node(world, rest);
             return Some(world.state.placements.values().filter(|placed| placed.node == id).count().to_string());
         }
+        // Invariant 18 no longer expects the rows that the service has written.
+        "release-rows" => {
+            let name = service(rest, world);
+            world.invariants.data.release(&name);
+            return None;
+        }
+        "rename-volume" => {
+            let (from, to) = rest.split_once(' ').expect("rename-volume app/data store");
+            Command::Volume(VolumeUpdate::Rename { volume: from.parse().expect("a volume"), to: label(to) })
+        }
         "down" => Command::Remove { service: service(rest, world), volumes: false },
         // The events of one kind.
         "events" => {
@@ -481,10 +495,11 @@ fn step(world: &mut World, command: &str) -> Option<String> {
         },
         other => panic!("`{other}` is no command of a story"),
     };
-    match world.command(command) {
-        Applied::Done { .. } => None,
-        Applied::Unchanged { .. } => Some("unchanged".to_owned()),
-        Applied::Refused(refusal) => Some(format!("refused: {refusal}")),
+    match world.request(command, allow_empty_volumes) {
+        Ok(Applied::Done { .. }) => None,
+        Ok(Applied::Unchanged { .. }) => Some("unchanged".to_owned()),
+        Ok(Applied::Refused(refusal)) => Some(format!("refused: {refusal}")),
+        Err(hazard) => Some(format!("refused: {}\n  {}", hazard.message, hazard.hint)),
     }
 }
 

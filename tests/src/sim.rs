@@ -9,6 +9,7 @@ pub mod autoscale;
 pub mod gpus;
 pub mod invariant;
 pub mod links;
+pub mod renames;
 pub mod rollouts;
 pub mod runtime;
 pub mod storage;

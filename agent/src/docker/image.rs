@@ -21,7 +21,7 @@ use bollard::models::{ImageInspect, ImageSummary};
 use bollard::query_parameters::{ListImagesOptions, TagImageOptionsBuilder};
 use futures_util::future::join_all;
 use orca_model::report::replica::Cause;
-use orca_model::spec::image::{LocalImage, is_rate_limit};
+use orca_model::spec::image::{ImageDataPaths, LocalImage, is_rate_limit};
 use orca_model::time::Timestamp;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
@@ -138,7 +138,9 @@ impl Docker {
         let digests = self.registry_digests(&image, &Reference::parse(&name)).await;
         let id = image.id.clone().unwrap_or_default();
         let architecture = image.architecture.clone().filter(|architecture| !architecture.is_empty());
-        (name, LocalImage { id, digests, content: content_id(&image), architecture, changed_at: changed_at(&image) })
+        let content = content_id(&image);
+        let data_paths = data_paths(&image);
+        (name, LocalImage { id, digests, content, architecture, changed_at: changed_at(&image), data_paths })
     }
 
     /// Empty if the image was built or loaded.
@@ -296,6 +298,14 @@ fn is_pulled(image: &ImageInspect) -> bool {
 
 fn layers(image: &ImageInspect) -> &[String] {
     image.root_fs.as_ref().and_then(|root| root.layers.as_deref()).unwrap_or_default()
+}
+
+fn data_paths(image: &ImageInspect) -> Option<ImageDataPaths> {
+    let config = image.config.as_ref()?;
+    let volumes = config.volumes.iter().flatten().map(|path| path.trim_end_matches('/').to_owned());
+    let pgdata = config.env.iter().flatten().find_map(|variable| variable.strip_prefix("PGDATA="));
+
+    Some(ImageDataPaths { volumes: volumes.collect(), pgdata: pgdata.map(str::to_owned) })
 }
 
 /// When the image was created or last tagged, whichever is later.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use orca_cluster::apply::put::{CallerScope, conflicts_of, forbidden, preview};
 use orca_cluster::apply::{secret_warning, warning};
+use orca_cluster::guard::Intent;
 use orca_cluster::network;
 use orca_diagnose::unplaced::unplaced;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
@@ -20,6 +21,7 @@ use orca_wire::cause::chain;
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tracing::warn;
 
+use super::volume::guard;
 use super::{ApiResult, Core, blob, build, certificate, failed, image, invalid, not_found, refused, secret, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
@@ -36,6 +38,7 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     let is_picked = !deploy.only.is_empty();
     version::require(core, deploy.requirement()).await?;
     let allow_host = deploy.allow_host.clone();
+    let intent = guard::intent_of(&deploy);
     let mut put = put(deploy)?;
     let state = core.read().await?;
     state
@@ -48,7 +51,9 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     let previewed = preview(&state, &put, reach(caller));
     let mut outcome = allowed(core, caller, &state, &put, previewed)?.0;
     certificate::check_services(core, &state, &put.project, &put.services)?;
-    outcome.warnings = warning::of_services(&state, &put, reach(caller), !is_picked);
+    outcome.warnings = guard::preview(core, &Command::PutServices(put.clone()), &intent).await?;
+    outcome.warnings.extend(guard::image_warnings(core, &state, &put).await);
+    outcome.warnings.extend(warning::of_services(&state, &put, reach(caller), !is_picked));
     outcome.warnings.extend(put.settings.iter().flat_map(|new| warning::of_settings(&state.settings, new)));
     outcome
         .warnings
@@ -85,6 +90,7 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     core.authorise(caller, Verb::Deploy, Object::Project(&deploy.project.name))?;
     let is_picked = !deploy.only.is_empty();
     let allow_host = deploy.allow_host.clone();
+    let intent = Intent { is_partial: is_picked && deploy.omitted.is_none(), ..guard::intent_of(&deploy) };
     let mut put = put(deploy)?;
     let settings = put.settings.take().map(|settings| *settings);
     check_modules(core, &put.services)?;
@@ -121,7 +127,9 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
             bound.if_generation = Some(state.generation);
         }
         let ours = bound.if_generation != put.if_generation;
-        match core.propose(caller, Command::PutServices(bound)).await {
+        let command = Command::PutServices(bound);
+        let _mounts = guard::admit(core, &command, &intent).await?;
+        match core.propose(caller, command).await {
             Ok(changed) => break (outcome, changed),
             // The state changed for an unrelated reason, and the caller did not request a conflict check.
             Err(Refused { reason: Reason::Conflict, .. }) if ours && looks < LOOKS_MAX => {}
@@ -175,7 +183,17 @@ fn unchanged(mut outcome: PutOutcome) -> PutOutcome {
 
 /// Converts a deploy to its command. Its services were validated individually when they were decoded.
 fn put(deploy: Deploy) -> Result<PutServices, Refused> {
-    let Deploy { project, only, prune, replace, if_generation, settings, allow_host: _ } = deploy;
+    let Deploy {
+        project,
+        only,
+        prune,
+        replace,
+        if_generation,
+        settings,
+        allow_host: _,
+        allow_empty_volumes: _,
+        omitted: _,
+    } = deploy;
     if prune && !only.is_empty() {
         let message =
             "--prune cannot be used when services are named: it removes services that are not named".to_owned();
@@ -220,6 +238,10 @@ pub(super) async fn look_at_images(core: &Core, state: &State, put: &mut PutServ
         return;
     }
     put.images = image::look_up(core, state, &names).await;
+    // The images become part of the log entry.
+    for image in put.images.values_mut().flat_map(BTreeMap::values_mut) {
+        image.data_paths = None;
+    }
     put.note_built();
     if copies_images {
         put.resolve_images(state);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use orca_cluster::apply::put::{taken_away, untrusted};
 use orca_cluster::apply::service::{check_rollback, check_scale};
 use orca_cluster::apply::{host, warning};
+use orca_cluster::guard::Intent;
 use orca_model::command::put::PutOutcome;
 use orca_model::command::{Command, requirement};
 use orca_model::id::{Revision, ServiceName};
@@ -14,6 +15,7 @@ use orca_model::spec::{Settings, change, check};
 use orca_wire::message::client::{Reason, Response};
 use tokio::time::timeout;
 
+use super::volume::guard;
 use super::{ApiResult, Core, deploy, invalid, plain, refused, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
@@ -52,11 +54,17 @@ pub async fn set_settings(core: &Core, caller: &Caller, settings: Settings) -> A
     Ok(core.propose(caller, Command::SetSettings(Box::new(settings))).await?.response())
 }
 
-pub async fn scale(core: &Core, caller: &Caller, service: ServiceName, replicas: u32) -> ApiResult {
+pub async fn scale(
+    core: &Core,
+    caller: &Caller,
+    service: ServiceName,
+    replicas: u32,
+    allow_empty_volumes: bool,
+) -> ApiResult {
     core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
     // Checked here instead of at apply time: the effect of a log entry must not change when the rules do.
     check_scale(&*core.read().await?, &service, replicas).map_err(refused)?;
-    operate(core, caller, &service, Command::Scale { service: service.clone(), replicas }).await
+    propose_guarded(core, caller, Command::Scale { service, replicas }, allow_empty_volumes).await
 }
 
 pub async fn stop(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
@@ -152,7 +160,13 @@ pub async fn remove(core: &Core, caller: &Caller, service: ServiceName, volumes:
 }
 
 /// A rollback to a revision with host access requires the same permission as deploying that revision.
-pub async fn rollback(core: &Core, caller: &Caller, service: ServiceName, mut to: Option<Revision>) -> ApiResult {
+pub async fn rollback(
+    core: &Core,
+    caller: &Caller,
+    service: ServiceName,
+    mut to: Option<Revision>,
+    allow_empty_volumes: bool,
+) -> ApiResult {
     core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
     let state = core.read().await?;
     if let Some(deployed) = state.services.get(&service) {
@@ -166,7 +180,14 @@ pub async fn rollback(core: &Core, caller: &Caller, service: ServiceName, mut to
             deploy::check_service(core, caller, &state.settings, &service, spec)?;
         }
     }
-    Ok(core.propose(caller, Command::Rollback { service, to }).await?.response())
+    propose_guarded(core, caller, Command::Rollback { service, to }, allow_empty_volumes).await
+}
+
+async fn propose_guarded(core: &Core, caller: &Caller, command: Command, allow_empty_volumes: bool) -> ApiResult {
+    let intent = Intent { allow_empty_volumes, ..Intent::default() };
+    let _mounts = guard::admit(core, &command, &intent).await?;
+
+    Ok(core.propose(caller, command).await?.response())
 }
 
 async fn operate(core: &Core, caller: &Caller, service: &ServiceName, command: Command) -> ApiResult {

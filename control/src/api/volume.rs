@@ -1,7 +1,8 @@
-//! Requests about volumes. Moving one needs the right to operate its project, and deleting one the right to remove its
-//! services.
+//! Requests about volumes. Moving one needs the right to operate its project, renaming one the right to deploy it, and
+//! deleting one the right to remove its services.
 
 pub mod copy;
+pub mod guard;
 mod mover;
 mod relay;
 pub mod seed;
@@ -16,7 +17,7 @@ use orca_model::backup::VolumeName;
 use orca_model::command::Command;
 use orca_model::command::requirement::VOLUME_COMMANDS;
 use orca_model::command::volume::{Deletion, VolumeUpdate};
-use orca_model::id::{NodeId, ServiceName};
+use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::report::waiting::NodeRejection;
 use orca_model::status::moves::MovePlan;
 use orca_model::volume::VolumeStatus;
@@ -42,6 +43,19 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 pub async fn remove(core: &Core, caller: &Caller, deletion: Deletion) -> ApiResult {
     core.authorise(caller, Verb::Remove, Object::Project(&deletion.volume.project))?;
     Ok(core.propose(caller, Command::Volume(VolumeUpdate::Delete(deletion))).await?.response())
+}
+
+pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label) -> ApiResult {
+    core.authorise(caller, Verb::Deploy, Object::Project(&volume.project))?;
+
+    // These operations record their results under the names with which they started.
+    let Ok(_backups) = core.backups.try_lock() else {
+        let message = format!("volume {volume} cannot be renamed during a backup, a restore or a volume move");
+        return Err(conflict(message, "try again when it has finished"));
+    };
+    let _mounts = core.mount_changes.lock().await;
+
+    Ok(core.propose(caller, Command::Volume(VolumeUpdate::Rename { volume, to })).await?.response())
 }
 
 /// Deletes the copies that the scope covers now, for a client that has not listed them.

@@ -243,15 +243,18 @@ pub async fn read_logs(
 #[serde(deny_unknown_fields)]
 pub struct Scaling {
     replicas: u32,
+    /// Continue even if the service would start without its data.
+    #[serde(default)]
+    allow_empty_volumes: bool,
 }
 
 pub async fn scale(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
     at: Name,
-    JsonBody(Scaling { replicas }): JsonBody<Scaling>,
+    JsonBody(Scaling { replicas, allow_empty_volumes }): JsonBody<Scaling>,
 ) -> JsonResult {
-    content(service::scale(&core, &caller, name(at), replicas).await)
+    content(service::scale(&core, &caller, name(at), replicas, allow_empty_volumes).await)
 }
 
 pub async fn stop(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
@@ -295,6 +298,9 @@ pub async fn promote(State(core): State<Arc<Core>>, Authenticated(caller): Authe
 #[serde(deny_unknown_fields)]
 pub struct RollbackBody {
     to: Option<Revision>,
+    /// Continue even if the service would start without its data.
+    #[serde(default)]
+    allow_empty_volumes: bool,
 }
 
 pub async fn rollback(
@@ -303,8 +309,8 @@ pub async fn rollback(
     at: Name,
     BufferedBody(body): BufferedBody,
 ) -> JsonResult {
-    let RollbackBody { to } = optional_json(&body)?;
-    content(service::rollback(&core, &caller, name(at), to).await)
+    let RollbackBody { to, allow_empty_volumes } = optional_json(&body)?;
+    content(service::rollback(&core, &caller, name(at), to, allow_empty_volumes).await)
 }
 
 pub async fn previews(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
@@ -363,16 +369,19 @@ pub struct DeployQuery {
     if_generation: Option<Generation>,
     #[serde(default)]
     dry_run: bool,
+    #[serde(default)]
+    allow_empty_volumes: bool,
 }
 
 pub async fn deploy_project(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
     PathParams(label): PathParams<Label>,
-    QueryParams(DeployQuery { only, prune, replace, if_generation, dry_run }): QueryParams<DeployQuery>,
+    QueryParams(query): QueryParams<DeployQuery>,
     headers: HeaderMap,
     BufferedBody(body): BufferedBody,
 ) -> JsonResult {
+    let DeployQuery { only, prune, replace, if_generation, dry_run, allow_empty_volumes } = query;
     let (project, written): (Project, Option<SourceFile>) = match is_json(&headers) {
         true => (json(&body)?, None),
         false => {
@@ -393,6 +402,8 @@ pub async fn deploy_project(
         if_generation,
         settings: None,
         allow_host: Default::default(),
+        allow_empty_volumes,
+        omitted: Some(Default::default()),
     };
     let answer = content(match dry_run {
         true => deploy::plan(&core, &caller, deploy).await,

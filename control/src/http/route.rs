@@ -103,6 +103,7 @@ pub fn routes() -> Vec<Route> {
         ("prune", "boolean", "also remove services of the project that are not in the file"),
         ("replace", "boolean", "replace a running rollout"),
         ("if_generation", "integer", "refuse if the cluster has changed since this generation"),
+        ("allow_empty_volumes", "boolean", "continue even if a service would start without its data"),
         ("dry_run", "boolean", "show the changes without applying them"),
     ];
     const PROJECT: &[(&str, &str, &str)] =
@@ -383,6 +384,12 @@ fn storage_routes() -> Vec<Route> {
             ("node", "string", "with `retained`: only the copies on this node"),
             ("generation", "integer", "with `retained`: only the copies of this generation"),
         ]),
+        Route::post(
+            "/api/v1/volumes/{project}/{volume}/rename",
+            "Rename a volume, keeping its data and backups.",
+            storage::rename_volume,
+        )
+        .takes("`{\"to\": \"pgdata\"}`", &[(JSON, "VolumeRename")]),
         Route::post(
             "/api/v1/volumes/{project}/{volume}/move",
             "Move a volume to another node, with its services and their other volumes.",

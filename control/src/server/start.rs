@@ -132,6 +132,7 @@ impl Control {
             backups: tokio::sync::Mutex::default(),
             backup_work: std::sync::Mutex::default(),
             volume_move: tokio::sync::Mutex::default(),
+            mount_changes: tokio::sync::Mutex::default(),
             under_way: TaskTracker::new(),
         });
         let plane = AgentPlane {

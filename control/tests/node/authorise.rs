@@ -61,7 +61,7 @@ fn requests() -> Vec<(Role, Request, (&'static str, &'static str, &'static str))
         ),
         (
             Role::Deployer,
-            Request::Scale { service: service(), replicas: 2 },
+            Request::Scale { service: service(), replicas: 2, allow_empty_volumes: false },
             ("POST", "/api/v1/services/shop/web/scale", "{\"replicas\":2}"),
         ),
         (
@@ -153,6 +153,7 @@ async fn only_a_deployer_of_its_project_moves_or_removes_a_volume() {
         Deletion { volume: volume.clone(), id: VolumeId(1), generation: 1, current: None, copies: Vec::new() };
     let requests = [
         VolumeRequest::Remove(deletion),
+        VolumeRequest::Rename { volume: volume.clone(), to: "renamed".parse().unwrap() },
         VolumeRequest::PlanMove { volume: volume.clone(), to: None },
         VolumeRequest::Move { volume, to: "one".to_owned() },
     ];

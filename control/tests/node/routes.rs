@@ -59,6 +59,15 @@ async fn a_storage_operation_that_fails_is_never_a_complete_success() {
     expect(&ask("DELETE", "volumes/shop/data?generation=1", "").await, 400, "retained=true");
     expect(&ask("DELETE", "volumes/shop/other", "").await, 404, "there is no volume");
     expect(&ask("POST", "volumes/shop/data/move", "{\"to\":\"two\"}").await, 404, "there is no node two");
+
+    let renamed = PROJECT.replace("name = \"data\"", "name = \"store\"");
+    expect(&ask("PUT", "projects/shop", &renamed).await, 409, "orca volume rename shop/data store");
+    expect(&ask("PUT", "projects/shop?dry_run=true&allow_empty_volumes=true", &renamed).await, 200, "without its data");
+    expect(&ask("POST", "volumes/shop/data/rename", "{\"to\":\"store\"}").await, 200, "");
+    expect(&ask("PUT", "projects/shop", &renamed).await, 200, "unchanged");
+    let second_writer = renamed.replace("name = \"db\"", "name = \"pg\"");
+    expect(&ask("PUT", "projects/shop?only=pg", &second_writer).await, 409, "would both write");
+
     expect(&ask("POST", "services/shop/db/backups/restore?snapshot=ab", "").await, 400, "snapshot");
     expect(&ask("POST", "services/shop/db/backups/restore", "{\"force\":true}").await, 400, "requires `node`");
     let unconfigured = ask("POST", "backups", "").await;

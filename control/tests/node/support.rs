@@ -187,6 +187,8 @@ pub fn written(text: &str) -> Deploy {
         if_generation: None,
         settings: None,
         allow_host: Default::default(),
+        allow_empty_volumes: false,
+        omitted: None,
     }
 }
 

@@ -210,9 +210,8 @@ impl OpenRepository {
 
     pub fn restore(self, volume: &VolumeName, id: Option<&str>, host: &str, into: &Path) -> Result<Snapshot> {
         let _lock = self.lock_for_reading()?;
-        let of_volume = |snapshot: &SnapshotFile| known(snapshot).is_some_and(|known| known.volume == *volume);
         let mut found = self.snapshots()?;
-        found.retain(of_volume);
+        found.retain(|snapshot| may_restore(snapshot, volume, id));
         let chosen = match id {
             Some(id) => {
                 found.retain(|snapshot| snapshot.id.to_hex().as_str().starts_with(id));
@@ -262,6 +261,11 @@ impl OpenRepository {
         let differs = plan.stats.files.restore + plan.stats.files.modify + plan.stats.dirs.restore;
         if plan.restore_size > 0 || differs > 0 {
             return Err(BackupError::Volume(format!("{differs} restored files do not match the backup")));
+        }
+        if snapshot.volume != *volume {
+            let restored = into.join(snapshot.volume.volume.hyphenated());
+            fs::rename(restored, into.join(volume.volume.hyphenated())).map_err(file)?;
+            snapshot.volume = volume.clone();
         }
         let directory = fs::File::open(into).map_err(file)?;
         rustix::fs::syncfs(&directory).map_err(|error| file(error.into()))?;
@@ -321,6 +325,13 @@ impl OpenRepository {
         repository.prune(&options, plan)?;
         Ok(())
     }
+}
+
+/// A snapshot from before a rename has the former name of its volume. The leader selects it by its complete ID.
+fn may_restore(snapshot: &SnapshotFile, volume: &VolumeName, id: Option<&str>) -> bool {
+    known(snapshot).is_some_and(|known| {
+        known.volume == *volume || known.volume.project == volume.project && id == Some(known.id.as_str())
+    })
 }
 
 /// The length of a file's stored content. Earlier releases recorded the size from before the file was read.

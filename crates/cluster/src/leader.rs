@@ -28,8 +28,8 @@ use orca_model::state::attempt::AttemptPurpose;
 use orca_model::state::{Deployed, Placement, PlacementState, RevisionRecord, State, Window};
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
-use orca_model::volume::VolumeRecord;
 use orca_model::volume::scan::DesiredVolumes;
+use orca_model::volume::{Location, VolumeRecord};
 
 use crate::desired::{attach_timeout, desired_attempt, desired_replica};
 use crate::inventory::{Inventory, Restart};
@@ -520,6 +520,7 @@ impl Leader {
                 VolumeSource::Named(name) => {
                     !self.state.is_volume_shared(&placement.service, name)
                         && !self.state.volumes.contains_key(&VolumeName::of(&placement.service, name))
+                        && self.state.volume_at(&Location::named(&VolumeName::of(&placement.service, name))).is_none()
                 }
                 VolumeSource::Host(_) => true,
             });

@@ -14,6 +14,7 @@
 
 pub mod apply;
 pub mod deletion;
+pub mod guard;
 pub mod limit;
 pub mod monitor;
 pub mod network;

@@ -763,8 +763,14 @@ impl Reconciler {
     fn volume_holder(&self, id: ReplicaId) -> Option<(String, ReplicaId)> {
         let replica = self.replicas.get(&id)?;
         let mut others = self.replicas.values().filter(|other| other.id != id && other.holds_volumes());
-        let contended = |other| replica.contends_for(other).or_else(|| replica.contends_for_mount(other));
-        others.find_map(|other| Some((contended(other)?, other.id)))
+        others.find_map(|other| {
+            let mut volume = replica.contends_for(other).or_else(|| replica.contends_for_mount(other));
+            // The leader forgets the replicas of an unreachable node, so only the node knows that this one still runs.
+            if volume.is_none() && !self.desired.replicas.contains_key(&other.id) {
+                volume = replica.common_storage(other);
+            }
+            Some((volume?, other.id))
+        })
     }
 
     fn act(&mut self, about: Option<ReplicaId>, task: impl FnOnce(ReplicaId) -> Task) -> ActionId {

@@ -745,10 +745,14 @@ fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Wait
             Diagnosis::new(Code::ImageMissing, cause, "correct the cause; Orca retries the copy")
         }),
         Waiting::ForAttempt { number } => attempt::waits(view, name, deployed, *number),
+        Waiting::ForStop { replica } => {
+            let writer = &view.state.placements.get(replica).filter(|placement| placement.service != *name)?.service;
+            let cause = format!("it starts after {replica} of the removed service {writer} has released their volume");
+            Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {writer}")))
+        }
         // `worst_replica` and `stuck` report these.
         Waiting::ForReady { .. }
         | Waiting::ForDrain { .. }
-        | Waiting::ForStop { .. }
         | Waiting::ForVolume { .. }
         | Waiting::ForTaker { .. }
         | Waiting::ForPromotion { .. }

@@ -307,6 +307,11 @@ impl Snapshot {
         !text.is_empty() && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
     }
 
+    /// The identity of the volume that was backed up, if it had a record.
+    pub fn volume_id(&self) -> Option<VolumeId> {
+        Some(self.origin.as_ref()?.lineage?.id)
+    }
+
     /// Describes the copy's consistency, and why it is not better.
     pub fn manner(&self) -> String {
         match &self.why {

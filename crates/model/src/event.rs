@@ -144,7 +144,7 @@ pub enum EventKind {
     Rebalanced,
     /// A service has data in an image volume or a host directory, and stays on its node from now on.
     VolumePinned,
-    /// A volume without a record, or a missing one, was found.
+    /// A volume without a record, or a missing one, was found, or a volume was renamed.
     VolumeAdopted,
     /// A volume no longer exists on its node.
     VolumeMissing,

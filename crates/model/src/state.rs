@@ -17,6 +17,7 @@ pub mod rotation;
 mod services;
 pub mod volume_move;
 mod volumes;
+mod writers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -49,6 +50,7 @@ use crate::spec::{ExposedPort, Route, Service, Settings};
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 use crate::volume::VolumeRecord;
+use crate::volume::history::VolumeHistory;
 use crate::webhook::Webhooks;
 
 /// Revisions kept for each service, besides those still in use.
@@ -101,6 +103,9 @@ pub struct State {
     pub volumes_created: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_move: Option<VolumeMove>,
+    /// From cluster version 3.
+    #[serde(default, skip_serializing_if = "VolumeHistory::is_empty")]
+    pub volume_history: VolumeHistory,
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
     pub events: Events,

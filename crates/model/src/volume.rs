@@ -4,6 +4,7 @@
 //! Records exist from cluster version 2. Before that, the node of a service's volumes is known only from
 //! `Deployed::home`.
 
+pub mod history;
 pub mod scan;
 pub mod step;
 

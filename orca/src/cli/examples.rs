@@ -110,6 +110,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("drain", &["orca drain n3", "orca drain n3 --timeout 10m", "orca drain n3 --move-volumes"]),
     ("volume ls", &["orca volume ls", "orca volume ls --json"]),
     ("volume rm", &["orca volume rm shop/data", "orca volume rm shop/data --retained --node n1"]),
+    ("volume rename", &["orca volume rename shop/data pgdata"]),
     ("volume move", &["orca volume move shop/db --to n2"]),
     ("undrain", &["orca undrain n3"]),
     ("recover", &["orca recover", "orca recover -y --data-dir /srv/orca"]),

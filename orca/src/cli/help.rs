@@ -138,7 +138,7 @@ pub fn exits(path: &str) -> Vec<Exit> {
         "install-service" | "join" | "witness" | "tui" | "web" => exits.extend(connects),
         "uninstall" => exits.extend([Exit::Unauthorised, Exit::NotFound]),
         "context add" => exits.extend(connects.into_iter().chain([Exit::Conflict])),
-        "node add" => exits.extend(connects.into_iter().chain(names).chain(changes)),
+        "node add" | "volume rename" => exits.extend(connects.into_iter().chain(names).chain(changes)),
         "rebalance" | "secrets generate" => exits.extend(connects.into_iter().chain(changes)),
         "secrets set" => exits.extend(connects.iter().chain(&names).chain(&changes).chain(&rolls).copied()),
         "context use" | "context list" => exits.extend(names),

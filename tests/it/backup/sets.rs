@@ -52,13 +52,19 @@ fn all_volumes_are_restored_from_one_instant_and_the_replaced_data_is_kept() {
 }
 
 #[test]
-fn a_missing_volume_is_not_backed_up_and_can_be_restored() {
+fn a_missing_volume_is_not_backed_up_and_can_be_restored_after_a_rename() {
     requires_docker!();
     let world = World::start("keep = { last = 1 }\n");
     let (node, web) = (&world.node, world.node.name("web"));
     node.deploy(&container("web", "1", VOLUME)).succeeded();
     fs::write(world.volume().join("row"), "precious").unwrap();
     create(&world, &[]);
+
+    let renamed = container("web", "1", &VOLUME.replace("\"data\"", "\"store\""));
+    node.deploy(&renamed).exited(6).says(&["orca volume rename", "--allow-empty-volumes"]);
+    node.orca(&["volume", "rename", "data", "store"]).succeeded();
+    node.deploy(&renamed).succeeded();
+
     node.orca(&["stop", &web]).succeeded();
     docker(&["volume", "rm", &format!("orca-{}.data", node.project())]);
     let _starting = node.start_orca(&["start", &web]);

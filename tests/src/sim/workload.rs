@@ -14,7 +14,7 @@ use orca_model::state::{Availability, Deployed};
 use orca_model::version::ClusterVersion;
 use rand::Rng;
 
-use super::World;
+use super::{World, renames};
 
 /// Performs one action and returns the milliseconds until the next, or `None` once the faults are over.
 pub fn act(world: &mut World) -> Option<u64> {
@@ -61,7 +61,8 @@ pub fn act(world: &mut World) -> Option<u64> {
             false => Command::Start { service },
         },
     };
-    world.command(command);
+    world.attempt(command, true);
+    renames::act(world);
     // Right after another command, so that moves coincide with rollouts and drains.
     if world.state.version >= ClusterVersion::V2 && world.rng.random_bool(0.5) {
         world.command(world.rebalance());
@@ -125,7 +126,7 @@ fn deploy(world: &mut World) -> Command {
             let _ = write!(probes, "[service.readiness]\npath = \"{path}\"\n");
         }
         if exclusive {
-            text.push_str("[[service.volume]]\nname = \"data\"\npath = \"/data\"\n");
+            let _ = write!(text, "[[service.volume]]\nname = \"{}\"\npath = \"/data\"\n", renames::volume_name(world));
         } else {
             let _ = writeln!(text, "strategy = \"{strategy}\"");
             if strategy == "canary" && version > 3 {

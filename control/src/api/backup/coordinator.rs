@@ -108,14 +108,19 @@ fn storable(core: &Core, snapshot: &Snapshot) -> Snapshot {
 
 /// The backups of volumes that a node can read.
 async fn snapshots_on(core: &Core, node: NodeId, access: &Access) -> Result<Vec<Snapshot>, String> {
+    let state = core.raft.state();
     let mut found = Vec::new();
     let mut asked = ask(core, node, access, BackupTask::List).await;
     while let Some(step) = asked.next().await {
         if let BackupStep::Listed(snapshots) = step {
-            found.extend(snapshots);
+            found.extend(with_current_names(&state, snapshots));
         }
     }
     asked.end().await.map(|()| found)
+}
+
+fn with_current_names(state: &State, snapshots: Vec<Snapshot>) -> impl Iterator<Item = Snapshot> {
+    snapshots.into_iter().map(|snapshot| state.volume_history.with_current_name(snapshot))
 }
 
 async fn propose(core: &Core, command: Command) -> bool {
@@ -342,7 +347,7 @@ pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
         let mut asked = ask(core, node, &access, BackupTask::List).await;
         while let Some(step) = asked.next().await {
             match step {
-                BackupStep::Listed(snapshots) => listed.snapshots.extend(snapshots),
+                BackupStep::Listed(snapshots) => listed.snapshots.extend(with_current_names(&state, snapshots)),
                 BackupStep::StatesListed(states) => {
                     listed.states.extend(states.into_iter().map(|backup| (node, backup)));
                 }

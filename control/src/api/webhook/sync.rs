@@ -251,6 +251,8 @@ async fn deploy_image(core: &Core, caller: &Caller, name: &ServiceName, built: &
             if_generation: Some(state.generation),
             settings: None,
             allow_host: Default::default(),
+            allow_empty_volumes: false,
+            omitted: None,
         };
         match Box::pin(patiently(|| deploy::deploy(core, caller, deploy.clone()))).await {
             Ok(Response::Deployed { outcome, .. }) => return Ok(outcome.changes_anything()),
@@ -511,11 +513,16 @@ impl Source {
                 replace: true,
                 if_generation: None,
                 allow_host: Default::default(),
+                allow_empty_volumes: false,
+                omitted: None,
                 settings: written.settings.clone().filter(|_| is_admin),
             };
             match patiently(|| deploy::plan(core, caller, deploy.clone())).await {
                 Ok(Response::Planned { outcome, .. }) => planned.push((deploy, outcome)),
                 Ok(_) => wrong.push(format!("{}: the plan has an unexpected format", project.name)),
+                Err(Refused { reason: Reason::Conflict, message, hint: Some(hint), .. }) => {
+                    wrong.push(format!("{}: {message}; {hint}", project.name));
+                }
                 Err(refused) => wrong.push(format!("{}: {refused}", project.name)),
             }
         }

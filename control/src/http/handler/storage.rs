@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use super::{JsonResult, Name, content, lines, name, optional_json};
 use crate::api::{Core, Items, backup, failed, invalid, volume};
 use crate::auth::Caller;
-use crate::http::body::BufferedBody;
+use crate::http::body::{BufferedBody, JsonBody};
 use crate::http::problem::{Authenticated, PathParams, Problem, QueryParams};
 
 type StepsResult = Result<Response, Problem>;
@@ -50,6 +50,14 @@ pub struct NewRestore {
 pub struct NewMove {
     /// The name or ID of the target node. Without it, the server chooses one.
     to: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct VolumeRename {
+    /// The new name, without the project.
+    to: Label,
 }
 
 #[derive(Deserialize)]
@@ -138,6 +146,16 @@ pub async fn remove_volume(
         false => DeletionScope::Volume,
     };
     content(volume::remove_scope(&core, &caller, &VolumeName { project, volume: label }, scope).await)
+}
+
+pub async fn rename_volume(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    PathParams((project, label)): PathParams<(Label, Label)>,
+    _: QueryParams<NoQuery>,
+    JsonBody(VolumeRename { to }): JsonBody<VolumeRename>,
+) -> JsonResult {
+    content(volume::rename(&core, &caller, VolumeName { project, volume: label }, to).await)
 }
 
 pub async fn move_volume(

@@ -77,6 +77,7 @@ fn requests() -> Schemas {
     generator.subschema_for::<handler::storage::NewBackup>();
     generator.subschema_for::<handler::storage::NewMove>();
     generator.subschema_for::<handler::storage::NewRestore>();
+    generator.subschema_for::<handler::storage::VolumeRename>();
     generator.take_definitions(true)
 }
 

@@ -197,6 +197,7 @@ impl Change<'_> {
         {
             rollout.replaced += 1;
         }
+        self.hold_for_waiting_writers(&service);
         self.say(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is draining"));
         Some(())
     }
@@ -452,6 +453,7 @@ impl Change<'_> {
         if deployed.home.is_some() && !is_erased {
             self.state.kept_volumes.insert(service.project.clone());
         }
+        self.remember_mounts(service);
         self.state.services.remove(service).then_some(())?;
         self.state.routes.retain(|_, holder| holder != service);
         self.say(EventKind::ServiceRemoved, Some(service), "gone".to_owned());

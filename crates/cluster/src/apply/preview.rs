@@ -143,6 +143,7 @@ impl Change<'_> {
         if self.state.version >= ClusterVersion::V2 {
             let now = self.wall();
             self.state.backups.volumes.retain(|volume, _| volume.project != *project);
+            self.state.volume_history.renames.remove(project);
             let ended = &mut self.state.ended_previews;
             ended.insert(project.clone(), now);
             if ended.len() > ENDED_PREVIEWS_MAX {

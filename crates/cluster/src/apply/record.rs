@@ -4,6 +4,8 @@ use orca_model::backup::VolumeName;
 use orca_model::event::EventKind;
 use orca_model::id::{NodeId, Revision, ServiceName};
 use orca_model::state::State;
+use orca_model::state::backups::declared_name;
+use orca_model::version::ClusterVersion;
 use orca_model::volume::step::VolumeStep;
 use orca_model::volume::{Location, REPLACED_KEPT, RetainedCopy, RetainedReason, VolumeKind, VolumeStatus};
 
@@ -43,7 +45,14 @@ impl Change<'_> {
         let now = self.wall();
         for volume in new {
             let plain = Location::named(&volume);
-            let is_taken = self.state.volumes.get(&volume).is_some_and(|record| record.has_copy(node, &plain));
+            let is_taken = self.state.volumes.get(&volume).is_some_and(|record| record.has_copy(node, &plain))
+                || self.state.volume_at(&plain).is_some_and(|owner| *owner != volume)
+                || self
+                    .state
+                    .volume_history
+                    .renames_in(&volume.project)
+                    .iter()
+                    .any(|rename| rename.from == volume.volume);
             let location = match plain {
                 Location::Docker(name) if is_taken => {
                     Location::Docker(format!("{name}.{}", self.state.volumes_created + 1))
@@ -54,6 +63,38 @@ impl Change<'_> {
         }
         if self.state.is_pinned(service) {
             self.state.services.get_mut(service).expect("it was looked up above").home = Some(node);
+        }
+    }
+
+    /// Keeps the mounts of a service that is about to be deleted, so that its next deploy can be compared with them.
+    pub(super) fn remember_mounts(&mut self, service: &ServiceName) {
+        if self.state.version < ClusterVersion::V3 {
+            return;
+        }
+
+        let mut removed = std::mem::take(&mut self.state.volume_history.removed_mounts);
+        if let Some(deployed) = self.state.services.get(service).filter(|deployed| deployed.settled.is_some()) {
+            removed.insert(service.clone(), deployed.spec().volumes.clone());
+        }
+
+        removed.retain(|name, mounts| {
+            mounts.iter().any(|mount| self.state.current_volume(&declared_name(name, &mount.source)).is_some())
+        });
+        self.state.volume_history.removed_mounts = removed;
+    }
+
+    /// Makes the proxies hold the requests of the services that wait for the volumes of this draining one.
+    pub(super) fn hold_for_waiting_writers(&mut self, service: &ServiceName) {
+        let is_removed = self.state.services.get(service).is_some_and(|deployed| deployed.removal.is_some());
+        if !is_removed || self.state.version < ClusterVersion::V3 {
+            return;
+        }
+
+        let waiting: Vec<ServiceName> = self.state.waiting_writers(service).map(|(name, _)| name.clone()).collect();
+        for name in waiting {
+            if let Some(rollout) = self.state.services.get_mut(&name).and_then(|deployed| deployed.rollout.as_mut()) {
+                rollout.left.get_or_insert(self.at);
+            }
         }
     }
 
@@ -161,7 +202,7 @@ impl Change<'_> {
     }
 
     /// The event belongs to the volume's service, so that tokens of its project see it.
-    fn announce_volume(&mut self, kind: EventKind, name: &VolumeName, text: String) {
+    pub(super) fn announce_volume(&mut self, kind: EventKind, name: &VolumeName, text: String) {
         let owner = self.state.volumes.get(name).and_then(|record| record.kind.service());
         let owner = owner.map(|service| ServiceName::new(name.project.clone(), service.clone()));
         let service = owner.or_else(|| self.state.services_using(name).pop_first());

@@ -410,7 +410,7 @@ pub(crate) mod tests {
         apply(state, Command::PutServices(put(project, text)))
     }
 
-    pub(in crate::apply) fn apply(state: &mut State, command: Command) -> Applied {
+    pub(crate) fn apply(state: &mut State, command: Command) -> Applied {
         let index = state.generation.0 + 1;
         state.apply(index, Entry { at: Timestamp(index), actor: Actor::Orca, source: None, command })
     }

@@ -5,6 +5,7 @@
 
 mod deletion;
 mod moving;
+mod rename;
 #[cfg(test)]
 mod tests;
 
@@ -42,6 +43,7 @@ impl Change<'_> {
                 return self.seed_volume(&volume, node, location, is_complete);
             }
             VolumeUpdate::Delete(deletion) => self.delete_volume_copies(deletion)?,
+            VolumeUpdate::Rename { volume, to } => self.rename_volume(&volume, &to)?,
             VolumeUpdate::BeginMove { id, to, destinations } => self.begin_volume_move(id, to, destinations)?,
             VolumeUpdate::StopForMove { id } => self.stop_for_volume_move(id)?,
             VolumeUpdate::FinishMove { id } => self.finish_volume_move(id)?,

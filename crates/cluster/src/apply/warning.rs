@@ -1,6 +1,8 @@
-//! Warnings of a plan about changes that are valid, but usually mistakes that put data at risk: a service that starts on an
-//! empty volume because something was renamed, and settings that turn off backups or notifications.
+//! Warnings of a plan about changes that are valid, but usually mistakes that put data at risk: a new service or project
+//! that may be a renamed one, and settings that turn off backups or notifications. [`guard`](crate::guard) refuses the
+//! changes that certainly do.
 
+pub mod image;
 pub mod ineffective;
 
 use std::collections::BTreeSet;
@@ -21,12 +23,11 @@ pub fn of_services(state: &State, put: &PutServices, reach: CallerScope, is_comp
     let mut warnings = Vec::new();
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
-        match state.services.get(&name).filter(|deployed| deployed.removal.is_none()) {
-            Some(deployed) => warnings.extend(changed_mounts(state, &name, deployed.spec(), spec)),
-            None if is_complete => warnings.extend(renamed_service(state, put, &name, spec)),
-            None => {}
+        if is_complete && state.services.get(&name).is_none_or(|deployed| deployed.removal.is_some()) {
+            warnings.extend(renamed_service(state, put, &name, spec));
         }
-        warnings.extend(covered_image_volumes(state, &name, spec));
+        warnings
+            .extend(new_volumes(state, &put.project, spec).filter_map(|volume| deleted_volume(state, &name, volume)));
     }
     // The names of other projects are not disclosed to a caller who is limited to one.
     if reach == CallerScope::Cluster {
@@ -52,20 +53,19 @@ pub fn of_replicas(view: View<'_>, put: &PutServices) -> Vec<String> {
 }
 
 fn unprotected_paths(name: &ServiceName, spec: &Service, reported: &[(&String, &DataPath)]) -> Vec<String> {
-    let is_declared =
-        |path: &str| spec.container.shared_paths.contains(path) || spec.container.ephemeral_paths.contains(path);
     let of_images = reported.iter().filter(|(path, found)| {
         let is_mounted = spec.volumes.iter().any(|volume| volume.path == **path);
         matches!(found.location, Location::Docker(_)) && found.content == Content::Data && !is_mounted
     });
-    let of_images: BTreeSet<&String> = of_images.map(|(path, _)| *path).filter(|path| !is_declared(path)).collect();
+    let of_images: BTreeSet<&String> =
+        of_images.map(|(path, _)| *path).filter(|path| !spec.declares_path(path)).collect();
     let of_images = of_images.into_iter().map(|path| {
         format!(
             "{name} has several replicas, so each new one starts with an empty {path}, and the replaced data is deleted \
              after 7 days; use one replica, or list the path in `ephemeral_paths`"
         )
     });
-    let of_hosts = writable(spec).filter(|volume| !is_declared(&volume.path)).filter_map(|volume| {
+    let of_hosts = writable(spec).filter(|volume| !spec.declares_path(&volume.path)).filter_map(|volume| {
         let VolumeSource::Host(host) = &volume.source else { return None };
         // Before the first report, a socket or device can only be recognized by its name.
         let is_special = host.ends_with(".sock")
@@ -111,39 +111,17 @@ pub fn of_settings(old: &Settings, new: &Settings) -> Vec<String> {
     warnings
 }
 
-/// Paths of an existing service that no longer resolve to their previous data.
-fn changed_mounts(state: &State, name: &ServiceName, old: &Service, new: &Service) -> Vec<String> {
-    let had_data = |volume: &&Volume| match &volume.source {
-        VolumeSource::Named(label) => exists(state, &name.project, label),
-        VolumeSource::Host(_) => true,
-    };
-    let changed = |was: &Volume| {
-        let (path, source) = (&was.path, describe(&was.source));
-        let Some(now) = new.volumes.iter().find(|now| now.path == *path) else {
-            return Some(format!("{name} starts without its data at {path}: {source} is no longer mounted there"));
-        };
-        let result = match &now.source {
-            same if *same == was.source => return None,
-            VolumeSource::Named(label) if !exists(state, &name.project, label) => "which is new and starts empty",
-            VolumeSource::Named(_) | VolumeSource::Host(_) => "and no files are copied to it",
-        };
-        Some(format!("{name} mounts {} at {path}, {result}; its data stays in {source}", describe(&now.source)))
-    };
-    writable(old).filter(had_data).filter_map(changed).collect()
-}
+/// A new volume with the name of a deleted one that has backups.
+fn deleted_volume(state: &State, name: &ServiceName, label: &Label) -> Option<String> {
+    let volume = VolumeName::of(name, label);
+    let last = state.backups.volumes.get(&volume)?.last.as_ref().filter(|last| state.is_own_backup(last))?;
 
-/// Mounts that hide the data in a `VOLUME` of the image for the first time.
-fn covered_image_volumes(state: &State, name: &ServiceName, new: &Service) -> Vec<String> {
-    let current = state.services.get(name).map(|deployed| deployed.spec().volumes.as_slice()).unwrap_or_default();
-    let covered = |(volume, service, path): (&VolumeName, &Label, &String)| {
-        let is_there = |mount: &&Volume| mount.path.trim_end_matches('/') == path.trim_end_matches('/');
-        let mount = new.volumes.iter().find(is_there).filter(|_| *service == name.service)?;
-        let source = describe(&mount.source);
-        let text =
-            format!("{name} mounts {source} at {path}, and no files are copied to it; its data stays in {volume}");
-        current.iter().find(is_there).is_none().then_some(text)
-    };
-    image_volumes(state, &name.project).filter_map(covered).collect()
+    Some(format!(
+        "volume {volume} was deleted and starts empty; to restore its backup of {} after the deploy, run `orca backup \
+         restore {name} --snapshot {}`",
+        last.at.to_minute(),
+        last.short_id()
+    ))
 }
 
 /// A new service, in a project with data that none of the services in its files uses.
@@ -163,7 +141,7 @@ fn renamed_service(state: &State, put: &PutServices, name: &ServiceName, spec: &
     (!unused.is_empty()).then(|| {
         format!(
             "{name} is new and starts empty, while no service in the files uses the data in {}; if you renamed a \
-             service or a volume, restore the previous name",
+             service or a volume, restore the previous name or use `orca volume rename`",
             unused.join(", ")
         )
     })
@@ -225,13 +203,6 @@ fn image_volumes<'a>(
         VolumeKind::Image { service, path } if name.project == *project => Some((name, service, path)),
         VolumeKind::Image { .. } | VolumeKind::Named | VolumeKind::Host { .. } => None,
     })
-}
-
-fn describe(source: &VolumeSource) -> String {
-    match source {
-        VolumeSource::Named(label) => format!("volume {label}"),
-        VolumeSource::Host(path) => format!("host path {path}"),
-    }
 }
 
 #[cfg(test)]

@@ -86,6 +86,9 @@ impl<'a> Pass<'a> {
         if let Some((volume, _)) = self.view.state.unavailable_volume(self.name, &record.spec) {
             return self.next.waiting.push(Waiting::ForVolume { volume: volume.clone() });
         }
+        if let Some((replica, _)) = self.view.state.removed_writers(self.name, &record.spec).first() {
+            return self.next.waiting.push(Waiting::ForStop { replica: *replica });
+        }
         let mut spec = Cow::Borrowed(&record.spec);
         // A release command or a one-off command would wait forever for the GPUs that the service's replicas have.
         if spec.job.is_none() && spec.resources.gpu.is_some() {

@@ -129,6 +129,8 @@ struct Pass<'a> {
     is_pinned: bool,
     /// Two of its containers may not run at the same time.
     is_exclusive: bool,
+    /// The containers of removed services that still have its volumes.
+    removed_writers: Vec<(ReplicaId, &'a Placement)>,
     explain: Explain,
     next: Next,
 }
@@ -142,6 +144,7 @@ pub fn next<'a>(
     room: &mut Capacity<'a>,
     explain: Explain,
 ) -> Next {
+    let removed_writers = view.state.removed_writers(name, deployed.spec());
     let mut pass = Pass {
         view,
         name,
@@ -154,7 +157,9 @@ pub fn next<'a>(
         is_pinned: view.state.is_pinned(name),
         is_exclusive: deployed.spec().is_exclusive()
             || view.state.has_exclusive_data(name)
-            || volume::may_share_host_directory(view, name, deployed),
+            || volume::may_share_host_directory(view, name, deployed)
+            || !removed_writers.is_empty(),
+        removed_writers,
         explain,
         next: Next::default(),
     };
@@ -167,7 +172,7 @@ pub fn next<'a>(
     }
     pass.advance_moves(room);
     if let Some(removal) = deployed.removal {
-        match route::awaited(view, tables, name) {
+        match route::awaited(view, tables, name).filter(|_| !pass.blocks_new_writer()) {
             Some((route, service)) => pass.wait(Waiting::ForTaker { route, service }),
             None => pass.remove(removal.volumes),
         }
@@ -180,6 +185,7 @@ pub fn next<'a>(
     if pass.waits_for_volume() {
         return pass.next;
     }
+    pass.wait_for_removed_writers();
     match &deployed.rollout {
         Some(rollout) => {
             if rollout.direction == Direction::Forward
@@ -758,7 +764,7 @@ impl<'a> Pass<'a> {
 
     /// Whether new replicas must wait until the existing ones are gone.
     fn must_wait(&self) -> bool {
-        self.excludes() && !(self.stale.is_empty() && self.leaving.is_empty())
+        self.excludes() && !(self.stale.is_empty() && self.leaving.is_empty() && self.removed_writers.is_empty())
     }
 
     /// Places prepared replicas, which start after the existing ones have exited and reuse their capacity.
@@ -766,6 +772,9 @@ impl<'a> Pass<'a> {
         let mut without = room.clone();
         for standing in self.stale.iter().chain(&self.leaving) {
             without.give_back(standing.placement);
+        }
+        for (_, placement) in &self.removed_writers {
+            without.give_back(placement);
         }
         for _ in self.fresh.len()..wanted {
             match without.place(self.name, self.spec) {

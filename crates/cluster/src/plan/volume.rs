@@ -30,7 +30,12 @@ pub fn next(view: View<'_>) -> Vec<Step> {
         report.leftovers.iter().filter_map(move |leftover| leftover_step(view.state, node, leftover))
     });
     let of_unrecorded = reports().flat_map(|(node, report)| {
-        report.unrecorded.iter().filter_map(move |name| Some((name.clone(), unrecorded_step(view.state, node, name)?)))
+        report.unrecorded.iter().filter_map(move |reported| {
+            // A node derives the name from the Docker volume, which a rename does not change.
+            let location = Location::named(reported);
+            let name = view.state.volume_at(&location).unwrap_or(reported);
+            Some((name.clone(), unrecorded_step(view.state, node, name, location)?))
+        })
     });
     // One service at a time gets its records from one node: a later plan sees where the first ones are.
     let mut adopted_on: BTreeMap<_, NodeId> = BTreeMap::new();
@@ -238,8 +243,8 @@ fn has_returned(record: &VolumeRecord, location: &Location) -> bool {
     record.status == VolumeStatus::Lost && record.location == *location
 }
 
-fn unrecorded_step(state: &State, node: NodeId, name: &VolumeName) -> Option<VolumeStep> {
-    let (kind, location) = (VolumeKind::Named, Location::named(name));
+fn unrecorded_step(state: &State, node: NodeId, name: &VolumeName, location: Location) -> Option<VolumeStep> {
+    let kind = VolumeKind::Named;
     match state.volumes.get(name) {
         Some(record) if record.has_copy(node, &location) => None,
         Some(record) if has_returned(record, &location) && record.generation == 1 => {

@@ -242,6 +242,19 @@ impl Replica {
         contended.map(|(Location::Docker(name) | Location::Host(name))| name.clone())
     }
 
+    /// A Docker volume or host path to which both replicas write, whatever their services are.
+    pub fn common_storage(&self, other: &Replica) -> Option<String> {
+        let own = self.container()?;
+        let common = other.exclusive_mounts().find(|location| match location {
+            Location::Docker(_) => self.exclusive_mounts().any(|mounted| mounted == *location),
+            // The host directory of a new service has no record yet.
+            Location::Host(path) => {
+                own.volumes.iter().any(|mount| !mount.read_only && mount.source == VolumeSource::Host(path.clone()))
+            }
+        });
+        common.map(|(Location::Docker(name) | Location::Host(name))| name.clone())
+    }
+
     fn container(&self) -> Option<&Container> {
         self.desired.as_ref().and_then(|desired| match &desired.workload {
             Workload::Container(container) => Some(container),

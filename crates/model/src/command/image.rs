@@ -73,6 +73,7 @@ mod tests {
             content: Some(content.to_owned()),
             architecture: Some("amd64".to_owned()),
             changed_at: Some(Timestamp(at)),
+            data_paths: None,
         }
     }
 

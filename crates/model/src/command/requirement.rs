@@ -5,6 +5,7 @@ pub mod spec;
 
 use crate::command::put::{PutPreview, PutServices};
 use crate::command::step::Step;
+use crate::command::volume::VolumeUpdate;
 use crate::command::{Announcement, BootstrapConfig, Command, NewNode};
 use crate::limit::Limits;
 use crate::report::traffic::{Counters, ProxyCount, ResponseDefect, TrafficBaseline};
@@ -25,6 +26,7 @@ pub const MAINTENANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca
 pub const PULL_REQUESTS: Requirement = Requirement::new(ClusterVersion::V2, "a webhook for pull requests");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
 pub const VOLUME_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "managing volumes");
+pub const VOLUME_RENAME: Requirement = Requirement::new(ClusterVersion::V3, "`orca volume rename`");
 pub const WEBHOOK_EDIT: Requirement = Requirement::new(ClusterVersion::V2, "editing a webhook");
 
 /// The oldest version whose nodes can read a log entry with this command. For the commands that set the version, it is
@@ -62,6 +64,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::Webhook(update) => webhook_update(update),
         Command::PutPreview(preview) => put_preview(preview),
         Command::Backup(update) => backup_update(update),
+        Command::Volume(VolumeUpdate::Rename { volume: _, to: _ }) => VOLUME_RENAME,
         Command::Volume(_) => VOLUME_COMMANDS,
         Command::SetMaintenance { service: _, enabled: _ } => MAINTENANCE,
         Command::UpdateProblems(_) => Requirement::new(ClusterVersion::V2, "the monitor"),

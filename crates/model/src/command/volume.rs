@@ -1,11 +1,11 @@
-//! The commands that move, replace and delete volumes.
+//! The commands that move, rename, replace and delete volumes.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
-use crate::id::{NodeId, ServiceName};
+use crate::id::{Label, NodeId, ServiceName};
 use crate::state::volume_move::Destination;
 use crate::time::Timestamp;
 use crate::volume::{Location, RetainedReason, VolumeId, VolumeStatus};
@@ -33,6 +33,11 @@ pub enum VolumeUpdate {
         is_complete: bool,
     },
     Delete(Deletion),
+    /// Changes the name of a volume in its record, its backups and all revisions. From cluster version 3.
+    Rename {
+        volume: VolumeName,
+        to: Label,
+    },
     /// Records a move before its target creates any copy.
     BeginMove {
         id: u64,
@@ -104,4 +109,6 @@ pub enum VolumeRefusal {
     Added(VolumeName),
     #[error("{0} is stopped while its volumes are moved; it starts automatically when the move ends")]
     StoppedForMove(ServiceName),
+    #[error("volume {volume} cannot be renamed: {reason}")]
+    CannotRename { volume: VolumeName, reason: String },
 }

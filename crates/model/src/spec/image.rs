@@ -26,6 +26,18 @@ pub struct LocalImage {
     /// When it was created or last tagged on the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changed_at: Option<Timestamp>,
+    /// Used for the warnings of a plan, and never stored. An older node does not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_paths: Option<ImageDataPaths>,
+}
+
+/// The paths at which an image stores data.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ImageDataPaths {
+    /// From `VOLUME` instructions, without a trailing slash.
+    pub volumes: Vec<String>,
+    /// The value of the variable `PGDATA`.
+    pub pgdata: Option<String>,
 }
 
 /// An image that no registry has. Nodes copy it from each other.

@@ -86,7 +86,7 @@ impl State {
     }
 
     /// Tests the specifications that a service runs, or may run when its rollout ends.
-    fn any_spec(&self, name: &ServiceName, deployed: &Deployed, test: impl Fn(&Service) -> bool) -> bool {
+    pub(super) fn any_spec(&self, name: &ServiceName, deployed: &Deployed, test: impl Fn(&Service) -> bool) -> bool {
         let placed = self.placements_of(name).filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
         deployed.records_at_stake().chain(placed).any(|record| test(&record.spec))
     }

@@ -23,6 +23,14 @@ impl State {
         self.volumes.get(volume).map_or_else(|| Location::named(volume), |record| record.location.clone())
     }
 
+    /// The volume with a copy in this Docker volume, on any node. A renamed volume keeps the location of its former name.
+    pub fn volume_at(&self, location: &Location) -> Option<&VolumeName> {
+        let found = self.volumes.iter().find(|(_, record)| {
+            record.location == *location || record.retained.iter().any(|copy| copy.location == *location)
+        });
+        found.map(|(name, _)| name)
+    }
+
     /// The node that a volume is on, once a service that writes to it was placed.
     pub fn volume_home(&self, project: &Label, volume: &Label) -> Option<NodeId> {
         match self.volumes.get(&VolumeName { project: project.clone(), volume: volume.clone() }) {

@@ -98,6 +98,8 @@ pub enum Request {
     Scale {
         service: ServiceName,
         replicas: u32,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        allow_empty_volumes: bool,
     },
     Stop {
         service: ServiceName,
@@ -155,6 +157,8 @@ pub enum Request {
     Rollback {
         service: ServiceName,
         to: Option<Revision>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        allow_empty_volumes: bool,
     },
     SetSecrets {
         secrets: Vec<SetSecret>,
@@ -375,7 +379,7 @@ impl Request {
             | Request::CreateJoinToken { .. }
             | Request::SetNodeDuty { .. }
             | Request::Rebalance { .. }
-            | Request::Volume(VolumeRequest::Remove(_))
+            | Request::Volume(VolumeRequest::Remove(_) | VolumeRequest::Rename { .. })
             | Request::TurnDataPlane { .. }
             | Request::RemoveNode { .. }
             | Request::AddWebhook(_)
@@ -418,6 +422,13 @@ pub struct Deploy {
     /// ignores them, and refuses the services that need them.
     #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
     pub allow_host: std::collections::BTreeSet<orca_model::spec::Allowance>,
+    /// Accepts that services start without their data. An older server ignores it, and accepts that anyway.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_empty_volumes: bool,
+    /// The services that are in the files but not in `project`; none of them has a writable mount. An older CLI omits any
+    /// settled service without listing it here, after a plan of all services.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub omitted: Option<std::collections::BTreeSet<Label>>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

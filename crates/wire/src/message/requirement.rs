@@ -2,12 +2,15 @@
 //! reports success, so a request is never sent or forwarded to a server that lacks its version. The rules for new
 //! requests and fields are in [`orca_model::version`].
 
-use orca_model::command::requirement::{ATTACH, BUILDS, IMAGE_COMMANDS, REBALANCE, VOLUME_COMMANDS, spec};
+use orca_model::command::requirement::{
+    ATTACH, BUILDS, IMAGE_COMMANDS, REBALANCE, VOLUME_COMMANDS, VOLUME_RENAME, spec,
+};
 use orca_model::input::InputMode;
 use orca_model::spec::Project;
 use orca_model::version::Requirement;
 
 use super::client::{Deploy, Request};
+use super::volume::VolumeRequest;
 
 impl Request {
     /// The cluster version that a server must support to understand this request.
@@ -16,6 +19,7 @@ impl Request {
             Request::Plan(deploy) | Request::Deploy(deploy) => deploy.requirement(),
             Request::PlanSettings(settings) | Request::SetSettings(settings) => spec::settings(settings),
             Request::PlanRebalance | Request::Rebalance { targets: _ } | Request::Moves => REBALANCE,
+            Request::Volume(VolumeRequest::Rename { volume: _, to: _ }) => VOLUME_RENAME,
             Request::Volume(_) | Request::RestoreBackup { service: _, snapshot: _, target: Some(_) } => VOLUME_COMMANDS,
             Request::Attach { service: _, attempt: _, resume: _ }
             | Request::RunOnce { service: _, command: _, attach: _, input: Some(InputMode::Pipe) } => ATTACH,
@@ -56,7 +60,7 @@ impl Request {
             | Request::Logs(_)
             | Request::Exec(_)
             | Request::Connect(_)
-            | Request::Scale { service: _, replicas: _ }
+            | Request::Scale { service: _, replicas: _, allow_empty_volumes: _ }
             | Request::Stop { service: _ }
             | Request::Start { service: _ }
             | Request::Restart { service: _ }
@@ -66,7 +70,7 @@ impl Request {
             | Request::StopAttempt { service: _, attempt: _ }
             | Request::Attempts { service: _ }
             | Request::Promote { service: _ }
-            | Request::Rollback { service: _, to: _ }
+            | Request::Rollback { service: _, to: _, allow_empty_volumes: _ }
             | Request::ListSecrets { project: _ }
             | Request::RotateSecrets { project: _ }
             | Request::CreateToken(_)
@@ -103,7 +107,17 @@ impl Request {
 impl Deploy {
     /// The cluster version that the services and settings need.
     pub fn requirement(&self) -> Requirement {
-        let Deploy { project, only: _, prune: _, replace: _, if_generation: _, settings, allow_host: _ } = self;
+        let Deploy {
+            project,
+            only: _,
+            prune: _,
+            replace: _,
+            if_generation: _,
+            settings,
+            allow_host: _,
+            allow_empty_volumes: _,
+            omitted: _,
+        } = self;
         let Project { name: _, services } = project;
         Requirement::all(services.values().map(spec::service).chain(settings.iter().map(spec::settings)))
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use orca_model::backup::VolumeName;
 use orca_model::command::volume::Deletion;
 use orca_model::desired::DesiredReplica;
-use orca_model::id::{Generation, ServiceName};
+use orca_model::id::{Generation, Label, ServiceName};
 use orca_model::secret::{Opaque, SecretName};
 use orca_model::spec::Service;
 use orca_model::volume::Location;
@@ -17,6 +17,10 @@ use serde::{Deserialize, Serialize};
 pub enum VolumeRequest {
     List,
     Remove(Deletion),
+    Rename {
+        volume: VolumeName,
+        to: Label,
+    },
     /// Without a node, the server chooses one.
     PlanMove {
         volume: VolumeName,

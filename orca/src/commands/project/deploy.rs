@@ -4,6 +4,7 @@ pub mod build;
 mod changed;
 mod compose;
 mod jobs;
+mod late_warnings;
 pub mod plan;
 pub mod schedule;
 
@@ -92,6 +93,9 @@ pub struct FileOptions {
     /// Replace stored secrets with the values in the Compose project
     #[arg(long)]
     pub update_secrets: bool,
+    /// Continue even if a service would start without its data
+    #[arg(long)]
+    pub allow_empty_volumes: bool,
 }
 
 /// The options of a deploy, independent of the command that started it.
@@ -106,6 +110,7 @@ pub struct DeployOptions {
     pub patience: WaitPolicy,
     pub update_secrets: bool,
     pub no_seed: bool,
+    pub allow_empty_volumes: bool,
     /// The volumes that the deploy creates with existing data.
     pub seeds: Vec<compose::seed::PlannedSeed>,
     /// Entries that the deploy adds to `[policy] allow_host`.
@@ -114,8 +119,17 @@ pub struct DeployOptions {
 
 impl DeployOptions {
     fn of(services: Vec<ServiceArg>, files: &FileOptions) -> DeployOptions {
-        let FileOptions { files: _, no_seed, prune, if_index, replace, update_secrets } = *files;
-        DeployOptions { services, no_seed, prune, replace, if_index, update_secrets, ..DeployOptions::default() }
+        let FileOptions { files: _, no_seed, prune, if_index, replace, update_secrets, allow_empty_volumes } = *files;
+        DeployOptions {
+            services,
+            no_seed,
+            prune,
+            replace,
+            if_index,
+            update_secrets,
+            allow_empty_volumes,
+            ..DeployOptions::default()
+        }
     }
 }
 
@@ -303,6 +317,9 @@ pub async fn deploy(
     let (jobs, mut limit) = (jobs::awaited(&written.projects, &services), options.patience.limit());
     let rollouts = Box::pin(rollout::within(session, output, waiting, needs(&written.projects), reached, &mut limit));
     let result = jobs::unless_blocked(session, &jobs, rollouts).await;
+    if !result.has_failed() {
+        Box::pin(late_warnings::show(session, output, &written, &services, &outcome.warnings)).await;
+    }
     Ok(Box::pin(jobs::wait(session, output, &jobs, result, &mut limit)).await)
 }
 
@@ -430,6 +447,8 @@ impl DeployTarget {
             if_generation: options.if_index,
             settings: settings.clone(),
             allow_host: options.allow_host.clone(),
+            allow_empty_volumes: options.allow_empty_volumes,
+            omitted: Some(BTreeSet::new()),
         };
         Ok(DeployTarget::Projects(wanted.into_iter().map(deploy).collect()))
     }

@@ -31,6 +31,9 @@ pub struct ScaleArgs {
     pub service: ServiceArg,
     /// Number of replicas
     pub replicas: u32,
+    /// Continue even if the service would start without its data
+    #[arg(long)]
+    pub allow_empty_volumes: bool,
     #[command(flatten)]
     pub wait: Wait,
 }
@@ -50,6 +53,9 @@ pub struct RollbackArgs {
     /// Revision to roll back to [default: the most recent revision with a different configuration]
     #[arg(long, value_name = "REVISION")]
     pub to: Option<Revision>,
+    /// Continue even if the service would start without its data
+    #[arg(long)]
+    pub allow_empty_volumes: bool,
     #[command(flatten)]
     pub wait: Wait,
 }
@@ -233,13 +239,14 @@ pub async fn promote(args: PromoteArgs, global: &GlobalOptions, output: &Output)
 }
 
 pub async fn scale(args: ScaleArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let ScaleArgs { service, replicas, wait } = args;
-    change_one(&service, wait, global, output, |service| Request::Scale { service, replicas }).await
+    let ScaleArgs { service, replicas, allow_empty_volumes, wait } = args;
+    change_one(&service, wait, global, output, |service| Request::Scale { service, replicas, allow_empty_volumes })
+        .await
 }
 
 pub async fn rollback(args: RollbackArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let RollbackArgs { service, to, wait } = args;
-    change_one(&service, wait, global, output, |service| Request::Rollback { service, to }).await
+    let RollbackArgs { service, to, allow_empty_volumes, wait } = args;
+    change_one(&service, wait, global, output, |service| Request::Rollback { service, to, allow_empty_volumes }).await
 }
 
 pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {

@@ -271,7 +271,14 @@ async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Resu
         other => return Err(unexpected(&other)),
     };
     if let Some(service) = &service {
-        listed.volumes.retain(|volume| volume.services.contains(service));
+        if listed.volumes.iter().any(|volume| volume.services.contains(service)) {
+            listed.volumes.retain(|volume| volume.services.contains(service));
+        } else {
+            // The backups of a removed service are among those of its project that no service uses.
+            listed
+                .volumes
+                .retain(|volume| volume.services.is_empty() && volume.backup.volume.project == service.project);
+        }
         listed.states.clear();
     }
     if output.json {

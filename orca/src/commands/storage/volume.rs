@@ -1,4 +1,4 @@
-//! `volume ls`, `volume rm` and `volume move`.
+//! `volume ls`, `volume rm`, `volume rename` and `volume move`.
 
 pub mod output;
 
@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use orca_cluster::deletion::{DeletionScope, SelectedCopies};
 use orca_cluster::verdict::Awaited;
 use orca_model::backup::VolumeName;
-use orca_model::id::{Generation, ServiceName};
+use orca_model::id::{Generation, Label, ServiceName};
 use orca_model::status::moves::MovePlan;
 use orca_model::status::volume::{ListedVolume, StoredAt};
 use orca_model::volume::{Location, VolumeStatus};
@@ -43,6 +43,8 @@ pub enum Volumes {
     /// Delete an unused volume or retained copies. For a missing or lost volume, let its services start with an empty
     /// one
     Rm(VolumeRmArgs),
+    /// Rename a volume, keeping its data and backups; no service restarts
+    Rename(VolumeRenameArgs),
     /// Move volumes and their services to another node; the services stop only for the final copy
     Move(VolumeMoveArgs),
 }
@@ -63,6 +65,14 @@ pub struct VolumeRmArgs {
 }
 
 #[derive(Debug, Clone, Args)]
+pub struct VolumeRenameArgs {
+    /// Volume, as `volume` or `project/volume`
+    pub volume: String,
+    /// New name in the same project
+    pub new_name: String,
+}
+
+#[derive(Debug, Clone, Args)]
 pub struct VolumeMoveArgs {
     /// Service or volume. All volumes of a service move together with the services that share them
     #[arg(value_name = "SERVICE_OR_VOLUME")]
@@ -76,6 +86,7 @@ pub async fn run(command: Volumes, global: &GlobalOptions, output: &Output) -> R
     match command {
         Volumes::Ls => list(global, output).await,
         Volumes::Rm(args) => remove(&args, global, output).await,
+        Volumes::Rename(args) => rename(&args, global, output).await,
         Volumes::Move(args) => move_to(args, global, output).await,
     }
 }
@@ -169,6 +180,26 @@ fn consequence(stored: &StoredAt, status: &str, generation: u32) -> String {
         Location::Docker(_) | Location::Host(_) => "will no longer be listed, and its files stay on that machine",
     };
     format!("the {} on {} ({status}, generation {generation}) {effect}", stored.location, screen::node(stored))
+}
+
+async fn rename(args: &VolumeRenameArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = session(global).await?;
+    let volumes = listed(&session).await?;
+    let volume = find(&volumes, &args.volume, false)?;
+    let name = &volume.name;
+
+    let label = args.new_name.strip_prefix(&format!("{}/", name.project)).unwrap_or(&args.new_name);
+    let to = Label::new(label).map_err(|error| {
+        Failure::input(format!("`{label}` is not a volume name in project {}: {error}", name.project))
+    })?;
+    let next_step = match volume.kind.path() {
+        Some(path) => format!("mount it at {path}"),
+        None => "use the new name".to_owned(),
+    };
+    let message = format!("Renamed volume {name} to {to}; {next_step} in your files before the next deploy");
+
+    let response = session.ask(&Request::Volume(VolumeRequest::Rename { volume: name.clone(), to })).await?;
+    changed(output, response, &message)
 }
 
 pub async fn plan_move(session: &Session, volume: &VolumeName, to: Option<String>) -> Result<MovePlan, Failure> {

@@ -32,11 +32,15 @@ pub async fn change(link: Arc<FeedConnection>, news: Sender, service: ServiceNam
         Change::Redeploy => (Request::Redeploy { service }, format!("{name} is being redeployed")),
         Change::Stop => (Request::Stop { service }, format!("{name} is being stopped")),
         Change::Start => (Request::Start { service }, format!("{name} is being started")),
-        Change::Scale(replicas) => {
-            (Request::Scale { service, replicas }, format!("{name} is being scaled to {replicas}"))
-        }
+        Change::Scale(replicas) => (
+            Request::Scale { service, replicas, allow_empty_volumes: false },
+            format!("{name} is being scaled to {replicas}"),
+        ),
         Change::Promote => (Request::Promote { service }, format!("the canary of {name} is being promoted")),
-        Change::Rollback => (Request::Rollback { service, to: None }, format!("{name} is being rolled back")),
+        Change::Rollback => (
+            Request::Rollback { service, to: None, allow_empty_volumes: false },
+            format!("{name} is being rolled back"),
+        ),
         Change::Remove => (Request::Remove { service, volumes: false }, format!("{name} is being removed")),
         Change::Run => (
             Request::RunOnce { service, command: Vec::new(), attach: false, input: None },

@@ -81,9 +81,13 @@ fn service_request(method: &Method, service: ServiceName, segments: &[&str]) -> 
             Request::Logs(LogsQuery { service, replica: None, since: None, tail, follow: true, grep: None })
         }
         ("POST", ["restart"]) => Request::Restart { service },
-        ("POST", ["scale", replicas]) => Request::Scale { service, replicas: replicas.parse().ok()? },
-        ("POST", ["rollback"]) => Request::Rollback { service, to: None },
-        ("POST", ["rollback", revision]) => Request::Rollback { service, to: Some(revision.parse().ok()?) },
+        ("POST", ["scale", replicas]) => {
+            Request::Scale { service, replicas: replicas.parse().ok()?, allow_empty_volumes: false }
+        }
+        ("POST", ["rollback"]) => Request::Rollback { service, to: None, allow_empty_volumes: false },
+        ("POST", ["rollback", revision]) => {
+            Request::Rollback { service, to: Some(revision.parse().ok()?), allow_empty_volumes: false }
+        }
         _ => return None,
     })
 }

@@ -1,18 +1,20 @@
 //! The invariants about users' data, judged by the rows that containers have written:
 //!
 //! - (18) A service that had data never starts without it, unless a user asked for that.
-//! - (19) Two replicas never write to one directory, unless the path is declared or the service has several replicas.
+//! - (19) A volume has one writer at a time, unless the files declare its writers together, the path is declared
+//!   shared, or the service has several replicas.
 //! - (20) Rows are deleted only by a command that names them, or after an announced expiry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_cluster::reconciler::Task;
+use orca_model::backup::VolumeName;
 use orca_model::command::Command;
 use orca_model::event::EventKind;
-use orca_model::id::{NodeId, ServiceName};
+use orca_model::id::{NodeId, ReplicaId, ServiceName, VolumeId};
 use orca_model::spec::Service;
-use orca_model::state::PlacementState;
 use orca_model::state::attempt::AttemptPurpose;
+use orca_model::state::{PlacementState, State};
 use orca_model::time::Timestamp;
 use orca_model::volume::Location;
 
@@ -25,12 +27,51 @@ pub struct Ledger {
     pub is_enforced: bool,
     rows_written: u64,
     writers: BTreeMap<u64, ServiceName>,
+    /// The volume of each row, which keeps its identity when it or its service is renamed.
+    volumes: BTreeMap<u64, VolumeId>,
+    /// The services of each deploy.
+    declared: BTreeSet<BTreeSet<ServiceName>>,
     /// The rows that the next replica of each service must see.
     promised: BTreeMap<ServiceName, BTreeSet<u64>>,
     /// Rows that a user has allowed to be deleted.
     disposable: BTreeSet<u64>,
     /// The announced expiry of each retained copy.
     expiries: BTreeMap<(NodeId, Location), Timestamp>,
+}
+
+impl Ledger {
+    pub fn are_declared_together(&self, one: &ServiceName, other: &ServiceName) -> bool {
+        one != other && self.declared.iter().any(|services| services.contains(one) && services.contains(other))
+    }
+
+    /// A user has accepted that this service starts without its rows.
+    pub fn release(&mut self, service: &ServiceName) {
+        self.promised.remove(service);
+    }
+
+    /// The rows that were promised to this service, or to another one on the same volume.
+    fn promised_rows(&self, service: &ServiceName, volume: Option<VolumeId>) -> BTreeSet<u64> {
+        let own = self.promised.get(service).into_iter().flatten();
+        let inherited = self.promised.values().flatten().filter(|row| self.is_in(**row, volume));
+        own.chain(inherited).copied().collect()
+    }
+
+    fn is_in(&self, row: u64, volume: Option<VolumeId>) -> bool {
+        volume.is_some() && self.volumes.get(&row).copied() == volume
+    }
+
+    /// Allows the deletion of all rows in a volume, whichever service wrote them.
+    fn dispose(&mut self, volume: VolumeId) {
+        self.disposable.extend(self.volumes.iter().filter(|(_, id)| **id == volume).map(|(row, _)| *row));
+        for rows in self.promised.values_mut() {
+            rows.retain(|row| self.volumes.get(row) != Some(&volume));
+        }
+    }
+}
+
+fn named_volume(state: &State, service: &ServiceName) -> Option<VolumeId> {
+    let label = state.services.get(service)?.spec().written_volumes().next()?;
+    state.current_volume(&VolumeName::of(service, label)).map(|record| record.id)
 }
 
 /// Each running container of the service writes a row.
@@ -48,6 +89,7 @@ pub fn write(world: &mut World, service: &ServiceName) {
                 continue;
             }
             checkpoint.writers.insert(row, service.clone());
+            checkpoint.volumes.extend(named_volume(&world.state, service).map(|volume| (row, volume)));
             if !spec.container.ephemeral_paths.is_empty() || deployed.removal.is_some_and(|removal| removal.volumes) {
                 checkpoint.disposable.insert(row);
             }
@@ -61,6 +103,11 @@ pub fn write(world: &mut World, service: &ServiceName) {
                 checkpoint.promised.entry(service.clone()).or_default().insert(row);
             }
         }
+    }
+
+    let erased = world.state.services.iter().filter(|(_, other)| other.removal.is_some_and(|removal| removal.volumes));
+    for volume in erased.filter_map(|(name, _)| named_volume(&world.state, name)) {
+        checkpoint.dispose(volume);
     }
 }
 
@@ -84,6 +131,15 @@ pub fn note_command(world: &mut World, command: &Command) {
         _ => false,
     };
     let checkpoint = &mut world.invariants.data;
+    if let Command::PutServices(put) = command {
+        let services = put.services.keys().map(|label| ServiceName::new(put.project.clone(), label.clone()));
+        checkpoint.declared.insert(services.collect());
+    }
+    if let Command::Remove { service, volumes: true } = command
+        && let Some(volume) = named_volume(&world.state, service)
+    {
+        checkpoint.dispose(volume);
+    }
     checkpoint.promised.retain(|service, _| !is_erased(service) && !gives_up(service));
     checkpoint
         .disposable
@@ -98,6 +154,7 @@ fn is_enforced(world: &World) -> bool {
 pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
     check_deletions(world, node);
     let Task::Start { replica, .. } = task else { return };
+    check_other_services(world, node, *replica);
     let runtime = &world.nodes[&node].runtime;
     let Some(container) = runtime.containers.get(replica).filter(|it| it.running.is_some() && it.once.is_none()) else {
         return;
@@ -108,7 +165,8 @@ pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
         return;
     }
     let rows = runtime.storage.rows(*replica);
-    if let Some(lost) = world.invariants.data.promised.get(service).and_then(|it| it.difference(&rows).next()) {
+    let promised = world.invariants.data.promised_rows(service, named_volume(&world.state, service));
+    if let Some(lost) = promised.difference(&rows).next() {
         world.broken(&format!("{replica} of {service} starts without row {lost}"));
     }
     let deployed = &world.state.services[service];
@@ -126,6 +184,25 @@ pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
     });
     if let (Some((other, _)), Some(directory), true) = (other, directory, was_single) {
         world.broken(&format!("{replica} and {other} both write to the {directory}"));
+    }
+}
+
+/// (19) between services, for any kind of container that has just started.
+fn check_other_services(world: &World, node: NodeId, replica: ReplicaId) {
+    let runtime = &world.nodes[&node].runtime;
+    let Some(started) = runtime.containers.get(&replica).filter(|container| container.running.is_some()) else {
+        return;
+    };
+    let Some(directory) = runtime.storage.directory(replica).filter(|_| is_enforced(world)) else { return };
+
+    for (id, other) in &runtime.containers {
+        if other.service != started.service
+            && other.running.is_some()
+            && runtime.storage.directory(*id) == Some(directory)
+            && !world.invariants.data.are_declared_together(&started.service, &other.service)
+        {
+            world.broken(&format!("{replica} and {id} of {} both write to the {directory}", other.service));
+        }
     }
 }
 

@@ -31,13 +31,15 @@ pub fn check(world: &mut World) {
     world.invariants.served = served;
 }
 
-/// (13) A service whose routes have moved to another is not removed before that one is ready.
+/// (13) A service whose routes have moved to another is not removed before that one is ready, unless
+/// a service needs its volume in order to start.
 pub fn check_drains(world: &World, command: &Command) {
     let (Command::Adopt { steps, .. }, Some(tables)) = (command, newest(world)) else { return };
     for step in steps {
         let Step::Drain { replica } = step else { continue };
         let Some(name) = world.state.placements.get(replica).map(|placement| &placement.service) else { continue };
-        let hands_over = world.state.services[name].removal.is_some_and(|removal| removal.hands_over);
+        let hands_over = world.state.services[name].removal.is_some_and(|removal| removal.hands_over)
+            && world.state.waiting_writers(name).next().is_none();
         let awaited = tables.routes.iter().find(|(route, answers)| *answers == name && is_wanted(world, route, name));
         if let (true, Some((route, _))) = (hands_over, awaited) {
             world.broken(&format!("{replica} drains, and nobody else answers {} yet", route.0));

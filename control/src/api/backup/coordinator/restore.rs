@@ -179,6 +179,7 @@ async fn choose(
     plan.volumes = snapshots.iter().map(|one| one.volume.clone()).collect();
     if id.is_none() {
         warnings.extend(plan.newer_elsewhere(state, &all));
+        warnings.extend(snapshots.iter().filter_map(|chosen| planning::recreated_volume_warning(chosen, &all)));
     }
     let copies = snapshots.into_iter().map(|Snapshot { id, volume, .. }| {
         let (location, in_place) = (state.volume_location(&volume), !plan.required.contains(&volume));

@@ -29,33 +29,14 @@ fn warned(state: &State, project: &str, text: &str) -> String {
 }
 
 #[test]
-fn a_renamed_volume_service_or_project_is_reported_with_the_place_of_the_data() {
+fn a_renamed_service_or_project_is_reported_with_the_place_of_the_data() {
     let state = running(&named("data"));
-    expect!["shop/db mounts volume pg at /data, which is new and starts empty; its data stays in volume data"]
-        .assert_eq(&warned(&state, "shop", &service("db", &named("pg"))));
-    expect!["shop/db starts without its data at /data: volume data is no longer mounted there"].assert_eq(&warned(
-        &state,
-        "shop",
-        &service("db", ""),
-    ));
     assert!(warned(&state, "shop", &service("pg", &named("pg"))).contains("uses the data in shop/data"));
     assert!(warned(&state, "shop-2", &service("db", &named("data"))).contains("set `project = \"shop\"`"));
 }
 
 #[test]
-fn a_changed_host_directory_is_reported() {
-    let host = |path: &str| format!("{{ host = \"{path}\", path = \"/data\" }}");
-    let (old, new) = (put("shop", &service("db", &host("/opt/a"))), put("shop", &service("db", &host("/opt/b"))));
-    let spec = |put: &PutServices| put.services.values().next().unwrap().clone();
-    let warnings = changed_mounts(&State::default(), &"shop/db".parse().unwrap(), &spec(&old), &spec(&new));
-    expect![
-        "shop/db mounts host path /opt/b at /data, and no files are copied to it; its data stays in host path /opt/a"
-    ]
-    .assert_eq(&warnings.join("\n"));
-}
-
-#[test]
-fn data_in_an_image_volume_is_reported_when_it_is_covered_or_its_service_is_renamed() {
+fn data_in_an_image_volume_is_reported_when_its_service_or_project_is_renamed() {
     let mut state = running("");
     let record = VolumeRecord {
         id: VolumeId(1),
@@ -69,9 +50,7 @@ fn data_in_an_image_volume_is_reported_when_it_is_covered_or_its_service_is_rena
     };
     state.volumes.insert("shop/db-data".parse().unwrap(), record);
     assert_eq!(warned(&state, "shop", &service("db", "")), "");
-    for (project, text) in
-        [("shop", service("db", &named("pg"))), ("shop", service("pg", "")), ("new", service("db", ""))]
-    {
+    for (project, text) in [("shop", service("pg", "")), ("new", service("db", ""))] {
         assert!(warned(&state, project, &text).contains("shop/db-data"), "{project}: {text}");
     }
 }

@@ -112,6 +112,26 @@ impl Restore {
     }
 }
 
+/// Warns if the newest backup is of a volume that was created after another one of the same name was deleted.
+pub fn recreated_volume_warning(chosen: &Snapshot, all: &[Snapshot]) -> Option<String> {
+    let id = chosen.volume_id()?;
+    let cluster = &chosen.origin.as_ref()?.cluster;
+    let earlier = all
+        .iter()
+        .filter(|other| other.volume == chosen.volume && other.volume_id().is_some_and(|other| other != id))
+        .filter(|other| other.origin.as_ref().is_some_and(|origin| origin.cluster == *cluster))
+        .max_by_key(|other| other.at)?;
+
+    Some(format!(
+        "{} was deleted and created again before backup {}; the last backup of the deleted volume is `--snapshot {}`, \
+         taken {}",
+        chosen.volume,
+        chosen.short_id(),
+        earlier.short_id(),
+        earlier.at.to_minute()
+    ))
+}
+
 /// The IDs of the snapshots that a drill restores. Those of an earlier project of the same name are left out, because a check
 /// command could print their data.
 pub fn drill_snapshots(

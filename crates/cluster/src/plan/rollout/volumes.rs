@@ -1,15 +1,19 @@
-//! The effect of volume state on a service: no replica starts without its volumes, and a removal waits for their
-//! deletion.
+//! The effect of volume state on a service: no replica starts without its volumes or beside a removed service that
+//! writes to them, and a removal waits for their deletion.
 
 use orca_model::command::step::Step;
+use orca_model::id::ServiceName;
+use orca_model::report::replica::Phase;
 use orca_model::report::waiting::Waiting;
-use orca_model::state::{Direction, Outcome};
+use orca_model::state::{Deployed, Direction, Outcome, PlacementState};
 use orca_model::volume::VolumeStatus;
 use orca_model::volume::step::VolumeStep;
 
 use super::Pass;
 use crate::plan::cause::FailureCause;
+use crate::plan::job::missing_dependency;
 use crate::plan::volume::{awaited_scan, erased_with};
+use crate::view::View;
 
 impl Pass<'_> {
     /// Whether nothing may be started because a volume is unavailable. Replicas that are not ready are removed, since a
@@ -38,6 +42,19 @@ impl Pass<'_> {
             }
         }
         true
+    }
+
+    pub(super) fn wait_for_removed_writers(&mut self) {
+        if self.deployed.wanted() > 0 {
+            let waiting = self.removed_writers.iter().map(|(replica, _)| Waiting::ForStop { replica: *replica });
+            self.next.waiting.extend(waiting);
+        }
+    }
+
+    /// Whether this removed service must stop before its routes are taken over, because another service waits only for
+    /// its volumes.
+    pub(super) fn blocks_new_writer(&self) -> bool {
+        self.view.state.waiting_writers(self.name).any(|(name, deployed)| is_ready_to_start(self.view, name, deployed))
     }
 
     /// Whether the choice between start-first and stop-first waits for a scan of the old replica's volumes.
@@ -69,4 +86,21 @@ impl Pass<'_> {
         }
         waits
     }
+}
+
+/// Whether a service has a prepared replica, or a job run that is due.
+fn is_ready_to_start(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> bool {
+    if deployed.attempts.going().any(|attempt| attempt.is_run() && attempt.replica.is_none()) {
+        return missing_dependency(view, name, deployed).is_none();
+    }
+    // A release command runs only in a rollout.
+    if deployed.wanted() == 0 || deployed.is_unreleased() && deployed.rollout.is_none() {
+        return false;
+    }
+
+    view.state.placements_of(name).any(|(id, placement)| {
+        placement.state == PlacementState::Prepare
+            && placement.revision == deployed.template()
+            && view.inventory.replica(placement.node, id).is_some_and(|report| report.phase == Phase::Prepared)
+    })
 }

@@ -25,9 +25,15 @@ pub fn reduce(mut deploy: Deploy, planned: &PutOutcome) -> Option<Deploy> {
     if only.is_empty() {
         return None;
     }
-    let referenced = with_references(project, &only);
+
+    // The server checks that the files declare all writers of a volume.
+    let writers = project.services.iter().filter(|(_, service)| service.volumes.iter().any(|mount| !mount.read_only));
+    let required: Vec<Label> = writers.map(|(label, _)| label).chain(&only).cloned().collect();
+    let referenced = with_references(project, &required);
+    let omitted = project.services.keys().filter(|label| !referenced.contains(*label)).cloned().collect();
+
     project.services.retain(|label, _| referenced.contains(label));
-    Some(Deploy { only, prune: false, ..deploy })
+    Some(Deploy { only, prune: false, omitted: Some(omitted), ..deploy })
 }
 
 /// These services and all that they refer to, without which the project would be invalid.
@@ -70,6 +76,8 @@ mod tests {
             if_generation: None,
             settings: None,
             allow_host: BTreeSet::new(),
+            allow_empty_volumes: false,
+            omitted: None,
         }
     }
 

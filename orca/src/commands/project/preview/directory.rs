@@ -78,6 +78,8 @@ impl LocalProject {
             if_generation: None,
             settings: None,
             allow_host: Default::default(),
+            allow_empty_volumes: false,
+            omitted: None,
         }];
         let builds = Builds::resolve(session, output, &mut self.0, &deploys, false).await?;
         builds.run(session, output, &mut self.0).await?;

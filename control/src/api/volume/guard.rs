@@ -1,0 +1,109 @@
+//! Runs [`orca_cluster::guard`] for deploys, scaling and rollbacks, with current facts from the nodes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use orca_cluster::apply::warning::image::{ImageUpdate, updates};
+use orca_cluster::guard::{self, Intent, UnrecordedVolume};
+use orca_model::command::Command;
+use orca_model::command::put::PutServices;
+use orca_model::state::State;
+use orca_model::volume::scan::Content;
+use orca_wire::message::client::{Deploy, Refused};
+use orca_wire::message::volume::{TransferReply, TransferRpc};
+use tokio::sync::MutexGuard;
+use tokio::time::timeout;
+
+use super::relay;
+use crate::api::{Core, conflict, image};
+use crate::clock::steady;
+
+/// The volume was empty at the last scan, so only an unreachable node needs longer to measure it.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The intent of a deploy whose request describes all services of the files.
+pub fn intent_of(deploy: &Deploy) -> Intent {
+    let services = deploy.project.services.iter();
+    let unselected = services.filter(|(label, _)| !deploy.only.is_empty() && !deploy.only.contains(label));
+
+    Intent {
+        allow_empty_volumes: deploy.allow_empty_volumes,
+        unselected: unselected.map(|(label, spec)| (label.clone(), spec.clone())).collect(),
+        omitted: deploy.omitted.clone().unwrap_or_default(),
+        is_partial: false,
+    }
+}
+
+/// Checks a planned command, and returns its warnings.
+pub async fn preview(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<String>, Refused> {
+    let unrecorded = Box::pin(unrecorded_data(core, command, intent)).await?;
+    check(core, command, intent, unrecorded)
+}
+
+/// Checks a command that is about to be proposed. The caller keeps the lock until the command is applied, so that two
+/// concurrent deploys cannot each add the only writer of a volume.
+pub async fn admit<'a>(
+    core: &'a Core,
+    command: &Command,
+    intent: &Intent,
+) -> Result<Option<MutexGuard<'a, ()>>, Refused> {
+    let unrecorded = Box::pin(unrecorded_data(core, command, intent)).await?;
+    let lock = if may_add_mount(command) { Some(core.mount_changes.lock().await) } else { None };
+
+    check(core, command, intent, unrecorded)?;
+    Ok(lock)
+}
+
+/// Warnings about new images that store their data at another path.
+pub async fn image_warnings(core: &Core, state: &State, put: &PutServices) -> Vec<String> {
+    let updates = updates(state, put);
+    let names: BTreeSet<String> = updates.iter().flat_map(ImageUpdate::images).cloned().collect();
+    if names.is_empty() {
+        return Vec::new();
+    }
+
+    let images = image::look_up(core, state, &names).await;
+    updates.iter().filter_map(|update| update.warning(&images)).collect()
+}
+
+fn may_add_mount(command: &Command) -> bool {
+    if let Command::PutServices(put) = command {
+        return put.services.values().any(|spec| !spec.volumes.is_empty());
+    }
+    matches!(command, Command::Rollback { .. })
+}
+
+fn check(
+    core: &Core,
+    command: &Command,
+    intent: &Intent,
+    unrecorded: Vec<UnrecordedVolume>,
+) -> Result<Vec<String>, Refused> {
+    let mut state = core.raft.state();
+    for volume in unrecorded {
+        volume.record_in(Arc::make_mut(&mut state));
+    }
+
+    guard::check(&state, command, intent).map_err(|hazard| conflict(hazard.message, &hazard.hint))
+}
+
+async fn unrecorded_data(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<UnrecordedVolume>, Refused> {
+    let overview = core.overview().await?;
+    let volumes = guard::unrecorded_volumes(overview.view(steady()), command, intent);
+    let measured = join_all(volumes.into_iter().map(|volume| with_data(core, volume))).await;
+
+    Ok(measured.into_iter().flatten().collect())
+}
+
+/// Returns the volume unless it is empty. The last report decides if the node does not respond.
+async fn with_data(core: &Core, volume: UnrecordedVolume) -> Option<UnrecordedVolume> {
+    if volume.reported.content == Content::Data {
+        return Some(volume);
+    }
+
+    let request = TransferRpc::Measure(vec![volume.reported.location.clone()]);
+    let reply = timeout(MEASURE_TIMEOUT, relay::ask(core, volume.node, request)).await;
+    matches!(reply, Ok(Ok(TransferReply::Measured { bytes: 1.. }))).then_some(volume)
+}

@@ -1,0 +1,121 @@
+//! Protects the data in volumes from deploys, scaling and rollbacks. A change is refused if it adds a writer that the
+//! files do not declare together with the present ones (`writer`), or if a service would start without its data (`loss`).
+//!
+//! The check precedes the proposal, because the result of a log entry must not change with the rules. The planner
+//! makes a new writer wait for removed ones.
+
+mod loss;
+mod proposal;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_model::backup::VolumeName;
+use orca_model::command::Command;
+use orca_model::id::{Label, NodeId, ServiceName};
+use orca_model::spec::Service;
+use orca_model::state::{PlacementState, State};
+use orca_model::time::Timestamp;
+use orca_model::volume::scan::DataPath;
+use orca_model::volume::{VolumeKind, VolumeStatus};
+
+use self::proposal::Proposal;
+use crate::view::View;
+
+/// The parts of a request that its command does not contain.
+#[derive(Debug, Clone, Default)]
+pub struct Intent {
+    /// `--allow-empty-volumes`.
+    pub allow_empty_volumes: bool,
+    /// Services that are in the files but were not selected for the deploy.
+    pub unselected: BTreeMap<Label, Service>,
+    /// Further services in the files, which have no writable mounts.
+    pub omitted: BTreeSet<Label>,
+    /// The request may omit services of the files, so an absent service has not necessarily left them.
+    pub is_partial: bool,
+}
+
+/// A danger to data, and the way to avoid it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Hazard {
+    pub message: String,
+    pub hint: String,
+}
+
+/// An image volume without a record. Nodes scan periodically, so it may have received data since the last report.
+#[derive(Debug, Clone)]
+pub struct UnrecordedVolume {
+    pub service: ServiceName,
+    pub path: String,
+    pub node: NodeId,
+    pub reported: DataPath,
+}
+
+impl UnrecordedVolume {
+    /// Adds the record to a copy of the state, for [`check`].
+    pub fn record_in(self, state: &mut State) {
+        let name = VolumeName::of_image(&self.service, &self.path);
+        let kind = VolumeKind::Image { service: self.service.service, path: self.path };
+        state.put_volume(&name, (self.node, self.reported.location), kind, VolumeStatus::Ready, Timestamp::default());
+    }
+}
+
+/// Refuses a command that endangers data. Otherwise returns a warning for each loss that the intent accepts.
+pub fn check(state: &State, command: &Command, intent: &Intent) -> Result<Vec<String>, Hazard> {
+    let Some(proposal) = Proposal::of(state, command, intent) else { return Ok(Vec::new()) };
+
+    let conflicts = writer::conflicts(&proposal);
+    if !conflicts.is_empty() {
+        return Err(combine(&conflicts));
+    }
+
+    let losses = loss::losses(&proposal);
+    if losses.is_empty() || intent.allow_empty_volumes {
+        return Ok(losses.into_iter().map(|loss| loss.message).collect());
+    }
+
+    let mut refusal = combine(&losses);
+    refusal.hint.push_str("; to continue without the data, pass --allow-empty-volumes");
+    Err(refusal)
+}
+
+/// The image volumes without a record that the command may abandon.
+pub fn unrecorded_volumes(view: View<'_>, command: &Command, intent: &Intent) -> Vec<UnrecordedVolume> {
+    let state = view.state;
+    let Some(proposal) = Proposal::of(state, command, intent).filter(|_| state.has_volume_records()) else {
+        return Vec::new();
+    };
+
+    let mut volumes = Vec::new();
+    for (id, placement) in &state.placements {
+        let service = &placement.service;
+        if service.project != *proposal.project || placement.state != PlacementState::Serve {
+            continue;
+        }
+
+        let Some(observed) = view.inventory.observed(placement.node) else { continue };
+        for (path, reported) in observed.volumes.image_paths_of(*id) {
+            let is_recorded = state.current_volume(&VolumeName::of_image(service, path)).is_some();
+            if !is_recorded && proposal.may_abandon(service, path) {
+                volumes.push(UnrecordedVolume {
+                    service: service.clone(),
+                    path: path.clone(),
+                    node: placement.node,
+                    reported: reported.clone(),
+                });
+            }
+        }
+    }
+    volumes
+}
+
+fn combine(hazards: &[Hazard]) -> Hazard {
+    let mut messages: Vec<&str> = hazards.iter().map(|hazard| hazard.message.as_str()).collect();
+    let mut hints: Vec<&str> = hazards.iter().map(|hazard| hazard.hint.as_str()).collect();
+    messages.dedup();
+    hints.dedup();
+
+    Hazard { message: messages.join("; "), hint: hints.join("; ") }
+}

@@ -1,0 +1,75 @@
+//! Facts about volumes that no current specification or record has: their former names, under which a repository still
+//! stores their backups, and the paths at which removed services mounted them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::backup::{Snapshot, VolumeName};
+use crate::id::{Label, ServiceName, VolumeId};
+use crate::spec::Volume;
+use crate::time::Timestamp;
+
+/// Bounds the state of one project. Backups from before a forgotten rename are listed under their original name.
+const RENAMES_MAX: usize = 100;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct VolumeHistory {
+    /// By project, oldest first.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub renames: BTreeMap<Label, Vec<Rename>>,
+    /// The last mounts of services that were removed without their volumes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub removed_mounts: BTreeMap<ServiceName, Vec<Volume>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rename {
+    pub id: VolumeId,
+    pub from: Label,
+    pub to: Label,
+    /// Wall-clock time.
+    pub at: Timestamp,
+}
+
+impl VolumeHistory {
+    pub fn is_empty(&self) -> bool {
+        self.renames.is_empty() && self.removed_mounts.is_empty()
+    }
+
+    pub fn record_rename(&mut self, project: &Label, rename: Rename) {
+        let renames = self.renames.entry(project.clone()).or_default();
+        renames.push(rename);
+        if renames.len() > RENAMES_MAX {
+            renames.remove(0);
+        }
+    }
+
+    pub fn renames_in(&self, project: &Label) -> &[Rename] {
+        self.renames.get(project).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Gives a snapshot from a repository the current name of its volume.
+    pub fn with_current_name(&self, mut snapshot: Snapshot) -> Snapshot {
+        for rename in self.renames_in(&snapshot.volume.project) {
+            if rename.applies_to(&snapshot) {
+                snapshot.volume = VolumeName { volume: rename.to.clone(), ..snapshot.volume };
+            }
+        }
+        snapshot
+    }
+}
+
+impl Rename {
+    /// A later volume may reuse the name. Identities take precedence over times, which come from two nodes' clocks.
+    fn applies_to(&self, snapshot: &Snapshot) -> bool {
+        if snapshot.volume.volume != self.from {
+            return false;
+        }
+
+        match snapshot.volume_id() {
+            Some(id) if id >= self.id => id == self.id,
+            Some(_) | None => snapshot.at <= self.at,
+        }
+    }
+}

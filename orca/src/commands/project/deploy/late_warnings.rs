@@ -1,0 +1,48 @@
+//! The data paths of an image are unknown until a node has pulled or built it. After a rollout, the services with volumes
+//! are therefore planned again, for the warnings that the first plan could not have.
+
+use std::time::Duration;
+
+use orca_model::command::put::ServiceOutcome;
+use orca_model::id::Label;
+use orca_model::spec::Project;
+use tokio::time::timeout;
+
+use super::{DeployOptions, DeployTarget, Services};
+use crate::files::ProjectFiles;
+use crate::output::Output;
+use crate::session::Session;
+
+/// The deploy has succeeded, so an unreachable cluster must not delay its result for long.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn show(
+    session: &Session,
+    output: &Output,
+    files: &ProjectFiles,
+    deployed: &Services,
+    shown: &[String],
+) {
+    let Ok(DeployTarget::Projects(mut deploys)) = DeployTarget::of(files, &DeployOptions::default()) else { return };
+    for deploy in &mut deploys {
+        deploy.only = replaced_with_data(&deploy.project, deployed);
+        deploy.settings = None;
+    }
+    deploys.retain(|deploy| !deploy.only.is_empty());
+
+    // If the plan fails, the next `orca plan` or `orca deploy` shows the warnings.
+    let target = DeployTarget::Projects(deploys);
+    if let Ok(Ok((_, outcome))) = timeout(PLAN_TIMEOUT, target.plan(session)).await {
+        for warning in outcome.warnings.iter().filter(|warning| !shown.contains(warning)) {
+            output.warn(warning);
+        }
+    }
+}
+
+fn replaced_with_data(project: &Project, deployed: &Services) -> Vec<Label> {
+    let replaced = project.services.iter().filter(|(label, spec)| {
+        let outcome = deployed.get(&project.service_name(label));
+        matches!(outcome, Some(ServiceOutcome::Changed { replaces: true, .. })) && spec.data_mounts().next().is_some()
+    });
+    replaced.map(|(label, _)| label.clone()).collect()
+}
