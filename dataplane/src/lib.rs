@@ -14,6 +14,7 @@ pub mod mesh;
 pub mod netlink;
 mod proxy;
 mod services;
+pub mod tproxy;
 pub mod tunnel;
 
 /// Internals that are exported only for `bench/benches/edge.rs`.

@@ -74,8 +74,14 @@ fn exchange(
     request.finalize();
     let mut encoded = vec![0; request.buffer_len()];
     request.serialize(&mut encoded);
+
+    exchange_encoded(protocol, &encoded)
+}
+
+/// Sends one or more messages, and returns the payloads up to the first acknowledgement or error.
+pub(crate) fn exchange_encoded(protocol: isize, messages: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let socket = Socket::new(protocol)?;
-    socket.send(&encoded, 0)?;
+    socket.send(messages, 0)?;
 
     let mut payloads = Vec::new();
     let mut datagram: Vec<u8> = Vec::with_capacity(BUFFER_SIZE);
