@@ -65,6 +65,7 @@ fn tables(reach: Reach) -> Result<Tables, Box<dyn std::error::Error>> {
         response_head_max: None,
         measured: false,
         follows_deadlines: false,
+        unready: Vec::new(),
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

@@ -5,6 +5,7 @@
 //! Orca's objects are identified by labels, not by a local list, so a restarted agent finds them all. Docker's restart
 //! policies are not used: only the reconciler decides when to restart a container.
 
+mod address_owners;
 mod addresses;
 mod attach;
 mod build;
@@ -27,6 +28,7 @@ mod process;
 mod pull;
 mod raw;
 mod reference;
+mod resolv_conf;
 mod running;
 pub(crate) mod secrets;
 mod stats;
@@ -49,6 +51,7 @@ use orca_model::report::replica::{Cause, Engine};
 use orca_model::time::Timestamp;
 use tokio::sync::{mpsc, watch};
 
+use self::address_owners::AddressOwners;
 pub use self::attach::{AttachedInput, Attachment, RunState};
 pub use self::build::CacheRecord;
 pub use self::error::Error;
@@ -119,6 +122,8 @@ struct Inner {
     /// The number of networks created or removed.
     network_changes: AtomicU64,
     naming: watch::Sender<DnsMode>,
+    resolv_conf: resolv_conf::Settings,
+    address_owners: AddressOwners,
     images: image::ImageCache,
     /// When any pull last made progress.
     pulls_moved: std::sync::Mutex<tokio::time::Instant>,
@@ -138,6 +143,8 @@ impl Docker {
             is_migration_postponed: AtomicBool::new(false),
             network_changes: AtomicU64::new(0),
             naming: watch::Sender::new(DnsMode::Aliases),
+            resolv_conf: resolv_conf::Settings::default(),
+            address_owners: AddressOwners::default(),
             images: image::ImageCache::default(),
             pulls_moved: tokio::time::Instant::now().into(),
             standing: watch::Sender::default(),
@@ -163,6 +170,10 @@ impl Docker {
 
     pub fn restore_journal(&self) -> &std::path::Path {
         &self.config().restore_journal
+    }
+
+    pub(crate) fn address_owners(&self) -> &AddressOwners {
+        &self.inner.address_owners
     }
 
     fn config(&self) -> &Config {

@@ -219,7 +219,11 @@ impl Driver {
             exposes,
             hooks,
             ports,
-            network: NetworkReport { ports: self.executor.exposed().paths(), ..self.tunnel.report() },
+            network: NetworkReport {
+                ports: self.executor.exposed().paths(),
+                unstable_names: self.executor.names().unstable_names(),
+                ..self.tunnel.report()
+            },
             forwarded: self.executor.shipper().forwarded(),
             ..facts::host(&self.data)
         }

@@ -151,6 +151,7 @@ impl Executor {
     pub fn configure(&self, desired: &DesiredState) {
         self.tools.wasm.allow_outbound(&desired.allow_outbound);
         self.tools.docker.set_overlay(&desired.tables);
+        self.tools.names.announce(desired.tables.number);
         self.forward(desired);
     }
 

@@ -5,5 +5,6 @@ pub mod discovery;
 pub mod expose;
 pub(crate) mod forward;
 pub(crate) mod namespace;
+mod replica_addresses;
 pub(crate) mod socket;
 pub mod tunnel;

@@ -220,6 +220,7 @@ impl Agent {
             state_directories,
             restore_journal: directory.join("restore.json"),
         });
+        docker.set_resolv_conf_directory(&directory.join("dns"));
         if let Err(why) = docker::storage::renames::undo(docker.restore_journal()) {
             error!(why, "containers with volumes cannot start");
         }

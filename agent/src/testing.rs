@@ -56,6 +56,7 @@ pub fn upstream(endpoint: route::Endpoint, reaches: &[Reach]) -> Arc<Upstream> {
         response_head_max: None,
         measured: false,
         follows_deadlines: false,
+        unready: Vec::new(),
         rewrites: Default::default(),
         module: false,
         hold: None,

@@ -69,6 +69,7 @@ fn upstream(number: u64) -> Upstream {
         response_head_max: None,
         measured: false,
         follows_deadlines: false,
+        unready: Vec::new(),
         rewrites: BTreeMap::new(),
         edge: Edge { compress: true, ..Edge::default() },
         secrets: BTreeMap::new(),

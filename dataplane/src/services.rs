@@ -39,6 +39,7 @@ use crate::proxy::upstream::wasm::{CallResult, Modules, NoModules, WhenBusy};
 
 mod measure;
 mod module;
+mod unready;
 
 /// How long a TCP connection waits for the successor of a replica that is being replaced. `hold_secs` would often be too
 /// short: a database may need all of its stop grace, and then recover. The client's own timeout still applies.
@@ -57,6 +58,7 @@ pub struct SelectedReplica {
     replica: Arc<Replica>,
     target: Target,
     revision: Revision,
+    selection: Selection,
     /// The request's counters and start time, while a canary is measured.
     measured: Option<(Arc<Cell>, Instant)>,
     services: Arc<Shared>,
@@ -107,12 +109,23 @@ enum Purpose {
     L4(Channel),
 }
 
+/// Why a replica was selected, which determines how long the selection is valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Selection {
+    Ready,
+    /// Its service has no ready replica.
+    Fallback,
+    /// The client addressed this replica.
+    Addressed,
+}
+
 #[derive(Debug, Default)]
 struct Table {
     services: HashMap<ServiceName, Service>,
     replicas: HashMap<ReplicaId, Arc<Replica>>,
     /// The replicas on this node.
     here: HashMap<ReplicaId, LocalTarget>,
+    unready_here: HashMap<ReplicaId, LocalTarget>,
     aliases: BTreeMap<ServiceName, ServiceName>,
     /// The container addresses of all nodes, which this node reaches through the tunnel.
     blocks: Vec<Ipv4Net>,
@@ -121,6 +134,7 @@ struct Table {
 #[derive(Debug)]
 struct Service {
     backends: Vec<Backend>,
+    unready: Vec<Backend>,
     /// How long a request may wait for a replica if none is available but one is expected soon.
     hold: Option<Duration>,
     /// Its replica stops before the successor starts, and `hold_secs` is not 0.
@@ -195,11 +209,6 @@ impl Services {
             routed,
             workers,
         }))
-    }
-
-    /// The local target of a replica. `None` if it does not currently accept requests on this node.
-    pub fn here(&self, replica: ReplicaId) -> Option<LocalTarget> {
-        self.0.table.read().unwrap_or_else(PoisonError::into_inner).here.get(&replica).copied()
     }
 
     /// Serves the requests for a module that come over a connection from another node, by HTTP/1.1.
@@ -287,7 +296,6 @@ impl Services {
     }
 
     fn choose_as(&self, purpose: Purpose, service: &ServiceName, avoid: &[ReplicaId]) -> Option<SelectedReplica> {
-        let now = millis_since(self.0.began);
         let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
         let mut backends: Vec<&Backend> = table.services.get(service)?.backends.iter().collect();
         if !matches!(purpose, Purpose::L4(_)) {
@@ -297,6 +305,18 @@ impl Services {
         if purpose == Purpose::LocalRequest && backends.iter().any(is_local) {
             backends.retain(is_local);
         }
+
+        self.select(&backends, purpose, avoid, Selection::Ready)
+    }
+
+    fn select(
+        &self,
+        backends: &[&Backend],
+        purpose: Purpose,
+        avoid: &[ReplicaId],
+        selection: Selection,
+    ) -> Option<SelectedReplica> {
+        let now = millis_since(self.0.began);
         let (locality, usage) = match purpose {
             Purpose::Request | Purpose::LocalRequest => (Locality::BreaksTie, TrafficKind::Request),
             Purpose::L4(Channel::Stream) => (Locality::Preferred, TrafficKind::Connection),
@@ -315,6 +335,7 @@ impl Services {
             replica,
             target: *target,
             revision: *revision,
+            selection,
             measured,
             services,
             _boarded: boarded,
@@ -387,33 +408,38 @@ impl Table {
         let mut replicas: HashMap<ReplicaId, Arc<Replica>> = HashMap::with_capacity(before.replicas.len());
         let mut services = HashMap::with_capacity(tables.services.len());
         let mut here = HashMap::with_capacity(before.here.len());
+        let mut unready_here = HashMap::new();
         for (name, upstream) in &tables.services {
             let mut backends = Vec::with_capacity(upstream.backends.len());
-            for backend in &upstream.backends {
+            for (index, backend) in upstream.replicas().enumerate() {
+                let is_ready = index < upstream.backends.len();
                 let (target, id) = (Target::of(backend), backend.replica);
                 let place = match target {
                     Target::Address(address) => Some(LocalTarget::Address(address)),
                     Target::Module => Some(LocalTarget::Module),
                     Target::Via(_) | Target::Routed(..) => None,
                 };
-                here.extend(place.map(|place| (id, place)));
+                let local = if is_ready { &mut here } else { &mut unready_here };
+                local.extend(place.map(|place| (id, place)));
                 let replica = replicas.entry(id).or_insert_with(|| match before.replicas.get(&id) {
-                    Some(known) => Arc::clone(known),
-                    None => Arc::new(Replica { id, health: Mutex::default(), flight: registry.flight(id) }),
+                    Some(known) if is_ready => Arc::clone(known),
+                    // Earlier failures must not count against a replica when it becomes ready again.
+                    Some(_) | None => Arc::new(Replica { id, health: Mutex::default(), flight: registry.flight(id) }),
                 });
-                let cell = upstream.measured.then(|| registry.revision(name, backend.revision));
+                let cell = (is_ready && upstream.measured).then(|| registry.revision(name, backend.revision));
                 backends.push(Backend::new(upstream, backend, Arc::clone(replica), cell));
             }
+            let unready = backends.split_off(upstream.backends.len());
             let hold = upstream.absence.may_end_soon().then(|| upstream.hold.unwrap_or(hold_time_max));
             let is_replaced = upstream.hold.is_some_and(|hold| !hold.is_zero());
             let (internal, measured) = (upstream.endpoint.internal, upstream.measured.then(|| registry.unserved(name)));
-            services.insert(name.clone(), Service { backends, hold, is_replaced, internal, measured });
+            services.insert(name.clone(), Service { backends, unready, hold, is_replaced, internal, measured });
         }
         let mut blocks = Vec::new();
         if let Some(overlay) = &tables.overlay {
             blocks.extend(overlay.peers.values().map(|peer| peer.block).chain([overlay.block]));
         }
-        Table { services, replicas, here, aliases: tables.aliases.clone(), blocks }
+        Table { services, replicas, here, unready_here, aliases: tables.aliases.clone(), blocks }
     }
 }
 
@@ -521,7 +547,15 @@ impl SelectedReplica {
     pub fn still_leads_there(&self) -> bool {
         let table = self.services.table.read().unwrap_or_else(PoisonError::into_inner);
         let is_it = |backend: &Backend| backend.replica.id == self.replica.id && backend.target == self.target;
-        table.services.values().any(|service| service.backends.iter().any(is_it))
+        table.services.values().any(|service| {
+            let may_be_unready = match self.selection {
+                Selection::Ready => false,
+                Selection::Fallback => service.backends.is_empty(),
+                Selection::Addressed => true,
+            };
+
+            service.backends.iter().any(is_it) || (may_be_unready && service.unready.iter().any(is_it))
+        })
     }
 
     /// Offers a request to a module. As with [`Modules::call`], the request may be returned. It always is if this

@@ -4,8 +4,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use bollard::models::{
-    ContainerCreateBody, DeviceMapping, HostConfig, HostConfigLogConfig, Mount, MountType, MountVolumeOptions,
-    NetworkingConfig, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum, VolumeCreateRequest,
+    ContainerCreateBody, ContainerCreateResponse, DeviceMapping, HostConfig, HostConfigLogConfig, Mount, MountType,
+    MountVolumeOptions, NetworkingConfig, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum, VolumeCreateRequest,
 };
 use bollard::query_parameters::CreateContainerOptionsBuilder;
 use orca_cluster::reconciler::ActionResult;
@@ -22,7 +22,7 @@ use orca_model::volume::{Location, scan};
 use super::secrets::{Environment, Open};
 use super::{
     DnsMode, Docker, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_PORT, LABEL_REPLICA, LABEL_RESOLVER, LABEL_REVISION,
-    LABEL_SERVICE, error,
+    LABEL_SERVICE, error, resolv_conf,
 };
 
 /// The limit on processes and threads per container. It stops a fork bomb and is far above the needs of normal
@@ -122,8 +122,7 @@ impl Docker {
             ..Default::default()
         };
         let name = container_name(replica, desired);
-        let options = CreateContainerOptionsBuilder::default().name(&name).build();
-        let created = self.client()?.create_container(Some(options), body).await;
+        let created = Box::pin(self.create_container(&self.client()?, replica, &name, body)).await;
         drop(networks);
         match created {
             Ok(created) => {
@@ -138,6 +137,29 @@ impl Docker {
                 _ => Err(self.cause(error)),
             },
         }
+    }
+
+    /// Creates the container with [Orca's `resolv.conf`](super::resolv_conf) if possible.
+    async fn create_container(
+        &self,
+        client: &bollard::Docker,
+        replica: ReplicaId,
+        name: &str,
+        body: ContainerCreateBody,
+    ) -> Result<ContainerCreateResponse, bollard::errors::Error> {
+        let options = CreateContainerOptionsBuilder::default().name(name).build();
+
+        if let Some(body) = self.with_resolv_conf(replica, &body).await {
+            match client.create_container(Some(options.clone()), body).await {
+                // An engine in another mount namespace, such as a snap, does not see the data directory.
+                Err(error) if error::message(&error).contains(resolv_conf::FILE_SUFFIX) => {
+                    tracing::warn!(%replica, %error, "Docker cannot mount resolv.conf; names resolve only while Docker runs");
+                }
+                created => return created,
+            }
+        }
+
+        client.create_container(Some(options), body).await
     }
 
     /// Whether the container's command is the image's own init process.

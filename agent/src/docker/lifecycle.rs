@@ -1,6 +1,6 @@
 //! Starts, stops and removes existing containers.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum};
@@ -17,12 +17,14 @@ use orca_model::spec::{SecretsAs, Transport, VolumeSource};
 use orca_model::volume::Location;
 use zeroize::Zeroizing;
 
+use super::address_owners::Owner;
 use super::create::{container, volume_name};
 use super::listening::holder;
+use super::network::static_address;
 use super::secrets::{Environment, Open, concealed};
 use super::{
     ANSWER_MAX, Docker, Error, LABEL_REPLICA, address, error, healthcheck, ip, is_on_host_network,
-    is_on_project_network, is_running, pid,
+    is_on_project_network, is_running, pid, project_endpoint, resolv_conf,
 };
 
 /// The address is normally assigned when the start returns; the retries are for an engine under load.
@@ -70,8 +72,13 @@ impl Docker {
             Some(id) => id,
             None => return Err(Cause::Vanished),
         };
+        let is_one_off = desired.duty == DesiredPhase::Once;
+        let start = self.address_owners().start(Owner { replica, service: desired.service.clone(), is_one_off });
+        let mut assigned = None;
         if let Some(inspected) = self.inspect(&id).await? {
+            assigned = assigned_address(&inspected, &desired.service);
             if is_running(&inspected) {
+                start.set_address(ipv4(address(&inspected)));
                 self.inner.processes.track(replica, &inspected);
                 self.announce_start(replica, &desired.service.project, &inspected).await;
                 return Ok(ActionResult::Started {
@@ -86,6 +93,7 @@ impl Docker {
             {
                 return Ok(ActionResult::Ended(exited));
             }
+            resolv_conf::restore(replica, &inspected);
             if inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED) {
                 if desired.duty != DesiredPhase::Once && !has_mounts(&inspected, container(desired)?) {
                     // The data of its predecessor was adopted after it was prepared.
@@ -113,11 +121,13 @@ impl Docker {
             self.write_files(replica, &Environment::of(desired, asked, open)?)?;
         }
         self.wait_for_client(replica, desired).await?;
+        start.set_address(assigned);
         let mut started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
         let message = started.as_ref().err().map(error::message).unwrap_or_default();
         if !asked.host.network && (is_network_missing(&message) || is_address_unusable(&message)) {
             Box::pin(self.reconnect(&id, desired, !is_address_unusable(&message))).await?;
             self.wait_for_client(replica, desired).await?;
+            start.set_address(None);
             started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
         }
         match started {
@@ -126,6 +136,7 @@ impl Docker {
             Err(error) => return Err(start_cause(&error, desired).unwrap_or_else(|| self.cause(error))),
         }
         let (address, has_check) = self.running_address(replica, &id, desired).await?;
+        start.set_address(ipv4(address));
         Ok(ActionResult::Started { address, has_check })
     }
 
@@ -249,6 +260,8 @@ impl Docker {
                 Err(error) => return Err(self.cause(error)),
             }
         }
+        self.address_owners().remove(replica);
+        self.remove_resolv_conf(replica);
         self.remove_secrets(replica)?;
         self.remove_unused_networks(service).await
     }
@@ -304,6 +317,19 @@ impl Docker {
         let Some(id) = self.find(replica).await? else { return Ok(None) };
         let Some(inspected) = self.inspect(&id).await? else { return Ok(None) };
         Ok(pid(&inspected).map(|pid| (pid, is_on_host_network(&inspected))))
+    }
+}
+
+/// The address that a stopped container will have, unless Docker assigns it.
+fn assigned_address(inspected: &ContainerInspectResponse, service: &ServiceName) -> Option<Ipv4Addr> {
+    let networks = inspected.network_settings.as_ref()?.networks.as_ref()?;
+    static_address(project_endpoint(networks, &service.project)?.1)
+}
+
+fn ipv4(address: Option<SocketAddr>) -> Option<Ipv4Addr> {
+    match address?.ip() {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
     }
 }
 

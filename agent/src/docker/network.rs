@@ -38,7 +38,7 @@ use crate::host::{mtu, routes};
 const NAMING_TIME_MAX: Duration = Duration::from_secs(10);
 /// While Orca restarts, queries wait, and Docker's resolver tries the host's servers only after four seconds. Clients must
 /// wait longer than that. musl uses this value for all attempts together.
-const RESOLVER_OPTION: &str = "timeout:5";
+pub(super) const RESOLVER_OPTION: &str = "timeout:5";
 /// Resolvers ignore any further servers.
 const SERVERS_MAX: usize = 3;
 /// The subnet of a network in which Orca assigns the addresses.
@@ -352,8 +352,9 @@ impl Docker {
             }
             DnsMode::Resolver(resolver) => {
                 let mut aliases = vec![format!("{name}.{SEARCH_DOMAIN}"), format!("{full}.{SEARCH_DOMAIN}")];
-                if desired.port.is_none() {
-                    // The tables list at most the ready replicas, but this one may call itself by name to become ready.
+                let is_unserved = self.inner.network_settings.borrow().portless.get(&desired.service) == Some(&false);
+                if is_unserved {
+                    // Before cluster version 2, the tables list no replica of a service without a port.
                     aliases.extend([name, full]);
                 } else if self.has_callers_of_before(project, resolver).await? {
                     aliases.push(name);
@@ -497,7 +498,7 @@ fn unused_name(service: &ServiceName, previous: Option<&str>, existing: &[Projec
     names.find(|name| existing.iter().all(|network| network.name != *name)).expect("there are more names than networks")
 }
 
-fn static_address(endpoint: &EndpointSettings) -> Option<Ipv4Addr> {
+pub(super) fn static_address(endpoint: &EndpointSettings) -> Option<Ipv4Addr> {
     endpoint.ipam_config.as_ref()?.ipv4_address.as_deref()?.parse().ok()
 }
 

@@ -8,7 +8,7 @@ use resolv_conf::ScopedIp;
 /// The last entry of a container's search list. Names below it are also Docker aliases, which resolve while Orca is down.
 pub const SEARCH_DOMAIN: &str = "orca.internal";
 
-const PATH: &str = "/etc/resolv.conf";
+pub const PATH: &str = "/etc/resolv.conf";
 /// The upstream servers of systemd-resolved, whose own address only the host can reach.
 const SYSTEMD_UPSTREAM_PATH: &str = "/run/systemd/resolve/resolv.conf";
 /// C libraries ignore further servers.

@@ -38,7 +38,7 @@ pub async fn carry(
     mut stream: Stream,
     active: Active,
 ) {
-    let here = services.here(replica);
+    let here = services.here_at(replica, port);
     let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
     let refused = match (here, carries) {
         (None, _) => Connected::Gone,
@@ -61,7 +61,7 @@ pub async fn carry(
         }
         (Some(LocalTarget::Address(address)), Carries::Stream) => match connect(at_port(address)).await {
             // Another container may have got the address meanwhile.
-            Ok(_) if services.here(replica) != here => Connected::Gone,
+            Ok(_) if services.here_at(replica, port) != here => Connected::Gone,
             Ok(socket) => {
                 if stream.send(&Connected::Here).await.is_ok() {
                     relay(stream.into_pipe(), socket, &active).await;
@@ -74,7 +74,7 @@ pub async fn carry(
             Ok(socket) => {
                 if stream.send(&Connected::Here).await.is_ok()
                     && let Err(error) =
-                        relay_datagrams(stream.into_pipe(), &socket, || services.here(replica) == here).await
+                        relay_datagrams(stream.into_pipe(), &socket, || services.here_at(replica, port) == here).await
                 {
                     debug!(%replica, error = chain(&error), "a datagram stream from another node was interrupted");
                 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use orca_model::id::{Label, ServiceName};
 use orca_model::route::Endpoint;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use crate::docker::Docker;
@@ -18,6 +19,8 @@ const KNOWN_FOR: Duration = Duration::from_secs(60);
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
 /// If the engine does not respond within this time, the cached networks are used.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(2);
+/// Further reports of forwarded clients are dropped. A client is reported again with its next connection.
+const FORWARDED_QUEUE_MAX: usize = 64;
 
 /// The origin of a connection or DNS query.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,6 +36,11 @@ pub enum Caller {
 }
 
 impl Caller {
+    /// Whether it is a container of this project.
+    pub fn is_in(&self, project: &Label) -> bool {
+        matches!(self, Caller::Project { project: own, .. } if own == project)
+    }
+
     pub fn may_use(&self, service: &ServiceName, endpoint: &Endpoint) -> bool {
         match self {
             Caller::Project { project, .. } => *project == service.project || endpoint.internal,
@@ -49,6 +57,7 @@ pub struct Callers {
     known: RwLock<KnownNetworks>,
     /// Held during a refresh.
     looking: tokio::sync::Mutex<()>,
+    forwarded: Option<mpsc::Sender<(IpAddr, Caller)>>,
 }
 
 #[derive(Debug)]
@@ -67,7 +76,21 @@ impl Callers {
     /// Creates a mapping for a fixed set of networks.
     pub fn of_networks(networks: Vec<(Label, Ipv4Net)>) -> Callers {
         let known = RwLock::new(KnownNetworks { networks, looked: None });
-        Callers { engine: None, known, looking: tokio::sync::Mutex::default() }
+        Callers { engine: None, known, looking: tokio::sync::Mutex::default(), forwarded: None }
+    }
+
+    /// Receives the clients whose connections reach the forwarder.
+    pub fn subscribe_to_forwarded(&mut self) -> mpsc::Receiver<(IpAddr, Caller)> {
+        let (sender, receiver) = mpsc::channel(FORWARDED_QUEUE_MAX);
+        self.forwarded = Some(sender);
+        receiver
+    }
+
+    pub fn report_forwarded(&self, address: IpAddr, caller: Caller) {
+        if let Some(forwarded) = &self.forwarded {
+            // A full queue must not delay the connection.
+            let _ = forwarded.try_send((address, caller));
+        }
     }
 
     /// `range` is the service range: for a host process, the kernel uses the destination address as the source.

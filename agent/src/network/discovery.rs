@@ -1,9 +1,8 @@
 //! Service discovery: resolves `cache:6379` and `cache.shop:6379` for every container on the node.
 //!
-//! Containers query Orca's resolver on the first address of the cluster's `service_cidr`, which returns the service's
-//! virtual address. If the service has ready replicas in the client's network, eBPF [connects](direct) the two
-//! directly; without eBPF, the resolver returns the replicas' addresses. All other clients reach a
-//! [forwarder](crate::network::forward) at the virtual address, which connects to a replica on any node.
+//! Containers query Orca's resolver at the start of the cluster's `service_cidr`, which returns the service's
+//! [virtual address](records). Where it can, eBPF [connects](direct) the client directly to a ready replica. All other
+//! connections reach a [forwarder](crate::network::forward) at the virtual address, which connects to a replica on any node.
 //!
 //! Queries wait during a restart, because systemd [keeps the sockets](socket_store). The next process answers them from its
 //! checkpoint, without waiting for its first tables.
@@ -12,15 +11,19 @@
 //! privileges. Without them, containers resolve only Docker's aliases on their own node. Modules do not use DNS: they
 //! look up services in the [data plane](orca_dataplane::Services).
 
+mod admission;
 mod check;
 mod direct;
 mod external;
 mod local_replicas;
+mod name;
+mod records;
 mod response;
 mod route;
 mod server;
 mod service_range;
 mod socket_store;
+mod tproxy;
 mod virtual_port;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +35,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use orca_dataplane::Services;
-use orca_model::id::{Label, ReplicaId};
+use orca_model::id::{DesiredStateVersion, Label, ReplicaId};
 use orca_model::network;
 use orca_model::report::symptoms::ResolverCheck;
 use orca_model::route::Tables;
@@ -42,6 +45,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::info;
 
 pub use self::direct::Direct;
+use self::records::Coverage;
 use self::service_range::ServiceRange;
 pub use self::socket_store::{NamedSockets, SocketStore};
 use crate::docker::{DnsMode, Docker};
@@ -59,6 +63,7 @@ const LOOK_PAUSE: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Default)]
 pub struct Discovery {
     tables: watch::Sender<Arc<Tables>>,
+    announced: watch::Sender<DesiredStateVersion>,
     status: Arc<Mutex<Status>>,
     /// Cancelled when the first tables have been applied.
     opened: CancellationToken,
@@ -81,16 +86,21 @@ pub struct PreviousProcess {
 struct Status {
     /// Why containers do not find services of other nodes.
     fault: Option<String>,
-    /// Why the ports of services are bound on the host.
+    /// Why the resolver's port is bound on the host.
     not_steered: Option<String>,
+    /// Why names resolve to the addresses of replicas.
+    unstable_names: Option<String>,
 }
 
 /// The state shared by the resolver and the listeners.
 #[derive(Debug)]
 struct DiscoveryState {
     tables: watch::Receiver<Arc<Tables>>,
-    /// Whether tables have been applied. Until then, `tables` has only the names and addresses from the checkpoint.
+    /// Whether tables have been applied. Until then, `tables` is from the checkpoint, and only the resolver runs.
     has_tables: AtomicBool,
+    /// See [`Discovery::announce`].
+    announced: watch::Receiver<DesiredStateVersion>,
+    docker: Docker,
     sockets: SocketStore,
     services: Services,
     forwarded: ForwardedConnections,
@@ -99,8 +109,7 @@ struct DiscoveryState {
     switch: EbpfSwitch,
     /// The node's previous process is still serving and is about to hand over.
     is_successor: bool,
-    /// Service addresses at which another process would respond.
-    taken: RwLock<Arc<BTreeSet<Ipv4Addr>>>,
+    coverage: RwLock<Arc<Coverage>>,
 }
 
 impl DiscoveryState {
@@ -158,7 +167,7 @@ impl Discovery {
     }
 
     fn start_for(
-        callers: Callers,
+        mut callers: Callers,
         direct: Direct,
         switch: EbpfSwitch,
         docker: Docker,
@@ -166,12 +175,11 @@ impl Discovery {
         previous: PreviousProcess,
         tasks: &mut JoinSet<()>,
     ) -> Discovery {
-        let PreviousProcess { is_serving: is_successor, sockets, mut tables } = previous;
-        // Virtual addresses are stable, but other containers may have the replicas' addresses by now.
-        tables.services.values_mut().for_each(|upstream| Arc::make_mut(upstream).backends.clear());
+        let PreviousProcess { is_serving: is_successor, sockets, tables } = previous;
+        let forwarded_clients = callers.subscribe_to_forwarded();
         let tables = watch::Sender::new(Arc::new(tables));
         let names = Discovery { tables, direct: direct.clone(), ..Discovery::default() };
-        let world = DiscoveryState {
+        let world = Arc::new(DiscoveryState {
             tables: names.tables.subscribe(),
             has_tables: AtomicBool::new(false),
             sockets,
@@ -181,12 +189,26 @@ impl Discovery {
             direct,
             switch,
             is_successor,
-            taken: RwLock::default(),
-        };
+            coverage: RwLock::default(),
+            announced: names.announced.subscribe(),
+            docker: docker.clone(),
+        });
         docker.set_naming(DnsMode::Pending);
-        tasks.spawn(follow(Arc::new(world), docker.clone(), Arc::clone(&names.status), names.opened.clone()));
+        tasks.spawn(admission::admit_forwarded(forwarded_clients, Arc::clone(&world)));
+        tasks.spawn(follow(world, docker.clone(), Arc::clone(&names.status), names.opened.clone()));
         tasks.spawn(look_for_nearsighted(docker, Arc::clone(&names.nearsighted)));
         names
+    }
+
+    /// Announces tables that are about to be applied. Their containers may start first, so a query for an unknown name
+    /// waits for them.
+    pub fn announce(&self, version: DesiredStateVersion) {
+        self.announced.send_replace(version);
+    }
+
+    /// Why the resolver returns the addresses of replicas, which change in every deploy.
+    pub fn unstable_names(&self) -> Option<String> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner).unstable_names.clone()
     }
 
     /// After this returns, the kernel routes no new connection to a replica that is missing from these tables.
@@ -200,12 +222,11 @@ impl Discovery {
         self.opened.clone().cancelled_owned()
     }
 
-    /// How containers reach local replicas, and why service ports are bound on the host if they are.
+    /// How containers reach local replicas, and why the resolver's port is bound on the host if it is.
     pub fn connects(&self) -> Option<String> {
         let not_steered = self.status.lock().unwrap_or_else(PoisonError::into_inner).not_steered.clone();
-        let bound = not_steered.map(|why| {
-            format!("service ports and port 53 conflict with host processes that listen on all addresses: {why}")
-        });
+        let bound =
+            not_steered.map(|why| format!("port 53 conflicts with host processes that listen on all addresses: {why}"));
         self.direct.told().into_iter().chain(bound).reduce(|direct, bound| format!("{direct}; {bound}"))
     }
 
@@ -257,18 +278,26 @@ async fn follow(world: Arc<DiscoveryState>, docker: Docker, status: Arc<Mutex<St
             Some(range) => {
                 let (opened, not_steered) = ServiceRange::new(range, open.take(), &world).await;
                 let problem = opened.as_ref().err().map(|error| orca_wire::cause::chain(error));
+                docker.set_nameserver(network::direct_resolver(range));
                 docker.set_naming(match &opened {
                     Ok(_) => DnsMode::Resolver(network::resolver(range)),
                     Err(_) => DnsMode::Aliases,
                 });
+                let unstable_names = match &opened {
+                    Ok(opened) => opened.listeners.limitation(),
+                    // Several servers on one machine are a development setup, for which `orca doctor` has a note.
+                    Err(DiscoveryError::Taken(_)) if not_steered.is_none() => None,
+                    Err(_) => problem.clone(),
+                };
                 open = opened.ok();
                 retry = problem.is_some().then_some(FAULT_RETRY);
                 let mut status = status.lock().unwrap_or_else(PoisonError::into_inner);
                 let not_steered = not_steered.map(|why| orca_wire::cause::chain(&why));
                 if let Some(why) = not_steered.as_ref().filter(|_| status.not_steered != not_steered) {
-                    info!(why, "service ports are bound on the host");
+                    info!(why, "virtual addresses are served without eBPF");
                 }
                 status.not_steered = not_steered;
+                status.unstable_names = unstable_names;
                 if status.fault != problem {
                     match &problem {
                         Some(problem) => {
@@ -287,7 +316,8 @@ async fn follow(world: Arc<DiscoveryState>, docker: Docker, status: Arc<Mutex<St
         if let Some(open) = &mut open {
             let taken = open.listeners.follow(open.range, &now, &world);
             retry = (!taken.is_empty()).then_some(FAULT_RETRY);
-            *world.taken.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(taken);
+            let coverage = Coverage { only_declared_ports: open.listeners.limitation().is_some(), taken };
+            *world.coverage.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(coverage);
         }
         has_opened.cancel();
         tokio::select! {

@@ -11,6 +11,7 @@
 //!
 //! Connections by name [outlive this process](persistent), unless they go through the mesh, to a module or to the proxy.
 
+mod by_name;
 mod datagrams;
 mod limit;
 mod module;
@@ -20,7 +21,7 @@ mod proxy_protocol;
 mod tests;
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -48,7 +49,7 @@ pub use self::limit::PortLimiter;
 use self::limit::{ClientLimits, is_relayed};
 pub use self::persistent::{ConnectionStore, DescriptorStore};
 use self::persistent::{Destination, PersistentConnections, Reservation};
-use crate::network::callers::{Caller, Callers};
+use crate::network::callers::Callers;
 use crate::network::socket;
 use crate::network::socket::{Datagrams, Share};
 
@@ -66,6 +67,8 @@ const REPLICAS_TRIED_MAX: usize = 3;
 const HELD_MAX: usize = 4096;
 /// Between two attempts to reach a replica that is missing from its own node's tables.
 const MISMATCH_PAUSE: Duration = Duration::from_millis(50);
+/// Between two attempts to reach a replica that is starting. Thousands of connections may be waiting for it.
+const STARTING_PAUSE: Duration = Duration::from_millis(200);
 /// For each direction of a connection.
 const BUFFER: usize = 32 << 10;
 /// Detects a peer that has disappeared without closing within a few minutes.
@@ -119,10 +122,23 @@ struct ForwardTarget {
     service: ServiceName,
     /// The replica port; defaults to the port in each replica's address.
     port: Option<u16>,
+    eligible: Eligible,
     /// Whether the port had `proxy_protocol` when the caller arrived.
     is_announced: bool,
     /// Another node has selected this one by weight. Selecting among all nodes again would distort a canary's share.
     is_relayed: bool,
+}
+
+/// The replicas that may receive a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Eligible {
+    Ready,
+    /// The client is in the service's project. If no replica is ready, an unready one is tried at this port.
+    Running {
+        port: u16,
+    },
+    /// The client used the virtual address of this replica.
+    Only(ReplicaId),
 }
 
 impl ForwardedConnections {
@@ -290,24 +306,7 @@ impl Forwarder {
     async fn admit(&self, from: SocketAddr, to: SocketAddr) -> Option<ForwardTarget> {
         let tables = Arc::clone(&self.tables.borrow());
         match &self.door {
-            Ingress::Name(callers) => {
-                let mut services = tables.services.iter();
-                let (service, upstream) =
-                    services.find(|(_, upstream)| upstream.endpoint.address.map(IpAddr::V4) == Some(to.ip()))?;
-                let caller = callers.who(from.ip(), tables.service_cidr?).await;
-                if !caller.may_use(service, &upstream.endpoint) {
-                    if let Caller::Project { project, .. } = caller {
-                        self.services.observe(Observation::Denied { caller: project, target: service.clone() });
-                    }
-                    return None;
-                }
-                let port = Some(to.port()).filter(|port| Some(*port) != upstream.endpoint.port);
-                // Not for host processes: a module with `allow_outbound` is one of them.
-                let is_own = matches!(&caller, Caller::Project { project, .. } if *project == service.project);
-                let is_allowed = port.is_none() || (is_own && !upstream.module);
-                let service = service.clone();
-                is_allowed.then_some(ForwardTarget { service, port, is_announced: false, is_relayed: false })
-            }
+            Ingress::Name(callers) => self.admit_by_name(callers, &tables, from, to).await,
             Ingress::Port(port, _) => {
                 let Exposed { service, exposure, closed_on: _ } = tables.exposed.get(port)?;
                 // Replicas of an earlier revision may use a different port.
@@ -315,6 +314,7 @@ impl Forwarder {
                 let led = || ForwardTarget {
                     service: service.clone(),
                     port: Some(exposure.to.get()).filter(|to| Some(*to) != known_by),
+                    eligible: Eligible::Ready,
                     is_announced: exposure.proxy_protocol,
                     is_relayed: is_relayed(&tables, from),
                 };
@@ -364,7 +364,7 @@ impl Forwarder {
                 true => self.remote_replicas(service),
                 false => refused.clone(),
             };
-            let Some(passage) = self.services.choose_l4(service, &avoid, channel) else {
+            let Some((passage, port)) = self.select(led, &avoid, channel) else {
                 if timeout_at(until, changed).await.is_err() {
                     self.observe(service, channel, ConnectResult::NoReplica);
                     return None;
@@ -390,7 +390,7 @@ impl Forwarder {
                         (Ingress::Name(_), Some(_)) => TUNNEL_GRACE,
                         (Ingress::Name(_), None) | (Ingress::Port(..), _) => Duration::ZERO,
                     };
-                    let connecting = timeout(CONNECT_ELSEWHERE_MAX + grace, passage.open(channel, *port, grace)).await;
+                    let connecting = timeout(CONNECT_ELSEWHERE_MAX + grace, passage.open(channel, port, grace)).await;
                     connecting.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(Connected::There)
                 }
             };
@@ -402,6 +402,18 @@ impl Forwarder {
                 Ok(Connected::Here(stream)) => return Some(NextHop::Connected(stream, passage)),
                 Ok(Connected::There(ReplicaStream::Tunnel(socket))) => return Some(NextHop::Tunnel(socket, passage)),
                 Ok(Connected::There(ReplicaStream::Other(stream))) => return Some(NextHop::There(stream, passage)),
+                // The replica is not listening yet, so the connection is held as if there were none.
+                Err(_) if passage.is_fallback() => {
+                    drop(passage);
+                    if Instant::now() >= until {
+                        self.observe(service, channel, ConnectResult::NoReplica);
+                        return None;
+                    }
+
+                    was_held = true;
+                    tokio::time::sleep(STARTING_PAUSE).await;
+                    continue;
+                }
                 // Nodes apply tables at different moments: the replica's node has removed it already, or not added it yet.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && Instant::now() < until => {
                     if refused.contains(&passage.replica()) {
@@ -435,6 +447,27 @@ impl Forwarder {
             }
             refused.push(passage.replica());
         }
+    }
+
+    /// Selects a replica, and the port that replaces its declared one.
+    fn select(
+        &self,
+        target: &ForwardTarget,
+        avoid: &[ReplicaId],
+        channel: Channel,
+    ) -> Option<(SelectedReplica, Option<u16>)> {
+        let selected = match target.eligible {
+            Eligible::Ready | Eligible::Running { .. } => self.services.choose_l4(&target.service, avoid, channel),
+            Eligible::Only(replica) => self.services.choose_replica(&target.service, replica, channel),
+        };
+        if let Some(selected) = selected {
+            return Some((selected, target.port));
+        }
+
+        let Eligible::Running { port } = target.eligible else { return None };
+        let unready = self.services.choose_unready(&target.service, target.port.is_none(), channel)?;
+
+        Some((unready, Some(port)))
     }
 
     /// Counts the result of a TCP connection. UDP is not counted, because its delivery is unknown.

@@ -151,12 +151,12 @@ impl Routing {
             backend.routed.is_some() && !matches!(backend.reach, Reach::Via(node) if self.reachable.contains(&node))
         };
         // Tables and services that need no change stay shared.
-        if !tables.services.values().any(|upstream| upstream.backends.iter().any(is_unreachable)) {
+        if !tables.services.values().any(|upstream| upstream.replicas().any(is_unreachable)) {
             return;
         }
         for upstream in Arc::make_mut(tables).services.values_mut() {
-            if upstream.backends.iter().any(is_unreachable) {
-                for backend in &mut Arc::make_mut(upstream).backends {
+            if upstream.replicas().any(is_unreachable) {
+                for backend in Arc::make_mut(upstream).replicas_mut() {
                     if is_unreachable(backend) {
                         backend.routed = None;
                     }

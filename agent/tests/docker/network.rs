@@ -33,6 +33,7 @@ fn enable_overlay(bed: &Bed, index: u8) -> Ipv4Net {
         endpoint: Endpoint { address: Some(Ipv4Addr::new(10, 212, 0, 16)), port: None, internal: false },
         measured: false,
         follows_deadlines: false,
+        unready: Vec::new(),
     };
     let services = [(bed.desired().service, Arc::new(upstream))].into();
     let overlay = Overlay {
@@ -120,13 +121,13 @@ async fn a_project_stays_in_one_network_while_the_tunnel_reaches_no_peer() {
 }
 
 #[tokio::test]
-async fn docker_resolves_a_service_without_a_port_before_it_is_ready() {
+async fn docker_does_not_resolve_the_name_of_a_service_without_a_port() {
     requires_docker!();
     let bed = Bed::new("portless");
     enable_overlay(&bed, 205);
     bed.up(ReplicaId(1), &bed.desired_with(|desired, _| desired.port = None)).await;
     let inspected = bed.inspect(ReplicaId(1));
-    assert!(inspected.contains("\"web\""), "{inspected}");
+    assert!(!inspected.contains("\"web\""), "{inspected}");
 }
 
 #[tokio::test]

@@ -560,7 +560,7 @@ impl Reconciler {
         self.replicas.retain(|id, replica| desired.replicas.contains_key(id) || !replica.is_gone());
         self.runs.set(&desired, &self.clock, now);
         self.scans.set_desired_state(&desired.volumes);
-        let backends = desired.tables.services.values().flat_map(|upstream| &upstream.backends);
+        let backends = desired.tables.services.values().flat_map(|upstream| upstream.replicas());
         let told = backends.filter_map(|backend| Some((backend.replica, backend.reach.address()?)));
         self.told = told.filter(|(id, _)| desired.replicas.contains_key(id)).collect();
         self.serving =
@@ -791,9 +791,10 @@ fn rerouted_tables(tables: &Tables, rerouted: &Rerouted) -> Tables {
         return tables;
     }
     for upstream in tables.services.values_mut() {
-        if !upstream.backends.iter().any(|backend| rerouted.contains_key(&backend.replica)) {
+        if !upstream.replicas().any(|backend| rerouted.contains_key(&backend.replica)) {
             continue;
         }
+        Arc::make_mut(upstream).unready.retain(|backend| !rerouted.contains_key(&backend.replica));
         Arc::make_mut(upstream).backends.retain_mut(|backend| match rerouted.get(&backend.replica) {
             None => true,
             Some(Some(address)) => {
@@ -932,6 +933,7 @@ mod tests {
             response_head_max: None,
             measured: false,
             follows_deadlines: false,
+            unready: Vec::new(),
             rewrites: Default::default(),
             edge: Default::default(),
             secrets: Default::default(),

@@ -230,7 +230,9 @@ pub(crate) fn node(
         disk(&format!("{subject} disk"), free, &format!("{free} free")),
     ];
     let names = seen.facts.names.iter().map(|why| {
-        let message = format!("its containers find services by name only on the same node: {why}");
+        let message = format!(
+            "its containers find services by name only on the same node, at addresses that change in a deploy: {why}"
+        );
         Finding::note(format!("{subject} names"), message, "then recreate its containers: `orca restart PROJECT/`")
     });
     let ports = seen.facts.exposes.iter().map(|how| Finding::good(format!("{subject} exposed ports"), how));

@@ -18,6 +18,7 @@ pub const CONTAINER_CIDR_HINT: &str = "for example \"10.96.0.0/11\", which has r
 
 /// The offset of the resolver on every node.
 const RESOLVER: u32 = 1;
+const DIRECT_RESOLVER: u32 = 2;
 /// The lowest offset of a service. Lower ones are reserved for node services other than DNS.
 pub const FIRST: u32 = 16;
 /// Room for twice the services that a cluster may have.
@@ -27,6 +28,11 @@ const PREFIX_MIN: u8 = 8;
 /// The address of the containers' DNS resolver.
 pub fn resolver(range: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from_bits(range.network().to_bits() + RESOLVER)
+}
+
+/// The resolver's second address, for queries that do not pass through Docker's DNS server.
+pub fn direct_resolver(range: Ipv4Net) -> Ipv4Addr {
+    Ipv4Addr::from_bits(range.network().to_bits() + DIRECT_RESOLVER)
 }
 
 /// The address at this offset, or `None` if it is outside the range.

@@ -170,6 +170,10 @@ pub struct RouteKey(pub Route);
 pub struct Upstream {
     /// Ready replicas only. A draining replica is omitted: it finishes its current requests and receives no new ones.
     pub backends: Vec<Backend>,
+    /// The other running containers that are not leaving: they are starting, fail their probe, or wait for a blue-green
+    /// switch. Only containers of the same project reach them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unready: Vec<Backend>,
     /// The reason if there are no backends. It is shown on the 503 page.
     pub absence: Absence,
     /// How long a sent request may wait for the first byte of the response head. For a module, slightly longer than its
@@ -204,6 +208,18 @@ pub struct Upstream {
     /// The service does not set `response_timeout`, so it does not apply to a gRPC call that has a deadline.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_deadlines: bool,
+}
+
+impl Upstream {
+    /// The ready and the unready replicas.
+    pub fn replicas(&self) -> impl Iterator<Item = &Backend> {
+        self.backends.iter().chain(&self.unready)
+    }
+
+    /// Like [`replicas`](Upstream::replicas), for changing them.
+    pub fn replicas_mut(&mut self) -> impl Iterator<Item = &mut Backend> {
+        self.backends.iter_mut().chain(&mut self.unready)
+    }
 }
 
 /// The keys that change a request on its way to a replica, as one revision has them. They follow the replica's revision,

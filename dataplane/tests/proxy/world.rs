@@ -49,6 +49,7 @@ pub fn upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
         response_head_max: None,
         measured: false,
         follows_deadlines: false,
+        unready: Vec::new(),
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

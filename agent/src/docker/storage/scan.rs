@@ -22,6 +22,7 @@ use orca_wire::identity::file;
 use tracing::warn;
 
 use crate::docker::create::container;
+use crate::docker::resolv_conf;
 use crate::docker::volume::{LABEL_COPY, is_anonymous};
 use crate::docker::{Docker, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, words};
 
@@ -220,6 +221,9 @@ impl Scan {
             Some(_) => return None,
             None => {
                 let source = mount.source.clone().filter(|source| source.starts_with('/'))?;
+                if source.ends_with(resolv_conf::FILE_SUFFIX) {
+                    return None;
+                }
                 let content = match fs::metadata(&source) {
                     Ok(metadata) if !metadata.is_dir() => Content::NotDirectory,
                     Err(error) if error.kind() == io::ErrorKind::NotFound => return None,

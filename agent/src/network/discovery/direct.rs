@@ -2,9 +2,8 @@
 //! in the client's own network or behind the [tunnel](crate::network::tunnel). All other connections reach the
 //! [forwarder](crate::network::forward).
 //!
-//! A container is admitted when it is attached to the tunnel, or else when it first resolves a name. An admitted container
-//! receives the virtual address, which is stable for the lifetime of the service; other containers receive the addresses
-//! of local replicas.
+//! A container is admitted when it is attached to the tunnel, or else when it first resolves a name or reaches the
+//! forwarder. Admission affects only the path of its connections, not the addresses that it resolves.
 //!
 //! Before new tables are acknowledged, the connections of draining replicas are [counted](drain). Sockets
 //! whose replica is gone are [repaired](stale) afterwards.
@@ -14,7 +13,7 @@ mod stale;
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -35,15 +34,14 @@ use self::drain::{COUNT_INTERVAL, Drains};
 use self::stale::Destinations;
 use super::local_replicas::{self, Networks};
 use crate::docker::{Docker, NetworkMember, RunningContainer};
-use crate::network::callers::Caller;
 use crate::network::expose::{EbpfSwitch, take_out};
 use crate::network::namespace::Namespace;
 use crate::network::tunnel::{AttachedContainers, TunnelHandle};
 
 /// Even a busy engine responds in a fraction of this. No new tables are applied during the wait.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a container's first query waits for the container to be identified.
-const ADMISSION_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long an admission waits for the container to be attached to the tunnel.
+const ATTACH_TIMEOUT: Duration = Duration::from_millis(300);
 /// The delay before an address that matched no Orca container is looked up again.
 const UNKNOWN_CALLER_TTL: Duration = Duration::from_secs(10);
 /// The interval between checks of whether eBPF is enabled.
@@ -128,19 +126,14 @@ impl Direct {
         self.request(|done| DirectRequest::Apply(tables, done)).await;
     }
 
-    /// Whether eBPF redirects this caller's connections. An unknown caller is admitted first.
-    pub async fn leads(&self, address: IpAddr, caller: &Caller) -> bool {
-        let (IpAddr::V4(address), Caller::Project { project, network }) = (address.to_canonical(), caller) else {
-            return false;
-        };
-        if let Some(is_admitted) = is_admitted(&self.status, address) {
-            return is_admitted;
-        }
-        let admission = self.request(|done| {
-            let (project, network) = (project.clone(), *network);
-            DirectRequest::Admit { address, project, network, done }
-        });
-        timeout(ADMISSION_TIMEOUT, admission).await.is_ok() && is_admitted(&self.status, address).unwrap_or(false)
+    /// Whether the container at this address is not admitted, and no attempt has failed recently.
+    pub fn needs_admission(&self, address: Ipv4Addr) -> bool {
+        is_admitted(&self.status, address).is_none()
+    }
+
+    /// Tries to redirect the connections of a running container.
+    pub async fn admit(&self, address: Ipv4Addr, project: Label, network: Ipv4Net) {
+        self.request(|done| DirectRequest::Admit { address, project, network, done }).await;
     }
 
     /// Describes how containers reach replicas.
@@ -348,7 +341,9 @@ impl Follower {
     async fn disable(&mut self, reason: &str) {
         self.remove().await;
         self.is_unavailable = true;
-        self.describe(format!("containers connect to replica addresses without eBPF load balancing: {reason}"));
+        self.describe(format!(
+            "Orca's process forwards connections between containers, without eBPF load balancing: {reason}"
+        ));
     }
 
     /// Removes all eBPF state from the kernel, including any left by an earlier process.
@@ -369,7 +364,7 @@ impl Follower {
             let pid = container.pid;
             // A query can arrive before the container's start has been reported to the tunnel. If this times out, the
             // container is admitted again when it has been attached.
-            let _ = timeout(ADMISSION_TIMEOUT, self.tunnel.attach(container)).await;
+            let _ = timeout(ATTACH_TIMEOUT, self.tunnel.attach(container)).await;
             let is_attached = self.attached.borrow().get(&address).is_some_and(|known| known.namespace.pid == pid);
             self.admit(vec![Candidate { address, network, pid, is_attached }]).await;
         }

@@ -19,17 +19,23 @@ pub type Networks = BTreeMap<Ipv4Net, Label>;
 pub fn routed_networks(tables: &Tables) -> Networks {
     let network = |(name, upstream): (&ServiceName, &Arc<Upstream>)| {
         let subnet = tables.overlay.as_ref()?.subnet(&name.project)?;
-        replicas(upstream, subnet).next().map(|_| (subnet, name.project.clone()))
+        let has_replica = upstream.replicas().any(|backend| address_in(backend, subnet).is_some());
+        has_replica.then(|| (subnet, name.project.clone()))
     };
     tables.services.iter().filter_map(network).collect()
 }
 
 /// The ready replicas of a service in a network.
 pub fn replicas(upstream: &Upstream, network: Ipv4Net) -> impl Iterator<Item = (&Backend, SocketAddrV4)> {
-    upstream.backends.iter().filter_map(move |backend| match backend.reach.address()? {
-        SocketAddr::V4(address) if network.contains(address.ip()) => Some((backend, address)),
+    upstream.backends.iter().filter_map(move |backend| Some((backend, address_in(backend, network)?)))
+}
+
+/// The address of a replica, if it is on this node and in this network.
+pub fn address_in(backend: &Backend, network: Ipv4Net) -> Option<SocketAddrV4> {
+    match backend.reach.address()? {
+        SocketAddr::V4(address) if network.contains(address.ip()) => Some(address),
         SocketAddr::V4(_) | SocketAddr::V6(_) => None,
-    })
+    }
 }
 
 /// The entries of the connect hooks for containers in these networks. `overlay` is `None` unless the tunnel is open.
@@ -73,7 +79,8 @@ fn service(upstream: &Upstream, network: Ipv4Net, is_routed: bool) -> Option<Ser
     (!selected.is_empty()).then_some(Service { network, address, is_shared, needs_tunnel, replicas: selected })
 }
 
-fn routed(backend: &Backend) -> Option<SocketAddrV4> {
+/// The address of a replica behind a working tunnel.
+pub fn routed(backend: &Backend) -> Option<SocketAddrV4> {
     match backend.routed? {
         SocketAddr::V4(address) => Some(address),
         SocketAddr::V6(_) => None,

@@ -1,129 +1,104 @@
-//! Builds the DNS response for a name and a client. This module performs no I/O.
+//! Parses DNS queries and builds their responses. This module performs no I/O.
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{DNSClass, RData, Record, RecordType};
-use orca_model::id::{Label, ServiceName};
 use orca_model::report::symptoms::Observation;
-use orca_model::route::{Tables, Upstream};
+use orca_model::route::Tables;
 
-use super::local_replicas;
-use crate::host::resolv_conf::SEARCH_DOMAIN;
+use super::external::Transport;
+use super::name::{self, NamedService, Resolution};
 use crate::network::callers::Caller;
 
 /// In seconds. Replicas change often, and a repeated query is local and takes microseconds.
 const TTL: u32 = 1;
-/// More than a client tries, and few enough for the smallest packet.
-const ADDRESSES_MAX: usize = 12;
 /// A payload size that fits in one packet on any network.
 const PAYLOAD_MAX: u16 = 1232;
 const HEADER_LENGTH: usize = 12;
 
 /// The outcome of a query.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Reply {
+#[derive(Debug)]
+pub(super) enum Reply<'a> {
     Answer(Vec<u8>),
-    /// A container asks for the address of a service. If eBPF redirects its connections, it receives the virtual address,
-    /// which is stable. Otherwise it receives the replicas in its own network, if there are any.
-    Near {
-        replicas: Vec<u8>,
-        service: Vec<u8>,
-    },
-    /// The query is for an external name.
-    Outside,
+    /// The query is for the [addresses](super::records) of a service.
+    Addresses(AddressQuery<'a>),
+    /// See [`Resolution::Local`].
+    Local,
+    External,
     /// The packet is not a query, or is too short to contain an ID.
     Nothing,
 }
 
-/// `taken` lists service addresses at which another process would respond; they are never returned.
-pub(super) fn reply(packet: &[u8], tables: &Tables, taken: &BTreeSet<Ipv4Addr>, caller: &Caller) -> Reply {
+#[derive(Debug)]
+pub(super) struct AddressQuery<'a> {
+    pub service: NamedService<'a>,
+    query: Box<Message>,
+}
+
+impl AddressQuery<'_> {
+    /// A response that exceeds the client's limit is truncated, so that the client repeats the query over TCP.
+    pub fn respond(&self, mut addresses: Vec<Ipv4Addr>, transport: Transport) -> Option<Vec<u8>> {
+        // A service from an older version may have no address yet and no local replica.
+        if addresses.is_empty() && !self.service.lists_replicas {
+            return empty_response(&self.query, ResponseCode::ServFail).to_vec().ok();
+        }
+
+        // Most clients use the first address.
+        let first = usize::from(self.query.metadata.id) % addresses.len().max(1);
+        addresses.rotate_left(first);
+
+        let name = self.query.queries.first()?.name();
+        let mut response = empty_response(&self.query, ResponseCode::NoError);
+        response
+            .add_answers(addresses.iter().map(|address| Record::from_rdata(name.clone(), TTL, RData::A(A(*address)))));
+
+        let length_max = match transport {
+            Transport::Datagram => self.query.max_payload().min(PAYLOAD_MAX),
+            Transport::Connection => u16::MAX,
+        };
+        loop {
+            let encoded = response.to_vec().ok()?;
+            if encoded.len() <= usize::from(length_max) || response.answers.is_empty() {
+                return Some(encoded);
+            }
+
+            response.metadata.truncation = true;
+            response.answers.truncate(response.answers.len() / 2);
+        }
+    }
+}
+
+pub(super) fn reply<'a>(packet: &[u8], tables: &'a Tables, caller: &Caller) -> Reply<'a> {
     let query = match Message::from_vec(packet) {
         Ok(query) if query.metadata.message_type == MessageType::Query => query,
         Ok(_response) => return Reply::Nothing,
         Err(_) => return malformed(packet),
     };
-    let [question] = query.queries.as_slice() else { return written(&query, ResponseCode::FormErr, &[]) };
+
+    let [question] = query.queries.as_slice() else { return without_records(&query, ResponseCode::FormErr) };
     if query.metadata.op_code != OpCode::Query {
-        return written(&query, ResponseCode::NotImp, &[]);
+        return without_records(&query, ResponseCode::NotImp);
     }
     if *caller == Caller::Stranger {
-        return written(&query, ResponseCode::Refused, &[]);
+        return without_records(&query, ResponseCode::Refused);
     }
-    match meaning(question, tables, caller) {
-        Resolution::Service(upstream) if question.query_type() == RecordType::A => {
-            let own = upstream.endpoint.address.filter(|address| !taken.contains(address));
-            let answer = |addresses: &[Ipv4Addr]| {
-                // A service from an older version may have no address yet and no local replica.
-                let code = if addresses.is_empty() { ResponseCode::ServFail } else { ResponseCode::NoError };
-                written(&query, code, addresses)
-            };
-            let near = replicas_near(upstream, caller);
-            // A call to a replica's own address would not be counted.
-            let is_counted = upstream.measured && own.is_some() && upstream.endpoint.port.is_some();
-            let replicas = answer(if near.is_empty() || is_counted { own.as_slice() } else { near.as_slice() });
-            let own = own.filter(|_| matches!(caller, Caller::Project { .. }));
-            match (replicas, own.map(|own| answer(&[own]))) {
-                (Reply::Answer(replicas), Some(Reply::Answer(service))) => Reply::Near { replicas, service },
-                (replicas, _) => replicas,
-            }
+    if question.query_class() != DNSClass::IN {
+        return Reply::External;
+    }
+
+    match name::resolve(&normalized_name(question), tables, caller) {
+        Resolution::Service(service) if question.query_type() == RecordType::A => {
+            Reply::Addresses(AddressQuery { service, query: Box::new(query) })
         }
         // The name exists but has no other records. A client that also queries for an IPv6 address must not receive an
         // error.
-        Resolution::Service(_) => written(&query, ResponseCode::NoError, &[]),
-        Resolution::Nobody => written(&query, ResponseCode::NXDomain, &[]),
-        Resolution::Outside => Reply::Outside,
+        Resolution::Service(_) => without_records(&query, ResponseCode::NoError),
+        Resolution::Missing => without_records(&query, ResponseCode::NXDomain),
+        Resolution::Local => Reply::Local,
+        Resolution::External => Reply::External,
     }
-}
-
-#[derive(Debug)]
-enum Resolution<'a> {
-    Service(&'a Upstream),
-    /// The name does not exist externally either.
-    Nobody,
-    Outside,
-}
-
-fn meaning<'a>(question: &Query, tables: &'a Tables, caller: &Caller) -> Resolution<'a> {
-    if question.query_class() != DNSClass::IN {
-        return Resolution::Outside;
-    }
-    let name = question.name().to_lowercase().to_ascii();
-    let name = name.trim_end_matches('.');
-    let below = name.strip_suffix(SEARCH_DOMAIN).and_then(|rest| rest.strip_suffix('.'));
-    let is_ours = below.is_some() || name == SEARCH_DOMAIN;
-    let labels: Vec<&str> = below.unwrap_or(name).split('.').collect();
-    let service = match (labels.as_slice(), caller) {
-        ([service], Caller::Project { project, .. }) => Some((project.as_str(), *service)),
-        ([service, project], _) => Some((*project, *service)),
-        _ => None,
-    };
-    let service = service.and_then(|(project, service)| {
-        let name = ServiceName::new(Label::new(project).ok()?, Label::new(service).ok()?);
-        find_service(&name, tables, caller)
-    });
-    match service {
-        Some((name, upstream)) if caller.may_use(name, &upstream.endpoint) => Resolution::Service(upstream),
-        Some((name, _)) => {
-            tracing::debug!(%name, ?caller, "a DNS query names a service of another project that is not `internal`");
-            Resolution::Nobody
-        }
-        None if is_ours => Resolution::Nobody,
-        None => Resolution::Outside,
-    }
-}
-
-/// The service with this name or alias. An alias is valid only within its project.
-fn find_service<'a>(
-    name: &ServiceName,
-    tables: &'a Tables,
-    caller: &Caller,
-) -> Option<(&'a ServiceName, &'a Upstream)> {
-    let is_own = matches!(caller, Caller::Project { project, .. } if *project == name.project);
-    let name = tables.aliases.get(name).filter(|_| is_own).unwrap_or(name);
-    tables.services.get_key_value(name).map(|(name, upstream)| (name, &**upstream))
 }
 
 /// Whether a response is NXDOMAIN.
@@ -137,55 +112,53 @@ pub(super) fn unresolved(packet: &[u8], tables: &Tables, caller: &Caller) -> Opt
     let Caller::Project { project: own, .. } = caller else { return None };
     let query = Message::from_vec(packet).ok()?;
     let question = query.queries.first()?;
-    let name = question.name().to_lowercase().to_ascii();
-    let name = name.trim_end_matches('.');
-    let name = name.strip_suffix(SEARCH_DOMAIN).and_then(|rest| rest.strip_suffix('.')).unwrap_or(name);
-    let (service, project) = name.split_once('.').unwrap_or((name, own.as_str()));
-    let target = ServiceName::new(Label::new(project).ok()?, Label::new(service).ok()?);
+    let name = normalized_name(question);
+    let name = name::strip_search_domain(&name);
+
+    let target = name::qualify(name, caller)?;
     let is_project = target.project == *own || tables.services.keys().any(|known| known.project == target.project);
-    let observation = match find_service(&target, tables, caller) {
-        Some((service, upstream)) if caller.may_use(service, &upstream.endpoint) => return None,
+    let observation = match name::find_service(name, tables, caller) {
+        Some(service) if caller.may_use(service.name, &service.upstream.endpoint) => return None,
         Some(_) => Observation::Denied { caller: own.clone(), target },
         None if is_project => Observation::UnknownName { caller: own.clone(), name: name.to_owned() },
         None => return None,
     };
+
     Some((observation, question.query_type()))
 }
 
-/// Ready replicas that the caller can reach directly.
-fn replicas_near(upstream: &Upstream, caller: &Caller) -> Vec<Ipv4Addr> {
-    match caller {
-        Caller::Project { network, .. } => {
-            local_replicas::replicas(upstream, *network).map(|(_, address)| *address.ip()).collect()
-        }
-        Caller::Host | Caller::Stranger => Vec::new(),
-    }
+/// The response to a query that this server does not resolve.
+pub(super) fn failure(packet: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
+    empty_response(&Message::from_vec(packet).ok()?, code).to_vec().ok()
 }
 
-fn written(query: &Message, code: ResponseCode, addresses: &[Ipv4Addr]) -> Reply {
-    let mut answer = Message::response(query.metadata.id, query.metadata.op_code);
-    answer.metadata.response_code = code;
-    answer.metadata.authoritative = true;
-    answer.metadata.recursion_desired = query.metadata.recursion_desired;
-    answer.metadata.recursion_available = true;
-    answer.add_queries(query.queries.iter().cloned());
-    if let Some(question) = query.queries.first() {
-        // Rotate the addresses for each query, because most clients use the first.
-        let first = usize::from(query.metadata.id) % addresses.len().max(1);
-        let turned = addresses[first..].iter().chain(&addresses[..first]).take(ADDRESSES_MAX);
-        answer
-            .add_answers(turned.map(|address| Record::from_rdata(question.name().clone(), TTL, RData::A(A(*address)))));
-    }
+fn normalized_name(question: &Query) -> String {
+    question.name().to_lowercase().to_ascii().trim_end_matches('.').to_owned()
+}
+
+fn without_records(query: &Message, code: ResponseCode) -> Reply<'static> {
+    empty_response(query, code).to_vec().map_or(Reply::Nothing, Reply::Answer)
+}
+
+fn empty_response(query: &Message, code: ResponseCode) -> Message {
+    let mut response = Message::response(query.metadata.id, query.metadata.op_code);
+    response.metadata.response_code = code;
+    response.metadata.authoritative = true;
+    response.metadata.recursion_desired = query.metadata.recursion_desired;
+    response.metadata.recursion_available = true;
+    response.add_queries(query.queries.iter().cloned());
+
     if query.edns.is_some() {
         let mut edns = Edns::new();
         edns.set_max_payload(PAYLOAD_MAX);
-        answer.set_edns(edns);
+        response.set_edns(edns);
     }
-    answer.to_vec().map_or(Reply::Nothing, Reply::Answer)
+
+    response
 }
 
 /// Responds only to packets that could be queries; otherwise two servers could respond to each other forever.
-fn malformed(packet: &[u8]) -> Reply {
+fn malformed(packet: &[u8]) -> Reply<'static> {
     let is_query = packet.len() >= HEADER_LENGTH && packet[2] & 0x80 == 0;
     if !is_query {
         return Reply::Nothing;
@@ -195,26 +168,19 @@ fn malformed(packet: &[u8]) -> Reply {
     answer.to_vec().map_or(Reply::Nothing, Reply::Answer)
 }
 
-/// The response to a query that cannot currently be resolved.
-pub(super) fn failure(packet: &[u8]) -> Option<Vec<u8>> {
-    let query = Message::from_vec(packet).ok()?;
-    match written(&query, ResponseCode::ServFail, &[]) {
-        Reply::Answer(answer) => Some(answer),
-        Reply::Near { .. } | Reply::Outside | Reply::Nothing => None,
-    }
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use std::net::SocketAddr;
     use std::sync::Arc;
 
     use hickory_proto::rr::Name;
-    use orca_model::id::NodeId;
+    use orca_model::id::{Label, NodeId};
+    use orca_model::network::SERVICE_CIDR;
     use orca_model::route::{Endpoint, Reach};
     use proptest::prelude::*;
 
     use super::*;
+    use crate::network::discovery::records::{self, Coverage};
     use crate::testing::upstream;
 
     fn here(address: &str) -> Reach {
@@ -233,7 +199,7 @@ pub(super) mod tests {
         ];
         let services = services.map(|(name, upstream)| (name.parse().unwrap(), upstream)).into();
         let aliases = [("shop/remote".parse().unwrap(), "shop/far".parse().unwrap())].into();
-        Tables { services, aliases, ..Tables::default() }
+        Tables { services, aliases, service_cidr: Some(SERVICE_CIDR), ..Tables::default() }
     }
 
     fn container(project: &str) -> Caller {
@@ -250,13 +216,31 @@ pub(super) mod tests {
 
     /// Formats the response code and the addresses.
     fn told(caller: &Caller, name: &str, kind: RecordType) -> String {
-        match reply(&query(name, kind), &tables(), &BTreeSet::new(), caller) {
-            Reply::Outside => "outside".to_owned(),
+        let tables = tables();
+
+        match reply(&query(name, kind), &tables, caller) {
+            Reply::Local => "local".to_owned(),
+            Reply::External => "outside".to_owned(),
             Reply::Nothing => "nothing".to_owned(),
             Reply::Answer(answer) => words(&answer),
-            Reply::Near { replicas, service } if replicas == service => words(&service),
-            Reply::Near { replicas, service } => format!("{}, or led by {}", words(&replicas), words(&service)),
+            Reply::Addresses(query) => {
+                let addresses = records::addresses(query.service, caller, None, &tables, &Coverage::default());
+                words(&query.respond(addresses, Transport::Datagram).unwrap())
+            }
         }
+    }
+
+    fn address_query<'a>(name: &str, tables: &'a Tables) -> AddressQuery<'a> {
+        match reply(&query(name, RecordType::A), tables, &container("shop")) {
+            Reply::Addresses(query) => query,
+            other => panic!("{name} is not a service: {other:?}"),
+        }
+    }
+
+    /// The addresses that a container of `shop` receives.
+    fn addresses(name: &str, own: Option<Ipv4Addr>, tables: &Tables, coverage: &Coverage) -> String {
+        let service = address_query(name, tables).service;
+        format!("{:?}", records::addresses(service, &container("shop"), own, tables, coverage))
     }
 
     pub fn words(answer: &[u8]) -> String {
@@ -287,22 +271,23 @@ pub(super) mod tests {
             assert_eq!(found.map(|(observation, _)| observation), expected, "{name}");
         }
         let is_missing = |name: &str| {
-            let reply = reply(&query(name, RecordType::A), &tables(), &BTreeSet::new(), &container("shop"));
+            let tables = tables();
+            let reply = reply(&query(name, RecordType::A), &tables, &container("shop"));
             matches!(reply, Reply::Answer(response) if is_name_error(&response))
         };
         assert!(is_missing("web.blog.") && !is_missing("far."));
     }
 
     #[test]
-    fn a_name_means_replicas_nearby_or_else_the_virtual_address() {
+    fn a_name_resolves_to_the_virtual_address() {
         let (shop, blog) = (container("shop"), container("blog"));
         for (caller, name, expected) in [
-            (&shop, "cache.", "NoError 172.18.0.5 1s, or led by NoError 10.212.0.16 1s"),
-            (&shop, "CACHE.Shop.", "NoError 172.18.0.5 1s, or led by NoError 10.212.0.16 1s"),
-            (&shop, "cache.orca.internal.", "NoError 172.18.0.5 1s, or led by NoError 10.212.0.16 1s"),
+            (&shop, "cache.", "NoError 10.212.0.16 1s"),
+            (&shop, "CACHE.Shop.", "NoError 10.212.0.16 1s"),
+            (&shop, "cache.orca.internal.", "NoError 10.212.0.16 1s"),
             (&shop, "far.", "NoError 10.212.0.17 1s"),
             (&blog, "far.shop.", "NoError 10.212.0.17 1s"),
-            (&shop, "worker.", "NoError 172.18.0.6 1s, or led by NoError 10.212.0.20 1s"),
+            (&shop, "worker.", "NoError 10.212.0.20 1s"),
             (&shop, "remote.", "NoError 10.212.0.17 1s"),
             (&shop, "remote.shop.orca.internal.", "NoError 10.212.0.17 1s"),
             (&blog, "remote.shop.orca.internal.", "NXDomain"),
@@ -311,8 +296,15 @@ pub(super) mod tests {
             // A service resolves before it is ready.
             (&blog, "web.", "NoError 10.212.0.19 1s"),
             (&blog, "old.", "ServFail"),
-            // The host's resolvers may know machines by such names.
-            (&blog, "cache.", "outside"),
+            // Docker or the host's resolvers may know such names.
+            (&blog, "cache.", "local"),
+            (&shop, "orca-shop-cache-r1.orca-shop.", "local"),
+            (&shop, "5.0.18.172.in-addr.arpa.", "local"),
+            (&shop, "5.2.0.192.in-addr.arpa.", "outside"),
+            (&shop, "tasks.worker.shop.", "NoError 172.18.0.6 1s"),
+            (&blog, "tasks.web.", "NoError"),
+            (&blog, "tasks.far.shop.", "NXDomain"),
+            (&shop, "tasks.example.com.", "outside"),
             (&blog, "cache.shop.", "NXDomain"),
             (&Caller::Host, "cache.shop.", "NoError 10.212.0.16 1s"),
             (&Caller::Stranger, "cache.shop.", "Refused"),
@@ -328,40 +320,49 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_measured_service_resolves_to_its_virtual_address_for_every_caller() {
+    fn a_replica_resolves_its_own_names_to_its_own_address() {
+        for name in ["far.", "remote.", "far.shop."] {
+            assert_eq!(addresses(name, Some([172, 18, 0, 9].into()), &tables(), &Coverage::default()), "[172.18.0.9]");
+        }
+    }
+
+    #[test]
+    fn tasks_lists_the_caller_and_unready_and_remote_replicas() {
         let mut tables = tables();
+        tables.services.retain(|name, _| name.service.as_str() == "cache");
+        let cache = Arc::make_mut(tables.services.values_mut().next().unwrap());
+        cache.unready = std::mem::take(&mut cache.backends);
+
+        let listed = addresses("tasks.cache.", Some([172, 18, 0, 9].into()), &tables, &Coverage::default());
+        assert_eq!(listed, "[10.212.255.252, 172.18.0.5, 172.18.0.9]");
+    }
+
+    #[test]
+    fn without_ebpf_and_nftables_local_replicas_are_returned_unless_calls_are_measured() {
+        let coverage = Coverage { only_declared_ports: true, ..Coverage::default() };
+        let mut tables = tables();
+        assert_eq!(addresses("cache.", None, &tables, &coverage), "[172.18.0.5]");
+        assert_eq!(addresses("far.", None, &tables, &coverage), "[10.212.0.17]");
+
         for upstream in tables.services.values_mut() {
             Arc::make_mut(upstream).measured = true;
         }
-        let answer = reply(&query("cache.", RecordType::A), &tables, &BTreeSet::new(), &container("shop"));
-        let Reply::Near { replicas, service } = answer else { panic!("a replica is in the caller's network") };
-        assert_eq!([words(&replicas), words(&service)], ["NoError 10.212.0.16 1s"; 2]);
+        assert_eq!(addresses("cache.", None, &tables, &coverage), "[10.212.0.16]");
     }
 
     #[test]
-    fn a_container_is_offered_to_ebpf_also_without_a_local_replica() {
-        let reply = reply(&query("far.", RecordType::A), &tables(), &BTreeSet::new(), &container("shop"));
-        assert!(matches!(reply, Reply::Near { .. }), "{reply:?}");
-    }
+    fn a_long_list_is_rotated_and_is_truncated_only_over_udp() {
+        let tables = tables();
+        let all: Vec<Ipv4Addr> = (0..100).map(|last| Ipv4Addr::new(172, 18, 1, last)).collect();
+        let mut query = address_query("tasks.cache.", &tables);
+        query.query.metadata.id = 107;
 
-    #[test]
-    fn callers_are_spread_over_many_replicas() {
-        let reaches: Vec<Reach> = (1..=100).map(|last| here(&format!("172.18.0.{last}:80"))).collect();
-        let services = [("shop/many".parse().unwrap(), upstream(Endpoint::default(), &reaches))].into();
-        let tables = Tables { services, ..Tables::default() };
-        let mut first = BTreeSet::new();
-        for _ in 0..200 {
-            let Reply::Answer(answer) =
-                reply(&query("many.", RecordType::A), &tables, &BTreeSet::new(), &container("shop"))
-            else {
-                panic!("it is a service")
-            };
-            assert!(answer.len() <= 512, "{} bytes", answer.len());
-            let answer = Message::from_vec(&answer).unwrap();
-            assert_eq!(answer.answers.len(), ADDRESSES_MAX);
-            first.insert(answer.answers[0].data.to_string());
-        }
-        assert!(first.len() > 20, "{first:?}");
+        let datagram = query.respond(all.clone(), Transport::Datagram).unwrap();
+        assert!(datagram.len() <= 512 && Message::from_vec(&datagram).unwrap().metadata.truncation);
+
+        let complete = Message::from_vec(&query.respond(all, Transport::Connection).unwrap()).unwrap();
+        assert_eq!(complete.answers.len(), 100);
+        assert_eq!(complete.answers[0].data.to_string(), "172.18.1.7");
     }
 
     proptest! {
@@ -371,9 +372,9 @@ pub(super) mod tests {
             cut in 0..80usize,
             flips in prop::collection::vec((0..40usize, any::<u8>()), 0..4),
         ) {
-            let is_answer = |reply: &Reply| !matches!(reply, Reply::Answer(_));
-            let random = reply(&packet, &tables(), &BTreeSet::new(), &container("shop"));
-            prop_assert!(is_answer(&random) || packet.len() >= HEADER_LENGTH);
+            let tables = tables();
+            let random = reply(&packet, &tables, &container("shop"));
+            prop_assert!(!matches!(random, Reply::Answer(_)) || packet.len() >= HEADER_LENGTH);
             // Nearly valid queries reach more of the code.
             let mut near = query("cache.shop.", RecordType::A);
             for (at, bits) in flips {
@@ -382,12 +383,17 @@ pub(super) mod tests {
                 }
             }
             near.truncate(cut);
-            if let Reply::Answer(answer) | Reply::Near { service: answer, .. } = reply(&near, &tables(), &BTreeSet::new(), &container("shop")) {
+            let answer = match reply(&near, &tables, &container("shop")) {
+                Reply::Answer(answer) => Some(answer),
+                Reply::Addresses(query) => query.respond(vec![Ipv4Addr::LOCALHOST], Transport::Datagram),
+                Reply::Local | Reply::External | Reply::Nothing => None,
+            };
+            if let Some(answer) = answer {
                 prop_assert_eq!(&answer[..2], &near[..2]);
                 prop_assert_eq!(answer[2] & 0x80, 0x80);
-                prop_assert_eq!(reply(&answer, &tables(), &BTreeSet::new(), &container("shop")), Reply::Nothing);
+                prop_assert!(matches!(reply(&answer, &tables, &container("shop")), Reply::Nothing));
             }
-            failure(&near);
+            failure(&near, ResponseCode::ServFail);
         }
     }
 }

@@ -1,21 +1,29 @@
 //! The resolver's sockets. Local queries are served immediately, and forwarded queries do not block them.
+//!
+//! Containers query the resolver's second address first. It refuses the names that Docker may know, such as those of
+//! containers, so the client continues with Docker's DNS server. That server forwards unknown names to the first address.
 
-use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::Ordering;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
+use ipnet::Ipv4Net;
+use orca_model::network;
 use orca_model::report::symptoms::Observation;
+use orca_model::route::Tables;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::DiscoveryState;
 use super::external::{ExternalResolver, Transport};
+use super::name::NamedService;
 use super::response::{Reply, failure, is_name_error, reply, unresolved};
+use super::{DiscoveryState, admission, records};
+use crate::network::callers::Caller;
 use crate::network::socket::{Datagrams, Received};
 
 pub(super) const PORT: u16 = 53;
@@ -28,13 +36,31 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 const DATAGRAM_MAX: usize = 4096;
 /// The delay after a socket error, such as running out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);
+/// How long a query for an unknown name waits for tables that are being applied.
+const TABLES_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How a query arrived.
+#[derive(Debug, Clone, Copy)]
+struct Origin {
+    client: IpAddr,
+    server: IpAddr,
+    transport: Transport,
+}
 
 /// Serves queries on these sockets until the returned tasks are dropped.
-pub(super) fn serve(sockets: (TcpListener, Datagrams), resolver: Ipv4Addr, state: &Arc<DiscoveryState>) -> JoinSet<()> {
-    let ((connections, datagrams), external) = (sockets, Arc::new(ExternalResolver::new(resolver)));
+pub(super) fn serve(
+    sockets: Vec<(TcpListener, Datagrams)>,
+    range: Ipv4Net,
+    state: &Arc<DiscoveryState>,
+) -> JoinSet<()> {
+    let external = Arc::new(ExternalResolver::new(network::resolver(range)));
     let mut tasks = JoinSet::new();
-    tasks.spawn(serve_datagrams(datagrams, Arc::clone(state), Arc::clone(&external)));
-    tasks.spawn(serve_connections(connections, Arc::clone(state), external));
+
+    for (connections, datagrams) in sockets {
+        tasks.spawn(serve_datagrams(datagrams, Arc::clone(state), Arc::clone(&external)));
+        tasks.spawn(serve_connections(connections, Arc::clone(state), Arc::clone(&external)));
+    }
+
     tasks
 }
 
@@ -52,7 +78,8 @@ async fn serve_datagrams(socket: Datagrams, state: Arc<DiscoveryState>, external
             query.shrink_to_fit();
             let (socket, state, external) = (Arc::clone(&socket), Arc::clone(&state), Arc::clone(&external));
             tokio::spawn(async move {
-                if let Some(response) = respond(&query, from, Transport::Datagram, &state, &external).await {
+                let origin = Origin { client: from.ip(), server: to.ip(), transport: Transport::Datagram };
+                if let Some(response) = respond(&query, origin, &state, &external).await {
                     // The client may have closed its socket.
                     let _ = socket.send(&response, from, to).await;
                 }
@@ -81,58 +108,90 @@ async fn serve_connection(
     external: Arc<ExternalResolver>,
     _permit: OwnedSemaphorePermit,
 ) {
+    let Ok(to) = stream.local_addr() else { return };
+    let origin = Origin { client: from.ip(), server: to.ip(), transport: Transport::Connection };
+
     while let Ok(Ok(length)) = timeout(IDLE_MAX, stream.read_u16()).await {
         let mut query = vec![0; length.into()];
         let Ok(Ok(_)) = timeout(IDLE_MAX, stream.read_exact(&mut query)).await else { return };
-        let Some(response) = respond(&query, from, Transport::Connection, &state, &external).await else { return };
+        let Some(response) = respond(&query, origin, &state, &external).await else { return };
         let Ok(length) = u16::try_from(response.len()) else { return };
         let framed = [&length.to_be_bytes()[..], &response].concat();
         let Ok(Ok(())) = timeout(IDLE_MAX, stream.write_all(&framed)).await else { return };
     }
 }
 
-async fn respond(
-    query: &[u8],
-    from: SocketAddr,
-    transport: Transport,
-    state: &DiscoveryState,
-    external: &ExternalResolver,
-) -> Option<Vec<u8>> {
-    let tables = Arc::clone(&state.tables.borrow());
-    let caller = state.callers.who(from.ip(), tables.service_cidr?).await;
-    let taken = Arc::clone(&state.taken.read().unwrap_or_else(PoisonError::into_inner));
-    // Returns whether the query names a service.
-    let observe_unresolved = || {
-        let Some((observation, kind)) = unresolved(query, &tables, &caller) else { return false };
-        // Clients ask for A and AAAA records together, which is one lookup.
-        if kind == RecordType::A {
-            state.services.observe(observation);
-        }
-        true
-    };
-    match reply(query, &tables, &taken, &caller) {
+async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external: &ExternalResolver) -> Option<Vec<u8>> {
+    let range = state.tables.borrow().service_cidr?;
+    let caller = state.callers.who(origin.client, range).await;
+    let tables = tables_for(query, &caller, state).await;
+
+    match reply(query, &tables, &caller) {
         Reply::Answer(response) => {
             if is_name_error(&response) {
-                observe_unresolved();
+                observe_unresolved(query, &tables, &caller, state);
             }
             Some(response)
         }
-        Reply::Near { replicas, service } => {
-            // Without tables, admitting a container would remove the kernel's entries of the previous process.
-            let is_redirected =
-                state.has_tables.load(Ordering::Relaxed) && state.direct.leads(from.ip(), &caller).await;
-            Some(if is_redirected { service } else { replicas })
+        Reply::Addresses(query) => {
+            let own = own_address(origin.client, query.service, state).await;
+            if own.is_none() {
+                admission::admit(origin.client, &caller, state).await;
+            }
+
+            let coverage = Arc::clone(&state.coverage.read().unwrap_or_else(PoisonError::into_inner));
+            query.respond(records::addresses(query.service, &caller, own, &tables, &coverage), origin.transport)
         }
-        Reply::Outside => {
+        Reply::Local if origin.server == network::direct_resolver(range) => failure(query, ResponseCode::Refused),
+        Reply::Local | Reply::External => {
             let mut upstream = None;
-            let response = external.resolve(query, transport, |result| upstream = Some(result)).await;
+            let response = external.resolve(query, origin.transport, |result| upstream = Some(result)).await;
+
             // Some resolvers reject every name without a dot, so a misspelt service says nothing about their health.
-            let is_service = response.as_deref().is_none_or(is_name_error) && observe_unresolved();
+            let is_service =
+                response.as_deref().is_none_or(is_name_error) && observe_unresolved(query, &tables, &caller, state);
             if let Some(result) = upstream.filter(|_| !is_service) {
                 state.services.observe(Observation::UpstreamQuery(result));
             }
-            response.or_else(|| failure(query))
+            response.or_else(|| failure(query, ResponseCode::ServFail))
         }
         Reply::Nothing => None,
     }
+}
+
+/// The current tables, or the announced ones if the query may be for a service that they add.
+async fn tables_for(query: &[u8], caller: &Caller, state: &DiscoveryState) -> Arc<Tables> {
+    let announced = *state.announced.borrow();
+    let current = Arc::clone(&state.tables.borrow());
+    if current.number >= announced || unresolved(query, &current, caller).is_none() {
+        return current;
+    }
+
+    let mut updates = state.tables.clone();
+    match timeout(TABLES_TIMEOUT, updates.wait_for(|tables| tables.number >= announced)).await {
+        Ok(Ok(tables)) => Arc::clone(&tables),
+        Ok(Err(_)) | Err(_) => current,
+    }
+}
+
+/// The client's address, if it is a replica of the service.
+async fn own_address(client: IpAddr, service: NamedService<'_>, state: &DiscoveryState) -> Option<Ipv4Addr> {
+    let IpAddr::V4(client) = client.to_canonical() else { return None };
+    let is_listed = service
+        .upstream
+        .replicas()
+        .any(|backend| backend.reach.address().is_some_and(|address| address.ip() == client));
+
+    state.docker.address_owners().is_replica_of(client, service.name, is_listed).await.then_some(client)
+}
+
+/// Counts a failed lookup for the node's report. Returns whether the query has the form of a service's name.
+fn observe_unresolved(query: &[u8], tables: &Tables, caller: &Caller, state: &DiscoveryState) -> bool {
+    let Some((observation, kind)) = unresolved(query, tables, caller) else { return false };
+
+    // Clients ask for A and AAAA records together, which is one lookup.
+    if kind == RecordType::A {
+        state.services.observe(observation);
+    }
+    true
 }

@@ -50,7 +50,8 @@ impl ServiceRange {
             (Ok(listeners), _) => (Ok(listeners), None),
             (Err(why), Some(previous)) if !previous.listeners.is_steered() => (Ok(previous.listeners), Some(why)),
             (Err(why), _previous) => {
-                let mut listeners = Listeners::bind(range, world).map_err(|source| DiscoveryError::of(range, source));
+                let mut listeners =
+                    Listeners::bind(range, world).await.map_err(|source| DiscoveryError::of(range, source));
                 if let Ok(listeners) = &mut listeners {
                     let tables = Arc::clone(&world.tables.borrow());
                     listeners.follow(range, &tables, world);

@@ -1,7 +1,7 @@
 //! The sockets of service discovery that outlive a process, in systemd's file descriptor store.
 //!
 //! If the resolver's port is closed, Docker forwards a query to the host's resolvers, which report that the service does
-//! not exist. While systemd holds the sockets, the pinned `sk_lookup` program keeps steering to them, and queries and
+//! not exist. While systemd holds the sockets, the kernel keeps steering to them, and queries and
 //! connections wait in their queues for the next process.
 //!
 //! A stored socket that no process reads loses its traffic, so the store is replaced whenever the listeners change.

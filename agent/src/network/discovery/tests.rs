@@ -85,10 +85,12 @@ fn beside_a_node(
         let of_container = container_thread.recv_timeout(TIMEOUT).unwrap();
         ip("link add n0 type veth peer name c0");
         ip(&format!("link set c0 netns {of_container}"));
+        // As in Docker's networks, because `br_netfilter` changes how nftables sees the packets.
+        ip("link add br0 up type bridge");
         for address in [NODE, "172.31.0.1", "172.29.0.1"] {
-            ip(&format!("address add {address}/24 dev n0"));
+            ip(&format!("address add {address}/24 dev br0"));
         }
-        ip("link set n0 up");
+        ip("link set n0 master br0 up");
         let directory = Directory::new();
         directory.switch().turn(is_steered).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -254,7 +256,7 @@ fn reach_services(is_steered: bool) {
         ])
     };
     beside_a_node(is_steered, services, move |container| {
-        assert_eq!(container.look_up(IN_SHOP, "near."), "NoError 172.30.0.9 1s");
+        assert_eq!(container.look_up(IN_SHOP, "near."), "NoError 10.212.0.16 1s");
         assert_eq!(container.look_up(IN_SHOP, "cache."), "NoError 10.212.0.17 1s");
         assert_eq!(container.look_up(IN_BLOG, "far.shop."), "NoError 10.212.0.18 1s");
         assert_eq!(container.look_up(STRANGE, "far.shop."), "Refused");
@@ -262,18 +264,14 @@ fn reach_services(is_steered: bool) {
         assert_eq!(container.ask(IN_SHOP, "10.212.0.17:6379", "get a").unwrap(), "cache get a");
         assert_eq!(container.ask(IN_BLOG, "10.212.0.18:6379", "get b").unwrap(), "n2 r1\nget b");
         assert_eq!(container.ask(IN_SHOP, "10.212.0.19:80", "get c").unwrap(), "web get c");
-        match is_steered {
-            true => assert_eq!(container.ask(IN_SHOP, "10.212.0.20:81", "get d").unwrap(), "web get d"),
-            false => assert_eq!(container.look_up(IN_SHOP, "shadowed."), "ServFail"),
-        }
+        assert_eq!(container.ask(IN_SHOP, "10.212.0.20:81", "get d").unwrap(), "web get d");
         // Clients of another project, or of no project, are refused.
         let refused = |from: Ipv4Addr, to: &str| container.ask(from, to, "get a").unwrap_err().kind();
         assert_eq!(refused(IN_BLOG, "10.212.0.17:6379"), io::ErrorKind::ConnectionReset);
         assert_eq!(refused(STRANGE, "10.212.0.18:6379"), io::ErrorKind::ConnectionReset);
-        // No replica listens on this port. Without eBPF, the forwarder does not either.
-        let closed = if is_steered { io::ErrorKind::ConnectionReset } else { io::ErrorKind::ConnectionRefused };
-        assert_eq!(refused(IN_SHOP, "10.212.0.17:82"), closed);
-        assert_eq!(refused(IN_SHOP, "10.212.0.99:82"), io::ErrorKind::ConnectionRefused);
+        // No replica listens on this port, and no service has this address.
+        assert_eq!(refused(IN_SHOP, "10.212.0.17:82"), io::ErrorKind::ConnectionReset);
+        assert!(container.ask(IN_SHOP, "10.212.0.99:82", "get a").is_err());
 
         let socket = UdpSocket::bind((IN_SHOP, 0)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -295,9 +293,12 @@ fn reach_services(is_steered: bool) {
 
 #[test]
 fn a_project_reaches_every_port_of_its_services() {
-    if !is_root() {
-        return;
+    if is_root() {
+        [true, false].into_iter().for_each(reach_every_port);
     }
+}
+
+fn reach_every_port(is_steered: bool) {
     let services = || {
         replica_at(9000, "admin");
         let portless = |last| Endpoint { port: None, ..endpoint(last, true) };
@@ -307,7 +308,7 @@ fn a_project_reaches_every_port_of_its_services() {
             ("shop/far", upstream(portless(18), &[Reach::Via(NodeId(2))])),
         ])
     };
-    beside_a_node(true, services, |container| {
+    beside_a_node(is_steered, services, |container| {
         assert_eq!(container.look_up(IN_SHOP, "far."), "NoError 10.212.0.18 1s");
         assert_eq!(container.ask(IN_BLOG, "10.212.0.16:6379", "a").unwrap(), "cache a");
         // One socket for all services, as some clients use.
@@ -324,7 +325,55 @@ fn a_project_reaches_every_port_of_its_services() {
             assert!(response[..length].starts_with(prefix.as_bytes()), "{to}");
             assert_eq!(from.to_string(), to);
         }
+
+        let fragmented = UdpSocket::bind((IN_SHOP, 0)).unwrap();
+        fragmented.set_read_timeout(Some(TIMEOUT)).unwrap();
+        fragmented.send_to(&[b'x'; 4000], "10.212.0.17:9000").unwrap();
+        assert_eq!(fragmented.recv(&mut [0; 5000]).unwrap(), "admin ".len() + 4000);
     });
+}
+
+/// Services whose only replicas are unready. They hold no connections.
+fn unready_services() -> Tables {
+    replica_at(9000, "peer");
+    let mut tables = tables([
+        ("shop/db", upstream(endpoint(16, true), &[replica("db")])),
+        ("shop/far", upstream(Endpoint { port: None, ..endpoint(17, true) }, &[Reach::Via(NodeId(2))])),
+        ("shop/self", upstream(endpoint(18, false), &[Reach::Here((IN_SHOP, 6379).into())])),
+    ]);
+
+    for (id, upstream) in (1..).zip(tables.services.values_mut()) {
+        let upstream = Arc::make_mut(upstream);
+        upstream.unready = std::mem::take(&mut upstream.backends);
+        upstream.unready[0].replica = ReplicaId(id);
+        upstream.hold = Some(Duration::ZERO);
+    }
+
+    tables
+}
+
+#[test]
+fn only_its_own_project_reaches_an_unready_replica() {
+    if !is_root() {
+        return;
+    }
+
+    for is_steered in [true, false] {
+        beside_a_node(is_steered, unready_services, |container| {
+            assert_eq!(container.look_up(IN_SHOP, "self."), "NoError 172.30.0.2 1s");
+            assert_eq!(container.look_up(IN_SHOP, "tasks.far."), "NoError 10.212.255.252 1s");
+            assert!(container.ask(IN_SHOP, "10.212.0.16:6379", "a").is_err(), "the declared port needs readiness");
+
+            for (to, expected) in [
+                ("10.212.0.16:9000", "peer a"),
+                ("10.212.0.17:9000", "n2 r2:9000\na"),
+                ("10.212.255.252:9000", "n2 r2:9000\na"),
+            ] {
+                assert_eq!(container.ask(IN_SHOP, to, "a").unwrap(), expected);
+                assert!(container.ask(IN_BLOG, to, "a").is_err(), "another project reached {to}");
+            }
+        });
+    }
 }
 
 #[test]

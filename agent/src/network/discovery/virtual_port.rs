@@ -1,8 +1,9 @@
 //! The listeners at the virtual addresses, for the resolver and for each service, TCP and UDP.
 //!
 //! Normally an [`sk_lookup` program](orca_dataplane::l4::lookup) steers the traffic to sockets on ephemeral ports, so the host
-//! and the services can use the same port numbers. Where that program is disabled or cannot be loaded, only the declared port of
-//! each service is bound. Such a socket conflicts with a host process that listens on the same port on all addresses.
+//! and the services can use the same port numbers. Where that program is disabled or cannot be loaded, the resolver's port is
+//! bound, and [nftables](super::tproxy) steers the traffic of services. If that fails too, only the declared port of each service
+//! is bound. A bound socket conflicts with a host process that listens on the same port on all addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,9 +24,9 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
 
 use super::socket_store::{FORWARDER, RESOLVER, duplicate};
-use super::{DiscoveryState, route, server};
-use crate::network::socket;
+use super::{DiscoveryState, route, server, tproxy};
 use crate::network::socket::{Datagrams, Share};
+use crate::network::{replica_addresses, socket};
 
 /// Dropping the listeners stops new connections; accepted connections continue.
 #[derive(Debug)]
@@ -37,7 +38,8 @@ pub struct Listeners {
 #[derive(Debug)]
 enum Mode {
     Steered(Lookup),
-    Bound(BTreeMap<SocketAddrV4, JoinSet<()>>),
+    Tproxy,
+    Bound { ports: BTreeMap<SocketAddrV4, JoinSet<()>>, reason: tproxy::TproxyError },
 }
 
 /// Why the `sk_lookup` program is not used.
@@ -77,25 +79,47 @@ impl Listeners {
         });
         let (lookup, resolver, (connections, datagrams)) = attached.await.map_err(io::Error::other)??;
         world.sockets.replace(stored);
-        let mut tasks = server::serve(resolver, network::resolver(range), world);
+        let mut tasks = server::serve(vec![resolver], range, world);
         tasks.spawn(world.forward().connections(connections));
         tasks.spawn(world.forward().datagrams(datagrams));
+        tproxy::remove(world).await;
         Ok(Listeners { mode: Mode::Steered(lookup), _tasks: tasks })
     }
 
-    /// Binds the resolver's port. [`follow`](Listeners::follow) binds those of the services.
-    pub fn bind(range: Ipv4Net, world: &Arc<DiscoveryState>) -> io::Result<Listeners> {
-        let resolver = network::resolver(range);
-        // A service may expose this port on all addresses of the node. The resolver's socket takes precedence.
-        let is_exposed = world.tables.borrow().exposed.keys().any(|port| port.number.get() == server::PORT);
-        let share = if world.is_successor || is_exposed { Share::WithOwn } else { Share::Nobody };
-        let address = SocketAddr::from((resolver, server::PORT));
-        let inherited = world.sockets.get(RESOLVER, |own| own == address);
-        let (connections, datagrams) = inherited.map_or_else(|| socket::both(address, share), Ok)?;
-        let sockets = (connections, Datagrams::new(datagrams)?);
-        world.sockets.replace(duplicate(RESOLVER, &sockets)?);
-        let tasks = server::serve(sockets, resolver, world);
-        Ok(Listeners { mode: Mode::Bound(BTreeMap::new()), _tasks: tasks })
+    /// Serves the resolver and the services without eBPF.
+    pub async fn bind(range: Ipv4Net, world: &Arc<DiscoveryState>) -> io::Result<Listeners> {
+        let mut stored = Vec::new();
+        let mut resolvers = Vec::new();
+        for address in resolver_addresses(range) {
+            let sockets = bind_resolver(address, world)?;
+            stored.extend(duplicate(RESOLVER, &sockets)?);
+            resolvers.push(sockets);
+        }
+
+        let forwarder = tproxy::open(range, world).await;
+        let mut tasks = server::serve(resolvers, range, world);
+        let mode = match forwarder {
+            Ok(sockets) => {
+                stored.extend(duplicate(FORWARDER, &sockets)?);
+                let (connections, datagrams) = sockets;
+                tasks.spawn(world.forward().connections(connections));
+                tasks.spawn(world.forward().datagrams(datagrams));
+                tasks.spawn(tproxy::maintain(range, Arc::clone(world)));
+                Mode::Tproxy
+            }
+            Err(reason) => Mode::Bound { ports: BTreeMap::new(), reason },
+        };
+
+        world.sockets.replace(stored);
+        Ok(Listeners { mode, _tasks: tasks })
+    }
+
+    /// Why only the declared ports of the virtual addresses are served, if that is so.
+    pub fn limitation(&self) -> Option<String> {
+        match &self.mode {
+            Mode::Steered(_) | Mode::Tproxy => None,
+            Mode::Bound { reason, .. } => Some(chain(reason)),
+        }
     }
 
     pub fn is_steered(&self) -> bool {
@@ -112,7 +136,8 @@ impl Listeners {
                 }
                 desired.keys().filter(|one| !lookup.contains(one)).map(|missing| missing.address).collect()
             }
-            Mode::Bound(bound) => bind_services(bound, tables, world),
+            Mode::Tproxy => BTreeSet::new(),
+            Mode::Bound { ports, .. } => bind_services(ports, tables, world),
         }
     }
 }
@@ -123,7 +148,23 @@ pub fn serve_inherited_resolver(world: &Arc<DiscoveryState>) -> Option<JoinSet<(
     let range = world.tables.borrow().service_cidr?;
     let (connections, datagrams) = world.sockets.get(RESOLVER, |address| is_steered_address(address, range))?;
     let datagrams = Datagrams::steered(datagrams, range.network()).ok()?;
-    Some(server::serve((connections, datagrams), network::resolver(range), world))
+    Some(server::serve(vec![(connections, datagrams)], range, world))
+}
+
+fn resolver_addresses(range: Ipv4Net) -> [Ipv4Addr; 2] {
+    [network::resolver(range), network::direct_resolver(range)]
+}
+
+fn bind_resolver(address: Ipv4Addr, world: &DiscoveryState) -> io::Result<(TcpListener, Datagrams)> {
+    // A service may expose this port on all addresses of the node. The resolver's socket takes precedence.
+    let is_exposed = world.tables.borrow().exposed.keys().any(|port| port.number.get() == server::PORT);
+    let share = if world.is_successor || is_exposed { Share::WithOwn } else { Share::Nobody };
+
+    let address = SocketAddr::from((address, server::PORT));
+    let inherited = world.sockets.get(RESOLVER, |own| own == address);
+    let (connections, datagrams) = inherited.map_or_else(|| socket::both(address, share), Ok)?;
+
+    Ok((connections, Datagrams::new(datagrams)?))
 }
 
 fn is_steered_address(address: SocketAddr, range: Ipv4Net) -> bool {
@@ -143,13 +184,16 @@ fn steered_sockets(name: &str, range: Ipv4Net, world: &DiscoveryState) -> Result
 }
 
 fn destinations(range: Ipv4Net, tables: &Tables) -> BTreeMap<Destination, Listener> {
-    let resolver = Destination { address: network::resolver(range), port: Some(server::PORT) };
+    let resolvers = resolver_addresses(range)
+        .map(|address| (Destination { address, port: Some(server::PORT) }, Listener::Resolver));
+    let replicas = replica_addresses::assign(tables).into_keys();
+    let replicas = replicas.map(|address| (Destination { address, port: None }, Listener::Forwarder));
     let services = tables.services.values().filter_map(|upstream| {
         // A container may listen on any port. The forwarder checks which of them a client may use.
         let port = upstream.endpoint.port.filter(|_| upstream.module);
         Some((Destination { address: upstream.endpoint.address?, port }, Listener::Forwarder))
     });
-    services.chain([(resolver, Listener::Resolver)]).collect()
+    services.chain(replicas).chain(resolvers).collect()
 }
 
 fn services(tables: &Tables) -> impl Iterator<Item = (SocketAddrV4, &ServiceName)> {

@@ -6,6 +6,7 @@ use std::{fs, io};
 
 use orca_dataplane::l4::Kernel;
 use orca_dataplane::l4::direct::Direct;
+use orca_dataplane::tproxy::TproxyTable;
 use orca_dataplane::tunnel::Tunnel;
 use tokio::task::spawn_blocking;
 use tracing::warn;
@@ -35,7 +36,16 @@ impl EbpfSwitch {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let is_service = mounts.lines().any(|mount| mount.split(' ').nth(1) == Some(PINS_OF_SERVICE));
         let all = Path::new(if is_service { PINS_OF_SERVICE } else { PINS });
-        all.join(format!("{:08x}", crc32c::crc32c(self.directory.as_os_str().as_encoded_bytes())))
+        all.join(self.directory_hash())
+    }
+
+    /// The nftables table that serves virtual addresses without eBPF.
+    pub fn tproxy_table(&self) -> TproxyTable {
+        TproxyTable::new(format!("orca-{}", self.directory_hash()))
+    }
+
+    fn directory_hash(&self) -> String {
+        format!("{:08x}", crc32c::crc32c(self.directory.as_os_str().as_encoded_bytes()))
     }
 
     /// The pins for connections between containers.

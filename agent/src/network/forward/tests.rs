@@ -46,7 +46,13 @@ async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_lat
         forwarded: ForwardedConnections::default(),
         count: Arc::default(),
     };
-    let led = ForwardTarget { service: service.clone(), port: None, is_announced: false, is_relayed: false };
+    let led = ForwardTarget {
+        service: service.clone(),
+        port: None,
+        eligible: Eligible::Ready,
+        is_announced: false,
+        is_relayed: false,
+    };
     let mut reaching = Box::pin(forward.reach(&led, Channel::Stream));
     assert!(futures_util::FutureExt::now_or_never(&mut reaching).is_none(), "it is held");
     dataplane.apply(tables(&[Reach::Via(NodeId(2))])).await;
@@ -89,8 +95,13 @@ async fn a_connection_without_a_replica_is_counted() {
         forwarded: ForwardedConnections::default(),
         count: Arc::default(),
     };
-    let target =
-        ForwardTarget { service: "shop/db".parse().unwrap(), port: None, is_announced: false, is_relayed: false };
+    let target = ForwardTarget {
+        service: "shop/db".parse().unwrap(),
+        port: None,
+        eligible: Eligible::Ready,
+        is_announced: false,
+        is_relayed: false,
+    };
     assert!(forward.reach(&target, Channel::Stream).await.is_none());
     let failed = Observation::ConnectionByPort(target.service, ConnectResult::NoReplica);
     assert_eq!(dataplane.take_observations().count(&failed), 1);
@@ -119,7 +130,13 @@ async fn by_name(reach: Reach, routed: Option<SocketAddr>) -> (DataPlane, Forwar
 }
 
 fn at_port(port: u16) -> ForwardTarget {
-    ForwardTarget { service: "shop/db".parse().unwrap(), port: Some(port), is_announced: false, is_relayed: false }
+    ForwardTarget {
+        service: "shop/db".parse().unwrap(),
+        port: Some(port),
+        eligible: Eligible::Ready,
+        is_announced: false,
+        is_relayed: false,
+    }
 }
 
 #[tokio::test]

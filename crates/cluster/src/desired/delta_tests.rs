@@ -28,6 +28,7 @@ fn upstream(seconds: u64) -> Upstream {
         response_head_max: None,
         measured: false,
         follows_deadlines: false,
+        unready: Vec::new(),
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

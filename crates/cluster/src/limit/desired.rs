@@ -88,6 +88,9 @@ fn certificate_bytes(state: &State) -> u64 {
     (known.len() + new) as u64 * (CHAIN_BYTES_MAX as u64 + HOST_BYTES)
 }
 
+/// A replica is in only one list of its service, so the second list adds only its key.
+const UNREADY_LIST_BYTES: u64 = r#""unready":[],"#.len() as u64;
+
 /// How many replicas a service has of each template.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct Replicas {
@@ -108,7 +111,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
         let once = record.spec.release.is_some() || record.spec.job.is_some();
         *count = (*count).max(u64::from(record.spec.replicas_max()) + u64::from(once));
     }
-    let mut bytes = 0;
+    let mut bytes = UNREADY_LIST_BYTES;
     for (template, count) in serving.iter().chain(&leaving) {
         bytes += count * replica_bytes(name, deployed, *template, &kept);
     }
@@ -123,6 +126,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
     };
     let upstream = Upstream {
         backends: vec![],
+        unready: vec![],
         absence: Absence::ScaledToZero,
         response_timeout: Duration::MAX,
         module: false,

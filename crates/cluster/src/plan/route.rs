@@ -1,4 +1,4 @@
-//! Computes the complete routing tables of every node from placements and readiness. The tables contain only replicas
+//! Computes the complete routing tables of every node from placements and readiness. Requests go only to replicas
 //! that were last reported ready, on nodes that are not suspect. While a peer still reaches a suspect node, its replicas
 //! leave only the tables of the nodes whose probes of it fail. Canary weights are applied here.
 //!
@@ -25,6 +25,7 @@
 //!    until the new service is ready. A catch-all route of another project never serves a named host.
 
 pub mod cache;
+mod unready;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -146,10 +147,10 @@ pub fn tables_of(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
 
 /// Gives the backends on this node their local addresses.
 fn localize(view: View<'_>, upstream: &mut Arc<Upstream>, node: NodeId) {
-    if !upstream.backends.iter().any(|backend| backend.reach == Reach::Via(node)) {
+    if !upstream.replicas().any(|backend| backend.reach == Reach::Via(node)) {
         return;
     }
-    for backend in &mut Arc::make_mut(upstream).backends {
+    for backend in Arc::make_mut(upstream).replicas_mut() {
         if backend.reach == Reach::Via(node) {
             let address = view.inventory.replica(node, backend.replica).and_then(|report| report.address);
             backend.reach = address.map_or(Reach::Module, Reach::Here);
@@ -165,7 +166,7 @@ fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
         view.state.nodes.keys().copied().filter(|other| view.is_hidden_from(*other, node)).collect();
     let is_hidden = |backend: &Backend| matches!(backend.reach, Reach::Via(other) if hidden.contains(&other));
     for (name, shared) in &mut own.services {
-        if shared.backends.iter().any(is_hidden)
+        if shared.replicas().any(is_hidden)
             && let Some(deployed) = view.state.services.get(name)
         {
             // Weights and the choice between revisions depend on the replicas that remain.
@@ -536,6 +537,7 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, hidden: &[N
         internal: spec.internal,
     };
     Upstream {
+        unready: if is_v2 { unready::replicas(view, name, &old, hidden) } else { Vec::new() },
         backends: old,
         absence,
         response_timeout,
@@ -767,6 +769,31 @@ mod tests {
         world.state.routes.clear();
         world.deploy("shop", "domain = \"a.test\"");
         assert!(world.backends(OTHER).is_empty(), "it is getting a port");
+    }
+
+    #[test]
+    fn a_running_replica_is_listed_as_unready_until_it_is_ready() {
+        let mut world = World::of_two();
+        world.deploy("shop", "");
+        world.serve_at("10.224.1.2:80");
+
+        let name: ServiceName = "shop/web".parse().unwrap();
+        let address = "10.224.1.2:80".parse().unwrap();
+        let mut cache = cache::TableCache::default();
+
+        for (phase, expected) in
+            [(Phase::Creating, (0, 0)), (Phase::Starting, (0, 1)), (Phase::Ready, (1, 0)), (Phase::Unready, (0, 1))]
+        {
+            Arc::make_mut(world.ready.values_mut().next().unwrap()).phase = phase;
+            let state = Arc::new(world.state.clone());
+            let tables = world.with_view(|view| cache.tables(&state, view));
+
+            let upstream = &tables.services[&name];
+            assert_eq!((upstream.backends.len(), upstream.unready.len()), expected, "{phase:?}");
+        }
+
+        assert_eq!(world.tables_of(NODE).services[&name].unready[0].reach, Reach::Here(address));
+        assert_eq!(world.tables_of(OTHER).services[&name].unready[0].routed, Some(address));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthFinding;
-use orca_model::id::ServiceName;
+use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::symptoms::{ResolverCheck, Symptoms, UpstreamResult};
 
 use super::check::{Check, Inputs, warning};
@@ -48,8 +48,38 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             });
         }
         check.findings.extend(upstream(&name, symptoms));
+        check.findings.extend(unstable_names(inputs, node));
     }
     check
+}
+
+/// Affects the containers that share the node with another service of their project.
+fn unstable_names(inputs: &Inputs<'_>, node: NodeId) -> Option<HealthFinding> {
+    let state = inputs.view.state;
+    let reason = inputs.view.inventory.observed(node)?.facts.network.unstable_names.clone()?;
+
+    let mut containers = inputs.served_on(node);
+    containers.retain(|name| state.services.get(name).is_some_and(|deployed| !deployed.spec().is_module()));
+    let affected = containers.iter().filter(|name| {
+        inputs.includes(name) && containers.iter().any(|other| other != *name && other.project == name.project)
+    });
+    let services: Vec<ServiceName> = affected.cloned().collect();
+    if services.is_empty() {
+        return None;
+    }
+
+    let node = state.node_name(node);
+    let cause = format!(
+        "service names on {node} resolve to container addresses, so a client that resolves a name only once fails after a deploy"
+    );
+    let fix = format!("correct the cause on {node} and restart Orca there, then run `orca restart` for these services");
+
+    Some(HealthFinding {
+        services,
+        nodes: vec![node.clone()],
+        evidence: vec![reason],
+        ..warning("names-unstable", &node, cause, fix)
+    })
 }
 
 fn upstream(node: &str, symptoms: &Symptoms) -> Option<HealthFinding> {

@@ -328,6 +328,16 @@ fn repeated_redirect_loops_are_a_finding() {
 }
 
 #[test]
+fn unstable_names_are_a_finding_where_services_of_a_project_share_the_node() {
+    let mut world = World::new();
+    world.report(N2).facts.network.unstable_names = Some("cannot add the nftables rules".to_owned());
+    world.finds(&[]);
+
+    world.deploy(&name("shop/web"), ReplicaId(3), N2);
+    world.finds(&["names-unstable:n2"]);
+}
+
+#[test]
 fn each_symptom_of_a_node_has_its_finding() {
     let finds = |change: fn(&mut World), key: &str| {
         let mut world = World::new();

@@ -24,6 +24,9 @@ pub struct NetworkReport {
     pub peers: BTreeMap<NodeId, PeerPath>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<ExposedPort, PortPath>,
+    /// Why the resolver returns the addresses of replicas instead of virtual addresses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unstable_names: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -79,6 +79,8 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     orca_agent::update::uninstall()
         .map_err(|error| Failure::general("cannot remove the files of `orca update`").why(error.to_string()))?;
     switch.clear().map_err(|error| Failure::general("cannot remove the eBPF programs").why(error.to_string()))?;
+    let table = switch.tproxy_table();
+    table.remove().map_err(|error| Failure::general("cannot remove the nftables table").why(error.to_string()))?;
     // These fail while another node on this machine has files there.
     let _ = (fs::remove_dir(migrate::PINS), fs::remove_dir(migrate::RUNTIME));
     remove_route(&data)?;

@@ -191,17 +191,34 @@ fn a_second_server_does_not_take_the_range_until_the_first_has_exited() {
 }
 
 #[test]
-fn disabling_ebpf_binds_the_ports_and_reports_why() {
+fn nftables_replaces_ebpf_while_it_is_disabled() {
     on_a_host(|directory| {
         let orca = Process::start(directory, "cache", false);
         directory.switch().turn(false).unwrap();
         wait_until(|| orca.names.connects().is_some_and(|how| how.contains("orca dataplane on")));
         assert_served("cache");
-        assert_eq!(UdpSocket::bind("0.0.0.0:6379").unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(orca.names.unstable_names(), None);
+
+        // A firewall that reloads its configuration may delete all tables.
+        let table = directory.switch().tproxy_table();
+        table.remove().unwrap();
+        wait_until(|| table.exists());
+        assert_served("cache");
 
         directory.switch().turn(true).unwrap();
-        wait_until(|| UdpSocket::bind("0.0.0.0:6379").is_ok());
+        wait_until(|| orca.names.connects().is_none());
+        assert!(!table.exists());
         assert_served("cache");
+    });
+}
+
+#[test]
+fn a_route_that_overlaps_the_range_is_reported_as_unstable_names() {
+    on_a_host(|directory| {
+        ip("route add 10.0.0.0/8 dev lo");
+        let orca = Process::start(directory, "cache", false);
+
+        assert!(orca.names.unstable_names().unwrap().contains("overlap 10.0.0.0/8"));
     });
 }
 
@@ -213,6 +230,9 @@ fn a_host_address_in_the_range_stays_reachable() {
         let orca = Process::start(directory, "cache", false);
         assert!(orca.names.connects().unwrap().contains("10.212.7.7, an address of this host"));
         TcpStream::connect("10.212.7.7:22").unwrap();
+
+        assert!(orca.names.unstable_names().unwrap().contains("10.212.7.7"));
+        assert_served("cache");
     });
 }
 
@@ -231,7 +251,7 @@ fn a_query_sent_while_no_process_runs_is_answered_from_the_stored_sockets() {
             client.set_read_timeout(Some(TIMEOUT)).unwrap();
             client.connect("10.212.0.1:53").unwrap();
             client.send(&query("cache.shop.", RecordType::A)).unwrap();
-            let waiting = is_steered.then(|| TcpStream::connect(CACHE).unwrap());
+            let waiting = TcpStream::connect(CACHE).unwrap();
 
             let passed = stored.iter().map(|(name, socket)| (name.clone(), socket.try_clone().unwrap())).collect();
             let (sockets, mut updates) = SocketStore::new(passed);
@@ -243,12 +263,12 @@ fn a_query_sent_while_no_process_runs_is_answered_from_the_stored_sockets() {
             let mut response = [0; 512];
             let length = client.recv(&mut response).unwrap();
             assert_eq!(words(&response[..length]), "NoError 10.212.0.17 1s");
-            if let Some(waiting) = waiting {
+            if is_steered {
                 second.apply("second");
-                waiting.set_read_timeout(Some(TIMEOUT)).unwrap();
-                waiting.shutdown(std::net::Shutdown::Write).unwrap();
-                assert_eq!(io::read_to_string(&waiting).unwrap(), "second ");
             }
+            waiting.set_read_timeout(Some(TIMEOUT)).unwrap();
+            waiting.shutdown(std::net::Shutdown::Write).unwrap();
+            assert_eq!(io::read_to_string(&waiting).unwrap(), "second ");
             assert_eq!(second.names.fault(), None);
             assert_served("second");
             assert_eq!(updates.try_recv().unwrap().len(), stored.len(), "they are stored again");

@@ -13,7 +13,7 @@ use orca_model::route::{Reach, RouteKey, Tables, Upstream};
 use orca_model::shared::CowMap;
 use orca_model::state::{Deployed, Placement, State};
 
-use super::{Claims, assemble, localize, specialize, upstream};
+use super::{Claims, assemble, localize, specialize, unready, upstream};
 use crate::view::View;
 
 #[derive(Debug, Default)]
@@ -36,8 +36,13 @@ struct Entry {
     local: BTreeMap<NodeId, Arc<Upstream>>,
 }
 
-/// Whether a replica may receive requests and, if so, its reported address.
-type Serving = Option<Option<SocketAddr>>;
+/// Whether a replica may receive requests, with its reported address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Serving {
+    Ready(Option<SocketAddr>),
+    Unready(SocketAddr),
+    Unlisted,
+}
 
 impl TableCache {
     /// Returns the same as [`super::tables`]. `state` is the state of the view.
@@ -92,7 +97,7 @@ impl Entry {
     fn new(view: View<'_>, name: &ServiceName, deployed: &Arc<Deployed>, outdated: Option<Entry>) -> Entry {
         let mut shared = Arc::new(upstream(view, name, deployed, &[]));
         let mut local: BTreeMap<NodeId, Arc<Upstream>> = BTreeMap::new();
-        for backend in &shared.backends {
+        for backend in shared.replicas() {
             if let Reach::Via(node) = backend.reach {
                 local.entry(node).or_insert_with(|| {
                     let mut own = Arc::clone(&shared);
@@ -127,7 +132,10 @@ impl Entry {
 }
 
 fn serving(view: View<'_>, replica: ReplicaId, placement: &Placement) -> Serving {
-    view.serving_report(replica, placement).map(|report| report.address)
+    match view.serving_report(replica, placement) {
+        Some(report) => Serving::Ready(report.address),
+        None => unready::running_address(view, replica, placement).map_or(Serving::Unlisted, Serving::Unready),
+    }
 }
 
 /// Compares everything that entries and routes depend on, apart from services and their placements.

@@ -1,0 +1,39 @@
+//! Triggers the admission of containers to [direct connections](super::direct). A query waits briefly for it, so that even a
+//! container's first connection is direct. A forwarded connection triggers it too, because a client may never query again.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::DiscoveryState;
+use crate::network::callers::Caller;
+
+/// This includes the rest of the container's start. After it, the forwarder serves the container's first connections.
+const ADMISSION_TIMEOUT: Duration = Duration::from_millis(800);
+
+pub(super) async fn admit(address: IpAddr, caller: &Caller, state: &DiscoveryState) {
+    let IpAddr::V4(address) = address.to_canonical() else { return };
+    let Caller::Project { project, network } = caller else { return };
+
+    // Without tables, admitting a container would remove the kernel's entries of the previous process.
+    if !state.has_tables.load(Ordering::Relaxed) || !state.direct.needs_admission(address) {
+        return;
+    }
+
+    let admission = async {
+        state.docker.address_owners().wait_for_start(address, project).await;
+        state.direct.admit(address, project.clone(), *network).await;
+    };
+    // The container's next query or connection tries again.
+    let _ = timeout(ADMISSION_TIMEOUT, admission).await;
+}
+
+pub(super) async fn admit_forwarded(mut clients: mpsc::Receiver<(IpAddr, Caller)>, state: Arc<DiscoveryState>) {
+    while let Some((address, caller)) = clients.recv().await {
+        admit(address, &caller, &state).await;
+    }
+}

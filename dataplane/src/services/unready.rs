@@ -1,0 +1,58 @@
+//! Selects replicas regardless of their readiness, for containers of the same project. Readiness applies to a service's
+//! declared port. A replica may need connections on other ports to become ready, for example to elect a leader.
+
+use std::sync::PoisonError;
+
+use orca_model::id::{ReplicaId, ServiceName};
+
+use super::{Backend, LocalTarget, Purpose, SelectedReplica, Selection, Services};
+use crate::mesh::Channel;
+
+impl Services {
+    /// Selects an unready replica if the service has no ready one. For the declared port, only the replicas of a revision
+    /// without a port qualify.
+    pub fn choose_unready(
+        &self,
+        service: &ServiceName,
+        is_declared_port: bool,
+        channel: Channel,
+    ) -> Option<SelectedReplica> {
+        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let service = table.services.get(service).filter(|service| service.backends.is_empty())?;
+        let candidates: Vec<&Backend> =
+            service.unready.iter().filter(|backend| !is_declared_port || backend.target.is_portless()).collect();
+
+        // Local replicas are not preferred, so that repeated attempts find one that listens.
+        let index = usize::from(rand::random::<u16>()).checked_rem(candidates.len())?;
+        self.select(&[candidates[index]], Purpose::L4(channel), &[], Selection::Fallback)
+    }
+
+    /// Selects this replica of the service, if it is running.
+    pub fn choose_replica(
+        &self,
+        service: &ServiceName,
+        replica: ReplicaId,
+        channel: Channel,
+    ) -> Option<SelectedReplica> {
+        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let service = table.services.get(service)?;
+        let backend = service.backends.iter().chain(&service.unready).find(|backend| backend.replica.id == replica)?;
+
+        self.select(&[backend], Purpose::L4(channel), &[], Selection::Addressed)
+    }
+
+    /// The local target of a connection from another node. An unready replica is reached only at an explicit port.
+    pub fn here_at(&self, replica: ReplicaId, port: Option<u16>) -> Option<LocalTarget> {
+        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let unready = table.unready_here.get(&replica).filter(|_| port.is_some());
+
+        table.here.get(&replica).or(unready).copied()
+    }
+}
+
+impl SelectedReplica {
+    /// Whether it was selected only because its service has no ready replica. It may not be listening yet.
+    pub fn is_fallback(&self) -> bool {
+        self.selection == Selection::Fallback
+    }
+}
