@@ -76,6 +76,8 @@ const LABEL_REVISION: &str = "orca.revision";
 const LABEL_DIGEST: &str = "orca.digest";
 /// The container's DNS resolver, if it is Orca's.
 const LABEL_RESOLVER: &str = "orca.resolver";
+/// The first server in the container's `resolv.conf`, if that file is Orca's.
+const LABEL_NAMESERVER: &str = "orca.nameserver";
 /// The service's port, so that a rediscovered container's address is known without its desired state.
 const LABEL_PORT: &str = "orca.port";
 

@@ -236,8 +236,15 @@ impl Agent {
         let left = CancellationToken::new();
         let services = dataplane.services();
         let tunnel = TunnelHandle::start(&directory, switch.clone(), docker.clone(), left.clone(), &mut answering);
-        let direct =
-            Direct::start(switch.clone(), docker.clone(), services, tunnel.clone(), left.clone(), &mut answering);
+        let direct = Direct::start(
+            &directory,
+            switch.clone(),
+            docker.clone(),
+            services,
+            tunnel.clone(),
+            left.clone(),
+            &mut answering,
+        );
         let tables = desired.as_ref().map(|desired| desired.tables.clone()).unwrap_or_default();
         let previous = PreviousProcess { is_serving: legacy.is_some(), sockets, tables };
         let names = Discovery::start(direct, switch.clone(), docker.clone(), carriers, previous, &mut answering);

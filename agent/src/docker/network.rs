@@ -29,7 +29,8 @@ use orca_model::route::Tables;
 use tokio::time::timeout;
 
 use super::{
-    Docker, Identity, LABEL_CLUSTER, LABEL_PORT, LABEL_RESOLVER, addresses, error, network_project, project_endpoint,
+    Docker, Identity, LABEL_CLUSTER, LABEL_NAMESERVER, LABEL_PORT, LABEL_RESOLVER, addresses, error, network_project,
+    project_endpoint,
 };
 use crate::host::resolv_conf::{Config, SEARCH_DOMAIN};
 use crate::host::{mtu, routes};
@@ -420,6 +421,7 @@ impl Docker {
                 service,
                 address,
                 port: labels.get(LABEL_PORT).and_then(|port| port.parse().ok()),
+                has_resolv_conf: labels.contains_key(LABEL_NAMESERVER),
             })
         };
         Ok(self.list(&[]).await?.into_iter().filter_map(resident).collect())
@@ -448,6 +450,8 @@ pub struct NetworkMember {
     pub address: Ipv4Addr,
     /// The service's port, if any.
     pub port: Option<u16>,
+    /// Whether it has Orca's `resolv.conf`, which releases before cluster version 3 did not mount.
+    pub has_resolv_conf: bool,
 }
 
 /// How containers find services by name.

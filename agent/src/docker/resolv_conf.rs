@@ -14,14 +14,12 @@ use orca_model::id::ReplicaId;
 use tokio::sync::{OnceCell, watch};
 use tracing::warn;
 
-use super::Docker;
 use super::network::RESOLVER_OPTION;
+use super::{Docker, LABEL_NAMESERVER};
 use crate::host::resolv_conf::PATH;
 
 pub(super) const FILE_SUFFIX: &str = ".resolv.conf";
 const EMBEDDED_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The first server in the container's file. Absent if the file is not Orca's.
-const LABEL_NAMESERVER: &str = "orca.nameserver";
 /// With these, a container is not permitted to read a file in the data directory.
 const INCOMPATIBLE_SECURITY_OPTIONS: [&str; 2] = ["name=selinux", "name=userns"];
 

@@ -9,6 +9,7 @@
 //! whose replica is gone are [repaired](stale) afterwards.
 
 mod drain;
+mod legacy;
 mod stale;
 
 use std::collections::{BTreeSet, HashMap};
@@ -31,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use self::drain::{COUNT_INTERVAL, Drains};
+use self::legacy::LegacyAddresses;
 use self::stale::Destinations;
 use super::local_replicas::{self, Networks};
 use crate::docker::{Docker, NetworkMember, RunningContainer};
@@ -87,6 +89,7 @@ impl Direct {
     /// `switch` specifies whether eBPF is enabled, and where programs and tables are pinned between processes. When
     /// another process has taken over, that process writes the kernel's tables, and `left` is cancelled.
     pub fn start(
+        directory: &Path,
         switch: EbpfSwitch,
         docker: Docker,
         services: Services,
@@ -100,6 +103,7 @@ impl Direct {
         tasks.spawn(stale::run(changes));
         let follower = Follower {
             pins: switch.pins_of_containers(),
+            legacy: LegacyAddresses::load(directory.join("legacy-addresses.json"), docker.clone()),
             was_off: switch.is_off(),
             switch,
             docker,
@@ -179,6 +183,7 @@ struct Follower {
     /// The networks that have callers.
     networks: Networks,
     drains: Drains,
+    legacy: LegacyAddresses,
     destinations: watch::Sender<Destinations>,
 }
 
@@ -209,7 +214,11 @@ impl Follower {
                 if is_first && (Kernel::is_pinned(&self.pins) || self.tunnel.is_open()) {
                     self.resume().await;
                 }
+                let has_legacy_changed = self.legacy.update(&self.tables).await;
                 self.apply().await;
+                if has_legacy_changed {
+                    self.admit_legacy_clients().await;
+                }
                 done
             }
             DirectRequest::Admit { address, project, network, done } => {
@@ -233,6 +242,15 @@ impl Follower {
             self.remove().await;
         } else if self.has_tables {
             self.apply().await;
+            self.admit_legacy_clients().await;
+        }
+    }
+
+    async fn admit_legacy_clients(&mut self) {
+        for (address, project, network) in self.legacy.clients() {
+            if is_admitted(&self.status, address) != Some(true) {
+                self.admit_caller(address, project, network).await;
+            }
         }
     }
 
@@ -265,7 +283,8 @@ impl Follower {
         let has_callers = |network: &Ipv4Net| candidates.iter().any(|(candidate, _)| candidate.network == *network);
         self.networks.retain(|network, project| projects.contains(&*project) || has_callers(network));
 
-        let entries = local_replicas::services(&tables, &self.networks, overlay);
+        let mut entries = local_replicas::services(&tables, &self.networks, overlay);
+        entries.extend(self.legacy.entries(&tables));
         let mut remote = local_replicas::remote(&tables, &entries);
         let replicas = entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address.ip()).collect();
         if self.networks.is_empty() {

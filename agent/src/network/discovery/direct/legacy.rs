@@ -1,0 +1,183 @@
+//! Keeps the addresses of containers from before an upgrade usable. Earlier releases resolved names to these addresses, and a
+//! client such as nginx uses them until it restarts. When such a container is replaced, the connect hooks redirect its address
+//! to the service's virtual address, until another container receives it.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use ipnet::Ipv4Net;
+use orca_dataplane::l4::direct::Service;
+use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::route::Tables;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
+
+use crate::docker::{Docker, NetworkMember};
+
+/// The delay between attempts to list the containers while Docker is unavailable.
+const LIST_RETRY: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub struct LegacyAddresses {
+    /// Stores the containers, because Docker no longer lists those that were replaced.
+    path: PathBuf,
+    containers: Containers,
+    listed: oneshot::Receiver<Containers>,
+    _listing: AbortOnDropHandle<()>,
+}
+
+type Containers = BTreeMap<Ipv4Addr, Container>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Container {
+    replica: ReplicaId,
+    service: ServiceName,
+    network: Ipv4Net,
+    has_left: bool,
+}
+
+impl LegacyAddresses {
+    pub fn load(path: PathBuf, docker: Docker) -> LegacyAddresses {
+        let stored = fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+
+        let (sender, listed) = oneshot::channel();
+        let listing = tokio::spawn(async move {
+            // Without a receiver, another process has taken over.
+            let _ = sender.send(list(&docker).await);
+        });
+
+        LegacyAddresses {
+            path,
+            containers: stored.unwrap_or_default(),
+            listed,
+            _listing: AbortOnDropHandle::new(listing),
+        }
+    }
+
+    /// Applies new tables. Returns whether anything has changed.
+    pub async fn update(&mut self, tables: &Tables) -> bool {
+        let before = self.containers.clone();
+        self.containers.extend(self.listed.try_recv().unwrap_or_default());
+        follow_tables(&mut self.containers, tables);
+        if self.containers == before {
+            return false;
+        }
+
+        let path = self.path.clone();
+        let containers = self.containers.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || fs::write(path, serde_json::to_vec(&containers)?)).await {
+            warn!(%error, path = %self.path.display(), "cannot store the addresses of containers from before the upgrade");
+        }
+
+        true
+    }
+
+    /// The remaining containers that may use a redirected address. They must be admitted, and may never send another query.
+    pub fn clients(&self) -> Vec<(Ipv4Addr, Label, Ipv4Net)> {
+        let clients = self.containers.iter().filter(|(_, client)| {
+            !client.has_left && self.containers.values().any(|other| other.has_left && other.network == client.network)
+        });
+
+        clients.map(|(address, client)| (*address, client.service.project.clone(), client.network)).collect()
+    }
+
+    /// The entries of the connect hooks. Port 0 leaves every port unchanged.
+    pub fn entries(&self, tables: &Tables) -> impl Iterator<Item = Service> {
+        let replaced = self.containers.iter().filter(|(_, container)| container.has_left);
+
+        replaced.filter_map(|(address, container)| {
+            let virtual_address = tables.services.get(&container.service)?.endpoint.address?;
+            Some(Service {
+                network: container.network.network(),
+                address: SocketAddrV4::new(*address, 0),
+                is_shared: false,
+                needs_tunnel: false,
+                replicas: vec![(SocketAddrV4::new(virtual_address, 0), 1)],
+            })
+        })
+    }
+}
+
+async fn list(docker: &Docker) -> Containers {
+    loop {
+        if let (Ok(members), Ok(networks)) = tokio::join!(docker.residents(), docker.projects()) {
+            let legacy = members.into_iter().filter(|member| !member.has_resolv_conf);
+            let containers = legacy.filter_map(|NetworkMember { replica, service, address, .. }| {
+                let (_, network) = networks.iter().find(|(_, network)| network.contains(&address))?;
+                Some((address, Container { replica, service, network: *network, has_left: false }))
+            });
+            return containers.collect();
+        }
+
+        tokio::time::sleep(LIST_RETRY).await;
+    }
+}
+
+/// Marks the containers that are leaving, and forgets those whose service is gone or whose address was reused.
+fn follow_tables(containers: &mut Containers, tables: &Tables) {
+    if containers.is_empty() {
+        return;
+    }
+
+    let replicas = tables.services.values().flat_map(|upstream| upstream.replicas());
+    let owners: BTreeMap<_, _> =
+        replicas.filter_map(|backend| Some((backend.reach.address()?.ip(), backend.replica))).collect();
+
+    containers.retain(|address, container| {
+        let Some(upstream) = tables.services.get(&container.service) else { return false };
+        let owner = owners.get(&(*address).into());
+
+        container.has_left =
+            owner.is_none() && (container.has_left || upstream.leaving.contains_key(&container.replica));
+        owner.is_none_or(|owner| *owner == container.replica)
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use orca_model::route::{Endpoint, Reach};
+
+    use super::*;
+    use crate::testing::{no_engine, upstream};
+
+    const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 224, 1, 2);
+    const OLD: ReplicaId = ReplicaId(7);
+
+    fn tables(replicas: &[Reach], leaving: Option<ReplicaId>) -> Tables {
+        let mut php = upstream(Endpoint { address: Some([10, 212, 0, 16].into()), ..Endpoint::default() }, replicas);
+        Arc::make_mut(&mut php).leaving.extend(leaving.map(|replica| (replica, Duration::ZERO)));
+
+        Tables { services: [("shop/php".parse().unwrap(), php)].into(), ..Tables::default() }
+    }
+
+    async fn is_redirected(legacy: &mut LegacyAddresses, tables: Tables) -> bool {
+        legacy.update(&tables).await;
+        legacy.entries(&tables).any(|entry| *entry.address.ip() == ADDRESS)
+    }
+
+    #[tokio::test]
+    async fn an_address_is_redirected_from_the_replacement_of_its_container_until_it_is_reused() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("addresses.json");
+        let mut legacy = LegacyAddresses::load(path.clone(), no_engine());
+        let service = "shop/php".parse().unwrap();
+        let network = "10.224.1.0/24".parse().unwrap();
+        legacy.containers.insert(ADDRESS, Container { replica: OLD, service, network, has_left: false });
+
+        assert!(!is_redirected(&mut legacy, tables(&[], None)).await, "it is only restarting");
+        assert!(is_redirected(&mut legacy, tables(&[], Some(OLD))).await);
+
+        let mut restarted = LegacyAddresses::load(path, no_engine());
+        assert!(is_redirected(&mut restarted, tables(&[], None)).await);
+        assert!(!is_redirected(&mut restarted, tables(&[Reach::Here((ADDRESS, 0).into())], None)).await);
+        assert!(restarted.containers.is_empty());
+    }
+}
