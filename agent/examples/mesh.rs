@@ -66,6 +66,7 @@ fn tables(reach: Reach) -> Result<Tables, Box<dyn std::error::Error>> {
         measured: false,
         follows_deadlines: false,
         unready: Vec::new(),
+        dotted_aliases: Default::default(),
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

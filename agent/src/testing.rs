@@ -57,6 +57,7 @@ pub fn upstream(endpoint: route::Endpoint, reaches: &[Reach]) -> Arc<Upstream> {
         measured: false,
         follows_deadlines: false,
         unready: Vec::new(),
+        dotted_aliases: Default::default(),
         rewrites: Default::default(),
         module: false,
         hold: None,

@@ -212,6 +212,7 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
         measured: false,
         follows_deadlines: false,
         unready: Vec::new(),
+        dotted_aliases: Default::default(),
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

@@ -70,6 +70,7 @@ fn upstream(number: u64) -> Upstream {
         measured: false,
         follows_deadlines: false,
         unready: Vec::new(),
+        dotted_aliases: Default::default(),
         rewrites: BTreeMap::new(),
         edge: Edge { compress: true, ..Edge::default() },
         secrets: BTreeMap::new(),

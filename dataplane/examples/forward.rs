@@ -41,6 +41,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         measured: false,
         follows_deadlines: false,
         unready: Vec::new(),
+        dotted_aliases: Default::default(),
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

@@ -34,6 +34,7 @@ fn enable_overlay(bed: &Bed, index: u8) -> Ipv4Net {
         measured: false,
         follows_deadlines: false,
         unready: Vec::new(),
+        dotted_aliases: Default::default(),
     };
     let services = [(bed.desired().service, Arc::new(upstream))].into();
     let overlay = Overlay {

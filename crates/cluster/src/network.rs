@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use orca_model::command::put::PutServices;
 use orca_model::id::Label;
 use orca_model::network::overlay::{CONTAINER_CIDR, overlaps};
-use orca_model::spec::{Service, Settings, Transport};
+use orca_model::spec::{DottedAlias, Service, Settings, Transport};
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
 
@@ -89,7 +89,7 @@ pub fn check_aliases(state: &State, put: &PutServices) -> Result<(), Conflict> {
         let is_unlisted = name.project == put.project && !put.services.contains_key(&name.service);
         is_unlisted && !put.prune && deployed.removal.is_none()
     });
-    let mut owners: BTreeMap<&Label, &Label> = BTreeMap::new();
+    let mut owners: BTreeMap<&str, &Label> = BTreeMap::new();
     for (name, deployed) in others {
         owners.extend(names(deployed.spec()).map(|taken| (taken, &name.service)));
     }
@@ -107,8 +107,9 @@ pub fn check_aliases(state: &State, put: &PutServices) -> Result<(), Conflict> {
     Ok(())
 }
 
-fn names(service: &Service) -> impl Iterator<Item = &Label> {
-    std::iter::once(&service.name).chain(&service.aliases)
+fn names(service: &Service) -> impl Iterator<Item = &str> {
+    let labels = std::iter::once(&service.name).chain(&service.aliases).map(Label::hyphenated);
+    labels.chain(service.dotted_aliases.iter().map(DottedAlias::as_str))
 }
 
 #[cfg(test)]

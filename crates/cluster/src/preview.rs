@@ -124,6 +124,7 @@ fn at_rest(spec: &Service) -> Service {
         routes: BTreeSet::new(),
         main_domain: None,
         aliases: BTreeSet::new(),
+        dotted_aliases: BTreeSet::new(),
         edge: Edge { protocol: spec.edge.protocol, ..Edge::default() },
         schedules: Vec::new(),
         depends_on: BTreeSet::new(),

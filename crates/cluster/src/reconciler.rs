@@ -934,6 +934,7 @@ mod tests {
             measured: false,
             follows_deadlines: false,
             unready: Vec::new(),
+            dotted_aliases: Default::default(),
             rewrites: Default::default(),
             edge: Default::default(),
             secrets: Default::default(),

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_model::id::Label;
+use orca_model::spec::DottedAlias;
 
 use crate::problem::{SourceSpan, printable};
 use crate::reader::{Report, Weight};
@@ -33,11 +34,13 @@ pub fn aliases(services: &[&Entry], jobs: &BTreeSet<String>, report: &mut Report
             }
         }
     }
-    let mut owners: BTreeMap<Label, String> =
-        services.iter().filter_map(|it| Some((Label::new(&crate::label(&it.key)).ok()?, it.key.clone()))).collect();
+    let mut owners: BTreeMap<String, String> = services
+        .iter()
+        .filter_map(|it| Some((Label::new(&crate::label(&it.key)).ok()?.hyphenated().to_owned(), it.key.clone())))
+        .collect();
     let mut aliases: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (service, name, key, at) in wanted {
-        let reason = match Label::new(&name) {
+        let reason = match normalize(&name, &key) {
             Ok(alias) if owners.get(&alias) == Some(&service) => continue,
             _ if jobs.contains(&service) => {
                 report.note(Weight::NotNeeded, &key, at, "no service connects to a job");
@@ -49,13 +52,23 @@ pub fn aliases(services: &[&Entry], jobs: &BTreeSet<String>, report: &mut Report
                 aliases.entry(service).or_default().push(name);
                 continue;
             }
-            Err(error) => error.to_string(),
+            Err(reason) => reason,
         };
         let text =
             format!("the alias `{}` is omitted: {reason}; use `{}` instead", printable(&name), crate::label(&service));
         report.note(Weight::ToDo, &key, at, text);
     }
     aliases
+}
+
+/// The form in which aliases are compared, or the reason why the name is not an alias.
+fn normalize(name: &str, key: &str) -> Result<String, String> {
+    // A `hostname` with a dot is usually the service's public domain, which must keep resolving to the proxy.
+    if name.contains('.') && !key.ends_with(".hostname") {
+        return DottedAlias::new(name).map(|alias| alias.to_string()).map_err(|error| error.to_string());
+    }
+
+    Label::new(name).map(|alias| alias.hyphenated().to_owned()).map_err(|error| error.to_string())
 }
 
 /// The non-empty strings of a list, or a single one.

@@ -462,7 +462,7 @@ const FILE_MOUNT: &[Key] = &[
 ];
 
 const SERVICE_NETWORK: &[Key] = &[
-    renamed("aliases", "aliases", "an alias has the form of a service name, and is unique in its project"),
+    renamed("aliases", "aliases", "an alias is a DNS name, and is unique in its project"),
     absent("driver_opts", ADDRESSES),
     needless("gw_priority", ONE_NETWORK),
     absent("interface_name", ADDRESSES),

@@ -21,7 +21,7 @@ use crate::resource::Memory;
 use crate::secret::SecretName;
 use crate::shared::CowMap;
 use crate::spec::edge::{HeaderRules, PortRoute};
-use crate::spec::{Edge, ExposedPort, Exposure, Host, Protocol, ProxySettings, Route, Service};
+use crate::spec::{DottedAlias, Edge, ExposedPort, Exposure, Host, Protocol, ProxySettings, Route, Service};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tables {
@@ -202,6 +202,9 @@ pub struct Upstream {
     pub secrets: BTreeMap<String, SecretName>,
     #[serde(default, skip_serializing_if = "Endpoint::is_default")]
     pub endpoint: Endpoint,
+    /// Additional names for the containers of its project.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub dotted_aliases: BTreeSet<DottedAlias>,
     /// A canary with `auto_promote` runs. HTTP calls by name go through the proxy, so that they count for its verdict.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub measured: bool,

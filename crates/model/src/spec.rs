@@ -5,6 +5,7 @@
 
 pub mod acme;
 pub mod ai;
+pub mod alias;
 pub mod backup;
 pub mod build;
 pub mod change;
@@ -41,6 +42,7 @@ use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use self::ai::Ai;
+pub use self::alias::DottedAlias;
 pub use self::backup::{BackupSettings, Preparation};
 pub use self::build::BuildSpec;
 pub use self::container::ContainerOptions;
@@ -123,6 +125,9 @@ pub struct Service {
     /// Additional names within its project.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub aliases: BTreeSet<Label>,
+    /// The entries of `aliases` that contain a dot.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub dotted_aliases: BTreeSet<DottedAlias>,
     /// Ports of the nodes that lead to it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub expose: BTreeMap<ExposedPort, Exposure>,

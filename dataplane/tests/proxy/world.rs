@@ -50,6 +50,7 @@ pub fn upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
         measured: false,
         follows_deadlines: false,
         unready: Vec::new(),
+        dotted_aliases: Default::default(),
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

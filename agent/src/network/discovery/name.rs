@@ -58,6 +58,15 @@ pub(super) fn strip_search_domain(name: &str) -> &str {
 
 /// The service with this name or alias, even if the caller may not use it. An alias is valid only within its project.
 pub(super) fn find_service<'a>(name: &str, tables: &'a Tables, caller: &Caller) -> Option<NamedService<'a>> {
+    if name.contains('.') {
+        let mut in_project = tables.services.iter().filter(|(service, _)| caller.is_in(&service.project));
+        let aliased =
+            in_project.find(|(_, upstream)| upstream.dotted_aliases.iter().any(|alias| alias.as_str() == name));
+        if let Some((name, upstream)) = aliased {
+            return Some(NamedService { name, upstream, lists_replicas: false });
+        }
+    }
+
     let name = qualify(name, caller)?;
     let name = tables.aliases.get(&name).filter(|_| caller.is_in(&name.project)).unwrap_or(&name);
     let (name, upstream) = tables.services.get_key_value(name)?;

@@ -327,6 +327,16 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn an_alias_with_a_dot_resolves_only_within_its_project() {
+        let mut tables = tables();
+        let far = tables.services.get_mut(&"shop/far".parse().unwrap()).unwrap();
+        Arc::make_mut(far).dotted_aliases.insert("dev.realtime".to_owned().try_into().unwrap());
+
+        assert_eq!(addresses("dev.realtime.", None, &tables, &Coverage::default()), "[10.212.0.17]");
+        assert!(matches!(reply(&query("dev.realtime.", RecordType::A), &tables, &container("blog")), Reply::External));
+    }
+
+    #[test]
     fn tasks_lists_the_caller_and_unready_and_remote_replicas() {
         let mut tables = tables();
         tables.services.retain(|name, _| name.service.as_str() == "cache");

@@ -29,6 +29,7 @@ fn upstream(seconds: u64) -> Upstream {
         measured: false,
         follows_deadlines: false,
         unready: Vec::new(),
+        dotted_aliases: Default::default(),
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

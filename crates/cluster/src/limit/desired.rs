@@ -127,6 +127,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
     let upstream = Upstream {
         backends: vec![],
         unready: vec![],
+        dotted_aliases: kept.iter().flat_map(|record| &record.spec.dotted_aliases).cloned().collect(),
         absence: Absence::ScaledToZero,
         response_timeout: Duration::MAX,
         module: false,

@@ -549,6 +549,7 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, hidden: &[N
         rewrites,
         secrets,
         endpoint,
+        dotted_aliases: spec.dotted_aliases.iter().filter(|_| deployed.removal.is_none()).cloned().collect(),
         measured,
         follows_deadlines: is_v2 && spec.follows_deadlines(),
     }

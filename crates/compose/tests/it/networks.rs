@@ -13,11 +13,11 @@ fn calling_a_second_port_needs_no_placement() {
 
 #[test]
 fn network_aliases_become_aliases_unless_they_are_invalid_or_taken() {
-    let text = "services:\n  db:\n    image: a\n    networks:\n      back:\n        aliases: [sql, db, web, db.local]\n      \
+    let text = "services:\n  db:\n    image: a\n    networks:\n      back:\n        aliases: [sql, db, web, db.local, db..x]\n      \
                 front:\n        aliases: [sql]\n  web:\n    image: a\n";
     let imported = read(text, &Texts::default()).unwrap_or_else(|problems| panic!("{problems:#?}"));
-    assert!(imported.text.contains("\naliases = [\"sql\"]\n"), "{}", imported.text);
+    assert!(imported.text.contains("\naliases = [\"sql\", \"db.local\"]\n"), "{}", imported.text);
     let notes = notes(&imported);
     assert!(notes.contains("the alias `web` is omitted: the name is already in use"), "{notes}");
-    assert!(notes.contains("the alias `db.local` is omitted"), "{notes}");
+    assert!(notes.contains("the alias `db..x` is omitted"), "{notes}");
 }

@@ -47,6 +47,7 @@ pub(super) fn section(service: &Service) -> Section {
         edge,
         internal,
         aliases,
+        dotted_aliases,
         expose,
         container,
         release,
@@ -57,7 +58,10 @@ pub(super) fn section(service: &Service) -> Section {
     } = service;
     let mut table = Section::default();
     table.set("name", name.as_str());
-    table.strings("aliases", aliases);
+    table.strings(
+        "aliases",
+        aliases.iter().map(ToString::to_string).chain(dotted_aliases.iter().map(ToString::to_string)),
+    );
     table.unless("internal", *internal, false);
     match (source, build) {
         (_, Some(build)) => table.table("build", build_table(build)),

@@ -10,9 +10,9 @@ use orca_model::spec::check::{KeyPath, KeySegment, Kind, ValidationError};
 use orca_model::spec::expose::{PortError, PortMapping};
 use orca_model::spec::template::Template;
 use orca_model::spec::{
-    AutoPromote, Check, Deploy, ExposedPort, Exposure, Host, HostAccess, HostLimits, HttpRequest, Module, ModuleLimits,
-    Placement, PlacementStrategy, PortLimits, Probe, Registry, Route, Schedule, Scheme, SecretsAs, Service, Source,
-    Strategy, Transport, Volume, VolumeSource, check, path_prefix,
+    AutoPromote, Check, Deploy, DottedAlias, ExposedPort, Exposure, Host, HostAccess, HostLimits, HttpRequest, Module,
+    ModuleLimits, Placement, PlacementStrategy, PortLimits, Probe, Registry, Route, Schedule, Scheme, SecretsAs,
+    Service, Source, Strategy, Transport, Volume, VolumeSource, check, path_prefix,
 };
 
 use super::table::{Item, Part, Table};
@@ -37,6 +37,7 @@ pub(super) struct ServiceDraft {
     pub redirects: Vec<KeyPath>,
     pub users: Vec<KeyPath>,
     pub aliases: BTreeMap<Label, KeyPath>,
+    pub dotted_aliases: BTreeMap<DottedAlias, KeyPath>,
 }
 
 /// Whether the name in a [`ServiceDraft`] is the one that was written.
@@ -94,7 +95,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         table.report.add(place, Part::Key, Kind::Conflict, message, Some(hint));
     }
     let (depends_on, conditions) = depends_on::read(table);
-    let aliases = aliases(table);
+    let (aliases, dotted_aliases) = aliases(table);
     let autoscale = scheduling::autoscale(table);
     let mut service = Service {
         name,
@@ -134,6 +135,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         edge: edge.edge,
         internal: table.flag("internal").unwrap_or_default(),
         aliases: aliases.keys().cloned().collect(),
+        dotted_aliases: dotted_aliases.keys().cloned().collect(),
         expose,
         container,
         release: release::read(table),
@@ -168,6 +170,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         redirects: edge.redirects,
         users: edge.users,
         aliases,
+        dotted_aliases,
     };
     for mut fault in check::service(&draft.service) {
         draft.find_written(&mut fault);
@@ -189,9 +192,10 @@ impl ServiceDraft {
             [KeySegment::Key(key), KeySegment::Key(host)] if key == "domain" => {
                 self.hosts.iter().find(|(named, _)| named.to_string() == *host).map(|(_, written)| written.clone())
             }
-            [KeySegment::Key(key), KeySegment::Key(alias)] if key == "aliases" => {
-                Label::new(alias).ok().and_then(|alias| self.aliases.get(&alias).cloned())
-            }
+            [KeySegment::Key(key), KeySegment::Key(alias)] if key == "aliases" => match DottedAlias::new(alias) {
+                Ok(alias) => self.dotted_aliases.get(&alias).cloned(),
+                Err(_) => Label::new(alias).ok().and_then(|alias| self.aliases.get(&alias).cloned()),
+            },
             [KeySegment::Key(key), KeySegment::Key(port), rest @ ..] if key == "expose" => {
                 let rest: KeyPath = rest.iter().cloned().collect();
                 let written = self.exposed.iter().find(|(exposed, _)| exposed.to_string() == *port);
@@ -229,17 +233,26 @@ fn name(table: &mut Table<'_>) -> (Label, Name) {
     }
 }
 
-/// The aliases, each with its key path.
-fn aliases(table: &mut Table<'_>) -> BTreeMap<Label, KeyPath> {
-    let mut aliases = BTreeMap::new();
-    let Some(list) = table.get("aliases") else { return aliases };
+/// The aliases without and with dots, each with its key path.
+fn aliases(table: &mut Table<'_>) -> (BTreeMap<Label, KeyPath>, BTreeMap<DottedAlias, KeyPath>) {
+    const HINT: Option<&str> = Some("an alias has the form of a service name, or of several joined by dots");
+
+    let mut plain = BTreeMap::new();
+    let mut dotted = BTreeMap::new();
+    let Some(list) = table.get("aliases") else { return (plain, dotted) };
+
     for (item, text) in list.strings() {
-        let Some(alias) = item.parse(Label::new, Some("an alias has the form of a service name")) else { continue };
-        if aliases.insert(alias, item.place.clone()).is_some() {
+        let earlier = if text.contains('.') {
+            item.parse(DottedAlias::new, HINT).and_then(|alias| dotted.insert(alias, item.place.clone()))
+        } else {
+            item.parse(Label::new, HINT).and_then(|alias| plain.insert(alias, item.place.clone()))
+        };
+        if earlier.is_some() {
             item.wrong(format!("`{text}` is given twice"), Some("remove it here"));
         }
     }
-    aliases
+
+    (plain, dotted)
 }
 
 /// Whether secrets are substituted in a string at this key path.

@@ -60,11 +60,12 @@ fn changing_aliases_replaces_no_replica() {
     assert_eq!(change.describe(), ["alias www added"]);
     assert!(change.has(Effect::Reroute) && !change.needs_new_replicas());
     assert_eq!(requirement::spec::service(&new).version, ClusterVersion::V2);
+    assert_eq!(requirement::spec::service(&web("aliases = [\"www.local\"]")).version, ClusterVersion::V3);
 }
 
 #[test]
 fn an_invalid_or_taken_alias_is_reported_at_its_line() {
-    const OTHERS: &str = "[[service]]\nname = \"db\"\nimage = \"a\"\naliases = [\"my_sql\"]\n\
+    const OTHERS: &str = "[[service]]\nname = \"db\"\nimage = \"a\"\naliases = [\"my_sql\", \"db.local\"]\n\
                           [[job]]\nname = \"seed\"\nimage = \"a\"\n";
     for (alias, message) in [
         ("db", "already the name of a service or job"),
@@ -72,7 +73,8 @@ fn an_invalid_or_taken_alias_is_reported_at_its_line() {
         ("web", "already the name of a service or job"),
         ("my-sql", "already an alias of `db`"),
         ("www", "given twice"),
-        ("a.b", "not `.`"),
+        ("a..b", "cannot be empty"),
+        ("db.local", "already an alias of `db`"),
     ] {
         let text = format!("{OTHERS}[[service]]\nname = \"web\"\nimage = \"a\"\naliases = [\"www\",\n\"{alias}\"]\n");
         assert_only(&project(&text).expect_err(alias), 12, message);

@@ -265,6 +265,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
         edge: new_edge,
         internal,
         aliases,
+        dotted_aliases,
         expose,
         container: new_container,
         release,
@@ -304,6 +305,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
     edge::change(&mut change, &old.edge, new_edge);
     change.compare(Effect::Reroute, "internal", &old.internal, internal, bool::to_string);
     change.compare_sets(Effect::Reroute, "alias", &old.aliases, aliases);
+    change.compare_sets(Effect::Reroute, "alias", &old.dotted_aliases, dotted_aliases);
     change.compare_maps(Effect::Reroute, "exposed port", &old.expose, expose);
     change.compare_maps(Effect::Replace, "env", &old.env, env);
     change.compare(Effect::Replace, "secrets as", &old.secrets_as, secrets_as, |way| match way {

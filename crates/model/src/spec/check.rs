@@ -309,6 +309,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
         edge: _,
         internal: _,
         aliases,
+        dotted_aliases,
         expose: _,
         container: _,
         release,
@@ -360,7 +361,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
         faults.add("depends_on", format!("`{name}` cannot depend on itself"));
     }
     faults.at_most("depends_on", depends_on.len(), DEPENDENCIES_MAX, "dependencies");
-    faults.at_most("aliases", aliases.len(), ALIASES_MAX, "aliases");
+    faults.at_most("aliases", aliases.len() + dotted_aliases.len(), ALIASES_MAX, "aliases");
     faults.deploy(service, deploy);
     faults.placement(placement);
     faults.placement_strategy(service);

@@ -26,7 +26,7 @@ impl SpecValidator {
                 .advise("to schedule a module, define it as a `[[service]]` with the trigger \"cron:…\"");
         }
         let has_no = [
-            ("aliases", !service.aliases.is_empty()),
+            ("aliases", !service.aliases.is_empty() || !service.dotted_aliases.is_empty()),
             ("autoscale", service.autoscale.is_some()),
             ("port", service.port.is_some()),
             ("routes", !service.routes.is_empty()),

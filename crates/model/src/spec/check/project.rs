@@ -111,6 +111,7 @@ pub fn together(services: &[&Service]) -> Vec<(usize, ValidationError)> {
         }
     }
     faults.extend(aliases(services));
+    faults.extend(dotted_aliases(services));
     faults.extend(cycles(services));
     faults
 }
@@ -134,6 +135,23 @@ fn aliases(services: &[&Service]) -> Vec<(usize, ValidationError)> {
             faults.push((at, ValidationError::conflict(place, message, "remove this alias, or choose another")));
         }
     }
+    faults
+}
+
+/// Finds the aliases with a dot that an earlier service has too.
+fn dotted_aliases(services: &[&Service]) -> Vec<(usize, ValidationError)> {
+    let mut owners = BTreeMap::new();
+    let mut faults = Vec::new();
+
+    for (index, service) in services.iter().enumerate() {
+        for alias in service.dotted_aliases.iter().take(ALIASES_MAX) {
+            let Some(owner) = owners.insert(alias, &service.name) else { continue };
+            let message = format!("`{alias}` is already an alias of `{owner}`");
+            let place = KeyPath::of("aliases").key(alias.to_string());
+            faults.push((index, ValidationError::conflict(place, message, "remove this alias, or choose another")));
+        }
+    }
+
     faults
 }
 
