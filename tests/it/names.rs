@@ -26,11 +26,12 @@ fn containers_are_connected_by_the_kernel_also_while_orca_is_dead() {
     let (web, stranger) = (machine.container(1, "it/web"), machine.container(1, "other/web"));
     let address = machine.container_address(1, &web).to_string();
 
-    // A busy engine may not identify the first caller in time.
+    // With a busy engine, the forwarder may serve the first connections.
     let ((mut old, db), _) = wait_for("the kernel to connect them", WAIT_TIMEOUT, || {
         let mut talk = Dialog::connect(&machine, 1, &web, "db:8080");
         let peer = talk.receive();
-        peer.starts_with("10.212.").then_some((talk, peer))
+        assert!(peer.starts_with("10.212."), "{peer}");
+        (talk.ask("/peer") == address).then_some((talk, peer))
     });
     assert_eq!((old.ask("/version"), old.ask("/peer")), ("1".to_owned(), address.clone()));
     wait_until("the doctor to know", WAIT_TIMEOUT, || {
@@ -123,17 +124,27 @@ fn aliases_and_services_without_a_port_are_reached_from_another_node() {
     requires_machines!();
     let machines = Cluster::start(1, 1);
     let web = service("web", "1") + "placement.node = \"n1\"\n";
-    let worker = "[[service]]\nname = \"worker\"\nimage = \"orca-test/app:2\"\naliases = [\"queue\"]\n\
+    let worker = "[[service]]\nname = \"worker\"\nimage = \"orca-test/app:2\"\naliases = [\"queue\", \"dev.queue\"]\n\
                   placement.node = \"n2\"\n";
-    machines.deploy(1, &(web + worker)).succeeded();
+    let peers = peer("left", "n1", "right") + &peer("right", "n2", "tasks.left");
+    machines.deploy(1, &(web + worker + &peers)).succeeded();
+
     let web = machines.container(1, "it/web");
-    for address in ["worker:8080", "queue:8080"] {
+    for address in ["worker:8080", "queue:8080", "dev.queue:8080", "tasks.worker:8080"] {
         wait_until(address, WAIT_TIMEOUT, || version(&machines, &web, address) == "2");
     }
 }
 
+/// A service without a port that becomes ready only when it reaches `other`.
+fn peer(name: &str, node: &str, other: &str) -> String {
+    format!(
+        "[[service]]\nname = \"{name}\"\nimage = \"orca-test/app:1\"\nplacement.node = \"{node}\"\n\
+         readiness.exec = [\"/orca-test-app\", \"fetch\", \"{other}:8080\", \"/version\"]\n"
+    )
+}
+
 #[test]
-fn a_lookup_waits_for_orca_after_a_reload_and_a_crash() {
+fn names_survive_a_reload_a_crash_a_deploy_and_a_stop_of_docker() {
     requires_machines!();
     let machine = Cluster::machines(1, Init::Systemd);
     machine.install(1, &[]);
@@ -147,4 +158,33 @@ fn a_lookup_waits_for_orca_after_a_reload_and_a_crash() {
         machine.run(1, &["sh", "-c", command]).succeeded();
         assert_eq!(version(&machine, &web, "api.it:8080"), "1", "after `{command}`");
     }
+
+    check_stable_names(&machine);
+}
+
+/// A resolved address stays valid after a deploy and without eBPF, and names resolve without dockerd.
+fn check_stable_names(machine: &Cluster) {
+    machine.deploy(1, &front_and_back("1")).succeeded();
+    let front = machine.container(1, "it/front");
+    let back = Dialog::connect(machine, 1, &front, "back:8080").receive();
+    assert!(back.starts_with("10.212."), "{back}");
+
+    let container = machine.container(1, "it/back");
+    assert_eq!(version(machine, &front, &format!("{container}:8080")), "1", "Docker's names still resolve");
+
+    machine.orca(1, &["dataplane", "off"]).succeeded();
+    machine.deploy(1, &front_and_back("2")).succeeded();
+    assert_eq!(version(machine, &front, &back), "2");
+
+    let pid = machine.shell(1, &format!("docker inspect --format '{{{{.State.Pid}}}}' {front}"));
+    machine.shell(1, "systemctl stop docker.socket docker.service");
+    let fetch = format!("nsenter --target {} --net --mount /orca-test-app fetch back:8080 /version", pid.trim());
+    assert_eq!(machine.shell(1, &fetch).trim(), "2");
+    machine.shell(1, "systemctl start docker.service");
+}
+
+/// `front` binds to its own name. `back` has no port, and its probe calls its own name.
+fn front_and_back(back_version: &str) -> String {
+    let front = service("front", "1") + "env.BIND = \"front\"\n";
+    front + &peer("back", "n1", "back").replace("app:1", &format!("app:{back_version}"))
 }

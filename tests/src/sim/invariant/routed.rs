@@ -19,7 +19,7 @@ pub fn check(world: &World) {
     // Decisions based on an older state are corrected when the leader receives the newer one.
     let leader = world.leader.as_ref().filter(|leader| leader.state().generation == world.state.generation);
     for (node, desired) in leader.into_iter().flat_map(|leader| leader.desired_states()) {
-        for backend in desired.tables.services.values().flat_map(|upstream| &upstream.backends) {
+        for backend in desired.tables.services.values().flat_map(|upstream| upstream.replicas()) {
             let (replica, Some(address)) = (backend.replica, backend.routed) else { continue };
             // A missing placement violates invariant 5.
             let Some(placement) = world.state.placements.get(&replica) else { continue };

@@ -14,6 +14,14 @@ pub fn check(world: &World) {
     }
     for (node, desired) in leader.desired_states() {
         for (name, upstream) in &desired.tables.services {
+            for id in upstream.unready.iter().map(|backend| backend.replica) {
+                let placement = world.state.placements.get(&id);
+                if placement
+                    .is_none_or(|placement| placement.service != *name || placement.state != PlacementState::Serve)
+                {
+                    world.broken(&format!("tables of {node} list {id} as unready, but it does not serve {name}"));
+                }
+            }
             for backend in &upstream.backends {
                 let id = backend.replica;
                 let Some(placement) = world.state.placements.get(&id) else {
@@ -36,7 +44,7 @@ pub fn check(world: &World) {
 /// the node is suspect and the probe results have propagated.
 pub fn check_suspects(world: &World) {
     for node in world.nodes.values().filter(|node| !node.cut_off) {
-        for backend in node.tables.services.values().flat_map(|upstream| &upstream.backends) {
+        for backend in node.tables.services.values().flat_map(|upstream| upstream.replicas()) {
             let Reach::Via(other) = backend.reach else { continue };
             let is_reached = node.peers.iter().any(|link| link.node == other && link.status == LinkStatus::Reachable);
             if world.nodes[&other].cut_off && !is_reached {
