@@ -163,7 +163,7 @@ const ONE_NETWORK: &str = "all services of a project share one network and reach
 const CPU_SHARE: &str = "only the number of CPUs can be limited; set `cpu` in `[service.resources]`";
 const MEMORY_ONLY: &str = "only total memory can be limited; set `memory` in `[service.resources]`";
 const DOCKER_DECIDES: &str = "containers use the Docker engine's default, which cannot be changed per service";
-const DNS: &str = "containers use Docker's DNS, which forwards to the host's resolver; configure DNS on the host";
+const DNS: &str = "containers use Orca's DNS, which forwards to the host's resolver; configure DNS on the host";
 const DEVICES: &str = "devices can be mapped only by path; list them in the service's `devices`";
 const GPUS: &str = "NVIDIA and AMD GPUs only; `all` becomes one GPU, and `device_ids` become a count";
 const GPU_HINT: &str = "add `gpu = { count = 1 }` to `[service.resources]`";
