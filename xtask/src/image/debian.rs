@@ -20,13 +20,15 @@ const POSTGRES_START: &str = "chown postgres $PGDATA && chmod 700 $PGDATA && exe
     fi; \
     exec postgres -h 0.0.0.0 -k /tmp -c jit=off'";
 
-/// Builds `orca-example/redis:7`, `orca-test/postgres:15` and `orca-test/{busybox,node,orders,ledger}:1`.
+/// Builds `orca-example/redis:7`, `orca-test/postgres:15` and `orca-test/{busybox,node,nginx-php,gunicorn,orders,ledger}:1`.
 pub fn build(root: &Path) -> Result<()> {
     let built = root.join("target/images");
     redis(&built)?;
     postgres(&built)?;
     busybox(&built)?;
     node(root, &built)?;
+    nginx_php(&built)?;
+    gunicorn(&built)?;
     web_application(root, &built, "orders", &[])?;
     web_application(root, &built, "ledger", &["VOLUME /data"])
 }
@@ -128,6 +130,47 @@ fn node(root: &Path, built: &Path) -> Result<()> {
     import(&image.files, TAG, inputs, &changes)
 }
 
+/// nginx and php-fpm, without configuration. They share most of their libraries.
+fn nginx_php(built: &Path) -> Result<()> {
+    const TAG: &str = "orca-test/nginx-php:1";
+    let changes = ["ENV PATH=/usr/sbin".to_owned()];
+    if is_current(TAG, 0, &changes) {
+        return Ok(());
+    }
+
+    let image = Image::unpack(&built.join("nginx-php"), &["nginx", "php8.2-fpm"])?;
+    image.add_program("usr/sbin/nginx")?;
+    image.add_program("usr/sbin/php-fpm8.2")?;
+
+    for directory in ["etc", "usr/share/zoneinfo", "var/lib/nginx"] {
+        fs::create_dir_all(image.files.join(directory))?;
+    }
+    fs::write(image.files.join("etc/passwd"), "root:x:0:0::/:\nnobody:x:65534:65534::/:\n")?;
+    fs::write(image.files.join("etc/group"), "root:x:0:\nnogroup:x:65534:\n")?;
+
+    import(&image.files, TAG, 0, &changes)
+}
+
+/// Python with gunicorn, psycopg2 and redis-py, without an application.
+fn gunicorn(built: &Path) -> Result<()> {
+    const TAG: &str = "orca-test/gunicorn:1";
+    let changes = ["ENV PATH=/usr/bin".to_owned(), "WORKDIR /srv".to_owned()];
+    if is_current(TAG, 0, &changes) {
+        return Ok(());
+    }
+
+    // apt omits the dependencies that the host has, unless they are listed.
+    let redis = ["python3-redis", "python3-async-timeout", "python3-deprecated", "python3-packaging", "python3-wrapt"];
+    let image = unpack_python(&built.join("gunicorn"), &redis)?;
+
+    // Otherwise every container compiles the libraries again. The import resets the timestamps.
+    let mut compile = Command::new(image.unpacked.join("usr/bin/python3.11"));
+    compile.args(["-m", "compileall", "-q", "--invalidation-mode=unchecked-hash"]);
+    run(compile.arg(image.files.join("usr/lib")))?;
+
+    import(&image.files, TAG, 0, &changes)
+}
+
 /// An application in `tests/acceptance`, with Python, gunicorn, psycopg2 and SQLite.
 fn web_application(root: &Path, built: &Path, name: &str, instructions: &[&str]) -> Result<()> {
     let (tag, source) = (format!("orca-test/{name}:1"), root.join(format!("tests/acceptance/{name}.py")));
@@ -138,14 +181,23 @@ fn web_application(root: &Path, built: &Path, name: &str, instructions: &[&str])
     if is_current(&tag, inputs, &changes) {
         return Ok(());
     }
+    let image = unpack_python(&built.join(name), &[])?;
+    copy(&source, &image.files.join(format!("srv/{name}.py")))?;
+    import(&image.files, &tag, inputs, &changes)
+}
+
+/// Python, gunicorn, psycopg2 and these additional packages.
+fn unpack_python(directory: &Path, packages: &[&str]) -> Result<Image> {
     let python = ["python3.11-minimal", "libpython3.11-minimal", "libpython3.11-stdlib"];
     let libraries = ["python3-gunicorn", "python3-pkg-resources", "python3-psycopg2"];
-    let image = Image::unpack(&built.join(name), &[python, libraries].concat())?;
+    let image = Image::unpack(directory, &[&python, &libraries, packages].concat())?;
+
     image.add_program("usr/bin/python3.11")?;
     symlink("python3.11", image.files.join("usr/bin/python3"))?;
     for directory in ["usr/lib/python3.11", "usr/lib/python3/dist-packages"] {
         image.add_directory(directory)?;
     }
+
     for directory in ["usr/lib/python3.11/lib-dynload", "usr/lib/python3/dist-packages/psycopg2"] {
         for entry in fs::read_dir(image.unpacked.join(directory))? {
             let name = entry?.file_name().to_string_lossy().into_owned();
@@ -154,8 +206,7 @@ fn web_application(root: &Path, built: &Path, name: &str, instructions: &[&str])
             }
         }
     }
-    copy(&source, &image.files.join(format!("srv/{name}.py")))?;
-    import(&image.files, &tag, inputs, &changes)
+    Ok(image)
 }
 
 /// The root directory of an image, and the unpacked packages that it is filled from.
