@@ -26,6 +26,7 @@ mod https;
 mod init;
 mod install;
 mod job;
+mod lifecycle;
 mod module;
 mod names;
 mod observability;

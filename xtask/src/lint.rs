@@ -1,4 +1,4 @@
-//! Runs linters and type checkers on the shell and Python scripts, and on the pages of `orca web`.
+//! Runs linters and type checkers on the shell, Python and Node.js scripts, and on the pages of `orca web`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,6 +34,8 @@ const CHECKS: [(&str, &str, &[&str]); 3] = [
 
 /// The npm project with the pages of `orca web`.
 const WEB: &str = "orca/web";
+/// The npm project with the libraries that the scripts in `tests/lifecycle` import.
+const NODE_LIBRARIES: &str = "tests/source/node";
 
 pub fn scripts(root: &Path) -> Result<()> {
     let mut files = tidy::files(root)?;
@@ -46,20 +48,30 @@ pub fn scripts(root: &Path) -> Result<()> {
             run(Command::new(program).current_dir(root).args(options).args(files))?;
         }
     }
+
     ensure_web_tools(root)?;
-    ["lint", "typecheck"].into_iter().try_for_each(|script| npm(root, &["run", "--silent", script]))
+    let web = root.join(WEB);
+    ["lint", "typecheck"].into_iter().try_for_each(|script| npm(&web, &["run", "--silent", script]))?;
+
+    ensure_packages(&root.join(NODE_LIBRARIES))?;
+    npm(&web, &["run", "--silent", "typecheck", "--", "--project", "../../tests/lifecycle"])
 }
 
-/// Installs ESLint, TypeScript and Playwright, unless they were installed after the last change of the lock file.
+/// Installs ESLint, TypeScript and Playwright.
 pub fn ensure_web_tools(root: &Path) -> Result<()> {
+    ensure_packages(&root.join(WEB))
+}
+
+/// Installs the packages of an npm project, unless they were installed after the last change of the lock file.
+fn ensure_packages(project: &Path) -> Result<()> {
     docker::ensure_package("npm", "npm")?;
-    let modified = |file: &str| fs::metadata(root.join(WEB).join(file)).and_then(|file| file.modified()).ok();
+    let modified = |file: &str| fs::metadata(project.join(file)).and_then(|file| file.modified()).ok();
     if modified("node_modules/.package-lock.json") > modified("package-lock.json") {
         return Ok(());
     }
-    npm(root, &["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
+    npm(project, &["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
 }
 
-fn npm(root: &Path, arguments: &[&str]) -> Result<()> {
-    run(Command::new("npm").current_dir(root.join(WEB)).args(arguments))
+fn npm(project: &Path, arguments: &[&str]) -> Result<()> {
+    run(Command::new("npm").current_dir(project).args(arguments))
 }

@@ -5,6 +5,7 @@ mod ai;
 mod arm64;
 mod compose;
 mod fuzz;
+mod lifecycle;
 mod network;
 mod nixpacks;
 mod operations;
@@ -42,6 +43,9 @@ pub enum Task {
         #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(9..))]
         operations: u32,
     },
+    /// Apply ordinary changes to a real application under traffic, and check each result as a client. Tests the `orca`
+    /// in ORCA_TEST_BINARY if it is set
+    Lifecycle(lifecycle::Arguments),
     /// Test the prompts and roles of `orca node add`, and repeat it after failures
     NodeAdd,
     /// Build the Rust project that `orca init wasm` writes. Needs `rustup target add wasm32-wasip2`
@@ -103,6 +107,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Upgrade => upgrade(root),
         Task::Stream => stream(root),
         Task::Data { seed, operations } => data(root, seed, operations),
+        Task::Lifecycle(arguments) => lifecycle::test(root, &arguments),
         Task::NodeAdd => node_add(root),
         Task::Init => init(root),
         Task::Templates { only } => templates::test(root, only.as_deref()),

@@ -40,6 +40,10 @@ pub struct Results {
 
 impl Clients {
     pub fn start(nodes: &[Ipv4Addr], request: &Arc<Request>) -> Clients {
+        Clients::start_with_interval(nodes, request, INTERVAL)
+    }
+
+    pub fn start_with_interval(nodes: &[Ipv4Addr], request: &Arc<Request>, interval: Duration) -> Clients {
         let results = Arc::new(Mutex::new(Results::default()));
         let start = |(index, &node): (u64, &Ipv4Addr)| {
             let (stop, stopped) = mpsc::channel();
@@ -49,7 +53,7 @@ impl Clients {
                     let begun = Instant::now();
                     let response = request(node, number);
                     results.lock().unwrap().record(node, number, response, begun.elapsed());
-                    if stopped.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                    if stopped.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
                         break;
                     }
                 }

@@ -1,0 +1,172 @@
+//! The running application. Every command that changes it is followed by all checks.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use orca_test_bed::Init;
+use rand::rngs::StdRng;
+
+use super::files;
+use super::project::{Project, Role, Service};
+use super::traffic::Traffic;
+use super::versions::{self, VISITOR_PORT};
+use crate::support::{Cluster, Ran, WAIT_TIMEOUT, wait_until};
+
+const NODES: [u8; 3] = [1, 2, 3];
+const IMAGES: [&str; 5] = [
+    "orca-test/nginx-php:1",
+    "orca-test/gunicorn:1",
+    "orca-test/node:1",
+    "orca-test/postgres:15",
+    "orca-example/redis:7",
+];
+const DEPLOY: [&str; 3] = ["deploy", "-f", "/srv/shared/shop"];
+
+/// The expected result of a command.
+#[derive(Debug, Clone, Copy)]
+pub struct Outcome {
+    exit_code: i32,
+    interrupted: Option<Role>,
+}
+
+pub struct Shop {
+    /// Declared first, so that it stops before the machines.
+    traffic: Traffic,
+    pub machines: Cluster,
+    pub rng: StdRng,
+    /// The configuration that `orca rollback` returns to, where that is known and still works.
+    pub rollback_targets: BTreeMap<Role, Service>,
+    serving: Project,
+    last_number: u32,
+}
+
+impl Outcome {
+    pub const COMPLETE: Outcome = Outcome { exit_code: 0, interrupted: None };
+    pub const REFUSED: Outcome = Outcome { exit_code: 6, interrupted: None };
+    pub const ROLLED_BACK: Outcome = Outcome { exit_code: 7, interrupted: None };
+
+    /// Allows requests that need this service to fail until the command exits.
+    pub fn interrupting(self, role: Role) -> Outcome {
+        Outcome { interrupted: Some(role), ..self }
+    }
+}
+
+impl Shop {
+    /// Installs the cluster, deploys the application and starts the traffic.
+    pub fn install(rng: StdRng) -> Shop {
+        let machines = Cluster::machines(3, Init::Systemd);
+        machines.load_images(&IMAGES);
+        for node in NODES {
+            // Lookups of removed services must not leave the machine.
+            machines.shell(node, "rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf");
+            machines.install(node, &[]);
+        }
+        machines.wait_for_voters(1, NODES.len());
+
+        let serving = Project::initial();
+        let secrets = Role::ALL.map(|role| format!("{}={}\n", role.secret_name(), serving[role].secret_value()));
+        machines.write(1, "/root/secrets", secrets.concat());
+        machines.orca(1, &["secrets", "import", "/root/secrets", "--project", "shop"]).succeeded();
+        machines.orca(1, &["secrets", "generate", "DB_PASSWORD", "--project", "shop"]).succeeded();
+
+        files::write(&serving, &machines.shared().join("shop"));
+        let deployed = machines.orca(1, &DEPLOY).succeeded();
+        start_visitor(&machines);
+
+        let traffic = Traffic::start(addresses(&machines));
+        let mut shop = Shop { traffic, machines, rng, rollback_targets: BTreeMap::new(), serving, last_number: 0 };
+        shop.check(&deployed, Outcome::COMPLETE, &[]);
+        shop
+    }
+
+    /// A copy of the current state, from which a step derives its request.
+    pub fn project(&self) -> Project {
+        self.serving.clone()
+    }
+
+    /// A number for a version or a name that has not been used yet.
+    pub fn next_number(&mut self) -> u32 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    /// Writes the files for `requested` and deploys them.
+    pub fn deploy(&mut self, flags: &[&str], requested: &Project, outcome: Outcome) -> Ran {
+        files::write(requested, &self.machines.shared().join("shop"));
+        self.run(&[&DEPLOY, flags].concat(), requested, outcome)
+    }
+
+    /// Runs an `orca` command that results in `requested` if it succeeds.
+    ///
+    /// The expected state follows from the actual exit code. A false success is therefore reported with its effect on
+    /// the clients.
+    pub fn run(&mut self, arguments: &[&str], requested: &Project, outcome: Outcome) -> Ran {
+        let mut unavailable = self.removed_roles();
+        unavailable.extend(outcome.interrupted);
+
+        let ran = self.machines.orca(1, &[&["-y"], arguments].concat());
+        match self.serving.after_exit(ran.code, requested) {
+            Some(project) => self.serving = project,
+            None => self.fail(&ran, &[format!("expected exit code {}", outcome.exit_code)]),
+        }
+
+        self.check(&ran, outcome, &unavailable);
+        ran
+    }
+
+    fn check(&mut self, ran: &Ran, outcome: Outcome, unavailable: &[Role]) {
+        let mut violations = self.traffic.check_requests(unavailable);
+        violations.extend(versions::check(&self.serving, &addresses(&self.machines)));
+
+        let late_failures = self.traffic.check_requests(&self.removed_roles());
+        violations.extend(late_failures.iter().map(|failure| format!("after the command, {failure}")));
+        violations.extend(self.traffic.check_rows(&self.serving));
+
+        if ran.code != outcome.exit_code {
+            violations.push(format!("expected exit code {}", outcome.exit_code));
+        }
+        if !violations.is_empty() {
+            self.fail(ran, &violations);
+        }
+
+        eprintln!("        exit {} after {:.1?}, {} rows", ran.code, ran.took, self.traffic.row_count());
+    }
+
+    fn removed_roles(&self) -> Vec<Role> {
+        Role::ALL.into_iter().filter(|role| !self.serving[*role].is_deployed).collect()
+    }
+
+    fn fail(&self, ran: &Ran, violations: &[String]) -> ! {
+        self.print_output(&["ps"]);
+        self.print_output(&["events", "--last", "40"]);
+        for role in Role::ALL {
+            self.print_output(&["logs", &self.serving[role].qualified_name(), "--tail", "10"]);
+        }
+
+        panic!("{ran}--- violations after exit code {}\n{}", ran.code, violations.join("\n"));
+    }
+
+    fn print_output(&self, arguments: &[&str]) {
+        let ran = self.machines.orca(1, arguments);
+        eprintln!("--- orca {}\n{}{}", arguments.join(" "), ran.stdout, ran.stderr);
+    }
+}
+
+/// Starts the Socket.IO client on the first machine. It connects through the second one.
+fn start_visitor(machines: &Cluster) {
+    machines.write(1, "/root/visitor/visitor.mjs", include_str!("../../lifecycle/visitor.mjs"));
+    let command = format!(
+        "docker run --detach --name=visitor --restart=always --network=host --add-host=chat.test:{} \
+         --volume=/root/visitor:/srv orca-test/node:1 node visitor.mjs http://chat.test {VISITOR_PORT}",
+        machines.machine(2).address()
+    );
+    machines.shell(1, &command);
+
+    wait_until("the Socket.IO client to start", WAIT_TIMEOUT, || {
+        machines.shell(1, "docker logs visitor").contains("listening")
+    });
+}
+
+fn addresses(machines: &Cluster) -> [Ipv4Addr; 3] {
+    NODES.map(|node| machines.machine(node).address())
+}

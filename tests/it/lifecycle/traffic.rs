@@ -1,0 +1,126 @@
+//! The background clients, and the checks of their requests and their acknowledged rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::project::Project;
+use super::project::Role::{self, Api, Chat, Db, Nginx, Php, Queue, Worker};
+use crate::acceptance::clients::{Clients, Request, http};
+use crate::support::{WAIT_TIMEOUT, wait_for};
+
+const ORDERS: Stream = Stream { host: "shop.test", request: "POST /api/orders", needs: &[Nginx, Api, Db] };
+const JOBS: Stream = Stream { host: "api.test", request: "POST /jobs", needs: &[Api, Queue] };
+const STREAMS: [Stream; 4] = [
+    ORDERS,
+    JOBS,
+    Stream { host: "shop.test", request: "GET /php", needs: &[Nginx, Php] },
+    Stream { host: "chat.test", request: "GET /page", needs: &[Chat] },
+];
+const TABLES: [Table; 3] = [
+    Table { request: "GET /orders", writer: ORDERS, needs: &[Api, Db] },
+    Table { request: "GET /jobs", writer: JOBS, needs: &[Api, Queue] },
+    Table { request: "GET /results", writer: JOBS, needs: &[Api, Queue, Worker, Db] },
+];
+/// Between two requests of a stream through one node.
+const INTERVAL: Duration = Duration::from_millis(400);
+/// Above the request numbers of [`Clients`], so that request IDs are unique across periods.
+const IDS_PER_PERIOD: u64 = 1_000_000;
+
+/// A request that is sent repeatedly through every node, with an ID appended to the path.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Stream {
+    host: &'static str,
+    request: &'static str,
+    needs: &'static [Role],
+}
+
+/// A list that must contain the ID of each acknowledged request of a stream.
+struct Table {
+    request: &'static str,
+    writer: Stream,
+    needs: &'static [Role],
+}
+
+/// Traffic is divided into periods, so that a slow request is attributed to the command during which it was sent.
+pub struct Traffic {
+    nodes: [Ipv4Addr; 3],
+    first_id: u64,
+    clients: Vec<(Stream, Clients)>,
+    /// The IDs of all finished periods.
+    acknowledged: BTreeMap<Stream, BTreeSet<u64>>,
+}
+
+impl Traffic {
+    pub fn start(nodes: [Ipv4Addr; 3]) -> Traffic {
+        let clients = STREAMS.map(|stream| (stream, stream.start(nodes, 0))).into();
+        let acknowledged = STREAMS.map(|stream| (stream, BTreeSet::new())).into();
+
+        Traffic { nodes, first_id: 0, clients, acknowledged }
+    }
+
+    /// Starts the next period. Returns the failures of the last one, except for streams that need an unavailable service.
+    pub fn check_requests(&mut self, unavailable: &[Role]) -> Vec<String> {
+        let previous_first_id = self.first_id;
+        self.first_id += IDS_PER_PERIOD;
+
+        let mut violations = Vec::new();
+        for (stream, clients) in &mut self.clients {
+            let results = std::mem::replace(clients, stream.start(self.nodes, self.first_id)).finish();
+            let ids = results.acknowledged.iter().map(|number| previous_first_id + number);
+            self.acknowledged.entry(*stream).or_default().extend(ids);
+
+            let may_fail = stream.needs.iter().any(|role| unavailable.contains(role));
+            if let Some(first) = results.failures.first().filter(|_| !may_fail) {
+                let failed = results.failures.len();
+                let sent = failed + results.acknowledged.len();
+                violations.push(format!("{failed} of {sent} `{}` failed, first {first:?}", stream.request));
+            }
+        }
+        violations
+    }
+
+    /// Returns a violation for each readable table that lacks acknowledged rows.
+    pub fn check_rows(&self, project: &Project) -> Vec<String> {
+        let readable = TABLES.iter().filter(|table| project.has_all(table.needs));
+        readable.filter_map(|table| self.check_table(table).err()).collect()
+    }
+
+    pub fn row_count(&self) -> usize {
+        self.acknowledged[&ORDERS].len() + self.acknowledged[&JOBS].len()
+    }
+
+    fn check_table(&self, table: &Table) -> Result<(), String> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let (missing, _) = wait_for("the queue to be processed", 2 * WAIT_TIMEOUT, || {
+            let missing = self.missing_rows(table);
+            // Only the worker writes asynchronously.
+            let is_pending = table.needs.contains(&Worker) && matches!(missing, Ok(1..));
+            (!is_pending || Instant::now() > deadline).then_some(missing)
+        });
+
+        let total = self.acknowledged[&table.writer].len();
+        match missing? {
+            0 => Ok(()),
+            count => Err(format!("`{}` lacks {count} of {total} acknowledged rows", table.request)),
+        }
+    }
+
+    fn missing_rows(&self, table: &Table) -> Result<usize, String> {
+        let body = http(self.nodes[0], 80, "api.test", table.request)
+            .map_err(|error| format!("`{}` failed: {:?}", table.request, error.to_string()))?;
+        let stored: BTreeSet<u64> = body.split_whitespace().map(|id| id.parse().unwrap()).collect();
+
+        Ok(self.acknowledged[&table.writer].difference(&stored).count())
+    }
+}
+
+impl Stream {
+    fn start(self, nodes: [Ipv4Addr; 3], first_id: u64) -> Clients {
+        let request: Arc<Request> =
+            Arc::new(move |node, number| http(node, 80, self.host, &format!("{}/{}", self.request, first_id + number)));
+
+        Clients::start_with_interval(&nodes, &request, INTERVAL)
+    }
+}

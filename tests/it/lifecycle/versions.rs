@@ -1,0 +1,100 @@
+//! Checks that clients receive the expected code, setting and secret from each service, and from the expected number of
+//! replicas. The first wrong response is a violation: a command that has exited gets no further time.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use super::project::Role::{self, Api, Chat, Db, Nginx, Php, Queue, Worker};
+use super::project::{Project, Service};
+use crate::acceptance::clients::http;
+
+/// The port of `visitor.mjs` on the first machine.
+pub const VISITOR_PORT: u16 = 3100;
+/// Three requests through each node.
+const REQUESTS_MIN: usize = 9;
+/// Enough for random balancing to reach each of three replicas.
+const REQUESTS_MAX: usize = 300;
+
+const ENDPOINTS: [Endpoint; 8] = [
+    Endpoint { role: Nginx, host: "shop.test", path: "/version", needs: &[] },
+    Endpoint { role: Php, host: "shop.test", path: "/php/version", needs: &[Nginx] },
+    Endpoint { role: Api, host: "shop.test", path: "/api/version", needs: &[Nginx] },
+    Endpoint { role: Api, host: "api.test", path: "/version", needs: &[] },
+    Endpoint { role: Chat, host: "chat.test", path: "/version", needs: &[] },
+    Endpoint { role: Db, host: "api.test", path: "/version/db", needs: &[Api] },
+    Endpoint { role: Queue, host: "api.test", path: "/version/queue", needs: &[Api] },
+    Endpoint { role: Worker, host: "api.test", path: "/version/worker", needs: &[Api, Queue, Db] },
+];
+
+/// A URL that responds with the version of a service, followed by an ID of the replica.
+struct Endpoint {
+    role: Role,
+    host: &'static str,
+    path: &'static str,
+    /// The other services that a response depends on.
+    needs: &'static [Role],
+}
+
+/// Returns the violations.
+pub fn check(project: &Project, nodes: &[Ipv4Addr]) -> Vec<String> {
+    let mut violations = Vec::new();
+    for endpoint in ENDPOINTS.iter().filter(|endpoint| project.has_all(endpoint.needs)) {
+        let service = &project[endpoint.role];
+        let result =
+            if service.is_deployed { endpoint.check_served(service, nodes) } else { endpoint.check_removed(nodes[0]) };
+        if let Err(error) = result {
+            violations.push(format!("{} at {}{}: {error}", service.name, endpoint.host, endpoint.path));
+        }
+    }
+
+    if project[Chat].is_deployed {
+        let response = http(nodes[0], VISITOR_PORT, "visitor", "GET /");
+        if let Err(error) = replica_id(response, &project[Chat]) {
+            violations.push(format!("the Socket.IO client: {error}"));
+        }
+    }
+    violations
+}
+
+impl Endpoint {
+    fn check_served(&self, service: &Service, nodes: &[Ipv4Addr]) -> Result<(), String> {
+        // A connection by name prefers replicas on the caller's node, so nginx may not reach all of them.
+        let replicas_min = if self.needs.contains(&Nginx) { 1 } else { service.replicas };
+
+        let mut replicas = BTreeSet::new();
+        for (count, node) in (1..=REQUESTS_MAX).zip(nodes.iter().cycle()) {
+            let id = replica_id(self.get(*node), service).map_err(|error| format!("through {node}, {error}"))?;
+            replicas.insert(id);
+            if count >= REQUESTS_MIN && replicas.len() >= replicas_min {
+                break;
+            }
+        }
+
+        if !(replicas_min..=service.replicas).contains(&replicas.len()) {
+            return Err(format!("expected {} replicas, but {replicas:?} responded", service.replicas));
+        }
+        Ok(())
+    }
+
+    fn check_removed(&self, node: Ipv4Addr) -> Result<(), String> {
+        match self.get(node) {
+            Ok(body) => Err(format!("the removed service responded with `{body}`")),
+            Err(_) => Ok(()),
+        }
+    }
+
+    fn get(&self, node: Ipv4Addr) -> std::io::Result<String> {
+        http(node, 80, self.host, &format!("GET {}", self.path))
+    }
+}
+
+/// The replica that sent the response, provided that it runs the expected version.
+fn replica_id(response: std::io::Result<String>, service: &Service) -> Result<String, String> {
+    let expected = service.version(&service.secret_value());
+    let text = response.unwrap_or_else(|error| error.to_string());
+
+    match text.rsplit_once(' ') {
+        Some((version, id)) if version == expected => Ok(id.to_owned()),
+        _ => Err(format!("expected `{expected}`, received {text:?}")),
+    }
+}

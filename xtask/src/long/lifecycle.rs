@@ -1,0 +1,49 @@
+//! Runs the long form of `tests/it/lifecycle.rs`.
+
+use std::path::Path;
+
+use anyhow::Result;
+use clap::Args;
+
+use crate::cargo::{cargo, run};
+use crate::test::{ORCA, target};
+use crate::{docker, image};
+
+const DEFAULT_STEPS: u32 = 60;
+
+#[derive(Debug, Clone, Args)]
+pub struct Arguments {
+    /// Seed for the sequence of steps
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Number of steps [default: 60, or each step of --only once]
+    #[arg(long)]
+    steps: Option<u32>,
+    /// Run only these steps, in this order, such as `scale,code:php`
+    #[arg(long, value_name = "STEP[:SERVICE],...")]
+    only: Option<String>,
+}
+
+pub fn test(root: &Path, arguments: &Arguments) -> Result<()> {
+    image::build(root)?;
+    docker::ensure_bed_programs()?;
+
+    let orca = match std::env::var_os(ORCA) {
+        Some(path) => path.into(),
+        None => {
+            run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
+            root.join(target(root)).join("debug/orca")
+        }
+    };
+
+    let mut test = cargo(root, &["test", "--workspace", "--test", "it", "lifecycle::", "--", "--nocapture"]);
+    test.env(ORCA, std::path::absolute(orca)?).env("ORCA_TEST_SEED", arguments.seed.to_string());
+    if let Some(selection) = &arguments.only {
+        test.env("ORCA_TEST_STEPS", selection);
+    }
+    if let Some(count) = arguments.steps.or(arguments.only.is_none().then_some(DEFAULT_STEPS)) {
+        test.env("ORCA_TEST_OPERATIONS", count.to_string());
+    }
+
+    run(&mut test)
+}
