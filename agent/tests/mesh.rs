@@ -14,7 +14,7 @@ use orca_agent::{Mesh, MeshConfig};
 use orca_dataplane::mesh::{Channel, MeshConnector as _, RESTARTING};
 use orca_dataplane::{Body, CallResult, Config, DataPlane, DecryptedSecrets, ModuleError, Modules, WhenBusy};
 use orca_model::certificate::KeyName;
-use orca_model::id::{ClusterId, NodeId, ReplicaId};
+use orca_model::id::{ClusterId, NodeId, ReplicaId, Revision};
 use orca_model::report::peers::{LinkFailure, LinkStatus};
 use orca_model::route::{Reach, Upstream};
 use orca_model::spec::Protocol;
@@ -103,6 +103,7 @@ impl Cluster {
         let mut upstream = upstream(&replicas.iter().map(|(id, ..)| (*id, nobody)).collect::<Vec<_>>());
         for (backend, (_, on, reach)) in upstream.backends.iter_mut().zip(replicas) {
             backend.reach = if *on == node { *reach } else { Reach::Via(NodeId(*on)) };
+            backend.revision = Revision(1);
         }
         change(&mut upstream);
         let mut tables = tables_with(upstream);

@@ -38,7 +38,7 @@ pub struct Candidate {
 pub enum Locality {
     /// None. For a new sticky session, which outlasts the present load.
     Ignored,
-    /// Of two replicas with equal load the local one is chosen. For HTTP requests.
+    /// Of two replicas of one revision with equal load the local one is chosen. For HTTP requests.
     BreaksTie,
     /// Local replicas are chosen until they have much more load. For TCP and UDP, which the kernel keeps local too.
     Preferred,
@@ -60,8 +60,9 @@ where
     let is_canary = all.clone().any(|(_, c)| c.weight > 1);
     let peers = usable.filter(|(_, c)| !is_canary || c.revision == first.1.revision);
     let (index, _) = match locality {
-        Locality::Ignored => better(first, peers, random[1], |c| (c.load, false)),
-        Locality::BreaksTie => better(first, peers, random[1], |c| (c.load, c.is_far)),
+        Locality::Ignored => better(first, peers, random[1], |c| c.load),
+        // Locality does not decide between revisions, or a rollout could not verify a new replica on another node.
+        Locality::BreaksTie => better(first, peers, random[1], |c| (c.load, c.revision != first.1.revision, c.is_far)),
         Locality::Preferred => local_first(peers, random)?,
     };
     Some(index)
@@ -69,11 +70,11 @@ where
 
 /// Draws a second candidate, and a third if both are busy, all different. Returns the one with the lowest cost; the
 /// earliest wins a tie.
-fn better(
+fn better<Cost: Ord>(
     first: (usize, Candidate),
     peers: impl Iterator<Item = (usize, Candidate)> + Clone,
     random: u32,
-    cost: impl Fn(&Candidate) -> (u32, bool),
+    cost: impl Fn(&Candidate) -> Cost,
 ) -> (usize, Candidate) {
     let cheaper = |a: (usize, Candidate), b: (usize, Candidate)| if cost(&b.1) < cost(&a.1) { b } else { a };
     let others = peers.filter(|(index, _)| *index != first.0);
@@ -95,7 +96,7 @@ fn local_first(
     let random = random.map(|number| number.wrapping_mul(0x9E37_79B9));
     let best = |is_far: bool| {
         let side = peers.clone().filter(move |(_, c)| c.is_far == is_far);
-        Some(better(draw(side.clone(), random[0])?, side, random[1], |c| (c.load, false)))
+        Some(better(draw(side.clone(), random[0])?, side, random[1], |c| c.load))
     };
     match (best(false), best(true)) {
         (Some(near), Some(far)) => {
@@ -191,6 +192,11 @@ mod tests {
         let shares = |all| shares(Locality::BreaksTie, all);
         assert_about(shares([NEAR, FAR, FAR]), [6_667, 1_667, 1_667]);
         assert_about(shares([Candidate { load: 1, ..NEAR }, FAR, FAR]), [0, 5_000, 5_000]);
+    }
+
+    #[test]
+    fn a_new_revision_on_another_node_receives_requests_beside_an_idle_local_replica() {
+        assert_about(shares(Locality::BreaksTie, [NEAR, Candidate { revision: Revision(2), ..FAR }]), [5_000; 2]);
     }
 
     #[test]
