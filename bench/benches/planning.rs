@@ -177,7 +177,7 @@ fn planning(criterion: &mut Criterion) {
     look(&world, &world.state, &mut |view| {
         let tables = route::tables(view);
         group.bench_function("plan, nothing to do", |bencher| {
-            bencher.iter(|| plan(black_box(view), &tables, explain_failure))
+            bencher.iter(|| plan(black_box(view), &tables, explain_failure, Duration::ZERO))
         });
         group.bench_function("routing tables", |bencher| bencher.iter(|| route::tables(black_box(view))));
     });
@@ -188,7 +188,7 @@ fn planning(criterion: &mut Criterion) {
     look(&world, &drained, &mut |view| {
         let tables = route::tables(view);
         group.bench_function("plan, a node is drained", |bencher| {
-            bencher.iter(|| plan(black_box(view), &tables, explain_failure))
+            bencher.iter(|| plan(black_box(view), &tables, explain_failure, Duration::ZERO))
         });
     });
     // The leader's total work in an idle second, and in one in which a replica changes phase.

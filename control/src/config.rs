@@ -33,6 +33,8 @@ pub struct Config {
     pub acme_check_address: Option<SocketAddr>,
     /// How long after the start requests wait for agents to connect.
     pub reconnect_wait: Duration,
+    /// The `min_healthy_secs` of containers that do not set it, while this node is the leader.
+    pub default_min_healthy: Duration,
 }
 
 /// The source of the unseal key.

@@ -94,6 +94,7 @@ pub struct Driver {
     pub inbox: Arc<Inbox>,
     pub sessions: Sessions,
     pub published: watch::Sender<Arc<Overview>>,
+    pub default_min_healthy: Duration,
 }
 
 impl Driver {
@@ -140,6 +141,7 @@ impl Driver {
         // If the clock was set back before this process started, stored timestamps are in the future.
         advance(states.borrow_and_update().newest());
         let mut state_machine = Leader::new(term.0, states.borrow_and_update().clone(), steady(), explain_failure);
+        state_machine.set_default_min_healthy(self.default_min_healthy);
         if again {
             // Desired states were already sent in this term, and nodes reject older versions. Fewer were sent than
             // milliseconds have elapsed.

@@ -155,7 +155,7 @@ impl Run {
     /// The short form must not depend on the machine's speed, so it has fewer writers and a generous pause limit.
     fn start(seed: u64, is_long: bool) -> Run {
         let (writers, pause) = if is_long { (NODES.len(), "") } else { (1, "pause_secs = 120\n") };
-        let machines = Cluster::machines(3, Init::Systemd);
+        let machines = Cluster::machines(3, Init::Systemd).without_min_healthy();
         machines.load_images(&["orca-test/postgres:15", "orca-test/ledger:1"]);
         NODES.into_iter().for_each(|node| machines.install(node, &[]));
         for node in NODES {

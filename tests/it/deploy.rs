@@ -303,6 +303,25 @@ fn a_revision_that_exits_at_once_leaves_the_old_one_alone() {
 }
 
 #[test]
+fn a_revision_that_crashes_within_min_healthy_secs_is_rolled_back() {
+    requires_docker!();
+    let node = Node::start();
+    node.deploy(&container("web", "1", "")).succeeded();
+    let old = container_ids(&node, "web");
+
+    let deploy = node.start_deploy(&container("web", "2", "deploy.min_healthy_secs = 600"), &[]);
+    wait_until("the period to start", WAIT_TIMEOUT, || {
+        node.json(&["status", "web"]).to_string().contains("for_min_healthy")
+    });
+    let new = container_ids(&node, "web").into_iter().find(|id| !old.contains(id)).unwrap();
+    docker(&["kill", &new]);
+
+    deploy.end().exited(7).says(&["v2 failed after it became ready and was rolled back"]);
+    assert_settled(&node, "web", 1, "1");
+    wait_until("only the old container to remain", WAIT_TIMEOUT, || container_ids(&node, "web") == old);
+}
+
+#[test]
 fn of_two_deploys_of_one_service_at_once_one_wins() {
     requires_docker!();
     let node = Node::start();

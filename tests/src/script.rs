@@ -61,11 +61,17 @@ pub fn run(story: &str) -> String {
                     continue;
                 }
                 if let Some(count) = command.strip_prefix("nodes ") {
+                    // Only `nodes 3 defaults` has a default `min_healthy_secs`, which would delay every other story.
+                    let has_defaults = count.ends_with(" defaults");
+                    let count = count.trim_end_matches(" defaults");
                     // `nodes 3 version=1` is a cluster of an older release.
                     let older = count.split_once(" version=").map(|(count, number)| (count, version(number)));
                     let (count, version) = older.unwrap_or((count, ClusterVersion::NEWEST));
                     let nodes = count.parse().expect("a number of nodes");
                     let mut fresh = World::at_version(Setup { seed: 1, nodes, faults: Faults::default() }, version);
+                    if !has_defaults {
+                        fresh.default_min_healthy = Duration::ZERO;
+                    }
                     fresh.advance(Duration::from_secs(2));
                     world = Some(fresh);
                     continue;
@@ -147,6 +153,11 @@ fn step(world: &mut World, command: &str) -> Option<String> {
         "cut" => {
             let receipt = world.state.services[&service(rest, world)].receipts.back().expect("a rollout has ended");
             return Some(receipt.during.cut.to_string());
+        }
+        // The downtime of the last stop-first rollout, in whole seconds.
+        "gap" => {
+            let receipt = world.state.services[&service(rest, world)].receipts.back().expect("a rollout has ended");
+            return receipt.gap_ms.map(|millis| format!("{} s", millis / 1_000));
         }
         "kill-agent" => {
             world.kill_agent(node(world, rest));
@@ -553,6 +564,7 @@ fn spec(words: &str) -> String {
             "max_surge" | "max_unavailable" | "canary_weight" | "ready_timeout_secs" | "drain_timeout_secs" => {
                 writeln!(deploy, "{key} = {value}")
             }
+            "min_healthy_secs" => writeln!(deploy, "{key} = {value}"),
             "auto_promote_secs" => writeln!(deploy, "auto_promote = {{ after_secs = {value} }}"),
             "volume" => writeln!(tables, "[[service.volume]]\nname = \"{value}\"\npath = \"/data\""),
             "host_path" => writeln!(tables, "[[service.volume]]\nhost = \"{value}\"\npath = \"/data\""),

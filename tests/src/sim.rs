@@ -37,6 +37,7 @@ use orca_model::report::traffic::Traffic;
 use orca_model::resource::{Cpu, Memory};
 use orca_model::route::Tables;
 use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::spec::Deploy;
 use orca_model::state::{Availability, PlacementState, State};
 use orca_model::status::rebalance::Rebalance;
 use orca_model::time::Timestamp;
@@ -88,6 +89,8 @@ pub struct World {
     pub log: Vec<Entry>,
     term: u64,
     pub leader: Option<Leader>,
+    /// Takes effect at the next election.
+    pub default_min_healthy: Duration,
     /// When the leader is woken next. It has one timer, as in its driver: a newer time replaces an older.
     leader_wakes: Option<Timestamp>,
     pub nodes: BTreeMap<NodeId, Node>,
@@ -259,6 +262,7 @@ impl World {
             log: Vec::new(),
             term: 0,
             leader: None,
+            default_min_healthy: Deploy::MIN_HEALTHY,
             leader_wakes: None,
             nodes: BTreeMap::new(),
             invariants: invariant::Ledger::default(),
@@ -395,6 +399,7 @@ impl World {
         let before = std::mem::replace(&mut self.state, Arc::new(state));
         if matches!(applied, Applied::Done { .. }) {
             invariant::intent::check_entry(self, &before);
+            invariant::verified::check(self, &before);
         }
         invariant::schedule::check_skipped(self);
         applied
@@ -575,6 +580,7 @@ impl World {
         self.term += 1;
         self.tell(format!("leader of term {}", self.term));
         let mut leader = Leader::new(self.term, Arc::clone(&self.state), self.now, explain_failure);
+        leader.set_default_min_healthy(self.default_min_healthy);
         leader.handle_clock(self.wall(), self.now);
         // Agents follow every control node.
         for node in self.nodes.values() {

@@ -93,6 +93,7 @@ impl Bed {
                 hold: Deploy::HOLD,
                 stop_grace: Duration::from_secs(10),
                 auto_promote: None,
+                min_healthy: None,
             },
         }
     }

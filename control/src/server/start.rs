@@ -151,7 +151,8 @@ impl Control {
             check_address: config.acme_check_address,
         };
         let notifier = Notifier { raft: raft.clone(), vault: vault.clone(), overview: published.subscribe() };
-        let driver = Driver { raft, vault, cluster, inbox, sessions, published };
+        let default_min_healthy = config.default_min_healthy;
+        let driver = Driver { raft, vault, cluster, inbox, sessions, published, default_min_healthy };
         let stop = CancellationToken::new();
         let handle = Handle { core: core.clone(), front: front.clone(), stop: stop.clone() };
         info!(quic = %front.quic_address(), http = %front.http_address(), %cluster, "control node started");

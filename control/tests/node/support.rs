@@ -56,6 +56,7 @@ pub fn config(root: &Path) -> Config {
         acme_check_address: None,
         // Many tests have no agent.
         reconnect_wait: Duration::ZERO,
+        default_min_healthy: Duration::ZERO,
     }
 }
 

@@ -22,8 +22,8 @@ use orca_model::report::traffic::Counters;
 use orca_model::report::waiting::Waiting;
 use orca_model::route::Tables;
 use orca_model::secret::SecretName;
-use orca_model::spec::VolumeSource;
 use orca_model::spec::image::can_move;
+use orca_model::spec::{Deploy, VolumeSource};
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::state::{Deployed, Placement, PlacementState, RevisionRecord, State, Window};
 use orca_model::time::Timestamp;
@@ -59,6 +59,8 @@ pub struct Leader {
     term: u64,
     state: Arc<State>,
     explain: Explain,
+    /// The `min_healthy_secs` of containers that do not set it.
+    default_min_healthy: Duration,
     inventory: Inventory,
     /// Counts the desired states of this term.
     desired_sender: u64,
@@ -126,6 +128,7 @@ impl Leader {
         Leader {
             term,
             explain,
+            default_min_healthy: Deploy::MIN_HEALTHY,
             state,
             inventory: Inventory::new(now),
             desired_sender: 0,
@@ -149,6 +152,11 @@ impl Leader {
             announcing: None,
             orders: VecDeque::new(),
         }
+    }
+
+    /// Replaces [`Deploy::MIN_HEALTHY`] as the default for containers.
+    pub fn set_default_min_healthy(&mut self, period: Duration) {
+        self.default_min_healthy = period;
     }
 
     /// Continues the numbering after the desired states that another leader instance sent in this term.
@@ -332,7 +340,7 @@ impl Leader {
             self.orders.push_back(LeaderAction::Propose(command));
             return;
         }
-        let made = plan(self.view(&self.recent, now), &tables, self.explain);
+        let made = plan(self.view(&self.recent, now), &tables, self.explain, self.default_min_healthy);
         if !made.is_partial {
             self.waiting = made.waiting;
         }

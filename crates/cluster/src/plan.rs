@@ -48,7 +48,7 @@ pub struct Plan {
     pub is_partial: bool,
 }
 
-pub fn plan(view: View<'_>, tables: &Tables, explain: Explain) -> Plan {
+pub fn plan(view: View<'_>, tables: &Tables, explain: Explain, default_min_healthy: Duration) -> Plan {
     let mut plan = Plan { parent: view.state.generation, ..Plan::default() };
     plan.nodes(view);
     if !plan.steps.is_empty() {
@@ -65,7 +65,7 @@ pub fn plan(view: View<'_>, tables: &Tables, explain: Explain) -> Plan {
     }
     let mut room = schedule::Capacity::new(view);
     for (name, deployed) in &view.state.services {
-        let mut next = rollout::next(view, name, deployed, tables, &mut room, explain);
+        let mut next = rollout::next(view, name, deployed, tables, &mut room, explain, default_min_healthy);
         let drained = |step: &Step| if let Step::Drain { replica } = step { Some(*replica) } else { None };
         let leaving: BTreeSet<ReplicaId> = next.steps.iter().filter_map(drained).collect();
         // Report the outcomes of a service's runs before it is deleted.

@@ -262,6 +262,7 @@ pub(crate) mod tests {
             after: None,
             failure: None,
             gap_ms: None,
+            was_ready: false,
             tally: TrafficBaseline::default(),
         }
     }

@@ -616,8 +616,8 @@ pub(crate) const UPDATE_CONFIG: &[Key] = &[
     needless("delay", "the next replica is replaced as soon as the previous one is ready"),
     needless("failure_action", "a failed deploy is rolled back"),
     needless("max_failure_ratio", "a failed deploy is rolled back"),
-    differs("monitor", "deploy.ready_timeout_secs", "")
-        .with_hint("set `ready_timeout_secs = 120`, the time within which a new replica must become ready"),
+    differs("monitor", "deploy.min_healthy_secs", "")
+        .with_hint("set `min_healthy_secs = 5`, the time for which a new revision must stay healthy"),
     differs("order", "deploy.strategy", "").with_hint(
         "set `max_surge = 1` to start the new replica first, or `strategy = \"recreate\"` to stop the old one first",
     ),

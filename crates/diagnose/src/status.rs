@@ -234,7 +234,9 @@ fn state(
         return if deployed.settled.is_some() { ServiceState::Updating } else { ServiceState::Starting };
     }
     if ready >= wanted {
-        return ServiceState::Running;
+        // After a failed first deploy, a replica may be ready only until its next crash.
+        let is_unverified = waiting.iter().any(|reason| matches!(reason, Waiting::ForMinHealthy { .. }));
+        return if is_unverified { ServiceState::Starting } else { ServiceState::Running };
     }
     let serving = replicas.iter().filter(|replica| !replica.leaving);
     let looping = serving.clone().any(|r| r.failures >= CRASH_LOOP_AFTER && r.phase != Phase::Ready);

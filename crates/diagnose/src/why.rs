@@ -755,6 +755,7 @@ fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Wait
         | Waiting::ForDrain { .. }
         | Waiting::ForVolume { .. }
         | Waiting::ForTaker { .. }
+        | Waiting::ForMinHealthy { .. }
         | Waiting::ForPromotion { .. }
         | Waiting::ForMeasurement { .. } => None,
     }

@@ -271,6 +271,9 @@ pub struct Deploy {
     /// From placing a replica to its being ready, without the time its image takes to come; past it the deploy fails and
     /// rolls back.
     pub ready_timeout: Duration,
+    /// How long the first new replicas of a rollout must stay healthy; see [`Service::min_healthy`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_healthy: Option<Duration>,
     /// How long requests and connections of a replica that leaves may go on.
     pub drain_timeout: Duration,
     /// The same of its WebSockets: within this time each is asked to connect again, to another replica.
@@ -502,6 +505,8 @@ impl Settings {
 /// The default values.
 impl Deploy {
     pub const READY_TIMEOUT: Duration = Duration::from_secs(120);
+    /// Covers an application that loads its code after it has opened its port.
+    pub const MIN_HEALTHY: Duration = Duration::from_secs(5);
     pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
     /// Long enough that not all clients come back at once, short enough that few of them miss much.
     pub const WEBSOCKET_DRAIN: Duration = Duration::from_secs(5);
@@ -596,6 +601,11 @@ impl ModuleLimits {
 }
 
 impl Service {
+    /// The effective `min_healthy_secs`. A module has no default, because it has no process that could crash.
+    pub fn min_healthy(&self, container_default: Duration) -> Duration {
+        self.deploy.min_healthy.unwrap_or(if self.is_module() { Duration::ZERO } else { container_default })
+    }
+
     /// The default of nginx and HAProxy.
     pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
     /// Enough for applications with large cookies that run behind nginx with its usual large buffers.

@@ -15,6 +15,7 @@ pub mod problem;
 mod revisions;
 pub mod rotation;
 mod services;
+pub mod verification;
 pub mod volume_move;
 mod volumes;
 mod writers;
@@ -31,6 +32,7 @@ pub use self::placements::Placements;
 use self::preview::Preview;
 use self::problem::Problem;
 pub use self::services::Services;
+use self::verification::Verification;
 use self::volume_move::VolumeMove;
 use crate::autoscale::Autoscaled;
 use crate::backup::{Backups, VolumeName};
@@ -358,6 +360,9 @@ pub struct Rollout {
     /// From when a canary is measured, if it is to be promoted by that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Trial>,
+    /// Set when the first new replicas are ready. From cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verification: Option<Box<Verification>>,
 }
 
 /// The traffic counters at the time when the first replica of a canary started to serve.
@@ -480,6 +485,9 @@ pub struct Receipt {
     /// The downtime, if the old replica had to stop before the new one started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gap_ms: Option<u64>,
+    /// Whether the revision was abandoned after its replicas had become ready.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_ready: bool,
     /// The counters at the end of `during`. They are kept until `after` has been computed from them.
     #[serde(default, skip_serializing_if = "TrafficBaseline::is_empty")]
     pub tally: TrafficBaseline,
@@ -603,6 +611,7 @@ impl State {
             let told = deployed.schedules.values().map(|record| Some(record.told));
             [rollout.map(|rollout| rollout.started), rollout.and_then(|rollout| Some(rollout.trial.as_ref()?.since))]
                 .into_iter()
+                .chain([rollout.and_then(|rollout| Some(rollout.verification.as_ref()?.started))])
                 .chain(told)
                 .chain(deployed.attempts.all.iter().map(|attempt| Some(attempt.asked)))
         });
@@ -897,6 +906,11 @@ impl Outcome {
 }
 
 impl Receipt {
+    /// The responses with a status of 5xx during and just after the rollout.
+    pub fn failed_requests(&self) -> u64 {
+        self.during.errors.saturating_add(self.after.as_ref().map_or(0, |after| after.errors))
+    }
+
     /// As it is shown: without what is only counted on from.
     #[must_use]
     pub fn told(&self) -> Receipt {

@@ -36,6 +36,7 @@ pub const ENVIRONMENT: &[(&str, &str)] = &[
     ("ORCA_TOKEN", "Access token; overrides the context"),
     ("ORCA_UNSEAL_KEY", "Server only: unseal key to use instead of the key file"),
     ("ORCA_ACME_ROOT", "Server only: PEM file with the CA certificate of a private ACME server"),
+    ("ORCA_MIN_HEALTHY_SECS", "Server only: default of min_healthy_secs for containers, instead of 5"),
     ("ORCA_LOG", "Log filter, such as debug or info,orca_control=trace"),
     ("DOCKER_HOST", "Docker socket; unix:///var/run/docker.sock by default"),
     ("NO_COLOR", "Disable coloured output"),
@@ -98,7 +99,7 @@ fn after_help(command: &clap::Command, path: &str) -> String {
     if path.is_empty() {
         text.push_str("\nEnvironment:\n");
         for (name, description) in ENVIRONMENT {
-            text.push_str(&format!("  {name:<15}  {description}\n"));
+            text.push_str(&format!("  {name:<21}  {description}\n"));
         }
     }
     if is_runnable(command) {

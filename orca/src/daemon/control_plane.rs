@@ -9,6 +9,7 @@ use orca_control::bootstrap::untold;
 use orca_control::{ApiListener, BootstrapInfo, Control};
 use orca_model::desired::DesiredState;
 use orca_model::id::Label;
+use orca_model::spec::Deploy;
 use orca_model::time::Timestamp;
 use orca_wire::Peer;
 use orca_wire::identity::Identity;
@@ -26,6 +27,8 @@ use crate::exit::Failure;
 
 /// Names a file with the root certificates to trust for the ACME server in `acme_directory`.
 const ACME_ROOT: &str = "ORCA_ACME_ROOT";
+/// Replaces the default of `min_healthy_secs`, for development and test clusters.
+const MIN_HEALTHY: &str = "ORCA_MIN_HEALTHY_SECS";
 /// A closed QUIC connection keeps its socket for three probe timeouts, which are long on a loaded machine.
 const PORT_RELEASE_MAX: Duration = Duration::from_secs(20);
 const PORT_POLL: Duration = Duration::from_millis(20);
@@ -120,7 +123,22 @@ pub fn control_config(args: &ServerArgs, data: &Path) -> Result<orca_control::Co
         acme_root: std::env::var_os(ACME_ROOT).filter(|path| !path.is_empty()).map(PathBuf::from),
         acme_check_address: None,
         reconnect_wait: orca_control::RECONNECT_WAIT,
+        default_min_healthy: default_min_healthy()?,
     })
+}
+
+fn default_min_healthy() -> Result<Duration, Failure> {
+    let Some(value) = std::env::var_os(MIN_HEALTHY).filter(|value| !value.is_empty()) else {
+        return Ok(Deploy::MIN_HEALTHY);
+    };
+
+    let text = value.to_string_lossy();
+    let seconds: u16 = text.parse().map_err(|error| {
+        Failure::input(format!("{MIN_HEALTHY} has the invalid value `{text}`: {error}"))
+            .fix("set it to a whole number of seconds, such as 5, or unset it")
+    })?;
+
+    Ok(Duration::from_secs(seconds.into()))
 }
 
 #[cfg(test)]

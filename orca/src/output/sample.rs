@@ -118,6 +118,7 @@ pub fn receipt(revision: u64, outcome: Outcome, failure: Option<RolloutFailure>)
         after: None,
         failure,
         gap_ms: None,
+        was_ready: false,
         tally: TrafficBaseline::default(),
     }
 }

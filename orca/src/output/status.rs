@@ -705,6 +705,10 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
             let left = until.since(screen.now).as_secs();
             format!("for {replica} to finish {}, at most {left}s more", count(*in_flight, "connection"))
         }
+        Waiting::ForMinHealthy { revision, until } => {
+            let left = until.since(screen.now).as_millis().div_ceil(1_000);
+            format!("for {revision} to stay healthy, {left}s more")
+        }
         Waiting::ForVolume { volume } => format!("for volume {volume}"),
         Waiting::ForStop { replica } => format!("for {replica} to stop"),
         Waiting::ForImageCopy { error: None } => "for a copy of the image on a second node".to_owned(),

@@ -45,6 +45,8 @@ pub struct Bed {
     /// Distinguishes the beds of a host: the third number of their addresses.
     slot: u8,
     directory: PathBuf,
+    /// `NAME=VALUE` pairs for the Orca processes that are started without systemd.
+    pub orca_environment: Vec<String>,
     /// Reserves the slot.
     _lock: Option<File>,
 }
@@ -60,7 +62,7 @@ pub enum Direction {
 impl Bed {
     /// The bed of this slot, whether it exists or not. The directory is on a real disk.
     pub fn at(slot: u8, directory: &Path) -> Bed {
-        Bed { slot, directory: directory.to_owned(), _lock: None }
+        Bed { slot, directory: directory.to_owned(), orca_environment: Vec::new(), _lock: None }
     }
 
     /// Reserves a bed for this process until the value is dropped. Slot 0 is for manual use.
@@ -70,7 +72,8 @@ impl Bed {
             let lock = File::create(&path).with_context(|| format!("cannot write {path}"))?;
             match lock.try_lock() {
                 Ok(()) => {
-                    let bed = Bed { slot, directory: directory.to_owned(), _lock: Some(lock) };
+                    let bed =
+                        Bed { slot, directory: directory.to_owned(), orca_environment: Vec::new(), _lock: Some(lock) };
                     // Clean up after a killed process.
                     bed.down()?;
                     return Ok(bed);

@@ -246,7 +246,8 @@ impl<'a> Machine<'a> {
 
     /// Starts `orca …` in the background.
     pub fn start_orca(&self, arguments: &[&str]) -> Result<()> {
-        self.spawn("orca", arguments, &self.orca_log())
+        let variables: Vec<&str> = self.bed.orca_environment.iter().map(String::as_str).collect();
+        self.spawn("env", &[&variables[..], &["orca"], arguments].concat(), &self.orca_log())
     }
 
     /// Whether the machine's control plane responds.

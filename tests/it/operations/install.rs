@@ -33,7 +33,7 @@ pub fn list(array: &Value) -> Vec<Value> {
 
 impl Install {
     pub fn start() -> Install {
-        let cluster = Cluster::machines(3, Init::Systemd);
+        let cluster = Cluster::machines(3, Init::Systemd).without_min_healthy();
         for machine in MACHINES {
             cluster.install(machine, &[]);
         }

@@ -75,7 +75,7 @@ impl BuildLog {
 #[test]
 fn builds_follow_their_options_and_limits_and_a_push_deploys_its_commit() {
     requires_machines!();
-    let machines = Cluster::machines(1, Init::Systemd);
+    let machines = Cluster::machines(1, Init::Systemd).without_min_healthy();
     machines.load_images(&["orca-test/busybox:1"]);
     let builds = BuildLog::install(&machines);
     machines.install(1, &[]);

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::docker::docker;
 use super::load::Target;
-use super::node::orca_binary;
+use super::node::{MIN_HEALTHY_VARIABLE, orca_binary};
 use super::ran::{Ran, Running};
 use super::wait::{WAIT_TIMEOUT, wait_for, wait_until};
 
@@ -43,13 +43,27 @@ impl Cluster {
         let directory = tempfile::Builder::new().prefix("bed-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let images = directory.path().join("images.tar");
         docker(&[&["save", "--output", images.to_str().unwrap()][..], &IMAGES].concat());
-        let bed = Bed::reserve(&directory.path().join("machines")).unwrap();
+        let mut bed = Bed::reserve(&directory.path().join("machines")).unwrap();
+        bed.orca_environment.push(format!("{MIN_HEALTHY_VARIABLE}=0"));
         // From here on, a failure also removes the machines.
         let cluster = Cluster { bed, directory };
         let plan = Plan { images: Some(images), ..plan };
         let made = if forms { cluster.bed.form(&plan) } else { cluster.bed.equip(&plan).map(drop) };
         made.unwrap_or_else(|error| panic!("{error:#}"));
         cluster
+    }
+
+    /// Sets the default `min_healthy_secs` to 0 for units that start later. Without this, systemd machines have the
+    /// default settings.
+    #[must_use]
+    #[track_caller]
+    pub fn without_min_healthy(self) -> Cluster {
+        let drop_in = format!("[Service]\nEnvironment={MIN_HEALTHY_VARIABLE}=0\n");
+        for machine in self.bed.machines() {
+            self.write(machine.number(), "/etc/systemd/system/orca.service.d/min-healthy.conf", &drop_in);
+        }
+
+        self
     }
 
     /// Installs and starts the unit as the README describes. The first machine bootstraps the cluster, and the others

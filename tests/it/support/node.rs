@@ -26,6 +26,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(20);
 const LOG_LINES_SHOWN: usize = 150;
 const PORT_PROXY: u16 = 8080;
 const PORT_CONTROL: u16 = 6880;
+/// The default of `min_healthy_secs`. Tests set it to 0, because it would delay each of their deploys.
+pub const MIN_HEALTHY_VARIABLE: &str = "ORCA_MIN_HEALTHY_SECS";
 
 /// The settings of a node. The default suits most tests.
 #[derive(Debug, Clone, Default)]
@@ -318,6 +320,7 @@ impl Node {
         command
             .env("HOME", self.directory())
             .env("ORCA_CONTEXT", self.contexts())
+            .env(MIN_HEALTHY_VARIABLE, "0")
             .env("TERM", "dumb")
             .env("LC_ALL", "C.UTF-8");
         command.envs(self.setup.env.iter().map(|(name, value)| (name, value)));

@@ -47,7 +47,7 @@ pub fn run_seed(seed: u64) -> World {
     }
     let mut served = "ok:0".to_owned();
     for tag in 1..=3 {
-        let kind = ["ok", "slow", "crash", "missing"][world.rng.random_range(0..4)];
+        let kind = ["ok", "slow", "crash", "missing", "unstable"][world.rng.random_range(0..5)];
         let image = format!("{kind}:{tag}");
         deploy(&mut world, &image, replicas);
         if has_faults {

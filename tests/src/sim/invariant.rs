@@ -47,6 +47,7 @@ pub mod served;
 pub mod settled;
 pub mod tables;
 pub mod unchanged;
+pub mod verified;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -127,7 +127,8 @@ impl Run {
                 self.pick(&[None, None, Some("ok")])
             }
         };
-        self.deploy(if phase == Phase::Returning { "crash" } else { "ok" }, release);
+        let behaviour = if phase == Phase::Returning { self.pick(&["crash", "unstable", "errs"]) } else { "ok" };
+        self.deploy(behaviour, release);
         self.until(&format!("the phase {phase:?}"), |run| {
             if matches!(phase, Phase::Draining | Phase::Done) {
                 run.promote_if_waiting();
@@ -170,7 +171,7 @@ impl Run {
             }
             Disturbance::SecretChange => workload::set_secret(&self.world),
             Disturbance::Deploy => {
-                let behaviour = self.pick(&["ok", "ok", "ok", "crash"]);
+                let behaviour = self.pick(&["ok", "ok", "ok", "crash", "unstable"]);
                 let release = self.pick(&[None, None, Some("ok"), Some("fail")]);
                 return self.deploy(behaviour, release);
             }

@@ -2,9 +2,9 @@
 //! is in its project's subnet if the node had one when it was created, and otherwise on a bridge whose addresses are the same
 //! on every node. It gets the first free address, as with Docker, so that addresses are reused as early as possible.
 //!
-//! The image name selects a container's behaviour: `ok`, `errs`, `slow`, `fades`, `crash`, `deaf`, `missing`. Its
-//! volumes are in [`storage`](super::storage). The tag selects the pull behaviour: `1-large` is slow, and `1-stalls`
-//! never completes.
+//! The image name selects a container's behaviour: `ok`, `errs`, `slow`, `fades`, `crash`, `deaf`, `missing`, and
+//! `unstable`, which exits three seconds after it is ready. Its volumes are in [`storage`](super::storage). The tag
+//! selects the pull behaviour: `1-large` is slow, and `1-stalls` never completes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -213,6 +213,10 @@ impl Runtime {
                         events.push((rng.random_range(50..5_000), Event::Exits { replica: *replica, start, code }));
                     } else if container.image.starts_with("crash") {
                         events.push((150, Event::Exits { replica: *replica, start, code: 1 }));
+                    } else if container.image.starts_with("unstable") {
+                        // Without a port, a container is ready after five seconds.
+                        let uptime = if container.port.is_some() { 3_000 } else { 8_000 };
+                        events.push((uptime, Event::Exits { replica: *replica, start, code: 1 }));
                     }
                     let address = container.address();
                     (rng.random_range(5..200), ActionResult::Started { address, has_check: false })

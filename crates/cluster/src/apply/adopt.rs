@@ -13,11 +13,13 @@ use orca_model::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::network::overlay::WireguardKey;
 use orca_model::report::traffic::TrafficBaseline;
 use orca_model::route::RouteKey;
+use orca_model::state::verification::Verification;
 use orca_model::state::{
     Baseline, Deployed, Direction, LastRun, Outcome, Placement, PlacementState, Receipt, Rollout, RolloutFailure, Run,
     RunOutcome, ScheduleRecord, Trial, Window,
 };
 use orca_model::time::Timestamp;
+use orca_model::version::ClusterVersion;
 
 use super::Change;
 
@@ -63,6 +65,8 @@ impl Change<'_> {
             Step::Forget { replica } => self.forget(replica),
             Step::Begin { service, baseline } => self.begin_from(&service, baseline),
             Step::Pin { service, revision, digest } => self.pin(&service, revision, &digest),
+            Step::StartVerification { service, verification } => self.start_verification(&service, verification),
+            Step::PassVerification { service } => self.pass_verification(&service),
             Step::Try { service, trial } => self.try_out(&service, trial),
             Step::Promote { service, because } => self.promote_because(&service, &because),
             Step::GiveUp { service, failure, receipt } => self.give_up(&service, failure, receipt),
@@ -253,6 +257,16 @@ impl Change<'_> {
         Some(())
     }
 
+    fn start_verification(&mut self, service: &ServiceName, verification: Box<Verification>) -> Option<()> {
+        self.rollout(service)?.verification = Some(verification);
+        Some(())
+    }
+
+    fn pass_verification(&mut self, service: &ServiceName) -> Option<()> {
+        self.rollout(service)?.verification.as_mut()?.passed = true;
+        Some(())
+    }
+
     fn try_out(&mut self, service: &ServiceName, trial: Trial) -> Option<()> {
         self.rollout(service)?.trial = Some(trial);
         Some(())
@@ -270,10 +284,11 @@ impl Change<'_> {
         let target = deployed.target;
         let text = match receipt {
             Some(receipt) => {
+                let expected = if receipt.was_ready { "stay healthy" } else { "become ready" };
                 deployed.rollout = None;
                 keep_receipt(deployed, *receipt);
                 self.forget_old_revisions(service);
-                format!("{target} did not become ready: {}", failure.cause)
+                format!("{target} did not {expected}: {}", failure.cause)
             }
             None => {
                 let text = format!("{target} was abandoned: {}", failure.cause);
@@ -286,6 +301,7 @@ impl Change<'_> {
     }
 
     fn settle(&mut self, service: &ServiceName, receipt: Receipt) -> Option<()> {
+        let reports_errors = self.state.version >= ClusterVersion::V3 && receipt.failed_requests() > 0;
         let deployed = self.deployed(service)?;
         deployed.rollout = None;
         let (revision, target) = (receipt.revision, deployed.target);
@@ -297,7 +313,11 @@ impl Change<'_> {
             Outcome::Done => {
                 deployed.settled = Some(revision);
                 let does = if deployed.spec().job.is_some() { "will be used for the next run" } else { "is serving" };
-                (EventKind::RolloutDone, format!("{revision} {does}"))
+                let mut text = format!("{revision} {does}");
+                if reports_errors {
+                    text += &format!(", but {} failed during the rollout", count(receipt.failed_requests(), "request"));
+                }
+                (EventKind::RolloutDone, text)
             }
             Outcome::RolledBack => (EventKind::RolledBack, format!("{target} is serving again instead of {revision}")),
             Outcome::Failed => {

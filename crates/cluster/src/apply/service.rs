@@ -276,6 +276,7 @@ impl Change<'_> {
             cut: 0,
             left: None,
             trial: None,
+            verification: None,
         });
     }
 
@@ -549,6 +550,7 @@ pub(crate) mod tests {
             after: None,
             failure: None,
             gap_ms: None,
+            was_ready: false,
             tally: Default::default(),
         }
     }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use orca_model::backup::VolumeName;
 use orca_model::id::ServiceName;
 use orca_model::spec::{Service, Source, Volume, VolumeSource};
-use orca_model::state::State;
 use orca_model::state::backups::declared_name;
+use orca_model::state::{Deployed, State};
 use orca_model::volume::{VolumeKind, VolumeStatus};
 
 use super::Hazard;
@@ -239,9 +239,15 @@ fn has_data(state: &State, owner: &ServiceName, mount: &Volume) -> bool {
 
     // A wrong mount is a common reason why a first deploy fails, and the volume that it created has nothing to protect.
     let is_unused = state.services.get(owner).is_some_and(|deployed| {
-        deployed.settled.is_none() && deployed.revisions.values().any(|revision| revision.at <= record.created)
+        !was_ever_ready(deployed) && deployed.revisions.values().any(|revision| revision.at <= record.created)
     });
     record.status != VolumeStatus::Deleting && !is_unused
+}
+
+fn was_ever_ready(deployed: &Deployed) -> bool {
+    deployed.settled.is_some()
+        || deployed.rollout.as_ref().is_some_and(|rollout| rollout.verification.is_some())
+        || deployed.receipts.iter().any(|receipt| receipt.was_ready)
 }
 
 /// Ignores tags. The name of a built image depends on its service, so the builds are compared instead.

@@ -100,7 +100,21 @@ fn a_change_that_hides_data_needs_the_flag() {
         assert_eq!(check(&state, &command, &accepting()), Ok(vec![refusal.message.clone()]));
         messages.push(refusal.message);
     }
-    expect![[""]].assert_eq(&messages.join("\n"));
+    expect![[r#"
+        shop/db would start without its data at /data: volume shop/pg replaces volume shop/data there
+        shop/db would start without its data at /data: subpath `pg` of volume shop/data replaces volume shop/data there
+        shop/db would start without its data at /data: volume shop/data is no longer mounted there
+        shop/db would start without its data at /data/wal: volume shop/wal replaces volume shop/data there
+        shop/db would start without its data at /data: volume shop/data is no longer mounted there
+        shop/db would start without its data at /data: host directory /srv/db replaces volume shop/data there
+        shop/pg would start without its data at /data: volume shop/pg replaces volume shop/data there
+        shop/pg would start without its data at /data: subpath `pg` of volume shop/data replaces volume shop/data there
+        shop/db would start without its data at /data: host directory /srv/new replaces host directory /srv/db there
+        shop/db would start without its data at /data: the host directory is on one node, and replicas on that node would write to it concurrently
+        shop/db would start without its data at /data: with several replicas, each new one gets an empty volume instead of shop/db-data-49bf7c
+        shop/db would start without its data at /data: with several replicas, each new one gets an empty volume instead of shop/db-data-49bf7c
+        shop/db would start without its data at /data: its image volume shop/db-data-49bf7c is no longer mounted there
+        shop/pg would start without its data at /data: the data is in the image volume shop/db-data-49bf7c of shop/db, which is not in the files"#]].assert_eq(&messages.join("\n"));
 }
 
 #[test]

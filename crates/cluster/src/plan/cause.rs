@@ -20,7 +20,7 @@ pub type Explain = fn(View<'_>, &ServiceName, FailureCause<'_>) -> RolloutFailur
 
 #[derive(Debug, Clone, Copy)]
 pub enum FailureCause<'a> {
-    /// A new replica did not become ready.
+    /// A new replica did not become ready, or did not stay healthy.
     Replica {
         spec: &'a Service,
         id: ReplicaId,
@@ -59,8 +59,20 @@ pub enum FailureCause<'a> {
         stable: &'a Counters,
         success_per_10_000: u64,
     },
+    /// The new revision failed nearly all requests, and the old one did not.
+    RequestErrors {
+        new: RequestCounts,
+        old: RequestCounts,
+    },
     /// The service got exclusive data during its canary.
     CanaryInterrupted,
+}
+
+/// The requests that one revision received.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RequestCounts {
+    pub requests: u64,
+    pub failures: u64,
 }
 
 /// For tests that do not depend on the wording.

@@ -313,7 +313,8 @@ mod tests {
 
         /// Applies and returns the leader's current decisions about schedules only.
         fn decide(&mut self) -> Vec<String> {
-            let made = self.look(|view| plan(view, &route::tables(view), crate::plan::cause::explain_by_debug));
+            let made = self
+                .look(|view| plan(view, &route::tables(view), crate::plan::cause::explain_by_debug, Duration::ZERO));
             let told = made.steps.iter().filter_map(|step| match step {
                 Step::Schedule { next, .. } => Some(format!("schedules {next:?}")),
                 Step::Run { due, replica, .. } => Some(format!("{replica} runs that of {}", due.0 / 60_000)),

@@ -6,6 +6,7 @@
 //! stops only after every proxy has acknowledged its removal from the routing tables and its requests have finished, or
 //! its drain timeout has expired since then. A revision that does not become ready never removes a replica of the
 //! previous revision. A rolling update without a spare GPU is the exception to the first and the last; see `gpus`.
+//! Where replicas can overlap, the old ones also outlast `min_healthy_secs`; see `verification`.
 //!
 //! TCP connections and UDP flows are drained only while another replica serves. Clients never close pooled connections,
 //! so without another replica the drain would only extend the outage; the process closes them at its stop signal.
@@ -19,8 +20,10 @@
 //! has its data.
 
 mod capacity;
+mod error_rate;
 mod gpus;
 mod moves;
+mod verification;
 mod volumes;
 
 use std::cmp::Reverse;
@@ -132,6 +135,7 @@ struct Pass<'a> {
     /// The containers of removed services that still have its volumes.
     removed_writers: Vec<(ReplicaId, &'a Placement)>,
     explain: Explain,
+    default_min_healthy: Duration,
     next: Next,
 }
 
@@ -143,6 +147,7 @@ pub fn next<'a>(
     tables: &Tables,
     room: &mut Capacity<'a>,
     explain: Explain,
+    default_min_healthy: Duration,
 ) -> Next {
     let removed_writers = view.state.removed_writers(name, deployed.spec());
     let mut pass = Pass {
@@ -161,6 +166,7 @@ pub fn next<'a>(
             || !removed_writers.is_empty(),
         removed_writers,
         explain,
+        default_min_healthy,
         next: Next::default(),
     };
     pass.sort();
@@ -172,8 +178,9 @@ pub fn next<'a>(
     }
     pass.advance_moves(room);
     if let Some(removal) = deployed.removal {
-        match route::awaited(view, tables, name).filter(|_| !pass.blocks_new_writer()) {
-            Some((route, service)) => pass.wait(Waiting::ForTaker { route, service }),
+        let unready = route::awaited(view, tables, name).map(|(route, service)| Waiting::ForTaker { route, service });
+        match unready.or_else(|| pass.unverified_successor(tables)).filter(|_| !pass.blocks_new_writer()) {
+            Some(waiting) => pass.wait(waiting),
             None => pass.remove(removal.volumes),
         }
         return pass.next;
@@ -189,7 +196,10 @@ pub fn next<'a>(
     match &deployed.rollout {
         Some(rollout) => {
             if rollout.direction == Direction::Forward
-                && let Some(failure) = pass.failure(rollout).or_else(|| pass.interrupted_canary(rollout))
+                && let Some(failure) = pass
+                    .failure(rollout)
+                    .or_else(|| pass.verification_failure(rollout))
+                    .or_else(|| pass.interrupted_canary(rollout))
             {
                 pass.give_up(rollout, failure);
                 return pass.next;
@@ -433,7 +443,9 @@ impl<'a> Pass<'a> {
         let started = rollout.started.max(released.unwrap_or_default());
         let since = self.fresh.iter().map(|s| s.ready_from(now)).fold(started, Timestamp::max);
         let stood = self.view.now.since(since);
-        if moves || !self.leaving.is_empty() || stood < deploy.ready_timeout {
+        // The end of `min_healthy_secs` frees the capacity of old replicas. Blue-green needs all new ones before that.
+        let is_verifying = self.retains_old_replicas() && self.strategy() != Strategy::BlueGreen;
+        if moves || is_verifying || !self.leaving.is_empty() || stood < deploy.ready_timeout {
             return None;
         }
         self.next.waiting.iter().find_map(|waiting| match waiting {
@@ -554,6 +566,7 @@ impl<'a> Pass<'a> {
         }
         let wanted = self.deployed.wanted() as usize;
         let strategy = self.strategy();
+        self.verify(rollout);
         self.start_prepared();
         self.release_gpus();
         if let Strategy::Canary { weight } = strategy
@@ -580,7 +593,7 @@ impl<'a> Pass<'a> {
                 self.place_up_to(wanted, wanted, room);
             }
             Strategy::BlueGreen => {
-                if fresh_ready >= wanted && self.fresh.len() >= wanted {
+                if fresh_ready >= wanted && self.fresh.len() >= wanted && !self.retains_old_replicas() {
                     self.retire_all_stale();
                 } else {
                     self.place_up_to(wanted, usize::MAX, room);
@@ -592,7 +605,9 @@ impl<'a> Pass<'a> {
                 // The surge is added even when scaling down, because an old replica is retired only for a new one that
                 // is ready.
                 let limit = wanted.max(self.stale.len()) + surge;
-                self.retire_stale_safely(wanted, self.least(wanted), limit);
+                if !self.retains_old_replicas() {
+                    self.retire_stale_safely(wanted, self.least(wanted), limit);
+                }
                 self.place_up_to(wanted, limit, room);
                 self.take_over_gpus(room);
             }
@@ -622,6 +637,7 @@ impl<'a> Pass<'a> {
                 .fresh
                 .iter()
                 .all(|standing| standing.is_settled() || self.is_elder(standing, rollout) && !standing.is_on_trial())
+            && !self.is_unverified()
             && self.stale.is_empty()
             && self.leaving.is_empty()
         {
@@ -646,6 +662,8 @@ impl<'a> Pass<'a> {
         if self.fresh.iter().any(PlacedReplica::is_ready) {
             match self.spec.deploy.auto_promote {
                 Some(auto) => self.judge(rollout, weight, auto),
+                // `orca deploy` returns when the canary waits for its promotion.
+                None if self.is_unverified() => {}
                 None => self.wait(Waiting::ForPromotion { revision: rollout.to, weight }),
             }
         } else if let Some(failure) = self.obstacle(rollout) {
@@ -728,9 +746,8 @@ impl<'a> Pass<'a> {
         }
         self.retire_excess(wanted);
         self.wait_for_fresh();
-        let all_ready = self.fresh.len() == wanted && self.fresh.iter().all(PlacedReplica::is_ready);
-        if self.deployed.settled.is_none() && wanted > 0 && all_ready {
-            self.step(Step::Recover { service: self.name.clone() });
+        if self.deployed.settled.is_none() && wanted > 0 && self.fresh.len() == wanted {
+            self.recover();
         }
     }
 
@@ -929,6 +946,7 @@ impl<'a> Pass<'a> {
             after: None,
             failure,
             gap_ms: self.gap_ms(rollout, outcome),
+            was_ready: outcome != Outcome::Done && rollout.verification.is_some(),
             tally: self.view.tally(self.name),
         }
     }
@@ -937,7 +955,9 @@ impl<'a> Pass<'a> {
     /// old.
     fn gap_ms(&self, rollout: &Rollout, outcome: Outcome) -> Option<u64> {
         let left = rollout.left.filter(|_| outcome == Outcome::Done)?;
-        u64::try_from(self.view.now.since(left).as_millis()).ok()
+        let verified_from = rollout.verification.as_ref().map(|verification| verification.started);
+        let served = verified_from.filter(|started| *started >= left).unwrap_or(self.view.now);
+        u64::try_from(served.since(left).as_millis()).ok()
     }
 
     fn is_canary(&self, rollout: &Rollout) -> bool {

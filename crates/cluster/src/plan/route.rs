@@ -481,7 +481,11 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, hidden: &[N
         match deployed.revisions.get(&rollout.to).map(|record| record.spec.deploy.strategy) {
             // An aborted revision gets no more requests once there are enough replicas without it.
             _ if !forward && complete => tried.clear(),
-            // All traffic switches together, and not before the old replicas are drained, provided they still serve.
+            // During `min_healthy_secs` the old replicas run without requests, unless no new one is ready.
+            Some(Strategy::BlueGreen) if forward && rollout.verification.is_some() && !tried.is_empty() => {
+                before.clear()
+            }
+            // All traffic switches together, provided that the old replicas still serve.
             Some(Strategy::BlueGreen) if forward && !before.is_empty() => tried.clear(),
             Some(Strategy::Canary { weight }) if !rollout.promoted && !before.is_empty() && !tried.is_empty() => {
                 share(tried, u32::from(weight));
@@ -833,8 +837,9 @@ mod tests {
             [(first, 1, first), (first, 0, first), (None, 0, first), (second, 1, second)]
         {
             world.key = reported;
-            let plan =
-                world.with_view(|view| crate::plan::plan(view, &tables(view), crate::plan::cause::explain_by_debug));
+            let plan = world.with_view(|view| {
+                crate::plan::plan(view, &tables(view), crate::plan::cause::explain_by_debug, Duration::ZERO)
+            });
             assert_eq!(plan.steps.len(), proposed, "{:?}", plan.steps);
             world.apply(Command::Adopt { parent: plan.parent, steps: plan.steps, announcements: Vec::new() });
             let overlay = world.tables_of(OTHER).overlay.unwrap();

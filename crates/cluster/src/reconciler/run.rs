@@ -139,6 +139,7 @@ pub(super) mod tests {
                 hold: Deploy::HOLD,
                 stop_grace: Deploy::STOP_GRACE,
                 auto_promote: None,
+                min_healthy: None,
             },
         }
     }

@@ -262,6 +262,7 @@ fn deploy_table(deploy: &Deploy, is_exclusive: bool) -> Section {
         max_unavailable,
         max_surge,
         ready_timeout,
+        min_healthy,
         drain_timeout,
         websocket_drain,
         hold,
@@ -285,6 +286,7 @@ fn deploy_table(deploy: &Deploy, is_exclusive: bool) -> Section {
         promote.set("success_rate", f64::from(*success_per_10_000) / 100.0);
         table.inline("auto_promote", promote);
     }
+    table.optional("min_healthy_secs", min_healthy.map(seconds));
     for (key, span, default) in [
         ("ready_timeout_secs", ready_timeout, Deploy::READY_TIMEOUT),
         ("drain_timeout_secs", drain_timeout, Deploy::DRAIN_TIMEOUT),

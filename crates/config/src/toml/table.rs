@@ -370,13 +370,14 @@ impl<'r> Table<'r> {
             ("ssl", "tls"),
         ];
         /// Keys that are often misplaced in the parent table.
-        const HOMES: [(&str, &str); 33] = [
+        const HOMES: [(&str, &str); 34] = [
             ("strategy", "[service.deploy]"),
             ("max_surge", "[service.deploy]"),
             ("max_unavailable", "[service.deploy]"),
             ("canary_weight", "[service.deploy]"),
             ("auto_promote", "[service.deploy]"),
             ("ready_timeout_secs", "[service.deploy]"),
+            ("min_healthy_secs", "[service.deploy]"),
             ("drain_timeout_secs", "[service.deploy]"),
             ("websocket_drain_secs", "[service.deploy]"),
             ("hold_secs", "[service.deploy]"),

@@ -74,7 +74,7 @@ fn a_key_of_a_table_that_does_not_exist() {
           |
         5 | deploy.speed = 1
           |        ^^^^^
-          = hint: valid keys here: `strategy`, `canary_weight`, `auto_promote`, `max_unavailable`, `max_surge`, `ready_timeout_secs`, `drain_timeout_secs`, `websocket_drain_secs`, `hold_secs`, `stop_grace_secs`
+          = hint: valid keys here: `strategy`, `canary_weight`, `auto_promote`, `max_unavailable`, `max_surge`, `ready_timeout_secs`, `min_healthy_secs`, `drain_timeout_secs`, `websocket_drain_secs`, `hold_secs`, `stop_grace_secs`
     "#]],
     );
 }

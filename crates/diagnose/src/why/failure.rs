@@ -1,8 +1,8 @@
 //! The text of the failures that the planner records.
 
-use orca_cluster::plan::cause::FailureCause;
+use orca_cluster::plan::cause::{FailureCause, RequestCounts};
 use orca_cluster::view::View;
-use orca_model::human::per_cent;
+use orca_model::human::{count, grouped, per_cent};
 use orca_model::id::{Label, ServiceName};
 use orca_model::report::traffic::Counters;
 use orca_model::state::RolloutFailure;
@@ -34,6 +34,7 @@ pub fn explain_failure(view: View<'_>, name: &ServiceName, cause: FailureCause<'
         FailureCause::CanaryErrors { canary, stable, success_per_10_000 } => {
             canary_errors(view, name, (canary, stable), success_per_10_000)
         }
+        FailureCause::RequestErrors { new, old } => request_errors(name, new, old),
         FailureCause::CanaryInterrupted => failure(
             "the service now has data that only one replica can use, so the canary cannot continue".to_owned(),
             Some("deploy again to replace the replica stop-first, or declare the path in `ephemeral_paths`".to_owned()),
@@ -67,6 +68,21 @@ fn canary_errors(
         fix: Some(format!("read its log: orca logs {name} --since 10m")),
         asked: false,
     }
+}
+
+fn request_errors(name: &ServiceName, new: RequestCounts, old: RequestCounts) -> RolloutFailure {
+    RolloutFailure {
+        cause: format!("it failed {} (5xx or no response)", failed_share(new)),
+        evidence: vec![format!("the previous revision failed {}", failed_share(old)).into()],
+        fix: Some(format!(
+            "if it only needs more time to start, set `health`; otherwise read its log: orca logs {name} --since 10m"
+        )),
+        asked: false,
+    }
+}
+
+fn failed_share(counts: RequestCounts) -> String {
+    format!("{} of {}", grouped(counts.failures), count(counts.requests, "request"))
 }
 
 fn failure(cause: String, fix: Option<String>) -> RolloutFailure {

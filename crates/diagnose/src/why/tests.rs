@@ -222,6 +222,7 @@ fn rolled_back(ended: Timestamp) -> Receipt {
         after: None,
         failure: Some(given_up()),
         gap_ms: None,
+        was_ready: false,
         tally: TrafficBaseline::default(),
     }
 }
@@ -1328,6 +1329,7 @@ fn an_update_that_was_given_up_is_told_until_the_next() {
         cut: 0,
         left: None,
         trial: None,
+        verification: None,
     };
     world.api().rollout = Some(rollout);
     world.says(&expect![[r#"

@@ -25,6 +25,7 @@ pub const IMAGE_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "co
 pub const MAINTENANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca maintenance`");
 pub const PULL_REQUESTS: Requirement = Requirement::new(ClusterVersion::V2, "a webhook for pull requests");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
+const VERIFICATION: Requirement = Requirement::new(ClusterVersion::V3, "verifying a new revision");
 pub const VOLUME_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "managing volumes");
 pub const VOLUME_RENAME: Requirement = Requirement::new(ClusterVersion::V3, "`orca volume rename`");
 pub const WEBHOOK_EDIT: Requirement = Requirement::new(ClusterVersion::V2, "editing a webhook");
@@ -105,6 +106,7 @@ fn step(value: &Step) -> Requirement {
         Step::PlaceSettled { service: _, node: _ } => {
             Requirement::new(ClusterVersion::V2, "replacing an old replica during a rollout")
         }
+        Step::StartVerification { service: _, verification: _ } | Step::PassVerification { service: _ } => VERIFICATION,
         Step::Try { service: _, trial } => self::trial(trial),
         Step::GiveUp { service: _, failure, receipt } => {
             self::failure(failure).max(Requirement::all(receipt.as_deref().map(self::receipt)))
@@ -332,10 +334,12 @@ fn receipt(value: &Receipt) -> Requirement {
         after,
         failure,
         gap_ms: _,
+        was_ready,
         tally,
     } = value;
     Requirement::all([
         self::outcome(outcome),
+        if *was_ready { VERIFICATION } else { Requirement::NONE },
         window(before),
         window(during),
         Requirement::all(after.iter().map(window)),

@@ -11,6 +11,7 @@ use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::network::overlay::WireguardKey;
 use crate::route::RouteKey;
 use crate::state::attempt::{AttemptPurpose, AttemptResult, Cancelled};
+use crate::state::verification::Verification;
 use crate::state::{Baseline, Receipt, RolloutFailure, RunOutcome, Trial, Window};
 use crate::time::Timestamp;
 use crate::volume::step::VolumeStep;
@@ -85,6 +86,15 @@ pub enum Step {
         service: ServiceName,
         revision: Revision,
         digest: String,
+    },
+    /// Starts the period of `min_healthy_secs`, or restarts it with other replicas.
+    StartVerification {
+        service: ServiceName,
+        verification: Box<Verification>,
+    },
+    /// The new replicas have stayed healthy for `min_healthy_secs`.
+    PassVerification {
+        service: ServiceName,
     },
     /// Starts measuring a canary.
     Try {
@@ -262,6 +272,8 @@ impl Step {
             | Step::Cut { .. }
             | Step::EndMove { .. }
             | Step::Pin { .. }
+            | Step::StartVerification { .. }
+            | Step::PassVerification { .. }
             | Step::Try { .. }
             | Step::Promote { .. }
             | Step::GiveUp { .. }

@@ -21,6 +21,11 @@ pub enum Waiting {
         since: Timestamp,
         trouble: Option<ReplicaError>,
     },
+    /// The new replicas are ready, and must stay healthy until this time.
+    ForMinHealthy {
+        revision: Revision,
+        until: Timestamp,
+    },
     /// No node has capacity. Each node's reason is included.
     ForRoom {
         refused: BTreeMap<NodeId, NodeRejection>,

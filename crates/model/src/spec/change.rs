@@ -439,6 +439,7 @@ fn deploy_change(change: &mut Change, old: &Deploy, new: &Deploy) {
         max_unavailable,
         max_surge,
         ready_timeout,
+        min_healthy,
         drain_timeout,
         websocket_drain,
         hold,
@@ -456,6 +457,9 @@ fn deploy_change(change: &mut Change, old: &Deploy, new: &Deploy) {
             format!("at {}% after {after:?}", f64::from(*success_per_10_000) / 100.0)
         }
         None => "none".to_owned(),
+    });
+    change.compare(Effect::Remember, "min_healthy", &old.min_healthy, min_healthy, |period| {
+        period.map_or_else(|| "default".to_owned(), |period| format!("{period:?}"))
     });
     change.compare(Effect::Remember, "max_unavailable", &old.max_unavailable, max_unavailable, u32::to_string);
     change.compare(Effect::Remember, "max_surge", &old.max_surge, max_surge, u32::to_string);

@@ -157,6 +157,7 @@ pub fn shop() -> Box<Status> {
         after: None,
         failure: None,
         gap_ms: None,
+        was_ready: false,
         tally: TrafficBaseline::default(),
     });
     let mut crashing = replica(9, 1, 2, Phase::BackOff);

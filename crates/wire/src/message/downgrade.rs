@@ -16,9 +16,15 @@ pub trait Downgrade: Sized {
     /// Replaces the variants that version 1 lacks.
     fn downgrade_to_v1(&mut self);
 
+    /// Replaces the variants that version 2 lacks.
+    fn downgrade_to_v2(&mut self) {}
+
     /// The message for a client that supports this version.
     #[must_use]
     fn for_client(mut self, version: ClusterVersion) -> Self {
+        if version < ClusterVersion::V3 {
+            self.downgrade_to_v2();
+        }
         if version < ClusterVersion::V2 {
             self.downgrade_to_v1();
         }
@@ -27,6 +33,14 @@ pub trait Downgrade: Sized {
 }
 
 impl Downgrade for Response {
+    fn downgrade_to_v2(&mut self) {
+        if let Response::Status(status) = self {
+            status.services.iter_mut().for_each(Downgrade::downgrade_to_v2);
+        } else if let Response::Why { service, .. } = self {
+            service.downgrade_to_v2();
+        }
+    }
+
     fn downgrade_to_v1(&mut self) {
         if let Response::Status(status) = self {
             status.services.iter_mut().for_each(Downgrade::downgrade_to_v1);
@@ -41,6 +55,10 @@ impl Downgrade for Response {
 }
 
 impl Downgrade for Progress {
+    fn downgrade_to_v2(&mut self) {
+        self.services.iter_mut().for_each(Downgrade::downgrade_to_v2);
+    }
+
     fn downgrade_to_v1(&mut self) {
         self.services.iter_mut().for_each(Downgrade::downgrade_to_v1);
         self.events.iter_mut().for_each(Downgrade::downgrade_to_v1);
@@ -67,6 +85,10 @@ impl Downgrade for Event {
 }
 
 impl Downgrade for ServiceStatus {
+    fn downgrade_to_v2(&mut self) {
+        self.waiting.retain(|waiting| !matches!(waiting, Waiting::ForMinHealthy { .. }));
+    }
+
     fn downgrade_to_v1(&mut self) {
         // The diagnosis names the volume.
         self.waiting.retain(|waiting| !matches!(waiting, Waiting::ForVolume { .. } | Waiting::ForImageCopy { .. }));
@@ -122,6 +144,17 @@ mod tests {
 
     use super::*;
     use crate::message::client::tests::service;
+
+    #[test]
+    fn a_client_of_version_2_does_not_receive_the_wait_for_min_healthy_secs() {
+        let at = Timestamp(1);
+        let mut web = service("shop/web", 1);
+        web.waiting = vec![Waiting::ForMinHealthy { revision: web.revision, until: at }];
+        let progress = Progress { generation: Generation(1), at, services: vec![web], events: Vec::new(), gone: None };
+
+        assert_eq!(progress.clone().for_client(ClusterVersion::V3), progress);
+        assert_eq!(progress.for_client(ClusterVersion::V2).services[0].waiting, []);
+    }
 
     #[test]
     fn only_a_client_of_version_1_gets_no_newer_variant_and_it_keeps_the_texts() {

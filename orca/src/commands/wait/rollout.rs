@@ -358,10 +358,12 @@ impl RolloutWatcher<'_> {
     }
 }
 
-/// The time until the last canary is due for its verdict, if that is in the future.
+/// The time until the last canary trial or `min_healthy_secs` ends, if that is in the future.
 fn trial_left(progress: &Progress) -> Option<Duration> {
     let left = progress.services.iter().flat_map(|service| &service.waiting).filter_map(|waiting| {
-        let Waiting::ForMeasurement { until, .. } = waiting else { return None };
+        let (Waiting::ForMeasurement { until, .. } | Waiting::ForMinHealthy { until, .. }) = waiting else {
+            return None;
+        };
         Some(until.since(progress.at))
     });
     left.max().filter(|left| !left.is_zero())

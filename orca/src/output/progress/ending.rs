@@ -2,7 +2,7 @@
 
 use orca_cluster::verdict::{Awaited, Verdict};
 use orca_model::diagnosis::Code;
-use orca_model::human::{grouped, latency, short_source};
+use orca_model::human::{count, grouped, latency, short_source};
 use orca_model::id::{Revision, ServiceName};
 use orca_model::state::{Outcome, Receipt};
 use orca_model::status::ServiceState;
@@ -162,8 +162,10 @@ impl TrackedRollout {
     }
 
     fn failure_message(&self, name: &ServiceName, exit: Exit, asked: bool) -> String {
+        let was_ready = self.receipt().is_some_and(|receipt| receipt.was_ready);
         let what = match (self.awaited.revision(), asked) {
             (Some(revision), false) if self.was_canary => format!("the canary {name} {revision} failed"),
+            (Some(revision), false) if was_ready => format!("{name} {revision} failed after it became ready"),
             (Some(revision), false) => format!("{name} {revision} did not become ready"),
             (Some(revision), true) => format!("{name} {revision} was cancelled"),
             (None, _) => format!("{name} did not become ready"),
@@ -174,7 +176,7 @@ impl TrackedRollout {
             return format!("{what}; {end}");
         };
         let serves = format!("{} ({})", short_source(&service.source), service.revision);
-        let switched = self.was_canary || self.receipt().is_none_or(|receipt| receipt.replaced > 0);
+        let switched = was_ready || self.was_canary || self.receipt().is_none_or(|receipt| receipt.replaced > 0);
         if switched {
             format!("{what} and was rolled back; {serves} is serving again")
         } else {
@@ -207,13 +209,17 @@ fn receipt_lines(name: &ServiceName, front: &str, receipt: &Receipt) -> Vec<Text
         0 => String::new(),
         moved => format!("  WebSockets moved: {}.", grouped(moved)),
     };
+    let (style, outcome) = match receipt.failed_requests() {
+        0 => (TextStyle::Green, "Done".to_owned()),
+        failed => (TextStyle::Yellow, format!("Finished with {}", count(failed, "failed request"))),
+    };
     let mut last = format!("Receipt: orca history {name}.");
     if receipt.from.is_some() {
         last.push_str(&format!("  Undo: orca rollback {name}"));
     }
     vec![
         Text::plain(front)
-            .and(TextStyle::Green, "Done")
+            .and(style, outcome)
             .and(
                 TextStyle::Plain,
                 format!(

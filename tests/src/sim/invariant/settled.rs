@@ -25,7 +25,7 @@ pub fn check(world: &World) {
             orca_model::spec::Source::Module(_) => "ok",
         };
         let can_run = !deployed.is_unreleased()
-            && !["crash", "deaf", "missing", "fades"].iter().any(|bad| image.starts_with(bad))
+            && !["crash", "deaf", "missing", "fades", "unstable"].iter().any(|bad| image.starts_with(bad))
             && world.state.awaited_revision(name, deployed).is_none()
             && !image.contains("-stalls")
             && !is_broken(deployed.spec())

@@ -22,7 +22,10 @@ impl<'a> Pass<'a> {
 
     /// Drains the old replicas whose successors are prepared.
     pub(super) fn release_gpus(&mut self) {
-        if self.excludes() || !self.fresh.iter().all(|standing| standing.is_ready() || standing.is_prepared()) {
+        if self.excludes()
+            || self.retains_old_replicas()
+            || !self.fresh.iter().all(|standing| standing.is_ready() || standing.is_prepared())
+        {
             return;
         }
         let is_awaited = |old: &mut PlacedReplica<'a>| {

@@ -377,13 +377,18 @@ fn deploy(value: &Deploy) -> Requirement {
         max_unavailable: _,
         max_surge: _,
         ready_timeout: _,
+        min_healthy,
         drain_timeout: _,
         websocket_drain: _,
         hold: _,
         stop_grace: _,
         auto_promote,
     } = value;
-    Requirement::all([self::strategy(strategy), Requirement::all(auto_promote.iter().map(self::auto_promote))])
+    Requirement::all([
+        self::strategy(strategy),
+        Requirement::when(min_healthy.is_some(), ClusterVersion::V3, "`deploy.min_healthy_secs`"),
+        Requirement::all(auto_promote.iter().map(self::auto_promote)),
+    ])
 }
 
 fn strategy(value: &Strategy) -> Requirement {

@@ -12,6 +12,7 @@ impl SpecValidator {
             max_unavailable,
             max_surge,
             ready_timeout,
+            min_healthy,
             drain_timeout,
             websocket_drain,
             hold,
@@ -24,6 +25,7 @@ impl SpecValidator {
             }
         }
         self.span(KeyPath::of("deploy.ready_timeout_secs"), *ready_timeout, Duration::from_secs(1), SPAN_MAX);
+        self.span(KeyPath::of("deploy.min_healthy_secs"), min_healthy.unwrap_or_default(), Duration::ZERO, SPAN_MAX);
         self.span(KeyPath::of("deploy.drain_timeout_secs"), *drain_timeout, Duration::ZERO, SPAN_MAX);
         self.span(KeyPath::of("deploy.websocket_drain_secs"), *websocket_drain, Duration::ZERO, SPAN_MAX);
         self.span(KeyPath::of("deploy.hold_secs"), *hold, Duration::ZERO, Deploy::HOLD_MAX);

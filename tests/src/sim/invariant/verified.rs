@@ -1,0 +1,21 @@
+use orca_model::spec::Source;
+use orca_model::state::State;
+use orca_model::version::ClusterVersion;
+
+use crate::sim::World;
+
+/// (30) A revision that crashes within `min_healthy_secs` never settles.
+pub fn check(world: &World, before: &State) {
+    if before.version < ClusterVersion::V3 {
+        return;
+    }
+
+    for (name, deployed) in &world.state.services {
+        let Some(settled) = deployed.settled_record() else { continue };
+        let is_unstable = matches!(&settled.spec.source, Source::Image(image) if image.starts_with("unstable"));
+
+        if is_unstable && !settled.spec.min_healthy(world.default_min_healthy).is_zero() {
+            world.broken(&format!("{name} has settled on a revision that crashes:\n{}", world.describe()));
+        }
+    }
+}
