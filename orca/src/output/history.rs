@@ -60,12 +60,16 @@ pub fn ending(screen: &Screen, receipt: &Receipt) -> Text {
 }
 
 fn outcome(receipt: &Receipt) -> Text {
-    let (ink, word) = match receipt.outcome {
-        Outcome::Done => (TextStyle::Green, "done in"),
-        Outcome::RolledBack => (TextStyle::Yellow, "rolled back after"),
-        Outcome::Failed => (TextStyle::Red, "failed after"),
-    };
-    Text::of(ink, format!("{word} {}", moment::took(receipt.ended.since(receipt.started))))
+    let took = moment::took(receipt.ended.since(receipt.started));
+
+    match (receipt.outcome, receipt.failed_requests()) {
+        (Outcome::Done, 0) => Text::of(TextStyle::Green, format!("done in {took}")),
+        (Outcome::Done, failed) => {
+            Text::of(TextStyle::Yellow, format!("finished with {} in {took}", count(failed, "failed request")))
+        }
+        (Outcome::RolledBack, _) => Text::of(TextStyle::Yellow, format!("rolled back after {took}")),
+        (Outcome::Failed, _) => Text::of(TextStyle::Red, format!("failed after {took}")),
+    }
 }
 
 /// The counts before, during and after the rollout, on separate lines.
@@ -224,7 +228,7 @@ mod tests {
                   seen GET /healthz -> connection refused, 14 tries in 10.0 s
                   logs listening on http://127.0.0.1:8080
               ● v4  2026-01-31 12:02:11  alice  deploy  myorg/api:1.4.2  x3
-                  done in 11.6s, 3 replicas replaced, 2h ago
+                  finished with 1 failed request in 11.6s, 3 replicas replaced, 2h ago
                                    requests  5xx  cut    p99
                     before  1m          700    0    0  40 ms
                     during  1m       48,211    0    0  41 ms

@@ -127,7 +127,7 @@ async function admin(page, newProfile) {
   await activate(page, api);
   await page.locator(".plot path[d*=L]").first().waitFor({ state: "attached" });
   await page.locator(".plot .marker text", { hasText: "v2" }).first().waitFor();
-  await section(page, "Last rollout").getByText("done in").waitFor();
+  await section(page, "Last rollout").getByText(/done in|finished with/).waitFor();
   await capture(page, "service");
   await page.getByRole("slider").press("ArrowLeft");
   assert.equal(await page.locator(".plot .cursor").count(), await page.locator(".plot").count());

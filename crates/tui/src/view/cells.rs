@@ -293,6 +293,7 @@ fn rollout_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     let Some(rollout) = &service.rollout else {
         let Some(receipt) = &service.last_receipt else { return cells };
         let (style, word) = match receipt.outcome {
+            Outcome::Done if receipt.failed_requests() > 0 => (YELLOW, "finished with failed requests in"),
             Outcome::Done => (GREEN, "done in"),
             Outcome::RolledBack => (YELLOW, "rolled back after"),
             Outcome::Failed => (RED, "failed after"),
