@@ -19,7 +19,7 @@ pub fn check(state: &State, service: &ServiceName, spec: &Service) -> Result<(),
         if there().any(|(name, deployed)| ours(name) && deployed.spec().routes.contains(route)) {
             continue;
         }
-        // A service on that host would see the tokens of the API's clients.
+        // The host of the API belongs to no project.
         if matches!(&route.host, Host::Exact(name) if Some(name) == state.settings.domain.as_ref()) {
             let (service, host) = (service.clone(), Box::new(route.host.clone()));
             return Err(Refusal::HostOfCluster { service, host });

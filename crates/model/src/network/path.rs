@@ -159,6 +159,12 @@ fn dots(segment: &[u8]) -> u8 {
     }
 }
 
+/// Whether a resolved path belongs to the HTTP API on the cluster's domain. No route overrides such a path, because its
+/// service would receive the tokens of the API's clients.
+pub fn is_api_path(path: &[u8]) -> bool {
+    covers(b"/api/v1", path)
+}
+
 /// Whether a prefix matches whole segments of a path: `/api` covers `/api` and `/api/x`, not `/apix`. Both must be
 /// resolved. Hex digits in escapes are case-insensitive.
 pub fn covers(prefix: &[u8], path: &[u8]) -> bool {

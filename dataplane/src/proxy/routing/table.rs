@@ -11,7 +11,7 @@ use std::time::Duration;
 use http::{HeaderValue, Response, StatusCode, header};
 use orca_model::certificate::Challenge;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
-use orca_model::network::path::covers;
+use orca_model::network::path::{covers, is_api_path};
 use orca_model::resource::Memory;
 use orca_model::route::{Absence, Ingress, RouteKey, Tables, Upstream};
 use orca_model::spec;
@@ -40,7 +40,7 @@ const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// The close timeout when requests are waiting for the replica to stop.
 const CLOSE_TIME_MIN: Duration = Duration::from_millis(250);
 
-/// The path of the cluster's HTTP API on its host.
+/// The prefix that the cluster's HTTP API serves on its host. A route for that host can take the paths that it does not use.
 const API_PATH: &str = "/api";
 /// The API timeout. Some responses wait for a deploy.
 const API_TIME_MAX: Duration = Duration::from_secs(15 * 60);
@@ -262,11 +262,14 @@ impl Table {
         if let Some(api) = &self.api
             && host == Some(&api.host)
             && covers(API_PATH.as_bytes(), path)
-            // Only routes for this exact host may override API paths, because their service receives the tokens.
-            && (!self.routes.positions.has_exact(&api.host) || found.is_none_or(|(prefix, _)| prefix.len() < API_PATH.len()))
         {
-            return Some(&api.service);
+            let has_own_route = self.routes.positions.has_exact(&api.host)
+                && found.is_some_and(|(prefix, _)| prefix.len() >= API_PATH.len());
+            if is_api_path(path) || !has_own_route {
+                return Some(&api.service);
+            }
         }
+
         let (_, position) = found?;
         let service = &self.destinations[*position];
         Some(service.at_other_port(host, path).unwrap_or(service))
@@ -562,6 +565,32 @@ mod tests {
         let ingress = Ingress { maintenance: [name("web")].into(), ..Ingress::default() };
         let (_, closed) = update(|tables| tables.ingress = Some(Arc::new(ingress)));
         assert!(find(&closed, "web.test").is_in_maintenance && !find(&closed, "api.test").is_in_maintenance);
+    }
+
+    #[test]
+    fn no_route_receives_requests_for_the_api() {
+        let api = Rc::new(Replica::of_api(SocketAddr::from(([127, 0, 0, 1], 1))));
+        let registry = MetricsRegistry::default();
+
+        for host in ["orca.corp.test", "*.corp.test", "*"] {
+            for prefix in ["/", "/api", "/api/v1", "/api/v1/webhooks"] {
+                let mut tables = tables();
+                tables.certificates.api_host = Some("orca.corp.test".to_owned());
+                tables.routes.insert(RouteKey::try_from(format!("{host}{prefix}")).unwrap(), name("web"));
+                let table = Table::default().next(
+                    &tables,
+                    &HashMap::new(),
+                    None,
+                    Some(&api),
+                    &mut Replicas::default(),
+                    &registry,
+                );
+
+                let service = table.find(Some("orca.corp.test"), b"/api/v1/webhooks/1/deliveries").unwrap();
+
+                assert_eq!(service.name.to_string(), "orca/api", "{host}{prefix}");
+            }
+        }
     }
 
     #[test]

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
-use orca_model::network::path::covers;
+use orca_model::network::path::{covers, is_api_path};
 use orca_model::spec::container::PullPolicy;
 use orca_model::spec::edge::{RedirectFrom, Sticky};
-use orca_model::spec::{Deploy, HostLimits, Probe, SecretsAs, Service, Settings, Source, Strategy, cron, outbound};
+use orca_model::spec::{
+    Deploy, Host, HostLimits, Probe, SecretsAs, Service, Settings, Source, Strategy, cron, outbound,
+};
 use orca_model::state::State;
 
 #[derive(Default)]
@@ -64,6 +66,7 @@ fn of_service(spec: &Service, settings: &Settings) -> Vec<String> {
     warnings.rollout(spec);
     warnings.probes(spec);
     warnings.edge(spec);
+    warnings.api_routes(spec, settings);
     warnings.volumes(spec, settings);
     match &spec.source {
         Source::Image(image) => warnings.container(spec, image),
@@ -81,6 +84,18 @@ impl Warnings {
 
     fn schedule(&mut self, schedule: &str) {
         self.0.extend(cron::warnings(schedule).into_iter().map(|text| format!("in schedule `{schedule}`, {text}")));
+    }
+
+    fn api_routes(&mut self, spec: &Service, settings: &Settings) {
+        for route in &spec.routes {
+            let is_api_host = matches!(&route.host, Host::Exact(name) if Some(name) == settings.domain.as_ref());
+            if is_api_host && is_api_path(route.path.as_bytes()) {
+                self.0.push(format!(
+                    "the route `{route}` receives no requests: the cluster's API serves that path; use another \
+                     domain or path"
+                ));
+            }
+        }
     }
 
     fn rollout(&mut self, spec: &Service) {
@@ -234,6 +249,14 @@ mod tests {
     #[track_caller]
     fn assert_one(warnings: &[String], expected: &str) {
         assert!(matches!(warnings, [only] if only.contains(expected)), "{expected}: {warnings:?}");
+    }
+
+    #[test]
+    fn a_route_that_the_api_overrides_gets_a_warning() {
+        let keys =
+            "image = 'web:1'\nport = 80\ndomains = ['orca.test', 'a.test']\nroutes = ['/api/v1/*', '/api/v10/*']";
+
+        assert_one(&warnings("cluster.domain = 'orca.test'", keys), "the cluster's API serves that path");
     }
 
     #[test]
