@@ -44,8 +44,8 @@ impl FieldRules {
         self.add_to(headers, &self.add);
     }
 
-    /// Applies the rules to a request. Underscore variants of headers with a rule are removed, so that a client cannot
-    /// bypass the rule with another spelling.
+    /// Applies the rules to a request. Other spellings of headers with a rule are removed, so that a client cannot
+    /// bypass the rule with them.
     pub fn apply_to_request(&self, headers: &mut HeaderMap) {
         self.strip(headers, |name| folded(name).is_some_and(|name| self.rules(&name)));
         self.apply(headers);
@@ -83,7 +83,7 @@ impl FieldRules {
         }
     }
 
-    /// Whether there is a rule for a name that has no underscores.
+    /// Whether there is a rule for a [`folded`] name.
     fn rules(&self, name: &HeaderName) -> bool {
         self.names().any(|ruled| ruled == name || folded(ruled).as_ref() == Some(name))
     }
@@ -93,7 +93,7 @@ impl FieldRules {
     }
 }
 
-/// Removes these headers and their spellings with underscores, which a replica may treat as the same header.
+/// Removes these headers and their spellings with other punctuation, which a replica may treat as the same header.
 pub fn remove_all_spellings(headers: &mut HeaderMap, names: &[HeaderName]) {
     let canonical = |name: &HeaderName| folded(name).unwrap_or_else(|| name.clone());
     let is_listed = |name: &&HeaderName| names.iter().any(|listed| canonical(listed) == canonical(name));
@@ -118,6 +118,18 @@ mod tests {
             .iter()
             .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse::<HeaderValue>().unwrap()))
             .collect()
+    }
+
+    #[test]
+    fn an_identity_header_is_removed_with_any_punctuation() {
+        let mut headers = HeaderMap::new();
+        for name in ["remote-groups", "remote_groups", "remote.groups", "remote~groups", "remote.other"] {
+            headers.insert(name, HeaderValue::from_static("admins"));
+        }
+
+        remove_all_spellings(&mut headers, &[HeaderName::from_static("remote-groups")]);
+
+        assert_eq!(headers.keys().collect::<Vec<_>>(), ["remote.other"]);
     }
 
     #[test]

@@ -2,8 +2,9 @@
 //!
 //! Headers that describe the client's origin are removed unless they come from a trusted proxy, because a replica
 //! cannot distinguish them from ours. Names are compared as replicas see them. CGI, WSGI, Rack and PHP map
-//! `X_Forwarded_For` and `X-Forwarded-For` to the same variable, so `_` and `-` are equivalent here. If two names
-//! collide, the one with underscores is removed.
+//! `X_Forwarded_For` and `X-Forwarded-For` to the same variable. PHP also does so for dots, and some CGI servers for all
+//! punctuation, so every character other than a letter or digit is equivalent to `-` here. If two names collide, only
+//! the one with hyphens is kept.
 
 use http::HeaderMap;
 use http::header::{self, HeaderName, HeaderValue};
@@ -95,13 +96,21 @@ pub struct Hop {
 /// Whether a name is a claim about the client, or might be confused with another name. Such names are rare, so the
 /// check makes one pass and compares only if the first bytes match.
 fn is_suspect(name: &str) -> bool {
-    name.as_bytes().contains(&b'_') || is_claim(name)
+    has_other_separator(name) || is_claim(name)
+}
+
+fn has_other_separator(name: &str) -> bool {
+    name.bytes().any(|byte| !byte.is_ascii_alphanumeric() && byte != b'-')
 }
 
 /// A name as replicas may see it, if that differs.
 pub fn folded(name: &HeaderName) -> Option<HeaderName> {
     let name = name.as_str();
-    name.contains('_').then(|| name.replace('_', "-").parse().ok()).flatten()
+    if !has_other_separator(name) {
+        return None;
+    }
+
+    name.replace(|character: char| !character.is_ascii_alphanumeric(), "-").parse().ok()
 }
 
 fn is_claim(folded: &str) -> bool {
@@ -112,7 +121,7 @@ fn is_claim(folded: &str) -> bool {
     }
 }
 
-/// Whether a header is reserved for the proxy or is hop-by-hop. A replica might confuse an underscore variant with it.
+/// Whether a header is reserved for the proxy or is hop-by-hop. A replica might confuse another spelling with it.
 fn is_reserved(folded: &HeaderName) -> bool {
     *folded == X_REQUEST_ID || *folded == header::CONTENT_LENGTH || NOT_PASSED.contains(folded)
 }
@@ -135,7 +144,7 @@ pub fn is_ours(name: &HeaderName) -> bool {
 /// Removes headers that a client may not set, and headers that a replica could confuse with others in the request.
 fn strip_suspect(headers: &mut HeaderMap, is_trusted: bool) {
     let mut unfit: Vec<HeaderName> = Vec::new();
-    // The folded names of headers with underscores, each with its first original name.
+    // The folded names of headers with other separators, each with its first original name.
     let mut seen: Vec<(HeaderName, &HeaderName)> = Vec::new();
     for name in headers.keys().filter(|name| is_suspect(name.as_str())) {
         let Some(folded) = folded(name) else {
@@ -362,6 +371,19 @@ mod tests {
     }
 
     #[test]
+    fn all_punctuation_in_a_name_is_equivalent_to_a_hyphen() {
+        for separator in "!#$%&'*+.^_`|~".chars() {
+            let forged = format!("x{separator}real-ip");
+            let unrelated = format!("x{separator}trace");
+            let mut all = headers(&[(&forged, "192.0.2.9"), (&unrelated, "1")]);
+
+            strip_request(&mut all, false);
+
+            assert_eq!(names(&all), BTreeSet::from([unrelated.as_str()]));
+        }
+    }
+
+    #[test]
     fn an_upgrade_to_http2_is_not_passed_on() {
         let mut websocket = headers(&[("connection", "keep-alive, Upgrade"), ("upgrade", "websocket")]);
         assert!(strip_request(&mut websocket, false).upgrade.is_some());
@@ -385,8 +407,8 @@ mod tests {
         ) {
             let mut all = HeaderMap::new();
             // `close` is an option of `Connection` and names no field.
-            // A name with `_` is also removed if it could be taken for another one.
-            for name in fields.iter().filter(|field| *field != "close" && !field.contains('_')).filter_map(|field| field.parse::<HeaderName>().ok()) {
+            // A name with another separator is also removed if it could be taken for another one.
+            for name in fields.iter().filter(|field| *field != "close" && !has_other_separator(field)).filter_map(|field| field.parse::<HeaderName>().ok()) {
                 all.append(name, HeaderValue::from_static("trailers, websocket"));
             }
             for list in &lists {
