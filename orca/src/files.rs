@@ -7,6 +7,7 @@ mod source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, io};
 
 use orca_cluster::apply::put::faults;
@@ -121,7 +122,7 @@ impl ProjectFiles {
         let mut problems = Vec::new();
         for (project, file) in self.projects.iter().zip(&self.sources) {
             let found = toml::locate_conflicts(file, &faults(project, &failure.unfit));
-            problems.extend(found.into_iter().map(|problem| (problem, file.text.clone())));
+            problems.extend(found.into_iter().map(|problem| (problem, file.text.as_str().into())));
         }
         if problems.is_empty() {
             return failure;
@@ -239,7 +240,7 @@ fn parse_converted(
     let projects = toml::projects(&named, &beside).map_err(|problems| {
         let with_text = |problem: Problem| {
             let text = sources.iter().find(|source| source.name == problem.file).map(|source| source.text.clone());
-            (problem, text.unwrap_or_default())
+            (problem, text.unwrap_or_default().into())
         };
         refused(problems.into_iter().map(with_text).collect(), "nothing was sent", colour)
             .fix("change the Compose file, or run `orca import compose` and edit the service.toml")
@@ -248,7 +249,7 @@ fn parse_converted(
 }
 
 /// A failure that shows each problem in its file.
-pub fn refused(problems: Vec<(Problem, String)>, so: &str, colour: bool) -> Failure {
+pub fn refused(problems: Vec<(Problem, Arc<str>)>, so: &str, colour: bool) -> Failure {
     let mut failure = Failure::input(format!("{}; {so}", orca_config::files::counted(&problems)));
     for (problem, text) in problems {
         let _ = writeln!(failure.report, "{}", toml::render(&problem, &text, colour)); // Writing to a String cannot fail.

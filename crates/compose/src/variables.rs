@@ -87,26 +87,32 @@ impl<'a> Variables<'a> {
                 return Err(wrong(&rest[dollar..]));
             }
             if !literal.is_empty() {
+                self.charge(literal.len(), at)?;
                 parts.push(Part::Literal(std::mem::take(&mut literal)));
             }
-            parts.extend(self.refer(name, operator, at, depth)?.ok_or_else(|| wrong(&rest[dollar..]))?);
+
+            let value = self.refer(name, operator, at, depth)?.ok_or_else(|| wrong(&rest[dollar..]))?;
+            self.charge(value.iter().map(part_length).sum(), at)?;
+            parts.extend(value);
             rest = after;
         }
         literal.push_str(rest);
         if !literal.is_empty() || parts.is_empty() {
+            self.charge(literal.len(), at)?;
             parts.push(Part::Literal(literal));
         }
-        let bytes = |part: &Part| match part {
-            Part::Literal(text) => text.len(),
-            Part::Variable { value, .. } => value.as_ref().map_or(0, String::len),
-        };
-        self.expanded_bytes += parts.iter().map(bytes).sum::<usize>();
+        Ok(parts)
+    }
+
+    /// Called for each part, because one string can refer to a long variable thousands of times.
+    fn charge(&mut self, bytes: usize, at: SourceSpan) -> Result<(), ImportError> {
+        self.expanded_bytes += bytes;
         if self.expanded_bytes > EXPANDED_BYTES_MAX {
             let message =
                 format!("this file is larger than {} MiB after variable substitution", EXPANDED_BYTES_MAX >> 20);
             return Err(ImportError::new(at, Kind::Size, message, None));
         }
-        Ok(parts)
+        Ok(())
     }
 
     /// The value of a reference with this operator, or `None` if the operator is unknown.
@@ -157,6 +163,13 @@ impl<'a> Variables<'a> {
             (Some(_), _) => return Ok(None),
         };
         Ok(Some(parts))
+    }
+}
+
+fn part_length(part: &Part) -> usize {
+    match part {
+        Part::Literal(text) => text.len(),
+        Part::Variable { value, .. } => value.as_ref().map_or(0, String::len),
     }
 }
 

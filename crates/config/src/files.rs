@@ -10,6 +10,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use orca_model::id::{LABEL_LENGTH_MAX, Label};
@@ -17,7 +18,7 @@ use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::spec::{Project, Settings, Source};
 
 use crate::toml;
-use crate::toml::{FILE_BYTES_MAX, FileReadError, Problem, SourceFile};
+use crate::toml::{EXPANDED_BYTES_MAX, FILE_BYTES_MAX, FileReadError, Problem, SourceFile};
 
 pub const SERVICE_FILE: &str = "service.toml";
 pub const CLUSTER_FILE: &str = "cluster.toml";
@@ -57,7 +58,7 @@ pub struct ConfigLoadError {
     pub why: Vec<String>,
     pub fix: Vec<String>,
     /// All problems in the files, each with the text of its file. If there are any, the message gives their count.
-    pub problems: Vec<(Problem, String)>,
+    pub problems: Vec<(Problem, Arc<str>)>,
 }
 
 impl ConfigLoadError {
@@ -118,13 +119,24 @@ pub fn read(found: &ConfigPaths, rules: ReadOptions<'_>) -> Result<LoadedConfig,
         Err(error) => Err(unreadable(path, &error)),
     };
     let mut files = Vec::new();
+    let mut total_bytes = 0;
     for path in &found.services {
-        files.push((source_file(path)?, default_name(path)?));
+        let file = source_file(path)?;
+        // With symbolic links, a small repository can contain one large file many times.
+        total_bytes += file.text.len();
+        if total_bytes > EXPANDED_BYTES_MAX {
+            let message = format!("the service files exceed the limit of {} MiB in total", EXPANDED_BYTES_MAX >> 20);
+            return Err(ConfigLoadError::new(message).fix("move large values into the image or a volume"));
+        }
+
+        files.push((file, default_name(path)?));
     }
-    let mut problems: Vec<(Problem, String)> = Vec::new();
+    let mut problems: Vec<(Problem, Arc<str>)> = Vec::new();
     let mut note = |wrong: Vec<Problem>, files: &[&SourceFile]| {
+        let texts: BTreeMap<&String, Arc<str>> =
+            files.iter().map(|file| (&file.name, file.text.as_str().into())).collect();
         for problem in wrong {
-            let text = files.iter().find(|file| file.name == problem.file).map(|file| file.text.clone());
+            let text = texts.get(&problem.file).cloned();
             problems.push((problem, text.unwrap_or_default()));
         }
     };
@@ -161,7 +173,7 @@ pub fn read(found: &ConfigPaths, rules: ReadOptions<'_>) -> Result<LoadedConfig,
 }
 
 /// `3 problems in 2 files`
-pub fn counted(problems: &[(Problem, String)]) -> String {
+pub fn counted(problems: &[(Problem, Arc<str>)]) -> String {
     let number = problems.len();
     let files: std::collections::BTreeSet<&str> = problems.iter().map(|(problem, _)| problem.file.as_str()).collect();
     let place = match files.len() {
@@ -291,6 +303,48 @@ mod tests {
         let digests = loaded.projects[0].services.values().map(|service| service.source.module_digest().unwrap());
         let contents: Vec<&[u8]> = digests.map(|digest| loaded.modules[digest].as_slice()).collect();
         assert_eq!(contents.concat(), b"onetwoone");
+    }
+
+    /// Reads copies of a service file, and expects one error that names the limit.
+    #[track_caller]
+    fn assert_too_large(copies: usize, text: &str) {
+        let root = tempfile::tempdir().unwrap();
+        for number in 0..copies {
+            let directory = root.path().join(format!("services/p{number}"));
+            fs::create_dir_all(&directory).unwrap();
+            fs::write(directory.join(".env"), format!("TEXT={}", "x".repeat(100_000))).unwrap();
+            fs::write(directory.join(SERVICE_FILE), text).unwrap();
+        }
+
+        let options = ReadOptions { within: Some(root.path()), not_a_module: |_| None };
+        let error = read(&in_directory(root.path()).unwrap(), options).map(drop).unwrap_err();
+
+        let message = error.problems.last().map_or(&error.message, |(problem, _)| &problem.message);
+        assert!(message.contains("the limit of 32 MiB"), "{message}");
+    }
+
+    fn service_with(keys: &str) -> String {
+        format!("[[service]]\nname = 'web'\nimage = 'a'\nport = 80\n{keys}\n")
+    }
+
+    #[test]
+    fn every_kind_of_expansion_stops_at_the_limit() {
+        let networks: Vec<String> = (0..5000).map(|number| format!("2001:db8:{number:x}::/48")).collect();
+        let domains: Vec<String> = (0..16).map(|number| format!("a{number}.test")).collect();
+        let paths: Vec<String> = (0..16).map(|number| format!("/{number}")).collect();
+
+        assert_too_large(1, &service_with(&format!("env.A = '{}'", "${TEXT}".repeat(1000))));
+        assert_too_large(1, &service_with(&format!("command = {:?}", ["${TEXT}"; 1000])));
+        assert_too_large(1, &service_with(&format!("env_file = {:?}", [".env"; 1000])));
+        assert_too_large(1, &service_with(&"[[service.file]]\npath = '/a'\nsource = '.env'\n".repeat(1000)));
+        assert_too_large(1, &service_with(&format!("expose = [{{ port = '7000-7127/tcp', from = {networks:?} }}]")));
+        assert_too_large(1, &service_with(&format!("domains = {domains:?}\nroutes = {paths:?}")).repeat(600));
+    }
+
+    #[test]
+    fn all_files_of_a_directory_share_the_limit() {
+        assert_too_large(4, &service_with(&format!("env_file = {:?}", [".env"; 100])));
+        assert_too_large(33, &"#".repeat(FILE_BYTES_MAX));
     }
 
     #[test]

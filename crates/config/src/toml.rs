@@ -8,6 +8,7 @@
 mod acme;
 mod ai;
 mod backup;
+mod budget;
 mod build;
 mod compose;
 mod container;
@@ -37,6 +38,8 @@ pub use orca_model::spec::suggest::suggestion;
 use orca_model::spec::{ExposedPort, Exposure, Project, Route, Service, Settings, check};
 use toml_parser::lexer::TokenKind;
 
+use self::budget::Budget;
+pub use self::budget::EXPANDED_BYTES_MAX;
 pub use self::problem::{Kind, Problem, render};
 use self::service::{Name, ServiceDraft};
 pub use self::table::PROBLEMS_MAX;
@@ -49,6 +52,8 @@ pub const FILE_BYTES_MAX: usize = 1 << 20;
 /// The maximum nesting depth of tables, arrays and dotted keys. Valid files need five levels. The parser's tree is
 /// freed recursively, so without a bound a hostile file could overflow the stack.
 pub const NESTING_MAX: usize = 64;
+/// No further file is read after this many problems, because a repository can have any number of invalid files.
+const TOTAL_PROBLEMS_MAX: usize = 10 * PROBLEMS_MAX;
 
 /// The text of a file, with its display name for messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,7 +85,7 @@ fn alone(_: &SourceFile, _: &str) -> Result<String, FileReadError> {
 /// Reads one `service.toml` that refers to no other files. The project is named `default_name` unless the file
 /// specifies a name.
 pub fn project(file: &SourceFile, default_name: &Label) -> Result<Project, Vec<Problem>> {
-    let (written, problems) = read_project(file, default_name, &alone);
+    let (written, problems) = read_project(file, default_name, &alone, &Budget::default());
     if problems.is_empty() { Ok(written.project) } else { Err(problems) }
 }
 
@@ -90,8 +95,9 @@ pub fn projects(files: &[(SourceFile, Label)], beside: FileReader<'_>) -> Result
     let mut problems = Vec::new();
     let mut names: BTreeMap<Label, &SourceFile> = BTreeMap::new();
     let mut claimed: BTreeMap<Claim, (usize, ServiceName, String)> = BTreeMap::new();
+    let budget = Budget::default();
     for (at, (file, default_name)) in files.iter().enumerate() {
-        let (written, mut found) = read_project(file, default_name, beside);
+        let (written, mut found) = read_project(file, default_name, beside, &budget);
         let nothing = DeValue::Boolean(false);
         let report = Report::new(file, &nothing);
         let name = &written.project.name;
@@ -127,13 +133,17 @@ pub fn projects(files: &[(SourceFile, Label)], beside: FileReader<'_>) -> Result
         }
         problems.extend(found);
         projects.push(written.project);
+
+        if budget.is_exceeded() || problems.len() >= TOTAL_PROBLEMS_MAX {
+            break;
+        }
     }
     if problems.is_empty() { Ok(projects) } else { Err(problems) }
 }
 
 /// Reads `cluster.toml`.
 pub fn settings(file: &SourceFile) -> Result<Settings, Vec<Problem>> {
-    let (settings, problems) = parse(file, &alone, |root| {
+    let (settings, problems) = parse(file, &alone, &Budget::default(), |root| {
         let settings = settings::read(root);
         for fault in check::settings(&settings) {
             root.report.fault(&KeyPath::default(), &fault);
@@ -148,7 +158,7 @@ pub fn settings(file: &SourceFile) -> Result<Settings, Vec<Problem>> {
 
 /// Locates the cluster's conflicts with the services of an otherwise valid file, in file order.
 pub fn locate_conflicts(file: &SourceFile, faults: &[(Label, ValidationError)]) -> Vec<Problem> {
-    let (problems, _) = parse(file, &alone, |root| {
+    let (problems, _) = parse(file, &alone, &Budget::default(), |root| {
         let drafts = drafts(root);
         let report = root.report;
         let problem = |(name, fault): &(Label, ValidationError)| {
@@ -180,8 +190,13 @@ enum Claim {
     Port(ExposedPort),
 }
 
-fn read_project(file: &SourceFile, default_name: &Label, beside: FileReader<'_>) -> (ParsedProject, Vec<Problem>) {
-    let (written, problems) = parse(file, beside, |root| {
+fn read_project(
+    file: &SourceFile,
+    default_name: &Label,
+    beside: FileReader<'_>,
+    budget: &Budget,
+) -> (ParsedProject, Vec<Problem>) {
+    let (written, problems) = parse(file, beside, budget, |root| {
         let name = root.get("project").and_then(|item| item.parse(Label::new, None));
         let is_single_table = root.get("service").is_some_and(|item| item.value.is_table());
         if is_single_table {
@@ -194,7 +209,11 @@ fn read_project(file: &SourceFile, default_name: &Label, beside: FileReader<'_>)
                 Some(hint),
             );
         }
-        let drafts = drafts(root);
+        let mut drafts = drafts(root);
+        if budget.is_exceeded() {
+            // The file is refused, so its services need no comparison.
+            drafts.clear();
+        }
         if drafts.is_empty() {
             let hint = "start each service with a `[[service]]` line";
             root.report.add_at(0..0, Kind::Missing, "there is no service in this file", Some(hint));
@@ -262,6 +281,7 @@ fn check_together(report: &Report<'_>, drafts: &[ServiceDraft]) {
 fn parse<T>(
     file: &SourceFile,
     beside: FileReader<'_>,
+    budget: &Budget,
     read: impl FnOnce(&mut Table<'_>) -> T,
 ) -> (Option<T>, Vec<Problem>) {
     let nothing = DeValue::Boolean(false);
@@ -286,10 +306,15 @@ fn parse<T>(
     let variables = if has_variables { beside(file, variables::FILE) } else { Err(FileReadError::Absent) };
     let known = variables.as_deref().map(env_file::assignments);
     let secrets = match &known {
-        Ok(Ok(known)) => variables::fill_in(&mut root, 0..0, &known.iter().cloned().collect(), false),
+        Ok(Ok(known)) => variables::fill_in(&mut root, 0..0, &known.iter().cloned().collect(), false, budget),
         Ok(Err(_)) | Err(_) => Vec::new(),
     };
+    if !budget.charge(file.text.len() + variables.as_ref().map_or(0, String::len)) {
+        return (None, vec![too_large(file)]);
+    }
+
     let mut report = Report::new(file, &root);
+    report.budget = budget.clone();
     report.beside = beside;
     let broken = match &known {
         Ok(Ok(_)) | Err(FileReadError::Absent | FileReadError::Alone) => None,
@@ -299,7 +324,7 @@ fn parse<T>(
     if let Some(message) = broken {
         report.add_at(0..0, Kind::Syntax, &message, None);
     }
-    for variables::Secret { name, span } in secrets {
+    for variables::Secret { name, span } in secrets.into_iter().take(PROBLEMS_MAX) {
         let message =
             format!("`{name}` in `{}` looks like a secret, and would be stored in plain text", variables::FILE);
         report.add_at(span, Kind::Value, &message, Some(&secret_hint(variables::FILE, &name)));
@@ -307,6 +332,11 @@ fn parse<T>(
     let mut table = report.root();
     let value = read(&mut table);
     table.finish();
+    if budget.is_exceeded() {
+        // The other problems may result from values that were skipped.
+        return (None, vec![too_large(file)]);
+    }
+
     // Report one error per line. Later errors on a line usually follow from the first, and a hostile line could have a
     // million.
     let mut broken = BTreeMap::new();
@@ -315,6 +345,14 @@ fn parse<T>(
     }
     let broken = broken.into_iter().map(|(line, error)| (line, syntax(&report, error)));
     (Some(value), report.finish(broken.take(PROBLEMS_MAX).collect()))
+}
+
+fn too_large(file: &SourceFile) -> Problem {
+    let message = format!("the configuration exceeds the limit of {} MiB after expansion", EXPANDED_BYTES_MAX >> 20);
+    let hint = "every use of a variable or referenced file counts, as does every route and port; move large values into \
+                the image or a volume";
+
+    Report::new(file, &DeValue::Boolean(false)).problem(0..0, Kind::Size, &message, Some(hint))
 }
 
 /// A hint on how to turn a file's variable into a secret.

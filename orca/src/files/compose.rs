@@ -55,7 +55,7 @@ pub fn convert(paths: &[PathBuf], profiles: Vec<String>, consequence: &str, colo
             if problem.file.is_empty() {
                 problem.file = paths[0].display().to_string();
             }
-            (problem, text)
+            (problem, text.into())
         });
         super::refused(problems.collect(), consequence, colour)
     })

@@ -15,6 +15,7 @@ use orca_model::spec::{
     Service, Source, Strategy, Transport, Volume, VolumeSource, check, path_prefix,
 };
 
+use super::budget::{ENTRY_BYTES, ROUTE_BYTES};
 use super::table::{Item, Part, Table};
 use super::value::{amount, arguments};
 use super::{backup, build, container, depends_on, edge, release, scheduling, timezone};
@@ -431,6 +432,10 @@ fn env_files(table: &mut Table<'_>) -> BTreeMap<String, Template> {
                 continue;
             }
         };
+        if !table.report.budget.charge(pairs.len() * ENTRY_BYTES) {
+            break;
+        }
+
         for (name, value) in pairs {
             if env_file::is_secret(name, &value) {
                 let message = format!("`{name}` in `{path}` looks like a secret, and would be stored in plain text");
@@ -723,7 +728,10 @@ fn requests(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
         })
     });
     // One route over the limit suffices for rejection, and the product of two lists can be far larger than the file.
-    let claims = claims.take(check::ROUTES_MAX + 1).collect();
+    let claims = claims
+        .take(check::ROUTES_MAX + 1)
+        .take_while(|(route, _)| table.report.budget.charge(ROUTE_BYTES + route.path.len()))
+        .collect();
     ParsedRoutes { hosts, claims, schedules }
 }
 
@@ -888,6 +896,10 @@ fn expose(table: &mut Table<'_>) -> (BTreeMap<ExposedPort, Exposure>, Vec<(Expos
                 item.conflict(format!("`{port}` is exposed twice"), "remove one of them");
                 break;
             }
+            if !table.report.budget.charge(ROUTE_BYTES + from.len() * ENTRY_BYTES) {
+                break;
+            }
+
             ports.insert(port, Exposure { to, from: from.clone(), proxy_protocol, limits: PortLimits::default() });
             places.push((port, place.clone()));
         }

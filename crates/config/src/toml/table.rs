@@ -11,6 +11,7 @@ use ::toml::de::{DeTable, DeValue};
 use orca_model::spec::check::{KeyPath, KeySegment, Kind, ValidationError};
 use orca_model::spec::template::REFERENCE;
 
+use super::budget::Budget;
 use super::compose::Counterpart;
 use super::problem::{Problem, printable};
 use super::{FileReader, SourceFile, suggestion};
@@ -24,6 +25,7 @@ pub(super) struct Report<'f> {
     file: &'f SourceFile,
     /// Reads the files that this file references.
     pub beside: FileReader<'f>,
+    pub budget: Budget,
     root: &'f DeValue<'f>,
     /// Where each line starts.
     lines: Vec<usize>,
@@ -35,7 +37,15 @@ pub(super) struct Report<'f> {
 impl<'f> Report<'f> {
     pub fn new(file: &'f SourceFile, root: &'f DeValue<'f>) -> Report<'f> {
         let lines = std::iter::once(0).chain(file.text.match_indices('\n').map(|(at, _)| at + 1)).collect();
-        Report { file, beside: &super::alone, root, lines, found: RefCell::default(), strays: RefCell::default() }
+        Report {
+            file,
+            beside: &super::alone,
+            budget: Budget::default(),
+            root,
+            lines,
+            found: RefCell::default(),
+            strays: RefCell::default(),
+        }
     }
 
     pub fn root(&self) -> Table<'_> {
@@ -295,6 +305,10 @@ impl<'r> Table<'r> {
                 item.mistyped("a table", Some(hint));
                 continue;
             };
+            if !self.report.budget.charge(size_of::<T>()) {
+                break;
+            }
+
             let mut table = Table::new(self.report, item.place, Some(inner));
             values.push(read(&mut table));
             table.finish();
@@ -474,8 +488,12 @@ impl<'r> Item<'r> {
     /// The contents of the file that this value names.
     pub fn text_of_file(&self) -> Option<String> {
         let path = self.string()?;
+        if self.report.budget.is_exceeded() {
+            return None;
+        }
+
         match (self.report.beside)(self.report.file, path) {
-            Ok(text) => Some(text),
+            Ok(text) => self.report.budget.charge(text.len()).then_some(text),
             Err(error) => {
                 self.wrong(
                     format!("`{path}` cannot be read: {error}"),

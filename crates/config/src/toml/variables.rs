@@ -9,6 +9,7 @@ use ::toml::de::DeValue;
 use orca_model::spec::template::is_secret_name;
 
 use super::SourceFile;
+use super::budget::Budget;
 use crate::env_file;
 
 /// The variables file, next to the service file.
@@ -37,9 +38,10 @@ pub(super) fn fill_in(
     span: Range<usize>,
     known: &BTreeMap<&str, String>,
     is_command: bool,
+    budget: &Budget,
 ) -> Vec<Secret> {
     match value {
-        DeValue::String(text) => match filled_in(text, known, is_command) {
+        DeValue::String(text) => match filled_in(text, known, is_command, budget) {
             Ok(None) => Vec::new(),
             Ok(Some(filled)) => {
                 *text = Cow::Owned(filled);
@@ -51,7 +53,7 @@ pub(super) fn fill_in(
             .iter_mut()
             .flat_map(|element| {
                 let span = element.span();
-                fill_in(element.get_mut(), span, known, is_command)
+                fill_in(element.get_mut(), span, known, is_command, budget)
             })
             .collect(),
         DeValue::Table(table) => table
@@ -60,27 +62,40 @@ pub(super) fn fill_in(
             .filter(|(key, _)| key.get_ref() != "content")
             .flat_map(|(key, value)| {
                 let (span, is_command) = (value.span(), ["command", "entrypoint", "exec"].contains(&&**key.get_ref()));
-                fill_in(value.get_mut(), span, known, is_command)
+                fill_in(value.get_mut(), span, known, is_command, budget)
             })
             .collect(),
         DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => Vec::new(),
     }
 }
 
-/// The text with variables substituted, or `None` if it has none. The error is the name of a variable that looks like a
-/// secret.
-fn filled_in<'a>(text: &str, known: &BTreeMap<&'a str, String>, is_command: bool) -> Result<Option<String>, &'a str> {
+/// The text with variables substituted, or `None` if it has none or exceeds the budget. The error is the name of a
+/// variable that looks like a secret.
+fn filled_in<'a>(
+    text: &str,
+    known: &BTreeMap<&'a str, String>,
+    is_command: bool,
+    budget: &Budget,
+) -> Result<Option<String>, &'a str> {
     let (mut filled, mut rest, mut has_any) = (String::new(), text, false);
+    // The braces are searched in one pass. A search for each of many unclosed references would take quadratic time.
+    let mut braces = text.match_indices('}').map(|(at, _)| at).peekable();
     while let Some(at) = rest.find("${") {
         let (before, from) = rest.split_at(at);
         let inner = &from[2..];
-        let end = inner.find('}').unwrap_or(inner.len());
-        let (name, default) = match inner[..end].split_once(":-") {
-            Some((name, default)) => (name, Some(default)),
-            None => (&inner[..end], None),
-        };
-        let is_variable = end < inner.len() && !before.ends_with('$') && is_secret_name(name);
+        let start = text.len() - inner.len();
+        while braces.next_if(|brace| *brace < start).is_some() {}
+        let Some(end) = braces.peek().map(|brace| brace - start) else { break };
+
+        let name_length = inner.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_').count();
+        let (name, operator) = inner[..end].split_at(name_length);
+        let default = operator.strip_prefix(":-");
+        let is_variable = (operator.is_empty() || default.is_some()) && !before.ends_with('$') && is_secret_name(name);
         let found = known.get_key_value(name).filter(|(_, value)| default.is_none() || !value.is_empty());
+        if is_variable && !budget.charge(found.map_or(0, |(_, value)| value.len())) {
+            return Ok(None);
+        }
+
         let value = match found {
             Some((name, value)) if is_variable && env_file::is_secret(name, value) => return Err(name),
             Some((_, value)) => Some(value.as_str()),
@@ -112,17 +127,22 @@ mod tests {
     fn variables_are_filled_in_as_compose_does() {
         let known = [("PORT", "80"), ("EMPTY", ""), ("DB_PASSWORD", "x")].map(|(name, value)| (name, value.to_owned()));
         let known = BTreeMap::from(known);
+        let budget = Budget::default();
         for (text, expected) in [
             ("a:${PORT}", Ok(Some("a:80"))),
             ("${PORT}${PORT:-1}", Ok(Some("8080"))),
             ("${OTHER:-7}/${EMPTY:-8}", Ok(Some("7/8"))),
+            ("} ${PORT-1} ${a ${PORT}}", Ok(Some("} ${PORT-1} ${a 80}"))),
             ("${EMPTY}", Ok(Some(""))),
             ("${HOME} ${secrets.A} $PORT $${PORT} ${PORT", Ok(None)),
             ("${DB_PASSWORD}", Err("DB_PASSWORD")),
         ] {
-            assert_eq!(filled_in(text, &known, false), expected.map(|text| text.map(str::to_owned)), "{text}");
+            assert_eq!(filled_in(text, &known, false, &budget), expected.map(|text| text.map(str::to_owned)), "{text}");
         }
-        assert_eq!(filled_in("${PORT:-80}", &BTreeMap::new(), false), Ok(None));
-        assert_eq!(filled_in("app ${OTHER:-7} ${PORT}", &known, true), Ok(Some("app ${OTHER:-7} 80".to_owned())));
+        assert_eq!(filled_in("${PORT:-80}", &BTreeMap::new(), false, &budget), Ok(None));
+        assert_eq!(
+            filled_in("app ${OTHER:-7} ${PORT}", &known, true, &budget),
+            Ok(Some("app ${OTHER:-7} 80".to_owned()))
+        );
     }
 }
