@@ -60,6 +60,7 @@ pub struct Limits {
     pub body_idle_time_max: Duration,
     /// Timeout for a client that does not read the response.
     pub send_idle_time_max: Duration,
+    /// Client connections, and the requests in progress beyond the first on each of them.
     pub connections_max: usize,
     pub connections_per_source_max: u32,
     pub connect_time_max: Duration,

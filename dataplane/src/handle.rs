@@ -21,13 +21,14 @@ use crate::now;
 use crate::proxy::middleware::https;
 use crate::proxy::middleware::rules::RuleCompiler;
 use crate::proxy::server::accept::{WorkerCommand, WorkerListeners};
+use crate::proxy::server::admission::Admission;
 use crate::proxy::server::client_limit::ConnectionLimit;
 use crate::proxy::server::serve::Scheme;
-use crate::proxy::server::worker::ConnectionCounts;
 use crate::proxy::server::{accept, worker};
 use crate::proxy::telemetry::access_log::{Log, WriteStatus};
 use crate::proxy::telemetry::metrics::MetricsRegistry;
 use crate::proxy::transport::splice::PIPES_MAX;
+use crate::proxy::transport::window::WindowBudget;
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
 use crate::services::Services;
@@ -98,7 +99,8 @@ impl DataPlane {
         let neighbours = config.neighbours.unwrap_or_else(|| Arc::new(NoMesh));
         let routed = RoutedReplicas::default();
         let count = config.workers.max(1);
-        let sources = Arc::new(ConnectionCounts::default());
+        let admission = Arc::new(Admission::new(&config.limits));
+        let windows = Arc::<WindowBudget>::default();
         let connection_limit = Arc::<ConnectionLimit>::default();
         let services_book = MetricsRegistry::default();
         let mut workers = Vec::with_capacity(count);
@@ -117,7 +119,8 @@ impl DataPlane {
                 neighbours: Arc::clone(&neighbours),
                 routed: routed.clone(),
                 book: Arc::clone(&book),
-                sources: Arc::clone(&sources),
+                admission: Arc::clone(&admission),
+                windows: Arc::clone(&windows),
                 log: log.clone(),
                 https_port,
                 api: config.api,

@@ -6,6 +6,7 @@ mod backups;
 mod certificates;
 mod check;
 mod clocks;
+mod connections;
 mod denied;
 mod dns;
 mod hosts;
@@ -48,6 +49,7 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Health {
     add(&|causes| Some(services::check(inputs, causes)));
     add(&|_| Some(resources::check(inputs)));
     add(&|_| Some(denied::check(inputs)));
+    add(&|_| Some(connections::check(inputs)));
     add(&|_| Some(rejections::check(inputs)));
     add(&|causes| Some(requests::check(inputs, causes)));
     add(&|_| Some(certificates::check(inputs)));

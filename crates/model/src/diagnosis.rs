@@ -115,7 +115,7 @@ pub enum Code {
     /// Its containers cannot reach their node's resolver.
     DnsFailing,
     CpuThrottled,
-    /// The proxy rejects many of its requests because of its own rules.
+    /// The proxy rejects many of its requests because of its own rules, or refuses clients at a connection limit.
     RequestsRejected,
     /// It calls a service of another project that is not `internal`.
     CallDenied,

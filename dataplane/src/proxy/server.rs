@@ -1,6 +1,7 @@
 //! Accepts client connections and drives each request through the proxy.
 
 pub mod accept;
+pub mod admission;
 pub mod client_limit;
 pub mod connection;
 pub mod context;

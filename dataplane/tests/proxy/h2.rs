@@ -530,3 +530,61 @@ async fn a_client_that_expects_100_continue_receives_it() {
     body.send_data(Bytes::from_static(b"hello"), true).unwrap();
     assert_eq!(whole(response.await.unwrap()).await.2, "5");
 }
+
+/// Requests 40 files concurrently, and leaves the connection open.
+async fn visit(plane: &DataPlane) -> Speaker {
+    let mut visitor = Speaker::connect(plane).await;
+    let responses: Vec<ResponseFuture> = (0..40).map(|_| visitor.ask(request("/"))).collect();
+
+    for response in responses {
+        assert_eq!(whole(response.await.unwrap()).await.0, 200);
+    }
+    visitor
+}
+
+#[tokio::test]
+async fn an_idle_visitor_holds_one_slot_until_another_visitor_needs_it() {
+    for limits in [Limits { connections_max: 50, ..limits() }, Limits { connections_per_source_max: 50, ..limits() }] {
+        let plane = start(4, limits);
+        plane.apply(tables(&[(1, named("one").await)])).await;
+
+        let mut visitors = Vec::new();
+        for _ in 0..10 {
+            visitors.push(visit(&plane).await);
+        }
+        for visitor in &mut visitors {
+            assert_eq!(visitor.get("/").await.0, 200, "no connection is closed below the limit");
+        }
+
+        for _ in 0..50 {
+            visitors.push(visit(&plane).await);
+        }
+
+        let closed = tokio::time::timeout(DEADLINE, &mut visitors[0].connection).await.unwrap().unwrap();
+        assert!(closed.is_ok(), "{closed:?}");
+        assert!(traffic(&plane).refused.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn a_stream_beyond_the_limit_is_refused_until_another_is_cancelled() {
+    let plane = start(1, Limits { connections_max: 3, ..limits() });
+    let address = serve(|request| async move {
+        if request.uri() == "/wait" {
+            std::future::pending::<()>().await;
+        }
+        Response::new(Full::default())
+    })
+    .await;
+    plane.apply(tables(&[(1, address)])).await;
+    let mut client = Speaker::connect(&plane).await;
+    let mut waiting: Vec<ResponseFuture> = (0..3).map(|_| client.ask(request("/wait"))).collect();
+
+    let error = client.ask(request("/")).await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::REFUSED_STREAM));
+    assert_eq!(traffic(&plane).refused["node_connection_limit"], 1);
+
+    waiting.pop();
+    until("the request is cancelled", || traffic(&plane).services[&service()].total().requests == 1).await;
+    assert_eq!(Client::connect(&plane).await.get("/").await.status, 200);
+}

@@ -93,19 +93,50 @@ async fn a_head_that_is_too_large_is_a_431() {
 }
 
 #[tokio::test]
-async fn a_source_has_so_many_connections_and_no_more() {
-    let plane = start(2, Limits { connections_per_source_max: 3, ..limits() });
+async fn idle_http1_connections_make_room_for_new_ones() {
+    let plane = start(4, Limits { connections_max: 8, ..limits() });
     plane.apply(tables(&[(1, named("one").await)])).await;
+
+    let mut clients = Vec::new();
+    for _ in 0..50 {
+        let mut client = Client::connect(&plane).await;
+        assert_eq!(client.get("/").await.status, 200);
+        clients.push(client);
+    }
+
+    assert!(clients[0].rest().await.is_empty());
+    assert_eq!(clients[49].get("/").await.status, 200);
+    assert!(traffic(&plane).refused.is_empty());
+}
+
+#[tokio::test]
+async fn an_address_is_refused_while_all_its_connections_are_busy() {
+    let plane = start(2, Limits { connections_per_source_max: 3, ..limits() });
+    let address = raw(|mut stream| async move {
+        while let Some(head) = read_head(&mut stream).await {
+            let length = u8::from(head.starts_with("POST"));
+            stream.write_all(format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n").as_bytes()).await.unwrap();
+        }
+    })
+    .await;
+    plane.apply(tables(&[(1, address)])).await;
+
     let mut open = Vec::new();
     for _ in 0..3 {
         let mut client = Client::connect(&plane).await;
         assert_eq!(client.get("/").await.status, 200);
+        // Neither body is ever sent.
+        client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n").await;
+        assert_eq!(client.reply_to(true).await.unwrap().status, 200);
         open.push(client);
     }
+
     // The client may be rejected before its connect call succeeds.
     if let Ok(mut fourth) = Client::to(plane.addresses()[0]).await {
         assert!(fourth.rest().await.is_empty(), "the fourth is turned away");
     }
+    assert_eq!(traffic(&plane).refused["address_connection_limit"], 1);
+
     open.pop();
     // The slot is freed once the proxy has noticed the disconnect.
     let again = async {

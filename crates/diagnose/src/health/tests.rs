@@ -107,7 +107,11 @@ impl World {
     }
 
     fn deploy(&mut self, name: &ServiceName, replica: ReplicaId, node: NodeId) {
-        let text = format!("[[service]]\nname = \"{}\"\nimage = \"app:1\"\nport = 80\n", name.service);
+        self.deploy_with(name, replica, node, "");
+    }
+
+    fn deploy_with(&mut self, name: &ServiceName, replica: ReplicaId, node: NodeId, keys: &str) {
+        let text = format!("[[service]]\nname = \"{}\"\nimage = \"app:1\"\nport = 80\n{keys}", name.service);
         let read = toml::project(&SourceFile { name: "service.toml".to_owned(), text }, &name.project).unwrap();
         self.apply(Command::PutServices(PutServices::replacing(read)));
         let deployed = self.state.services.get_mut(name).unwrap();
@@ -201,11 +205,11 @@ fn a_healthy_cluster_passes_every_check_and_a_missing_measurement_is_unknown() {
     let health = world.health();
     assert_eq!(
         health.checks_with(CheckOutcome::Unknown),
-        "DNS, resource limits, calls between projects, proxy rules, requests, certificates"
+        "DNS, resource limits, calls between projects, proxy connections, proxy rules, requests, certificates"
     );
     let doctor = present::doctor(&health);
     assert!(doctor.iter().all(|finding| finding.ok));
-    assert_eq!(doctor.iter().filter(|finding| finding.unknown).count(), 6);
+    assert_eq!(doctor.iter().filter(|finding| finding.unknown).count(), 7);
 }
 
 #[test]
@@ -315,6 +319,26 @@ fn rejections_throttling_and_denied_calls_are_findings_only_above_their_threshol
         symptoms.replicas.get_mut(&DB).unwrap().throttling = throttling;
         symptoms.callers.entry(Label::new("shop").unwrap()).or_default().denied.insert(name("blog/web"), count(amount));
         world.finds(expected);
+    }
+}
+
+#[test]
+fn refusals_at_a_connection_limit_are_a_finding_for_routed_services() {
+    for (reason, severity) in
+        [("node_connection_limit", HealthSeverity::Critical), ("address_connection_limit", HealthSeverity::Warning)]
+    {
+        let mut world = World::new();
+        world.deploy_with(&name("site/web"), ReplicaId(3), N2, "domain = 'site.test'");
+        world.symptoms(N1).refused.insert(reason.to_owned(), count(1));
+
+        world.finds(&[&format!("requests-rejected:n1:{reason}")]);
+        let health = world.health();
+        assert_eq!(health.findings[0].severity, severity);
+        assert_eq!(health.findings[0].services, [name("site/web")]);
+        assert!(present::diagnosis(&health, &name("site/web"), None).unwrap().cause.contains("connection limit"));
+
+        world.symptoms(N1).refused.insert(reason.to_owned(), Count { last_minute: 0, last_5_minutes: 1 });
+        world.finds(&[]);
     }
 }
 

@@ -11,6 +11,11 @@ use serde::{Deserialize, Serialize};
 use crate::id::{NodeId, ReplicaId, Revision, ServiceName};
 use crate::time::Timestamp;
 
+/// The reason in [`Traffic::refused`] for a connection or HTTP/2 stream beyond the node's limit.
+pub const NODE_CONNECTION_LIMIT: &str = "node_connection_limit";
+/// The same for the limit of one client address.
+pub const ADDRESS_CONNECTION_LIMIT: &str = "address_connection_limit";
+
 /// One proxy's counters at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Traffic {

@@ -243,7 +243,6 @@ fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, s
 
 fn admit_client(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
     worker.resume();
-    // The newest connection is dropped first.
     let Some(permit) = worker.admit(peer) else { return reject(stream) };
     spawn(Connection::new(Rc::clone(worker), peer, permit), stream, scheme);
 }
@@ -252,7 +251,7 @@ fn admit_client(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme
 fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, callee: Box<ServiceName>) -> Option<()> {
     worker.resume();
     let peer = stream.peer_addr().ok().filter(|_| !worker.is_closing())?;
-    let permit = worker.admit_more(peer.ip().to_canonical(), 1)?;
+    let permit = worker.admission.admit(peer.ip().to_canonical()).ok()?;
     stream.set_nodelay(true).ok()?;
     let stream = TcpStream::from_std(stream).ok()?;
     let mut connection = Connection::new(Rc::clone(worker), peer, permit);

@@ -8,7 +8,8 @@ use std::rc::Rc;
 use http::HeaderValue;
 use orca_model::id::ServiceName;
 
-use super::worker::{Permit, Worker};
+use super::admission::Permit;
+use super::worker::Worker;
 use crate::proxy::tls::handshake::TlsInfo;
 
 /// Whether a client connection uses TLS.
@@ -40,7 +41,7 @@ pub struct Connection {
     /// Requests in progress that have no response yet.
     unanswered: Cell<u32>,
     /// Held by an upgraded connection as well, for as long as it lasts.
-    _permit: Permit,
+    pub permit: Permit,
 }
 
 impl Connection {
@@ -57,7 +58,7 @@ impl Connection {
             worker,
             requests: Cell::new(0),
             unanswered: Cell::new(0),
-            _permit: permit,
+            permit,
         }
     }
 
@@ -80,6 +81,7 @@ impl Connection {
 
     /// Records the start of a request.
     pub fn begin(&self) {
+        self.permit.set_busy();
         self.is_owed_a_request.set(false);
         self.requests.set(self.requests.get() + 1);
         self.unanswered.set(self.unanswered.get() + 1);
@@ -92,11 +94,7 @@ impl Connection {
 
     pub fn end(&self) {
         self.requests.set(self.requests.get() - 1);
-    }
-
-    /// Requests in progress.
-    pub fn requests(&self) -> u32 {
-        self.requests.get()
+        self.permit.remove_stream();
     }
 
     /// Whether any request is in progress.

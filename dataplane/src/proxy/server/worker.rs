@@ -1,5 +1,5 @@
 //! A proxy worker: a thread with its own runtime, listeners, routing table, pools and counters. On the request path,
-//! only the load of replicas is shared with other workers.
+//! only the load of replicas and the connection counts are shared with other workers.
 //!
 //! Commands arrive on a channel and run between polls, so a worker never mixes two tables. After it has acknowledged a
 //! table, it selects replicas only from that table.
@@ -8,8 +8,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,7 @@ use orca_model::spec::ProxySettings;
 use rustls::ServerConfig;
 use tokio::sync::Notify;
 
+use super::admission::{Admission, LimitReached, Permit};
 use super::pacing::Pacing;
 use crate::config::Limits;
 use crate::mesh::MeshConnector;
@@ -61,7 +62,9 @@ pub struct WorkerConfig {
     pub neighbours: Arc<dyn MeshConnector>,
     pub routed: RoutedReplicas,
     pub book: Arc<MetricsRegistry>,
-    pub sources: Arc<ConnectionCounts>,
+    pub admission: Arc<Admission>,
+    /// The budget for the HTTP/2 receive windows of all workers.
+    pub windows: Arc<WindowBudget>,
     pub log: Option<Log>,
     /// The port to which clients without TLS are redirected.
     pub https_port: Option<u16>,
@@ -77,7 +80,8 @@ pub struct Worker {
     pub routed: RoutedReplicas,
     pub log: Option<Log>,
     pub book: Arc<MetricsRegistry>,
-    sources: Arc<ConnectionCounts>,
+    pub admission: Arc<Admission>,
+    windows: Arc<WindowBudget>,
     pub https_port: Option<u16>,
     timeouts: Cell<Timeouts>,
     connect_time_max: Cell<Duration>,
@@ -111,7 +115,7 @@ pub struct Worker {
     closed_one: Notify,
     /// Connections that hyper currently serves.
     served: Cell<usize>,
-    /// Connections refused because of the connection limit, and when that was last logged.
+    /// Connections and streams refused because of a connection limit, and when that was last logged.
     refused: Cell<u64>,
     refused_said: Cell<Option<u64>>,
     scratch: RefCell<Vec<u8>>,
@@ -163,7 +167,8 @@ impl Worker {
             routed: parts.routed,
             log: parts.log,
             book: parts.book,
-            sources: parts.sources,
+            admission: parts.admission,
+            windows: parts.windows,
             https_port: parts.https_port,
             tls: RefCell::default(),
             api: parts.api.map(|address| Rc::new(Replica::of_api(address))),
@@ -293,7 +298,7 @@ impl Worker {
     }
 
     pub fn window(&self) -> ReceiveWindow {
-        ReceiveWindow::new(Arc::clone(&self.sources.windows))
+        ReceiveWindow::new(Arc::clone(&self.windows))
     }
 
     pub fn bypass(&self) -> Bypass {
@@ -417,27 +422,21 @@ impl Worker {
 
     /// A permit for a client connection, unless the limit is reached.
     pub fn admit(&self, peer: SocketAddr) -> Option<Permit> {
-        let permit = ConnectionCounts::admit(&self.sources, peer.ip().to_canonical(), &self.limits, 1);
-        if permit.is_none() {
-            self.say_refused(peer);
-        }
-        permit
+        let peer = peer.ip().to_canonical();
+        self.admission.admit(peer).inspect_err(|limit| self.record_refusal(peer, *limit)).ok()
     }
 
-    /// Permits for `count` more concurrent requests on a connection from `source`. Each uses the resources of a
-    /// sequential connection and counts as one.
-    pub fn admit_more(&self, source: IpAddr, count: u32) -> Option<Permit> {
-        ConnectionCounts::admit(&self.sources, source, &self.limits, count)
-    }
+    /// Counts a refused connection or stream. It is logged once a minute at most: an attack must not fill the log too.
+    pub fn record_refusal(&self, peer: IpAddr, limit: LimitReached) {
+        let reason = limit.reason();
+        self.book.refused(reason);
 
-    /// Once a minute at most: an attack must not fill the log too.
-    fn say_refused(&self, peer: SocketAddr) {
         let refused = self.refused.get() + 1;
         self.refused.set(refused);
         let now = self.now();
         if self.refused_said.get().is_none_or(|said| now.saturating_sub(said) >= REFUSALS_SAID_MS) {
             self.refused_said.set(Some(now));
-            tracing::warn!(%peer, refused, "refusing connections: the total or per-address connection limit is reached");
+            tracing::warn!(%peer, refused, reason, "refusing connections: a connection limit is reached");
         }
     }
 }
@@ -482,56 +481,6 @@ impl Drop for ServedGuard {
     }
 }
 
-/// Connection counts of all workers, in total and by source address. They are checked once for each connection, so a
-/// lock is sufficient.
-#[derive(Debug, Default)]
-pub struct ConnectionCounts {
-    total: AtomicUsize,
-    by_address: Mutex<HashMap<IpAddr, u32>>,
-    /// The budget for HTTP/2 receive windows.
-    windows: Arc<WindowBudget>,
-}
-
-/// Slots in [`ConnectionCounts`] for a connection or for its additional concurrent requests.
-#[derive(Debug)]
-pub struct Permit {
-    sources: Arc<ConnectionCounts>,
-    source: IpAddr,
-    count: u32,
-}
-
-impl ConnectionCounts {
-    fn admit(sources: &Arc<ConnectionCounts>, source: IpAddr, limits: &Limits, more: u32) -> Option<Permit> {
-        let places = more as usize;
-        if sources.total.fetch_add(places, Ordering::Relaxed) + places > limits.connections_max {
-            sources.total.fetch_sub(places, Ordering::Relaxed);
-            return None;
-        }
-        let mut by_address = sources.by_address.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = by_address.entry(source).or_insert(0);
-        if count.saturating_add(more) > limits.connections_per_source_max {
-            sources.total.fetch_sub(places, Ordering::Relaxed);
-            return None;
-        }
-        *count += more;
-        drop(by_address);
-        Some(Permit { sources: Arc::clone(sources), source, count: more })
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.sources.total.fetch_sub(self.count as usize, Ordering::Relaxed);
-        let mut by_address = self.sources.by_address.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = by_address.get_mut(&self.source) {
-            *count -= self.count;
-            if *count == 0 {
-                by_address.remove(&self.source);
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
@@ -551,7 +500,8 @@ mod tests {
             neighbours: Arc::new(NoMesh),
             routed: RoutedReplicas::default(),
             book: Arc::default(),
-            sources: Arc::default(),
+            admission: Arc::new(Admission::new(&Limits::default())),
+            windows: Arc::default(),
             log: None,
             https_port: None,
             api: None,

@@ -1,6 +1,7 @@
 //! A client socket, with or without TLS. Only a plain socket supports splicing of large bodies.
 
 use std::io::{self, IoSlice};
+use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -41,6 +42,21 @@ impl Socket {
             },
             Socket::Stream(_) => Poll::Ready(Err(io::ErrorKind::Unsupported.into())),
         }
+    }
+
+    /// Whether the kernel may still have to send or retransmit data. `true` if that is unknown.
+    pub fn has_unacknowledged_output(&self) -> bool {
+        let stream = match self {
+            Socket::Plain(stream) => stream,
+            Socket::Tls(stream) => stream.get_ref().0,
+            Socket::Stream(_) => return true,
+        };
+
+        let mut bytes: libc::c_int = 0;
+        // SAFETY: the descriptor is open while `stream` is borrowed, and TIOCOUTQ writes one `int` through the pointer.
+        let result = unsafe { libc::ioctl(stream.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+
+        result != 0 || bytes > 0
     }
 
     /// Takes the pending socket error, if any.

@@ -83,7 +83,7 @@ pub async fn serve(connection: Rc<Connection>, stream: Socket, chooser: RequestS
     let mut is_new = carrier.connection.security == Security::None;
     // When the buffers were last freed.
     let mut released: Option<u64> = None;
-    while wait(&carrier, &mut gate).await {
+    while wait(&carrier, &mut gate, released.is_some()).await {
         if std::mem::take(&mut is_new) && gate.begins_http2() {
             let connection = Rc::clone(&carrier.connection);
             return Some(H2Handoff { connection, end: gate.into_end(), chooser: chooser.take()? });
@@ -104,8 +104,8 @@ pub async fn serve(connection: Rc<Connection>, stream: Socket, chooser: RequestS
 }
 
 /// Waits for client data, keeping little more than the socket. Returns `false` if the connection should be closed
-/// instead.
-async fn wait(carrier: &RequestChannel, gate: &mut H1Io) -> bool {
+/// instead. It can be evicted only if it `is_reused`, because clients do not retry the first request of a connection.
+async fn wait(carrier: &RequestChannel, gate: &mut H1Io, is_reused: bool) -> bool {
     let worker = &carrier.connection.worker;
     poll_fn(|context| {
         if worker.is_cut() {
@@ -117,7 +117,13 @@ async fn wait(carrier: &RequestChannel, gate: &mut H1Io) -> bool {
             // Checked after the read, because newly arrived data means that the connection is not idle.
             Poll::Pending if carrier.connection.is_closing_idle() => Poll::Ready(false),
             Poll::Pending if carrier.pulse.overdue(worker.patience()).is_some() => Poll::Ready(false),
-            Poll::Pending => Poll::Pending,
+            Poll::Pending if carrier.connection.permit.is_evicted() => Poll::Ready(false),
+            Poll::Pending => {
+                if is_reused {
+                    carrier.connection.permit.set_idle(context.waker());
+                }
+                Poll::Pending
+            }
         }
     })
     .await
@@ -181,7 +187,15 @@ async fn talk(
             (Poll::Ready(_), _) => Poll::Ready(End::Finished),
             (Poll::Pending, Some(overdue)) => Poll::Ready(End::Overdue(overdue)),
             (Poll::Pending, None) => {
-                let is_let_go = pulse.is_hoarding(worker.patience()) || served.are_many(is_frequent) && pulse.is_idle();
+                let permit = &carrier.connection.permit;
+                if !pulse.is_idle() {
+                    permit.set_busy();
+                    return Poll::Pending;
+                }
+
+                permit.set_idle(context.waker());
+                let is_let_go =
+                    pulse.is_hoarding(worker.patience()) || served.are_many(is_frequent) || permit.is_evicted();
                 if is_let_go && !is_closing { Poll::Ready(End::Idle) } else { Poll::Pending }
             }
         }

@@ -26,7 +26,6 @@ use self::batch::BatchedSocket;
 use self::stream::{AcceptedStream, SharedState};
 use crate::config::Limits;
 use crate::proxy::server::connection::Connection;
-use crate::proxy::server::worker::Permit;
 use crate::proxy::telemetry::metrics::RequestSource;
 use crate::proxy::transport::activity::{ActivityTracker, Timeouts};
 use crate::proxy::transport::socket::{End, Socket};
@@ -35,9 +34,6 @@ use crate::proxy::transport::window::{ReceiveWindow, STREAM_BYTES_MAX};
 /// Concurrent requests on one connection: the value that browsers and load balancers expect, and no more than a page
 /// needs.
 const STREAMS_MAX: u32 = 128;
-/// Streams count as connections and are reserved in batches of this size, so the shared counts are checked once for
-/// each batch.
-const STREAMS_STEP: u32 = 16;
 /// The overhead of unread, very small DATA frames at which the connection is closed. By default it follows the window,
 /// and a burst of small gRPC messages would exceed it on a new connection.
 const SMALL_FRAMES_BYTES_MAX: usize = 512 << 10;
@@ -52,6 +48,8 @@ const ERRORS_MAX: usize = 64;
 const DOOR_OPEN: Duration = Duration::from_secs(1);
 /// How long after GOAWAY and the last response the proxy closes a connection, if the client has not.
 const LEAVING_MAX: Duration = Duration::from_secs(5);
+/// How often an evicted connection checks whether the client has received its output. The kernel has no event for that.
+const DELIVERY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 type Codec<'a> = h2::server::Connection<&'a BatchedSocket<Socket>, Bytes>;
 
@@ -62,21 +60,16 @@ struct Driver<'a> {
     pulse: Arc<ActivityTracker>,
     shared: Rc<SharedState>,
     window: ReceiveWindow,
-    permits: StreamPermits,
+    /// Held by each admitted request that has not started, because many may arrive together.
+    pending: Rc<()>,
     /// Held while new streams are accepted.
     chooser: Option<RequestSource>,
     /// When the proxy began to close the connection, by the worker's clock.
     leaving: Option<u64>,
     /// A request is in progress, or the end of its response is unsent.
     is_responding: bool,
-}
-
-/// The permits for a connection's requests, in addition to that of the connection.
-#[derive(Default)]
-struct StreamPermits {
-    permits: Vec<Permit>,
-    /// Held by each admitted request that has not started, because many may arrive together.
-    pending: Rc<()>,
+    /// The final GOAWAY of an eviction has been queued.
+    is_evicted: bool,
 }
 
 /// Serves one connection until it closes.
@@ -90,10 +83,11 @@ pub async fn serve(connection: Rc<Connection>, end: End<Socket>, chooser: Reques
         pulse: Arc::new(ActivityTracker::new(worker.clock())),
         shared: Rc::new(SharedState::new(waker.clone())),
         window: worker.window(),
-        permits: StreamPermits::default(),
+        pending: Rc::default(),
         chooser: Some(chooser),
         leaving: None,
         is_responding: false,
+        is_evicted: false,
     };
     let _watch = worker.watch(Arc::clone(&driver.pulse), waker);
     let mut codec: Codec<'_> = {
@@ -125,7 +119,16 @@ pub async fn serve(connection: Rc<Connection>, end: End<Socket>, chooser: Reques
     if driver.leaving.is_some() && socket.is_shut_down() {
         // The kernel resets a closed socket that receives a WINDOW_UPDATE, and discards the output that it still has.
         let closed = poll_fn(|context| if worker.is_cut() { Poll::Ready(()) } else { socket.poll_discard(context) });
-        let _ = tokio::time::timeout(LEAVING_MAX, closed).await;
+        tokio::select! {
+            _ = tokio::time::timeout(LEAVING_MAX, closed) => {}
+            () = wait_for_delivery(&socket), if driver.is_evicted => {}
+        }
+    }
+}
+
+async fn wait_for_delivery(socket: &BatchedSocket<Socket>) {
+    while socket.has_unacknowledged_output() {
+        tokio::time::sleep(DELIVERY_CHECK_INTERVAL).await;
     }
 }
 
@@ -166,7 +169,7 @@ impl Driver<'_> {
             self.leave(codec);
             context.waker().wake_by_ref();
         }
-        let is_busy = self.connection.is_busy() || self.permits.pending_count() > 0;
+        let is_busy = self.has_requests();
         let was_busy = self.pulse.busy.swap(is_busy, Ordering::Relaxed);
         // Streams time out individually while they have a task. The end of a response may remain unsent after that.
         let is_blocked = !is_busy && (self.shared.outflow.is_blocked.get() || codec.has_streams());
@@ -177,7 +180,32 @@ impl Driver<'_> {
         if was_busy || is_busy || was_responding != self.is_responding {
             self.pulse.moved.store(self.pulse.now(), Ordering::Relaxed);
         }
+
+        if !is_busy && !is_blocked {
+            self.handle_idle(codec, context);
+        }
         if self.has_left() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Offers the connection for eviction, and closes it once it is evicted. A graceful shutdown would wait for the client
+    /// to respond to a PING. The single GOAWAY names the last stream served, so the client can retry any later one.
+    fn handle_idle(&mut self, codec: &mut Codec<'_>, context: &Context<'_>) {
+        self.connection.permit.set_idle(context.waker());
+
+        if self.connection.permit.is_evicted() && !self.is_evicted {
+            self.is_evicted = true;
+            self.leaving.get_or_insert(self.connection.worker.now());
+            codec.abrupt_shutdown(Reason::NO_ERROR);
+            context.waker().wake_by_ref();
+        }
+    }
+
+    fn has_requests(&self) -> bool {
+        self.connection.is_busy() || self.has_pending()
+    }
+
+    fn has_pending(&self) -> bool {
+        Rc::strong_count(&self.pending) > 1
     }
 
     fn adjust_window(&mut self, codec: &mut Codec<'_>) {
@@ -201,17 +229,27 @@ impl Driver<'_> {
     /// Exchanges frames and starts a task for each new stream. Ready when the connection has closed, for any reason.
     fn poll_streams(&mut self, codec: &mut Codec<'_>, context: &mut Context<'_>) -> Poll<()> {
         while let Some(Ok((request, mut respond))) = ready!(codec.poll_accept(context)) {
-            if self.chooser.is_none() || !self.permits.admit(&self.connection) {
+            if self.chooser.is_none() || !self.admit_stream() {
                 // The client may send the request again, over a new connection (RFC 9113, section 8.7).
                 respond.send_reset(Reason::REFUSED_STREAM);
                 continue;
             }
-            let pending = Rc::clone(&self.permits.pending);
+            let pending = Rc::clone(&self.pending);
             if let Some(accepted) = AcceptedStream::new(request, respond, &self.window, pending) {
                 spawn_local(stream::run(Rc::clone(&self.connection), Rc::clone(&self.shared), accepted));
+            } else {
+                self.connection.permit.remove_stream();
             }
         }
         Poll::Ready(())
+    }
+
+    /// Takes a slot for a new stream, unless it can use that of the connection. [`Connection::end`] releases it.
+    fn admit_stream(&self) -> bool {
+        let Connection { permit, worker, peer, .. } = &*self.connection;
+        permit.set_busy();
+
+        !self.has_requests() || permit.add_stream().inspect_err(|limit| worker.record_refusal(*peer, *limit)).is_ok()
     }
 
     /// Writes the collected frames. Returns `false` if the socket has failed.
@@ -228,7 +266,7 @@ impl Driver<'_> {
     fn has_left(&mut self) -> bool {
         let Some(since) = self.leaving else { return false };
         let elapsed = Duration::from_millis(self.connection.worker.now().saturating_sub(since));
-        if elapsed >= DOOR_OPEN && !self.connection.is_asking() && self.permits.pending_count() == 0 {
+        if elapsed >= DOOR_OPEN && !self.connection.is_asking() && !self.has_pending() {
             self.chooser = None;
         }
         may_drop(&self.pulse, self.connection.worker.patience(), since)
@@ -242,24 +280,6 @@ fn may_drop(pulse: &ActivityTracker, timeouts: Timeouts, since: u64) -> bool {
     Duration::from_millis(quiet) >= LEAVING_MAX
         && !pulse.busy.load(Ordering::Relaxed)
         && (!pulse.is_blocked() || pulse.overdue(timeouts).is_some())
-}
-
-impl StreamPermits {
-    fn pending_count(&self) -> u32 {
-        u32::try_from(Rc::strong_count(&self.pending) - 1).unwrap_or(u32::MAX)
-    }
-
-    /// Whether a permit is available for another request.
-    fn admit(&mut self, connection: &Connection) -> bool {
-        let count = 1 + STREAMS_STEP * u32::try_from(self.permits.len()).unwrap_or(u32::MAX);
-        if connection.requests().saturating_add(self.pending_count()) < count {
-            return true;
-        }
-        let more = connection.worker.admit_more(connection.peer, STREAMS_STEP);
-        let is_admitted = more.is_some();
-        self.permits.extend(more);
-        is_admitted
-    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::proxy::transport::socket::End;
+use crate::proxy::transport::socket::{End, Socket};
 
 /// The most output that is collected. It is the amount that rustls encrypts in one call.
 const BATCH_BYTES_MAX: usize = 64 << 10;
@@ -70,6 +70,12 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
 
     pub fn is_shut_down(&self) -> bool {
         self.0.borrow().is_shut_down
+    }
+}
+
+impl BatchedSocket<Socket> {
+    pub fn has_unacknowledged_output(&self) -> bool {
+        self.0.borrow().end.stream.has_unacknowledged_output()
     }
 }
 
