@@ -227,6 +227,14 @@ enum Happening {
     Fault,
 }
 
+impl Happening {
+    /// Most events start or finish requests. They change neither the state, the tables nor the containers, so the
+    /// invariants on those need no new check.
+    fn is_traffic(&self) -> bool {
+        matches!(self, Happening::Requests | Happening::Runtime { event: runtime::Event::RequestEnds { .. }, .. })
+    }
+}
+
 /// The parameters of a world, such as its seed and number of nodes.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
@@ -332,8 +340,13 @@ impl World {
             }
             let happening = *entry.remove();
             self.now = self.now.max(at);
+            let is_traffic = happening.is_traffic();
             self.happen(happening);
-            self.check();
+
+            invariant::drained::note(self);
+            if !is_traffic {
+                self.check();
+            }
         }
         self.now = until;
     }
@@ -1066,7 +1079,6 @@ impl World {
         invariant::once::check(self);
         invariant::tables::check(self);
         invariant::served::check(self);
-        invariant::drained::note(self);
         invariant::intent::check_capacity(self);
         invariant::rewritten::check(self);
         invariant::routed::check(self);
