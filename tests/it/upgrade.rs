@@ -13,12 +13,13 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use orca_cluster::plan::version::RAISE_AFTER;
+use orca_config::toml::{SourceFile, project};
 use serde_json::Value;
 use support::{Load, Node, Ran, Rates, Running, Setup, WAIT_TIMEOUT, orca_binary, probe, wait_for, wait_until};
 
-/// A key of cluster version 2.
-const NEW_KEY: &str = "[network]\nxdp = \"off\"\n";
-const TOO_OLD: &str = "the cluster is at version 2, but the orca on this machine supports only version 1";
+/// A key of cluster version 3.
+const NEW_KEY: &str = "deploy.min_healthy_secs = 1";
+const TOO_OLD: &str = "the cluster is at version 3, but the orca on this machine supports only version 2";
 
 #[derive(Debug, Clone, Copy)]
 enum Binary {
@@ -69,16 +70,14 @@ impl Installed {
 
     fn wait_until_back(nodes: &[Node], index: usize, binary: Binary) {
         let supported = match binary {
-            Binary::Released => Value::Null,
-            Binary::Current => 2.into(),
+            Binary::Released => 2,
+            Binary::Current => 3,
         };
         wait_until("the restarted node to report and serve", WAIT_TIMEOUT, || {
             let status = status(&nodes[index]);
             let all = status["nodes"].as_array().unwrap();
-            // An older leader drops the field.
-            let is_shown = all.iter().any(|node| node["leads"] == true && node["facts"]["cluster_version_max"] == 2);
             all.iter().all(|node| node["condition"] == "alive")
-                && (!is_shown || all[index]["facts"]["cluster_version_max"] == supported)
+                && all[index]["facts"]["cluster_version_max"] == supported
                 && nodes[index].get("web", "/version").is_ok_and(|answer| answer.status == 200)
         });
     }
@@ -99,10 +98,13 @@ fn cluster_version(node: &Node) -> Value {
 }
 
 fn deploy_new_key(node: &Node, replicas: u32) -> Ran {
-    let file = node.write(&probe("web", &format!("replicas = {replicas}")));
-    let directory = file.parent().unwrap();
-    fs::write(directory.join("cluster.toml"), NEW_KEY).unwrap();
-    node.orca(&["deploy", "-y", "-f", directory.to_str().unwrap()])
+    node.deploy(&probe("web", &format!("replicas = {replicas}\n{NEW_KEY}")))
+}
+
+fn project_with_new_key(name: &str) -> String {
+    let text = format!("[[service]]\nname = \"api\"\nimage = \"api:1\"\n{NEW_KEY}");
+    let file = SourceFile { name: "service.toml".to_owned(), text };
+    serde_json::to_string(&project(&file, &name.parse().unwrap()).unwrap()).unwrap()
 }
 
 #[track_caller]
@@ -132,15 +134,12 @@ fn main() {
     eprintln!("the new CLI does not send a new key to an old server");
     assert_refused(&deploy_new_key(&nodes[0], 4), "an older orca runs on n");
 
-    eprintln!("`orca update` names the manual step");
-    let update = nodes[0].orca(&["update", "-y", "--from", directory.path().to_str().unwrap()]);
-    assert_refused(&update, "must be upgraded manually once");
-
     eprintln!("a new follower does not forward it to an old leader");
     orca.replace(&mut nodes, 2, Binary::Current);
     assert_refused(&deploy_new_key(&nodes[2], 4), "an older orca runs on n");
 
-    let put = nodes[2].api("PUT", "/api/v1/settings", r#"{"allow_host":[],"xdp":"off"}"#);
+    let path = format!("/api/v1/projects/{}", nodes[2].project());
+    let put = nodes[2].api("PUT", &path, &project_with_new_key(nodes[2].project()));
     assert!(put.status == 409 && put.body.contains("an older orca runs on n"), "{put:?}");
     assert_eq!(nodes[2].api("PUT", "/api/v1/settings", r#"{"allow_host":[]}"#).status, 200);
 
@@ -151,11 +150,11 @@ fn main() {
     wait_until("the time after which it would be raised", WAIT_TIMEOUT, || {
         status(&nodes[0])["at"].as_u64() > Some(until)
     });
-    assert_eq!(cluster_version(&nodes[0]), 1);
+    assert_eq!(cluster_version(&nodes[0]), 2);
     for node in &nodes[..3] {
-        assert_refused(&deploy_new_key(node, 4), "the cluster is at version 1: an older orca runs on n4");
+        assert_refused(&deploy_new_key(node, 4), "the cluster is at version 2: an older orca runs on n4");
     }
-    nodes[0].orca(&["nodes"]).succeeded().prints(&["raised to 2 when the new version of Orca runs on n4"]);
+    nodes[0].orca(&["nodes"]).succeeded().prints(&["raised to 3 when the new version of Orca runs on n4"]);
 
     eprintln!("every server can be downgraded after a new leader has written a rollout and a snapshot");
     nodes[0].deploy(&probe("web", "replicas = 4\n[service.env]\nVERSION = \"second\"")).succeeded();
@@ -176,7 +175,7 @@ fn main() {
     let first_leader = leader(&nodes);
     let mut secrets = Vec::new();
     for index in [3, (first_leader + 1) % 3, first_leader, (first_leader + 2) % 3] {
-        assert_eq!(cluster_version(&nodes[0]), 1);
+        assert_eq!(cluster_version(&nodes[0]), 2);
         let name = format!("BEFORE_N{}", index + 1);
         nodes[0].set_secret(&name, "value");
         secrets.push(name);
@@ -185,12 +184,11 @@ fn main() {
         assert!(!was_leader || leader(&nodes) != index, "a leader passes on its leadership");
         loads.iter().for_each(|load| load.go_on(10));
     }
-    wait_until("cluster version 2", WAIT_TIMEOUT, || cluster_version(&nodes[0]) == 2);
+    wait_until("cluster version 3", WAIT_TIMEOUT, || cluster_version(&nodes[0]) == 3);
     for load in loads {
         let tally = load.stop();
         assert!(tally.bodies().keys().all(|body| *body == "second"), "{tally}");
-        // The released binary does not announce a handover to other nodes, so failures are only reported.
-        eprintln!("{tally}");
+        assert_eq!(tally.failed(), 0, "{tally}");
     }
     for node in &nodes[..3] {
         let listed = node.json(&["secrets", "list", "--project", node.project()]).to_string();
@@ -200,12 +198,16 @@ fn main() {
             assert_eq!(after[list].as_array().unwrap().len(), history[list].as_array().unwrap().len(), "{after}");
         }
     }
+
+    eprintln!("an unchanged project gets no new revision, and the new key is accepted");
+    nodes[0].deploy(&probe("web", "replicas = 4\n[service.env]\nVERSION = \"second\"")).succeeded();
+    assert_eq!(nodes[0].history("web")["revisions"], history["revisions"]);
     deploy_new_key(&nodes[0], 4).succeeded();
 
     eprintln!("the old CLI still works");
     orca.with(Binary::Released, || {
         assert_eq!(nodes[0].status("web")["ready"], 4);
-        nodes[0].orca(&["events"]).succeeded().prints(&["cluster version raised from 1 to 2"]);
+        nodes[0].orca(&["events"]).succeeded().prints(&["cluster version raised from 2 to 3"]);
     });
 
     eprintln!("an old binary is refused: at join, at attach and by its own store");

@@ -24,7 +24,7 @@ use crate::test::{ORCA, target};
 use crate::{docker, image, sshd, workflows};
 
 /// The commit of the release from which the upgrade is tested.
-const RELEASE: &str = "2177392";
+const RELEASE: &str = "3cd9543e";
 /// The path of an `orca` built from that commit, to use instead of building one.
 const RELEASED_ORCA: &str = "ORCA_TEST_RELEASED_BINARY";
 
