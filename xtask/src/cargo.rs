@@ -1,5 +1,6 @@
 //! Runs commands in the repository, using the cargo that started xtask.
 
+use std::ffi::OsString;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -7,7 +8,21 @@ use anyhow::{Context as _, Result, ensure};
 
 /// Creates a cargo command that runs in the repository root.
 pub fn cargo(root: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    configure(Command::new(cargo_path()), root, arguments)
+}
+
+/// Like [`cargo`], for a command that should use only idle CPU time.
+pub fn cargo_at_low_priority(root: &Path, arguments: &[&str]) -> Command {
+    let mut command = Command::new("nice");
+    command.args(["-n", "19"]).arg(cargo_path());
+    configure(command, root, arguments)
+}
+
+fn cargo_path() -> OsString {
+    std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
+}
+
+fn configure(mut command: Command, root: &Path, arguments: &[&str]) -> Command {
     command.current_dir(root).args(arguments).stdin(Stdio::null());
     if in_ci() {
         // CI builds only once, so the incremental cache would never be read.

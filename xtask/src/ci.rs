@@ -1,24 +1,25 @@
 //! Runs all required checks, cheapest first, and reports the duration of each.
 
 use std::path::Path;
+use std::sync::mpsc;
+use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 
-use crate::cargo::{cargo, run};
+use crate::cargo::{cargo, cargo_at_low_priority, run};
 use crate::{ebpf, lint, test, tidy, wasm};
 
 /// The name of a check and the function that runs it.
 type Part = (&'static str, fn(&Path) -> Result<()>);
 
-const PARTS: [Part; 7] = [
+const PARTS: [Part; 6] = [
     ("format", |root| run(&mut cargo(root, &["fmt", "--all", "--check"]))),
     ("tidy", tidy::run),
     ("scripts", lint::scripts),
-    ("lints", clippy),
     ("components", |root| wasm::verify(root).map(drop)),
     ("eBPF programs", ebpf::check),
-    ("tests", |root| test::all(root, &test::Arguments::default())),
+    ("tests and Clippy", tests_and_clippy),
 ];
 
 pub fn all(root: &Path) -> Result<()> {
@@ -33,11 +34,33 @@ pub fn all(root: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Tests of servers mostly wait, so Clippy runs beside them at the lowest priority. It starts when the test runner has
+/// released Cargo's lock.
+fn tests_and_clippy(root: &Path) -> Result<()> {
+    let (started, test_start) = mpsc::channel();
+
+    thread::scope(|scope| {
+        let lints = scope.spawn(move || test_start.recv().ok().map(|()| clippy(root)));
+        let tests = test::run_and_notify(root, &test::Arguments::default(), started);
+        let lints = lints.join().expect("running a command does not panic");
+
+        tests?;
+        lints.unwrap_or_else(|| clippy(root))
+    })
+}
+
 fn clippy(root: &Path) -> Result<()> {
+    let started = Instant::now();
     // `--all-targets` leaves out the tests of `cargo xtask long`.
-    ["--all-targets", "--test=*"]
-        .into_iter()
-        .try_for_each(|targets| run(&mut cargo(root, &["clippy", "--workspace", targets, "--", "--deny", "warnings"])))
+    for targets in ["--all-targets", "--test=*"] {
+        run(&mut cargo_at_low_priority(
+            root,
+            &["clippy", "--quiet", "--workspace", targets, "--", "--deny", "warnings"],
+        ))?;
+    }
+
+    eprintln!("Clippy passed in {:.0?}", started.elapsed());
+    Ok(())
 }
 
 /// How to reproduce or fix a failure locally.
@@ -46,9 +69,8 @@ fn again(name: &str) -> &'static str {
         "format" => "run `cargo fmt --all` to fix it",
         "tidy" => "run `cargo xtask tidy` to reproduce it",
         "scripts" => "run `cargo xtask lint` to reproduce it",
-        "lints" => "run `cargo clippy --workspace --all-targets` to reproduce it",
         "components" => "run `cargo xtask wasm build` to rebuild them",
         "eBPF programs" => "run `cargo xtask ebpf` to rebuild them",
-        _ => "run `cargo xtask test` to repeat them",
+        _ => "run `cargo xtask test` or `cargo clippy --workspace --all-targets` to repeat them",
     }
 }

@@ -8,6 +8,7 @@ mod failures;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::mpsc;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Args;
@@ -46,6 +47,11 @@ impl Default for Arguments {
 }
 
 pub fn all(root: &Path, arguments: &Arguments) -> Result<()> {
+    run_and_notify(root, arguments, mpsc::channel().0)
+}
+
+/// Sends a message to `started` when the build has finished and the tests start.
+pub fn run_and_notify(root: &Path, arguments: &Arguments, started: mpsc::Sender<()>) -> Result<()> {
     let Arguments { quick, seeds, runner } = arguments;
     let mut tests = test_runner(root, *quick);
     let mut reasons = Vec::new();
@@ -79,7 +85,12 @@ pub fn all(root: &Path, arguments: &Arguments) -> Result<()> {
     let skipped = target(root).join("tests-skipped");
     fs::write(&skipped, "").with_context(|| format!("cannot write {}", skipped.display()))?;
     tests.args(runner).env(SKIPPED, &skipped).env(ORCA, target(root).join("debug/orca"));
-    let outcome = failures::run(tests);
+    let outcome = failures::run(tests, move |line| {
+        if line.trim_start().starts_with("Finished ") {
+            // The caller may not be interested.
+            let _ = started.send(());
+        }
+    });
 
     let count = fs::read_to_string(&skipped)?.lines().count();
     if count > 0 {

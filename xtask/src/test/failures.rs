@@ -53,7 +53,7 @@ impl Failures {
 }
 
 /// Runs the test runner and shows its output. If it fails, the error ends with the failed assertions.
-pub fn run(mut runner: Command) -> Result<()> {
+pub fn run(mut runner: Command, on_line: impl Fn(&str) + Send + 'static) -> Result<()> {
     let (output, input) = io::pipe()?;
     let mut child = runner.stdout(input.try_clone()?).stderr(input).spawn().context("cannot start the test runner")?;
     // The command holds the writing end of the pipe.
@@ -66,6 +66,7 @@ pub fn run(mut runner: Command) -> Result<()> {
             let line = String::from_utf8_lossy(&line);
             // Keep reading if our own output is closed, or the runner would block.
             let _ = writeln!(io::stdout(), "{line}");
+            on_line(&line);
             found.lock().unwrap_or_else(PoisonError::into_inner).read(&line);
         }
         drop(reading);
@@ -101,7 +102,7 @@ mod tests {
     fn the_error_ends_with_the_assertions_and_not_with_server_logs() {
         let script = "echo PASS one; echo \"thread 'two' (7) panicked at it/two.rs:3:5:\" >&2; echo 'left: 1' >&2; \
                       echo '--- orca on n1'; echo 'INFO started'; exit 100";
-        let error = run(runner(script)).unwrap_err().to_string();
+        let error = run(runner(script), |_| {}).unwrap_err().to_string();
         assert!(error.ends_with("\n\nthread 'two' (7) panicked at it/two.rs:3:5:\nleft: 1"), "{error}");
     }
 
@@ -111,6 +112,6 @@ mod tests {
         failures.read("thread 'one' panicked at one.rs:1:1:");
         (0..1000).for_each(|_| failures.read("row"));
         assert_eq!(failures.text().lines().count(), LINES_MAX);
-        run(runner("echo \"thread 'one' panicked at one.rs:1:1:\"")).unwrap();
+        run(runner("echo \"thread 'one' panicked at one.rs:1:1:\""), |_| {}).unwrap();
     }
 }
