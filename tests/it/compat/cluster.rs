@@ -316,7 +316,10 @@ impl Drop for DockerProject {
 fn check_backup_restore(release: Release) {
     let _project = DockerProject::claim();
     let node = start_server(release, Engine::Docker);
-    remove_agent(&node);
+    // The absent agent keeps format 2 at its cluster version. Later versions add a line to the output of a restore.
+    if release != FORMAT_2 {
+        remove_agent(&node);
+    }
     let settings = format!("[backup]\nrepository = \"{}\"\n", node.directory().join("backups").display());
     fs::write(node.directory().join("cluster.toml"), settings).unwrap();
     node.orca(&["deploy", "--yes", "--file", "cluster.toml"]).succeeded();
