@@ -15,9 +15,9 @@ const FOREIGN_PREFIX_MIN: u8 = 8;
 /// The prefix length of a project's subnet.
 const PROJECT_PREFIX: u8 = 24;
 
-/// Reads the table of this process's network namespace.
+/// Reads the table of this thread's network namespace.
 pub fn read() -> String {
-    fs::read_to_string("/proc/net/route").unwrap_or_default()
+    fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default()
 }
 
 /// The devices that have a default route, and therefore receive client traffic, without duplicates.
