@@ -27,6 +27,7 @@ mod pid_namespace;
 mod process;
 mod pull;
 mod raw;
+mod records;
 mod reference;
 mod resolv_conf;
 mod running;

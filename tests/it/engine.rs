@@ -1,7 +1,7 @@
 //! Docker engine failures: running services are served throughout, and the node recovers automatically when the engine
 //! returns.
 
-use crate::support::{Engine, Load, Node, Rates, Setup, WAIT_TIMEOUT, container, requires_docker, wait_until};
+use crate::support::{Engine, Load, Node, Rates, Setup, WAIT_TIMEOUT, container, requires_docker, signal, wait_until};
 
 fn node_with(engine: &Engine) -> Node {
     Node::with(Setup { env: vec![("DOCKER_HOST".to_owned(), engine.host())], ..Setup::default() })
@@ -61,6 +61,36 @@ fn an_engine_that_is_killed_and_comes_back_costs_no_request_and_no_container() {
     });
     node.deploy(&container("web", "2", "replicas = 2")).succeeded();
     assert_eq!(node.text("web", "/version").trim(), "2");
+}
+
+#[test]
+fn a_restart_of_orca_without_the_engine_keeps_the_containers_in_service() {
+    requires_docker!();
+    let mut engine = Engine::start(true);
+    let mut node = node_with(&engine);
+    let by_command = "[[service]]\nname = \"db\"\nimage = \"orca-test/app:2\"\nport = 8080\ndomain = \"db.test\"\n\
+                      readiness.exec = [\"/orca-test-app\", \"fetch\", \"127.0.0.1:8080\", \"/version\"]\n";
+    node.deploy(&(container("web", "1", "replicas = 2") + by_command)).succeeded();
+    let before = running(&engine);
+    let web = engine.docker(&["ps", "--quiet", "--filter", &format!("label=orca.service={}", node.name("web"))]);
+    let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", web.lines().next().unwrap()]);
+
+    engine.kill9();
+    node.kill9();
+    node.boot();
+    wait_for_why(&node, "Docker on n1 does not answer");
+    wait_until("two ready replicas", WAIT_TIMEOUT, || is_ready(&node, 2));
+    assert_eq!(node.text("web", "/version").trim(), "1");
+    assert_eq!(node.text("db", "/version").trim(), "2");
+    assert_eq!(node.status("db")["ready"], 1);
+
+    signal(pid.trim().parse().unwrap(), "KILL");
+    wait_until("the exited replica to leave the routes", WAIT_TIMEOUT, || node.status("web")["ready"] == 1);
+
+    engine.boot();
+    wait_until("the restart of the exited replica", WAIT_TIMEOUT, || is_ready(&node, 2));
+    assert_eq!(running(&engine), before);
+    assert_eq!(node.status("db")["replicas"][0]["restarts"], 0);
 }
 
 #[test]

@@ -681,7 +681,9 @@ impl World {
             self.tell_restarts();
         }
         self.tell(format!("agent of {id} starts"));
-        if !engine_down {
+        if engine_down {
+            self.adopt_running(id);
+        } else {
             self.list(id, 20);
         }
         self.at(5, Happening::AgentReports { node: id, life });
@@ -1002,6 +1004,18 @@ impl World {
             }
         }
         self.at(millis, Happening::Seen { node: id, life, seen: RuntimeEvent::All(found) });
+    }
+
+    /// Reports the containers that the kernel shows as running while the engine is unavailable.
+    fn adopt_running(&mut self, id: NodeId) {
+        let Some(node) = self.nodes.get(&id) else { return };
+        let life = node.life;
+
+        for found in node.runtime.list(node.local(self.now)) {
+            if matches!(found.condition, Condition::Running { .. }) {
+                self.at(2, Happening::Seen { node: id, life, seen: RuntimeEvent::Found(found) });
+            }
+        }
     }
 
     /// Retries a container that the engine could not inspect.

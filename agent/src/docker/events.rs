@@ -7,6 +7,8 @@
 //!
 //! A container that Docker cannot inspect, temporarily or because a full disk interrupted its removal, does not hide
 //! the others. It is reported as present, and inspected again until its state is known or it is gone.
+//!
+//! If the engine is unavailable when Orca starts, the containers that [still run](super::records) are reported first.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -20,10 +22,11 @@ use orca_model::report::replica::{Cause, Engine};
 use orca_model::time::Timestamp;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::oom::{self, OomKills, Termination};
 use super::process::Process;
+use super::records::ContainerRecords;
 use super::{Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, error, healthcheck, is_running, now, timestamp};
 
 /// The event queue capacity. A full queue blocks reading of the engine's stream.
@@ -34,6 +37,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The idle time before the engine's liveness is checked, and the timeout for that check.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 const PING_MAX: Duration = Duration::from_secs(10);
+/// How long a starting node waits for the engine before it adopts the recorded containers. An engine that is starting
+/// accepts connections long before it responds.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The initial and maximum delay before a failed inspection is retried. The first few retries finish before a starting
 /// node must report; the maximum applies to persistent failures.
 const AGAIN_MIN: Duration = Duration::from_millis(100);
@@ -58,7 +64,7 @@ pub struct Events {
     notices: mpsc::Receiver<ContainerEvent>,
     task: JoinHandle<()>,
     processes: watch::Receiver<BTreeMap<ReplicaId, Process>>,
-    /// The start time of each process that was reported as exiting. [`None`] until the containers have been listed.
+    /// The start time of each process that was reported as exiting. [`None`] until a container has been reported.
     exiting: Option<BTreeMap<ReplicaId, String>>,
 }
 
@@ -85,12 +91,10 @@ impl Events {
                 }
                 // Docker may still list an exited process as running, so its exit is reported again.
                 (ContainerEvent::Seen(RuntimeEvent::All(_)), exiting) => *exiting = Some(BTreeMap::new()),
-                (
-                    ContainerEvent::Seen(
-                        RuntimeEvent::Found(DiscoveredReplica { replica, .. }) | RuntimeEvent::Vanished { replica },
-                    ),
-                    Some(exiting),
-                ) => {
+                (ContainerEvent::Seen(RuntimeEvent::Found(DiscoveredReplica { replica, .. })), exiting) => {
+                    exiting.get_or_insert_default().remove(replica);
+                }
+                (ContainerEvent::Seen(RuntimeEvent::Vanished { replica }), Some(exiting)) => {
                     exiting.remove(replica);
                 }
                 _ => {}
@@ -130,6 +134,7 @@ impl Docker {
             told: BTreeMap::new(),
             oom: OomKills::default(),
             ours: BTreeMap::new(),
+            records: ContainerRecords::new(self),
             unreadable: BTreeSet::new(),
             again: Instant::now(),
             pause: AGAIN_MIN,
@@ -154,6 +159,7 @@ struct Watch {
     oom: OomKills,
     /// The replica of each container.
     ours: BTreeMap<String, ReplicaId>,
+    records: ContainerRecords,
     /// Containers that could not be inspected, the time of the next retry, and the retry delay.
     unreadable: BTreeSet<String>,
     again: Instant,
@@ -170,6 +176,10 @@ enum Inspection {
 
 impl Watch {
     async fn run(mut self) {
+        if self.adopt_without_engine().await.is_err() {
+            return;
+        }
+
         let mut pause = PAUSE_MIN;
         let mut said: Option<Instant> = None;
         loop {
@@ -204,6 +214,17 @@ impl Watch {
             sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }
+    }
+
+    async fn adopt_without_engine(&self) -> Result<(), Gap> {
+        if let Ok(Engine::Ready { .. }) = timeout(FIRST_RESPONSE_TIMEOUT, self.docker.engine()).await {
+            return Ok(());
+        }
+
+        for found in self.records.adopt_saved(&self.docker) {
+            self.see(RuntimeEvent::Found(found)).await?;
+        }
+        Ok(())
     }
 
     /// Lists all containers, then forwards events until the stream is interrupted.
@@ -253,6 +274,7 @@ impl Watch {
         self.told.clear();
         self.unreadable.clear();
         self.ours.clear();
+        self.records.clear();
         for ContainerSummary { id, labels, .. } in self.docker.list(&[]).await? {
             let Some(id) = id else { continue };
             if let Some(identity) = labels.as_ref().and_then(Identity::of) {
@@ -270,6 +292,7 @@ impl Watch {
             };
             all.extend(found);
         }
+        self.records.save();
         self.see(RuntimeEvent::All(all)).await
     }
 
@@ -277,6 +300,7 @@ impl Watch {
         let found = self.docker.found(&inspected).await?;
         if is_running(&inspected) {
             self.docker.inner.processes.track(found.replica, &inspected);
+            self.records.insert(&inspected);
         }
         if let Condition::Exited(_) = found.condition
             && let Some(finished) = inspected.state.and_then(|state| state.finished_at)
@@ -299,6 +323,7 @@ impl Watch {
                 Inspection::Here(inspected) => {
                     self.unreadable.remove(&id);
                     if let Some(found) = self.found(*inspected).await {
+                        self.records.save();
                         self.see(RuntimeEvent::Found(found)).await?;
                     }
                 }
@@ -354,6 +379,8 @@ impl Watch {
                 self.oom.forget(&id);
                 self.ours.remove(&id);
                 self.told.remove(&replica);
+                self.records.remove(replica);
+                self.records.save();
                 self.docker.inner.processes.forget(replica);
                 self.see(RuntimeEvent::Vanished { replica }).await
             }
@@ -368,6 +395,8 @@ impl Watch {
             Inspection::Here(inspected) if is_running(&inspected) => {
                 self.unreadable.remove(&id);
                 self.docker.inner.processes.track(replica, &inspected);
+                self.records.insert(&inspected);
+                self.records.save();
                 let has_check = healthcheck::is_in(&inspected);
                 self.see(RuntimeEvent::Running { replica, address: address(&inspected), has_check }).await
             }

@@ -115,12 +115,30 @@ impl Processes {
                 return false;
             }
             let state = if is_running(inspected) { self.open(id, pid(inspected)) } else { State::Exited };
-            if let State::Observed(pidfd) = &state {
-                tokio::spawn(notify_on_exit(Arc::clone(pidfd), replica, self.latest.clone()));
-            }
+            self.watch_exit(replica, &state);
             latest.insert(replica, Process { started, pid: pid(inspected), state });
             true
         });
+    }
+
+    /// Records a process that an earlier Orca process tracked. Returns false unless it still runs in the container.
+    pub(super) fn adopt(&self, replica: ReplicaId, container: &str, pid: u32, started: &str) -> bool {
+        let state = self.open(container, Some(pid));
+        if !matches!(state, State::Observed(_)) {
+            return false;
+        }
+
+        self.latest.send_modify(|latest| {
+            self.watch_exit(replica, &state);
+            latest.insert(replica, Process { started: started.to_owned(), pid: Some(pid), state });
+        });
+        true
+    }
+
+    fn watch_exit(&self, replica: ReplicaId, state: &State) {
+        if let State::Observed(pidfd) = state {
+            tokio::spawn(notify_on_exit(Arc::clone(pidfd), replica, self.latest.clone()));
+        }
     }
 
     fn open(&self, container: &str, pid: Option<u32>) -> State {

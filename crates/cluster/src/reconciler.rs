@@ -134,7 +134,8 @@ pub enum ActionResult {
 pub enum RuntimeEvent {
     /// All Orca replicas in this runtime. Sent at startup and after any gap in the runtime's events.
     All(Vec<DiscoveredReplica>),
-    /// A replica that could not be inspected until now.
+    /// A replica that could not be inspected until now. Before the first list, it is a container that kept running while
+    /// the runtime is unavailable.
     Found(DiscoveredReplica),
     /// A replica's process no longer exists, so its address may be reassigned. [`Exited`](RuntimeEvent::Exited) follows
     /// with the exit status, possibly seconds later.
@@ -500,7 +501,8 @@ impl Reconciler {
     /// the node was down.
     fn waits_for_addresses(&self) -> bool {
         let restarting = self.applied == Default::default() && self.applying.is_none() && self.apply_after.is_none();
-        restarting && !self.found && !self.told.is_empty()
+        let is_unknown = |id| self.replicas.get(id).is_none_or(|replica| matches!(replica.stage, Stage::Unknown));
+        restarting && !self.found && self.told.keys().any(is_unknown)
     }
 
     /// The differences between the observed container addresses and the desired state's tables. Until a leader sends
@@ -522,8 +524,7 @@ impl Reconciler {
 
     /// Whether every replica of the checkpoint has been rediscovered and evaluated.
     fn is_settled(&self) -> bool {
-        let containers = self.replicas.values().any(Replica::is_container);
-        (self.found || !containers) && self.replicas.values().all(Replica::is_judged)
+        self.replicas.values().all(Replica::is_judged)
     }
 
     fn adopt(&mut self, desired: DesiredState, now: Timestamp) {
@@ -597,8 +598,15 @@ impl Reconciler {
             self.replicas.entry(id).or_insert_with(|| Replica::new(id, service, revision, Stage::Unknown, now));
         let is_from_checkpoint = matches!(replica.stage, Stage::Unknown);
         replica.found(digest, condition, now);
-        if is_from_checkpoint && let Some(address) = self.told.get(&id) {
+        if is_from_checkpoint
+            && self.serving.contains(&id)
+            && let Some(address) = self.told.get(&id)
+        {
             replica.mark_routed_at(*address);
+            // Without the engine, a command probe has no result, and may take long to show that.
+            if !self.found {
+                replica.keep_routed(now);
+            }
         }
     }
 
@@ -990,6 +998,27 @@ mod tests {
         fn report(&self, replica: u64) -> ReplicaReport {
             ReplicaReport::clone(&self.node.observed().0[&ReplicaId(replica)])
         }
+    }
+
+    #[test]
+    fn a_restart_without_the_engine_keeps_running_containers_in_service() {
+        let start = Timestamp(1_000);
+        let mut checkpoint = desired(1);
+        served(&mut checkpoint, 1, FIRST);
+        served(&mut checkpoint, 2, SECOND);
+        let upstream = Arc::make_mut(checkpoint.tables.services.values_mut().last().unwrap());
+        upstream.unready = std::mem::take(&mut upstream.backends);
+
+        let mut node = Reconciler::new(Some(checkpoint), start);
+        for (id, address) in [(1, FIRST), (2, SECOND)] {
+            let running = Condition::Running { address: at(address), since: start, has_check: true };
+            node.handle_seen(RuntimeEvent::Found(found(id, running)), start);
+        }
+
+        let phases: Vec<Phase> = node.observed().0.values().map(|report| report.phase).collect();
+        assert_eq!(phases, [Phase::Ready, Phase::Starting]);
+        let mut actions = std::iter::from_fn(|| node.poll_action());
+        assert!(actions.any(|action| matches!(action.task, Task::Apply { .. })), "the addresses are known");
     }
 
     /// Two serving replicas, discovered at the addresses in the checkpoint's tables.

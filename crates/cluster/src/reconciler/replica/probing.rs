@@ -66,6 +66,33 @@ impl Replica {
         }
     }
 
+    /// Keeps a replica ready that the previous Orca process routed to, until its probe reaches the failure threshold.
+    /// Returns whether it was such a replica.
+    pub fn keep_routed(&mut self, now: Timestamp) -> bool {
+        let Stage::Running(running) = &mut self.stage else { return false };
+        let was_routed = std::mem::take(&mut running.was_routed);
+        if was_routed {
+            self.mark_ready(now);
+        }
+        was_routed
+    }
+
+    fn mark_ready(&mut self, now: Timestamp) {
+        let Stage::Running(running) = &mut self.stage else { return };
+        if let Some(health) = &mut running.readiness {
+            health.passed_once = true;
+        }
+        running.listening = None;
+        running.inspect_after = INSPECT_AFTER;
+
+        if !running.ready {
+            running.ready = true;
+            running.ready_since = Some(now);
+            self.since = now;
+            self.became_ready(now);
+        }
+    }
+
     /// Handles a status change of the image's health check, which matters only if that check is used as the probe.
     pub fn checked(&mut self, now: Timestamp) {
         if let Stage::Running(running) = &mut self.stage
@@ -117,7 +144,7 @@ impl Replica {
         let was_on_trial = health.on_trial;
         let verdict = health.handle_outcome(outcome, now);
         if is_unknown {
-            return false;
+            return self.keep_routed(now);
         }
 
         match kind {
@@ -158,21 +185,12 @@ impl Replica {
         let port = self.port();
         let start_timeout = self.start_timeout();
         let Stage::Running(running) = &mut self.stage else { return };
-        let Some(health) = &mut running.readiness else { return };
+        let Some(health) = &running.readiness else { return };
 
         // A restart of Orca must not take a busy replica out of service before the threshold is reached.
         let stays_routed = std::mem::take(&mut running.was_routed) && health.has_timed_out();
         if verdict == Verdict::Passed || stays_routed {
-            health.passed_once = true;
-            running.listening = None;
-            running.inspect_after = INSPECT_AFTER;
-            if !running.ready {
-                running.ready = true;
-                running.ready_since = Some(now);
-                self.since = now;
-                self.became_ready(now);
-            }
-            return;
+            return self.mark_ready(now);
         }
 
         if verdict == Verdict::Failed && running.ready {

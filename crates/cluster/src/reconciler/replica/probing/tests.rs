@@ -195,6 +195,17 @@ fn a_busy_replica_stays_ready_across_a_restart_of_orca() {
 }
 
 #[test]
+fn unknown_results_keep_a_replica_ready_across_a_restart_of_orca() {
+    let mut harness = Harness::start(web());
+    harness.replica.mark_routed_at(address());
+    harness.run(300, Response::EngineDown, Response::EngineDown);
+    assert_eq!(harness.replica.phase(), Phase::Ready);
+
+    harness.run(10, Response::Unavailable, Response::OkAfter(0));
+    assert_eq!(harness.replica.phase(), Phase::Unready);
+}
+
+#[test]
 fn an_http_response_is_required_only_early_in_the_start_of_a_routed_service() {
     let routed = DesiredReplica { readiness: None, startup_request: Some(HttpRequest::default()), ..web() };
     let mut starting = Harness::start(routed.clone());
