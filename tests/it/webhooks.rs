@@ -384,6 +384,46 @@ fn an_image_that_is_published_after_its_push_is_deployed() {
 }
 
 #[test]
+fn an_image_that_moves_its_data_is_reported_by_a_deploy_a_redeploy_and_a_push() {
+    requires_docker!();
+    let registry = Registry::start(None);
+    let publish = |tag: &str, pgdata: &str| {
+        let image = format!("{}/myorg/db:{tag}", registry.address);
+        let container = docker(&["create", "orca-test/app:1"]).trim().to_owned();
+        docker(&["commit", "--change", &format!("ENV PGDATA={pgdata}"), &container, &image]);
+        docker(&["rm", &container]);
+        docker(&["push", &image]);
+        docker(&["rmi", &image]);
+        format!(
+            "[[service]]\nname = 'db'\nimage = '{image}'\nport = 8080\nvolume = {{ name = 'data', path = '/data' }}\n"
+        )
+    };
+    let node = Node::start();
+    let first = node.deploy(&publish("1", "/data")).succeeded();
+    assert!(!first.stderr.contains("PGDATA"), "{first}");
+
+    let deployed = node.deploy(&publish("2", "/data/deployed")).succeeded();
+    assert!(deployed.stderr.contains("/data/deployed"), "{deployed}");
+
+    let origin = Origin::new(&node);
+    allow_hosts(&node, &["127.0.0.1"]);
+    let hook = json!({"repo": origin.url(), "service_name": "infra", "secret": INFRA_SECRET, "infra": true});
+    let url = add(&node, &hook);
+    let text = format!("project = '{}'\n{}", node.project(), publish("3", "/data/pushed"));
+    let (before, after) = origin.push("service.toml", text.as_bytes());
+    let body = payload("myorg/infra", &before, &after);
+    assert_eq!(send(&node, &url, "push", &signature(INFRA_SECRET, &body), &body).0, 202);
+    wait_until("the warning in the result of the push", WAIT_TIMEOUT, || {
+        node.orca(&["webhooks", "list", "--json"]).succeeded().stdout.contains("PGDATA is /data/pushed")
+    });
+    wait_until("the end of the rollout", WAIT_TIMEOUT, || node.status("db")["rollout"].is_null());
+
+    publish("3", "/redeployed");
+    let redeployed = node.orca(&["redeploy", &node.name("db")]).succeeded();
+    assert!(redeployed.stderr.contains("/redeployed"), "{redeployed}");
+}
+
+#[test]
 fn a_form_from_gitea_is_deployed_and_a_force_push_raises_an_alert() {
     let node = Node::start();
     let origin = Origin::new(&node);

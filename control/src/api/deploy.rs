@@ -21,7 +21,7 @@ use orca_wire::cause::chain;
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tracing::warn;
 
-use super::volume::guard;
+use super::volume::{guard, image_warnings};
 use super::{ApiResult, Core, blob, build, certificate, failed, image, invalid, not_found, refused, secret, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
@@ -52,7 +52,7 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     let mut outcome = allowed(core, caller, &state, &put, previewed)?.0;
     certificate::check_services(core, &state, &put.project, &put.services)?;
     outcome.warnings = guard::preview(core, &Command::PutServices(put.clone()), &intent).await?;
-    outcome.warnings.extend(guard::image_warnings(core, &state, &put).await);
+    outcome.warnings.extend(image_warnings::of_plan(core, &state, &put).await);
     outcome.warnings.extend(warning::of_services(&state, &put, reach(caller), !is_picked));
     outcome.warnings.extend(put.settings.iter().flat_map(|new| warning::of_settings(&state.settings, new)));
     outcome

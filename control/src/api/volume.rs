@@ -3,6 +3,7 @@
 
 pub mod copy;
 pub mod guard;
+pub mod image_warnings;
 mod mover;
 mod relay;
 pub mod seed;

@@ -1,15 +1,11 @@
 //! Runs [`orca_cluster::guard`] for deploys, scaling and rollbacks, with current facts from the nodes.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use orca_cluster::apply::warning::image::{ImageUpdate, updates};
 use orca_cluster::guard::{self, Intent, UnrecordedVolume};
 use orca_model::command::Command;
-use orca_model::command::put::PutServices;
-use orca_model::state::State;
 use orca_model::volume::scan::Content;
 use orca_wire::message::client::{Deploy, Refused};
 use orca_wire::message::volume::{TransferReply, TransferRpc};
@@ -17,7 +13,7 @@ use tokio::sync::MutexGuard;
 use tokio::time::timeout;
 
 use super::relay;
-use crate::api::{Core, conflict, image};
+use crate::api::{Core, conflict};
 use crate::clock::steady;
 
 /// The volume was empty at the last scan, so only an unreachable node needs longer to measure it.
@@ -54,18 +50,6 @@ pub async fn admit<'a>(
 
     check(core, command, intent, unrecorded)?;
     Ok(lock)
-}
-
-/// Warnings about new images that store their data at another path.
-pub async fn image_warnings(core: &Core, state: &State, put: &PutServices) -> Vec<String> {
-    let updates = updates(state, put);
-    let names: BTreeSet<String> = updates.iter().flat_map(ImageUpdate::images).cloned().collect();
-    if names.is_empty() {
-        return Vec::new();
-    }
-
-    let images = image::look_up(core, state, &names).await;
-    updates.iter().filter_map(|update| update.warning(&images)).collect()
 }
 
 fn may_add_mount(command: &Command) -> bool {

@@ -6,6 +6,7 @@ pub mod preview;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ use tracing::{debug, info, warn};
 use super::caller;
 use crate::api::build::{Build, WantedCommit};
 use crate::api::git::{FetchRequest, Fetched, GitError, Mirror, Scratch, Tree, directory};
+use crate::api::volume::image_warnings;
 use crate::api::{ApiResult, Core, deploy, invalid, no_service, service};
 use crate::auth::Caller;
 use crate::pki::vault::{SealContext, Secret};
@@ -160,7 +162,7 @@ async fn redeploy(core: &Core, id: &TokenId, hook: &Webhook, name: &ServiceName,
         match patiently(|| service::redeploy(core, &caller, name.clone())).await {
             Ok(Response::Revised { revision, .. }) => {
                 let (ending, outcome) = redeploy_outcome(name, resolved(core, name, revision).await);
-                return handled(commit, ending, outcome);
+                return handled(commit, ending, with_image_warnings(core, outcome, slice::from_ref(name)).await);
             }
             Ok(_) => {
                 let (ending, outcome) = redeploy_outcome(name, PullResult::Unchanged);
@@ -197,7 +199,10 @@ async fn rebuild(core: &Core, id: &TokenId, hook: &Webhook, name: &ServiceName, 
         Err(refused) => (pushed.cloned(), None, Err(refused)),
     };
     let (ending, outcome) = match result {
-        Ok(true) => (PushOutcome::Done, format!("built and deployed {name}")),
+        Ok(true) => {
+            let outcome = format!("built and deployed {name}");
+            (PushOutcome::Done, with_image_warnings(core, outcome, slice::from_ref(name)).await)
+        }
         Ok(false) => (PushOutcome::Done, format!("the source of {name} is unchanged")),
         Err(refused) => (PushOutcome::Failed, format!("{name} was not deployed: {}", one_line(&refused))),
     };
@@ -263,6 +268,11 @@ async fn deploy_image(core: &Core, caller: &Caller, name: &ServiceName, built: &
             Err(refused) => return Err(refused),
         }
     }
+}
+
+async fn with_image_warnings(core: &Core, outcome: String, replaced: &[ServiceName]) -> String {
+    let warnings = Box::pin(image_warnings::after_pull(core, replaced)).await;
+    warnings.iter().fold(outcome, |text, warning| format!("{text}; warning: {warning}"))
 }
 
 fn current_spec(state: &State, name: &ServiceName) -> Result<Service, Refused> {
@@ -536,6 +546,7 @@ impl Source {
             upload(core, caller, digest, bytes).await.map_err(|refused| format!("nothing was deployed: {refused}"))?;
         }
         let (mut done, mut wrong, mut notes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut replaced = Vec::new();
         for (deploy, planned) in planned {
             notes.extend(may_prune_now(core, &deploy.project).err());
             // An unchanged project creates no log entry.
@@ -544,7 +555,10 @@ impl Source {
             }
             let name = deploy.project.name.clone();
             match patiently(|| deploy::deploy(core, caller, deploy.clone())).await {
-                Ok(Response::Deployed { outcome, .. }) => done.extend(changed(&outcome)),
+                Ok(Response::Deployed { outcome, .. }) => {
+                    done.extend(changed(&outcome));
+                    replaced.extend(replaced_services(outcome));
+                }
                 Ok(_) => {}
                 Err(refused) => wrong.push(format!("{name}: {refused}")),
             }
@@ -557,9 +571,16 @@ impl Source {
             true => "nothing to change".to_owned(),
             false => format!("deployed {}", done.join(", ")),
         };
-        let all = [vec![deployed], notes].concat().join("; ");
+        let all = with_image_warnings(core, [vec![deployed], notes].concat().join("; "), &replaced).await;
         if wrong.is_empty() { Ok(all) } else { Err(format!("{}; {all}", wrong.join("; "))) }
     }
+}
+
+fn replaced_services(outcome: PutOutcome) -> impl Iterator<Item = ServiceName> {
+    let services = outcome.services.into_iter();
+    services
+        .filter(|(_, change)| matches!(change, ServiceOutcome::Changed { replaces: true, .. }))
+        .map(|(name, _)| name)
 }
 
 fn changed(outcome: &PutOutcome) -> Vec<String> {

@@ -4,7 +4,7 @@ pub mod build;
 mod changed;
 mod compose;
 mod jobs;
-mod late_warnings;
+pub mod late_warnings;
 pub mod plan;
 pub mod schedule;
 

@@ -9,6 +9,7 @@ use orca_model::id::{Generation, Label, Revision, ServiceName};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
+use crate::commands::project::deploy::late_warnings;
 use crate::commands::wait::rollout;
 use crate::commands::{done, patient_session};
 use crate::exit::{Exit, Failure};
@@ -103,6 +104,7 @@ impl Change<'_> {
     async fn carry_out(self, awaited: Awaited, request: impl Fn(ServiceName) -> Request) -> Result<ExitCode, Failure> {
         let Change { session, output, global, wait, names } = self;
         let (mut reached, mut waiting, mut failures) = (Generation::default(), Vec::new(), Vec::new());
+        let mut redeployed = Vec::new();
         let several = names.len() > 1;
         for name in names {
             let request = request(name.clone());
@@ -129,6 +131,9 @@ impl Change<'_> {
             if output.json {
                 output.object("change", &ChangeOutput { service: &name, index, revision });
             }
+            if matches!(request, Request::Redeploy { .. }) && !wait.detach {
+                redeployed.push(name.clone());
+            }
             let of_revision = |revision| match &request {
                 Request::Scale { replicas, .. } => Awaited::Scaled(revision, *replicas),
                 _ => Awaited::Revision(revision),
@@ -136,6 +141,11 @@ impl Change<'_> {
             waiting.push((name, revision.map_or(awaited, of_revision)));
         }
         let ended = rollout::follow(session, output, global, &wait, waiting, reached).await;
+        if !ended.has_failed() {
+            for name in &redeployed {
+                Box::pin(late_warnings::show_for_redeploy(session, output, name)).await;
+            }
+        }
         ended.with_failures(failures).tell(output)
     }
 }

@@ -2,7 +2,7 @@
 //! unchanged, but the service starts empty.
 //!
 //! An image is unknown until a node has pulled or built it. A service that is already deployed is therefore compared with
-//! its previous revision, and the CLI requests the warnings again after a rollout.
+//! its previous revision, and the CLI and webhooks request the warnings again after the pull.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,7 +12,7 @@ use orca_model::command::put::PutServices;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::spec::image::{ImageDataPaths, LocalImage};
 use orca_model::spec::{Service, Source, Volume};
-use orca_model::state::State;
+use orca_model::state::{Deployed, State};
 
 const PGDATA: &str = "PGDATA";
 
@@ -43,6 +43,28 @@ fn update<'a>(state: &'a State, put: &PutServices, name: ServiceName, new: &'a S
         return Some(ImageUpdate { name, old: None, new });
     }
 
+    since_previous_revision(name, deployed, new)
+}
+
+/// The update that the target revision of a service has made, if the service has writable mounts.
+pub fn deployed_update<'a>(state: &'a State, name: &ServiceName) -> Option<ImageUpdate<'a>> {
+    let deployed = with_data(state, name)?;
+    since_previous_revision(name.clone(), deployed, deployed.spec())
+}
+
+/// Whether a service with writable mounts is rolling out an image that no node has resolved yet.
+pub fn is_awaiting_image(state: &State, name: &ServiceName) -> bool {
+    with_data(state, name).is_some_and(|deployed| {
+        let template = deployed.revisions.get(&deployed.template());
+        deployed.rollout.is_some() && template.is_some_and(|record| record.digest.is_none())
+    })
+}
+
+fn with_data<'a>(state: &'a State, name: &ServiceName) -> Option<&'a Deployed> {
+    state.services.get(name).filter(|deployed| deployed.spec().data_mounts().next().is_some())
+}
+
+fn since_previous_revision<'a>(name: ServiceName, deployed: &'a Deployed, new: &'a Service) -> Option<ImageUpdate<'a>> {
     let previous = deployed.revisions.get(&deployed.previous()?)?;
     if may_move_data(&previous.spec, new) {
         return Some(ImageUpdate { name, old: Some(&previous.spec), new });

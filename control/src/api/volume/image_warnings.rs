@@ -1,0 +1,48 @@
+//! Warnings about new images that store their data at another path. The paths of an image are known only to the nodes that
+//! have it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use orca_cluster::apply::warning::image::{ImageUpdate, deployed_update, is_awaiting_image, updates};
+use orca_model::command::put::PutServices;
+use orca_model::id::ServiceName;
+use orca_model::state::State;
+use tokio::time::timeout;
+
+use crate::api::{Core, image};
+
+/// A webhook handles its next push only after this wait.
+const PULL_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The warnings for a planned deploy.
+pub async fn of_plan(core: &Core, state: &State, put: &PutServices) -> Vec<String> {
+    look_up(core, state, updates(state, put)).await
+}
+
+/// The warnings for services that were just deployed. Waits until a node has pulled the images of those with data.
+pub async fn after_pull(core: &Core, services: &[ServiceName]) -> Vec<String> {
+    // A linearizable read ensures that the state includes the deploy.
+    if services.is_empty() || core.read().await.is_err() {
+        return Vec::new();
+    }
+
+    let mut states = core.raft.watch();
+    let pulled = states.wait_for(|state| !services.iter().any(|name| is_awaiting_image(state, name)));
+    // After a timeout, the next `orca plan` shows the warnings.
+    let _ = timeout(PULL_TIMEOUT, pulled).await;
+
+    let state = core.raft.state();
+    let updates = services.iter().filter_map(|name| deployed_update(&state, name)).collect();
+    look_up(core, &state, updates).await
+}
+
+async fn look_up(core: &Core, state: &State, updates: Vec<ImageUpdate<'_>>) -> Vec<String> {
+    let names: BTreeSet<String> = updates.iter().flat_map(ImageUpdate::images).cloned().collect();
+    if names.is_empty() {
+        return Vec::new();
+    }
+
+    let images = image::look_up(core, state, &names).await;
+    updates.iter().filter_map(|update| update.warning(&images)).collect()
+}
