@@ -88,6 +88,8 @@ impl ProjectFiles {
             service.edge.basic_auth.retain(|user| user.secrets().all(|name| !names.contains(name)));
             // The text does not have the name of a built image.
             service.source.clone_from(&original.source);
+            // The text also has the aliases that the cluster does not support yet.
+            service.dotted_aliases.clone_from(&original.dotted_aliases);
         }
         Ok(files)
     }

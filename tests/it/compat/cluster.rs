@@ -228,6 +228,27 @@ fn a_compose_project_of_format_3_is_unchanged_after_the_version_is_raised() {
     FORMAT_3.check_value("volumes.json", &volumes);
 }
 
+#[test]
+fn a_container_name_with_a_dot_is_deployable_before_and_after_the_version_is_raised() {
+    let node = start_server(FORMAT_3, Engine::Absent);
+    let file = node.directory().join("dotted/compose.yaml");
+    fs::create_dir(node.directory().join("dotted")).unwrap();
+    let compose = "services:\n  realtime:\n    image: realtime:1\n    container_name: dev.realtime\n    \
+                   environment:\n      DB_PASSWORD: not-stored-yet\n";
+    fs::write(&file, compose).unwrap();
+    let plan = || node.orca(&["plan", "--file", file.to_str().unwrap()]).succeeded();
+
+    let before = plan();
+    assert!(before.stderr.contains("the alias `dev.realtime` of realtime is omitted"), "{before}");
+
+    remove_agent(&node);
+    wait_until("the newest cluster version", WAIT_TIMEOUT, || {
+        node.json(&["nodes"])["cluster_version"] == ClusterVersion::NEWEST.0
+    });
+    let after = plan();
+    assert!(!after.stderr.contains("is omitted"), "{after}");
+}
+
 fn check_joined_server(release: Release) {
     let mut node = extract(release, "n2", Engine::Absent);
     redirect(&node, "contexts.toml", &node);

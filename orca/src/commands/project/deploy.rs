@@ -225,6 +225,7 @@ async fn resolve(
         output.notice(&Text::plain("There is no service.toml, so this one is assumed. To change it, save it:"));
         text.lines().for_each(|line| output.notice(&Text::of(TextStyle::Dim, format!("  {line}"))));
     }
+    compose::omit_unsupported_aliases(session, output, written).await?;
     let target = DeployTarget::of(written, options)?;
     Builds::resolve(session, output, written, target.deploys(), options.rebuild).await
 }

@@ -6,6 +6,7 @@
 pub mod seed;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use orca_compose::Weight;
 use orca_model::command::Refusal;
@@ -13,6 +14,7 @@ use orca_model::command::put::PutOutcome;
 use orca_model::id::Generation;
 use orca_model::secret::SecretName;
 use orca_model::spec::Allowance;
+use orca_model::version::ClusterVersion;
 use orca_wire::message::client::{Request, Response, SetSecret};
 
 use self::seed::PlannedSeed;
@@ -30,6 +32,35 @@ pub struct Preparation {
     allow_host: BTreeSet<Allowance>,
     secrets: Vec<SetSecret>,
     seeds: Vec<PlannedSeed>,
+}
+
+/// Earlier releases omitted a container name with a dot. Such a project must stay deployable until the cluster is upgraded.
+pub async fn omit_unsupported_aliases(
+    session: &Session,
+    output: &Output,
+    files: &mut ProjectFiles,
+) -> Result<(), Failure> {
+    let services = files.projects.iter_mut().flat_map(|project| project.services.values_mut());
+    let affected: Vec<_> = services.filter(|service| !service.dotted_aliases.is_empty()).collect();
+    if files.converted.is_none() || affected.is_empty() {
+        return Ok(());
+    }
+
+    let nodes = super::nodes(session, Duration::ZERO).await?;
+    if nodes.iter().any(|node| node.cluster_version >= ClusterVersion::V3) {
+        return Ok(());
+    }
+
+    for service in affected {
+        for alias in std::mem::take(&mut service.dotted_aliases) {
+            output.warn(&format!(
+                "the alias `{alias}` of {} is omitted: it needs cluster version 3; upgrade orca on every node and \
+                 deploy again",
+                service.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Plans the project as if its secrets were stored and its host access were allowed. Changes nothing.
