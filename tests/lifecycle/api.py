@@ -42,14 +42,14 @@ def route(method: str, path: str) -> str | None:
             return str(sql("SELECT pg_read_file('/srv/version') || ' ' || host(inet_server_addr())")[0])
         case ["GET", "version", "queue"]:
             return " ".join([queue("CONFIG GET", "syslog-ident")["syslog-ident"], queue("INFO")["run_id"]])
-        case ["GET", "version", "worker"]:
-            return worker_version()
+        case ["GET", "version", "worker", *excluded]:
+            return worker_version(excluded)
     return None
 
 
-def worker_version() -> str:
-    """Puts a job at the head of the queue, and waits for a worker's response."""
-    job = f"version-{uuid.uuid4()}"
+def worker_version(excluded: list[str]) -> str:
+    """Puts a job at the head of the queue, and waits for the response of a worker that is not excluded."""
+    job = "/".join([f"version-{uuid.uuid4()}", *excluded])
     queue("RPUSH", "jobs", job)
 
     response = queue("BLPOP", job, WORKER_TIMEOUT_SECS)

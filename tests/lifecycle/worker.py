@@ -1,5 +1,6 @@
 """The queue worker. A job stays in Redis until its result is in PostgreSQL, so the worker can stop at any time."""
 
+import socket
 import sys
 import time
 
@@ -11,7 +12,8 @@ POLL_SECS = 5
 
 def process_job() -> None:
     job = queue("BRPOPLPUSH", "jobs", "jobs", POLL_SECS)
-    if job is None:
+    # A version job names the workers that must leave it to the others.
+    if job is None or socket.gethostname() in job:
         return
 
     if job.isdecimal():

@@ -63,7 +63,9 @@ impl Endpoint {
 
         let mut replicas = BTreeSet::new();
         for (count, node) in (1..=REQUESTS_MAX).zip(nodes.iter().cycle()) {
-            let id = replica_id(self.get(*node), service).map_err(|error| format!("through {node}, {error}"))?;
+            let path =
+                if replicas.len() < replicas_min { self.path_excluding(&replicas) } else { self.path.to_owned() };
+            let id = replica_id(self.get(*node, &path), service).map_err(|error| format!("through {node}, {error}"))?;
             replicas.insert(id);
             if count >= REQUESTS_MIN && replicas.len() >= replicas_min {
                 break;
@@ -77,14 +79,20 @@ impl Endpoint {
     }
 
     fn check_removed(&self, node: Ipv4Addr) -> Result<(), String> {
-        match self.get(node) {
+        match self.get(node, self.path) {
             Ok(body) => Err(format!("the removed service responded with `{body}`")),
             Err(_) => Ok(()),
         }
     }
 
-    fn get(&self, node: Ipv4Addr) -> std::io::Result<String> {
-        http(node, 80, self.host, &format!("GET {}", self.path))
+    /// All idle workers receive a job and the fastest one responds, so the slowest would never be seen by chance.
+    fn path_excluding(&self, replicas: &BTreeSet<String>) -> String {
+        let excluded = replicas.iter().filter(|_| self.role == Worker);
+        excluded.fold(self.path.to_owned(), |path, replica| format!("{path}/{replica}"))
+    }
+
+    fn get(&self, node: Ipv4Addr, path: &str) -> std::io::Result<String> {
+        http(node, 80, self.host, &format!("GET {path}"))
     }
 }
 
