@@ -166,7 +166,11 @@ fn a_secret_is_where_it_must_be_and_nowhere_else() {
         &["doctor", "--json"],
         &["secrets", "rotate", "--project", node.project()],
     ] {
-        assert_clean(&format!("{arguments:?}"), node.orca(arguments).to_string());
+        // A command that was rejected has no output in which the secret could appear.
+        let ran = node.orca(arguments);
+        let reports_faults = matches!(arguments[0], "why" | "doctor");
+        assert!(ran.code == 0 || (reports_faults && ran.code == 1 && !ran.stdout.is_empty()), "{ran}");
+        assert_clean(&format!("{arguments:?}"), ran.to_string());
     }
     let plan = node.write(&services.concat().replace("${secrets.KEY}", "${secrets.OTHER}"));
     assert_clean("a plan", node.orca(&["plan", "--json", "-f", plan.to_str().unwrap()]).succeeded().to_string());
