@@ -22,30 +22,41 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let &[first, second, server] = arguments.as_slice() else {
         return Err("usage: mesh LISTEN-FIRST LISTEN-SECOND SERVER".into());
     };
+
     let now = Timestamp(u64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_millis())?);
     let authority = Authority::create(ClusterId(1), now);
+
     let mut nodes = Vec::new();
     for (node, listen) in NODES.into_iter().zip([first, second]) {
         let request = KeyRequest::generate();
         let issued = authority.issue_node(&request.request(), node, None, now)?;
         let identity = request.into_identity(&issued)?;
+
         let mesh = Arc::new(Mesh::default());
         let limits = Limits { connections_per_source_max: u32::MAX, ..Limits::default() };
         let neighbours = Some(mesh.clone() as Arc<_>);
         let config = Config { http: vec![listen], workers: 1, limits, neighbours, ..Config::default() };
         let plane = DataPlane::start(config, Arc::new(NoModules))?;
+
         let (_, identity) = watch::channel(identity);
-        let (any, resets) = (SocketAddr::new(listen.ip(), 0), SealingKey::generate().reset_key());
-        let address = mesh.open(MeshConfig { listen: any, advertise: any }, resets, identity, plane.services())?;
+        let mesh_address = SocketAddr::new(listen.ip(), 0);
+        let reset_key = SealingKey::generate().reset_key();
+        let address = mesh.open(
+            MeshConfig { listen: mesh_address, advertise: mesh_address },
+            reset_key,
+            identity,
+            plane.services(),
+        )?;
         nodes.push((node, address, mesh, plane));
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         for (node, _, mesh, plane) in &nodes {
-            let others = nodes.iter().filter(|(other, ..)| other != node);
-            let neighbours = others.map(|(other, address, ..)| (*other, *address)).collect();
+            let peers = nodes.iter().filter(|(other, ..)| other != node);
+            let neighbours = peers.map(|(other, address, ..)| (*other, *address)).collect();
             let reach = if *node == NODES[1] { Reach::Here(server) } else { Reach::Via(NODES[1]) };
-            let tables = Tables { neighbours, ..tables(reach)? };
+            let tables = Tables { neighbours, ..route_tables(reach)? };
             mesh.apply(&tables);
             plane.apply(Arc::new(tables)).await;
         }
@@ -54,9 +65,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     })
 }
 
-fn tables(reach: Reach) -> Result<Tables, Box<dyn std::error::Error>> {
+fn route_tables(reach: Reach) -> Result<Tables, Box<dyn std::error::Error>> {
     let name = ServiceName::new(Label::new("example")?, Label::new("server")?);
-    let (replica, revision, protocol) = (ReplicaId(1), Revision(1), Default::default());
+    let replica = ReplicaId(1);
+    let revision = Revision(1);
+    let protocol = Default::default();
     let upstream = Upstream {
         endpoint: Default::default(),
         backends: vec![Backend { replica, revision, reach, routed: None, weight: 1, protocol }],
@@ -74,6 +87,7 @@ fn tables(reach: Reach) -> Result<Tables, Box<dyn std::error::Error>> {
         hold: None,
         leaving: BTreeMap::new(),
     };
+
     Ok(Tables {
         routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned())?, name.clone())]).into(),
         services: BTreeMap::from([(name, Arc::new(upstream))]),

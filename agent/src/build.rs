@@ -32,7 +32,7 @@ use tokio::time::{Instant, timeout};
 use tracing::info;
 
 use self::cache::HistoryFile;
-use self::program::Program;
+use self::program::DockerCli;
 use crate::docker::{Docker, words};
 
 /// The chunks that may wait for the disk. Each has at most 64 KiB.
@@ -60,7 +60,7 @@ struct Workspace {
 
 impl Builds {
     pub fn new(directory: &Path) -> Builds {
-        let history = Arc::new(HistoryFile::at(directory.join("history.json")));
+        let history = Arc::new(HistoryFile::new(directory.join("history.json")));
         Builds { services: directory.join("services"), history, locks: Arc::default() }
     }
 
@@ -70,56 +70,65 @@ impl Builds {
             BuildRpc::Check => true,
             BuildRpc::Run => false,
         };
-        let program = match Program::find().await {
-            Ok(program) => program,
+
+        let cli = match DockerCli::find().await {
+            Ok(cli) => cli,
             Err(reason) => return stream.answer(&NodeMessage::Failed { reason }).await,
         };
+
         stream.send(&NodeMessage::Ready).await?;
         if is_check {
             return stream.finish().await;
         }
+
         let closed = stream.closed();
         let result = tokio::select! {
-            result = Box::pin(self.build(docker, &program, &mut stream)) => result,
+            result = Box::pin(self.build(docker, &cli, &mut stream)) => result,
             () = closed => return Err(StreamError::Cancelled),
         };
         stream.answer(&result.map_or_else(|reason| NodeMessage::Failed { reason }, |()| NodeMessage::Done)).await
     }
 
-    async fn build(&self, docker: &Docker, program: &Program, stream: &mut Stream) -> Result<(), String> {
-        let job = Arc::new(stream.next_within::<Job>(TRANSFER_PAUSE_MAX).await.map_err(interrupted)?);
-        // Its names become parts of arguments.
+    async fn build(&self, docker: &Docker, cli: &DockerCli, stream: &mut Stream) -> Result<(), String> {
+        let job = Arc::new(stream.next_within::<Job>(TRANSFER_PAUSE_MAX).await.map_err(interrupted_error)?);
+        // The specification is validated, because its names become parts of command-line arguments.
         job.spec.check()?;
+
         let lock = self.lock_of(&job.service);
         let guard = match Arc::clone(&lock).try_lock_owned() {
             Ok(guard) => guard,
             Err(_) => {
                 let line = format!("Waiting for another build of {}", job.service);
-                stream.send(&NodeMessage::Log { line }).await.map_err(interrupted)?;
+                stream.send(&NodeMessage::Log { line }).await.map_err(interrupted_error)?;
                 lock.lock_owned().await
             }
         };
+
         // The other build may have had the same source.
         if !job.rebuild && docker.has_built(&job.image).await.map_err(|cause| words(&cause))? {
             return Ok(());
         }
+
         let workspace = Arc::new(Workspace { directory: self.directory_of(&job.service), _guard: guard });
         let started = Instant::now();
         // The limit includes the transfer, so that a slow client cannot hold the lock indefinitely.
-        let building = async {
-            let bytes = synchronize(&workspace, &job, stream).await?;
+        let build = async {
+            let bytes = synchronize_context(&workspace, &job, stream).await?;
             let dockerfile = read_dockerfile(&workspace, &job).await?;
             policy::check(&dockerfile, &job.spec.args, job.may_reach_host)?;
-            let _recorded = self.history.record();
-            program.build(&job, &workspace.directory, docker.socket(), stream).await.map(|()| bytes)
+            let _recording = self.history.record();
+            cli.build(&job, &workspace.directory, docker.socket(), stream).await.map(|()| bytes)
         };
         let seconds = job.spec.timeout.as_secs();
-        let expired = |_| format!("it exceeded its time limit of {seconds} s; set `timeout_secs` to raise the limit");
-        let bytes = timeout(job.spec.timeout, Box::pin(building)).await.map_err(expired)??;
+        let timeout_error =
+            |_| format!("it exceeded its time limit of {seconds} s; set `timeout_secs` to raise the limit");
+        let bytes = timeout(job.spec.timeout, Box::pin(build)).await.map_err(timeout_error)??;
+
         docker.mark_built(&job.image).await.map_err(|cause| words(&cause))?;
         if !docker.has_built(&job.image).await.map_err(|cause| words(&cause))? {
             return Err("it produced no image with layers; a Dockerfile must add at least one file".to_owned());
         }
+
         info!(image = job.image, bytes, millis = started.elapsed().as_millis(), "built an image");
         Ok(())
     }
@@ -137,7 +146,8 @@ impl Builds {
     async fn clean_up(&self, docker: &Docker, cleanup: BuildCleanup) -> BuildsCleaned {
         let cache = self.history.prune(docker, cleanup.age_min, cleanup.dry_run).await;
         let builds = self.clone();
-        let contexts = blocking(move || builds.remove_contexts(&cleanup)).await;
+        let contexts = run_blocking(move || builds.remove_contexts(&cleanup)).await;
+
         let mut cleaned = BuildsCleaned::default();
         for (subject, result) in [("the build cache", cache), ("build contexts", contexts)] {
             match result {
@@ -155,11 +165,12 @@ impl Builds {
             let name = directory.strip_prefix(&self.services).ok().and_then(Path::to_str);
             let Some(service) = name.and_then(|name| name.parse::<ServiceName>().ok()) else { continue };
             let Ok(_guard) = self.lock_of(&service).try_lock_owned() else { continue };
-            // A service's first build precedes its deploy.
+            // A recent directory is kept, because a service's first build precedes its deploy.
             let age = fs::metadata(&directory)?.modified()?.elapsed().unwrap_or(Duration::ZERO);
             if cleanup.keep.contains(&service) || age < cleanup.age_min {
                 continue;
             }
+
             bytes += size_on_disk(&directory);
             if !cleanup.dry_run {
                 fs::remove_dir_all(&directory)?;
@@ -170,29 +181,22 @@ impl Builds {
 }
 
 /// Makes the context equal to the manifest, and returns the number of bytes received.
-async fn synchronize(workspace: &Arc<Workspace>, job: &Arc<Job>, stream: &mut Stream) -> Result<u64, String> {
-    let (shared, listed) = (Arc::clone(workspace), Arc::clone(job));
-    let (missing, bytes) = blocking(move || {
-        let root = shared.directory.join("context");
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
-        // A cleanup reads this time.
-        fs::File::open(&shared.directory)?.set_modified(SystemTime::now())?;
-        let missing = context::prepare(&root, &listed.manifest)?;
-        let bytes = listed.manifest.size_of(&missing);
-        let disk = rustix::fs::statvfs(&root)?;
-        if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes + DISK_RESERVE {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full; run `orca cleanup`"));
-        }
-        Ok((missing, bytes))
-    })
-    .await
-    .map_err(unwritten)?;
-    stream.send(&NodeMessage::Missing { paths: missing.clone() }).await.map_err(interrupted)?;
+async fn synchronize_context(workspace: &Arc<Workspace>, job: &Arc<Job>, stream: &mut Stream) -> Result<u64, String> {
+    let task_workspace = Arc::clone(workspace);
+    let task_job = Arc::clone(job);
+    let (missing, bytes) =
+        run_blocking(move || prepare_context(&task_workspace, &task_job)).await.map_err(storage_error)?;
+    stream.send(&NodeMessage::Missing { paths: missing.clone() }).await.map_err(interrupted_error)?;
+
     let (sender, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_QUEUED);
-    let (shared, listed) = (Arc::clone(workspace), Arc::clone(job));
-    let writing = blocking(move || {
-        context::receive(&shared.directory.join("context"), &listed.manifest, &missing, || chunks.blocking_recv())
+    let task_workspace = Arc::clone(workspace);
+    let task_job = Arc::clone(job);
+    let writing = run_blocking(move || {
+        context::receive(&task_workspace.directory.join("context"), &task_job.manifest, &missing, || {
+            chunks.blocking_recv()
+        })
     });
+
     let receiving = async move {
         let mut received = 0;
         while received < bytes {
@@ -207,42 +211,62 @@ async fn synchronize(workspace: &Arc<Workspace>, job: &Arc<Job>, stream: &mut St
         }
         Ok::<(), StreamError>(())
     };
+
     let (received, written) = tokio::join!(receiving, writing);
-    received.map_err(interrupted)?;
-    written.map_err(unwritten)?;
+    received.map_err(interrupted_error)?;
+    written.map_err(storage_error)?;
     Ok(bytes)
+}
+
+/// Removes outdated files from the context, and returns the paths and the total size of the files that it lacks.
+fn prepare_context(workspace: &Workspace, job: &Job) -> io::Result<(Vec<String>, u64)> {
+    let root = workspace.directory.join("context");
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
+    // A cleanup derives the age of the directory from this time.
+    fs::File::open(&workspace.directory)?.set_modified(SystemTime::now())?;
+
+    let missing = context::prepare(&root, &job.manifest)?;
+    let bytes = job.manifest.size_of(&missing);
+
+    let disk = rustix::fs::statvfs(&root)?;
+    if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes + DISK_RESERVE {
+        return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full; run `orca cleanup`"));
+    }
+
+    Ok((missing, bytes))
 }
 
 async fn read_dockerfile(workspace: &Workspace, job: &Job) -> Result<String, String> {
     if job.manifest.size_of([&job.manifest.dockerfile]) > DOCKERFILE_BYTES_MAX {
         return Err(format!("the Dockerfile is larger than {} MiB", DOCKERFILE_BYTES_MAX >> 20));
     }
+
     let bytes = tokio::fs::read(workspace.directory.join("context").join(&job.manifest.dockerfile)).await;
     let bytes = bytes.map_err(|error| format!("cannot read the Dockerfile: {error}"))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, String> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, String> {
     spawn_blocking(work).await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-fn interrupted(error: StreamError) -> String {
+fn interrupted_error(error: StreamError) -> String {
     format!("the connection to the leader was interrupted: {}", chain(&error))
 }
 
-fn unwritten(reason: String) -> String {
+fn storage_error(reason: String) -> String {
     format!("cannot store the build context: {reason}")
 }
 
-/// Empty if the directory cannot be read.
+/// The entries of a directory, or none if it cannot be read.
 fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 fn size_on_disk(path: &Path) -> u64 {
     match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => children(path).map(|child| size_on_disk(&child)).sum(),
-        Ok(found) => found.len(),
+        Ok(metadata) if metadata.is_dir() => children(path).map(|child| size_on_disk(&child)).sum(),
+        Ok(metadata) => metadata.len(),
         Err(_) => 0,
     }
 }
@@ -261,6 +285,7 @@ mod tests {
             fs::write(builds.directory_of(name).join("file"), "12345").unwrap();
         }
         let _building = builds.lock_of(&names[2]).try_lock_owned().unwrap();
+
         let clean = |age_min, dry_run| {
             let bytes = builds.remove_contexts(&BuildCleanup { keep: [names[0].clone()].into(), age_min, dry_run });
             (bytes.unwrap(), names.each_ref().map(|name| builds.directory_of(name).exists()))

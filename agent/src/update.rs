@@ -49,57 +49,68 @@ pub fn reported_cluster_version() -> ClusterVersion {
 }
 
 fn supported_version(record: Option<&Record>) -> ClusterVersion {
-    let holds = |record: &&Record| {
-        let phase = record.installation.phase;
-        // Another version was installed manually, and the record does not apply to it.
-        record.installation.version == VERSION && (phase.is_reversible() || phase == InstallPhase::RollingBack)
-    };
-    record.filter(holds).map_or(ClusterVersion::NEWEST, |record| record.previous_cluster_version)
+    record
+        .filter(|record| limits_cluster_version(record))
+        .map_or(ClusterVersion::NEWEST, |record| record.previous_cluster_version)
+}
+
+/// Whether the node may still return to the previous binary of this record.
+fn limits_cluster_version(record: &Record) -> bool {
+    let phase = record.installation.phase;
+    // If the versions differ, another version was installed manually, and the record does not apply to it.
+    record.installation.version == VERSION && (phase.is_reversible() || phase == InstallPhase::RollingBack)
 }
 
 async fn handle(rpc: UpdateRpc, stream: &mut Stream) -> Result<NodeUpdate, UpdateError> {
     let UpdateRpc { owner, operation } = rpc;
     let mut upload = None;
     if let UpdateOperation::Stage { list, signature, file } = &operation {
-        blocking(move || Store::system().lock()?.renew(owner, now())).await?;
+        run_blocking(move || Store::system().lock()?.renew(owner, now())).await?;
         let release = stage::verify(&stage::trusted_keys()?, list, signature, file, VERSION)?;
         let archive = stage::receive(&Store::system(), &release, stream).await?;
         upload = Some((release, archive));
     }
-    blocking(move || {
+
+    run_blocking(move || {
         let store = Store::system();
         if matches!(operation, UpdateOperation::Acquire) {
-            unit::own()?;
+            unit::own_unit()?;
             store.create()?;
             store.lock()?.acquire(owner, now())?;
         }
-        let running = running()?;
+
+        let running_digest = running_binary_digest()?;
         let locked = store.lock()?;
         locked.renew(owner, now())?;
+
         let before = store.record()?;
         let after = match upload {
-            Some((release, archive)) => Some(stage::unpack(before.as_ref(), &release, archive, &running)?),
-            None => transition(before.clone(), &operation, &running)?,
+            Some((release, archive)) => Some(stage::unpack(before.as_ref(), &release, archive, &running_digest)?),
+            None => transition(before.clone(), &operation, &running_digest)?,
         };
+
         match (&before, &after) {
             (Some(before), Some(after))
                 if before.installation.phase == InstallPhase::Staged
                     && after.installation.phase == InstallPhase::Switching =>
             {
-                // First, so that the phase never lacks a guard. The guard waits for the lock.
-                unit::start_guard(&store, &after.previous())?;
+                // The guard starts before the phase is stored, so that the phase never lacks a guard. It waits for the
+                // lock.
+                unit::start_guard(&store, &after.previous_path())?;
             }
             (Some(before), None) => before.remove_binaries(),
             _ => {}
         }
+
         if after != before {
             locked.write(after.as_ref())?;
         }
         if matches!(operation, UpdateOperation::Release) {
             locked.release()?;
         }
+
         let installation = after.map(|record| record.installation);
-        Ok(NodeUpdate { target: release::own_target(), running, installation, replication_error: None })
+        Ok(NodeUpdate { target: release::own_target(), running: running_digest, installation, replication_error: None })
     })
     .await
 }
@@ -109,12 +120,12 @@ async fn handle(rpc: UpdateRpc, stream: &mut Stream) -> Result<NodeUpdate, Updat
 fn transition(
     record: Option<Record>,
     operation: &UpdateOperation,
-    running: &str,
+    running_digest: &str,
 ) -> Result<Option<Record>, UpdateError> {
     let Some(mut record) = record else { return Ok(None) };
     let phase = record.installation.phase;
     record.installation.phase = match (operation, phase) {
-        (UpdateOperation::Install, InstallPhase::Staged) if record.previous_binary != running => {
+        (UpdateOperation::Install, InstallPhase::Staged) if record.previous_binary != running_digest => {
             return Err(UpdateError::Failed("its binary was replaced after the release was staged".to_owned()));
         }
         (UpdateOperation::Install, InstallPhase::Staged) => InstallPhase::Switching,
@@ -122,7 +133,7 @@ fn transition(
         (UpdateOperation::RollBack, _) if phase.is_reversible() => InstallPhase::RollingBack,
         (UpdateOperation::Finish, InstallPhase::Confirmed) => InstallPhase::Finishing,
         // An operator has installed another binary since an interrupted update. A rollback would overwrite it.
-        (UpdateOperation::Acquire, InstallPhase::Confirmed) if record.installation.binary != running => {
+        (UpdateOperation::Acquire, InstallPhase::Confirmed) if record.installation.binary != running_digest => {
             InstallPhase::Finishing
         }
         (UpdateOperation::Finish | UpdateOperation::Release, InstallPhase::Staged | InstallPhase::RolledBack) => {
@@ -134,7 +145,7 @@ fn transition(
 }
 
 /// The SHA-256 of this process's binary.
-fn running() -> Result<String, UpdateError> {
+fn running_binary_digest() -> Result<String, UpdateError> {
     static DIGEST: OnceLock<String> = OnceLock::new();
     if let Some(digest) = DIGEST.get() {
         return Ok(digest.clone());
@@ -143,7 +154,7 @@ fn running() -> Result<String, UpdateError> {
     Ok(DIGEST.get_or_init(|| digest).clone())
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, UpdateError> + Send + 'static,
 ) -> Result<T, UpdateError> {
     tokio::task::spawn_blocking(work).await.map_err(|error| UpdateError::Failed(error.to_string()))?
@@ -156,7 +167,9 @@ mod tests {
     use super::*;
 
     fn record(phase: InstallPhase) -> Record {
-        let (version, archive, binary) = (VERSION.to_owned(), "archive".to_owned(), "new".to_owned());
+        let version = VERSION.to_owned();
+        let archive = "archive".to_owned();
+        let binary = "new".to_owned();
         Record {
             installation: Installation { version, archive, binary, phase, cause: None },
             unit: "orca".to_owned(),
@@ -186,8 +199,8 @@ mod tests {
 
     #[test]
     fn an_interrupted_update_is_kept_unless_the_binary_was_replaced() {
-        let acquired = |running| transition(Some(record(InstallPhase::Confirmed)), &UpdateOperation::Acquire, running);
-        assert_eq!(acquired("new").unwrap(), Some(record(InstallPhase::Confirmed)));
-        assert_eq!(acquired("other").unwrap(), Some(record(InstallPhase::Finishing)));
+        let acquire = |running| transition(Some(record(InstallPhase::Confirmed)), &UpdateOperation::Acquire, running);
+        assert_eq!(acquire("new").unwrap(), Some(record(InstallPhase::Confirmed)));
+        assert_eq!(acquire("other").unwrap(), Some(record(InstallPhase::Finishing)));
     }
 }

@@ -1,6 +1,7 @@
-//! Proxies of several nodes, each with a mesh of its own, on one machine: a client of any of them reaches every replica.
+//! Runs the proxies of several nodes on one machine, each with its own mesh. A client of any proxy reaches every
+//! replica.
 
-#![expect(clippy::unwrap_used, reason = "a test ends where something is not as it should be")]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +33,7 @@ mod world;
 
 use world::*;
 
-const ANY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
+const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
 /// Responds with the request body.
 struct Echo;
@@ -50,7 +51,7 @@ struct Node {
     mesh: Arc<Mesh>,
     plane: DataPlane,
     identity: watch::Sender<Identity>,
-    resets: ResetKey,
+    reset_key: ResetKey,
     /// The mesh address advertised to the other nodes.
     address: SocketAddr,
 }
@@ -63,7 +64,7 @@ struct Cluster {
 /// A replica's number, its node's number, and how it is reached on that node.
 type Replica = (u64, u64, Reach);
 
-fn identity(authority: &Authority, node: u64) -> Identity {
+fn issue_identity(authority: &Authority, node: u64) -> Identity {
     let now = Timestamp(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64);
     let request = KeyRequest::generate();
     let issued = authority.issue_node(&request.request(), NodeId(node), None, now).unwrap();
@@ -71,19 +72,20 @@ fn identity(authority: &Authority, node: u64) -> Identity {
 }
 
 impl Node {
-    fn start(certified: Identity, listen: SocketAddr, resets: ResetKey) -> Node {
-        Node::with_workers(1, certified, listen, resets)
+    fn start(identity: Identity, listen: SocketAddr, reset_key: ResetKey) -> Node {
+        Node::with_workers(1, identity, listen, reset_key)
     }
 
-    fn with_workers(workers: usize, certified: Identity, listen: SocketAddr, resets: ResetKey) -> Node {
+    fn with_workers(workers: usize, identity: Identity, listen: SocketAddr, reset_key: ResetKey) -> Node {
         let mesh = Arc::new(Mesh::default());
         let neighbours = Some(mesh.clone() as Arc<_>);
-        let config = Config { http: vec![ANY], workers, limits: limits(), neighbours, ..Default::default() };
+        let config = Config { http: vec![ANY_PORT], workers, limits: limits(), neighbours, ..Default::default() };
         let plane = DataPlane::start(config, Arc::new(Echo)).unwrap();
-        let (identity, shown) = watch::channel(certified);
+
+        let (identity_sender, identity_receiver) = watch::channel(identity);
         let config = MeshConfig { listen, advertise: listen };
-        let address = mesh.open(config, resets.clone(), shown, plane.services()).unwrap();
-        Node { mesh, plane, identity, resets, address }
+        let address = mesh.open(config, reset_key.clone(), identity_receiver, plane.services()).unwrap();
+        Node { mesh, plane, identity: identity_sender, reset_key, address }
     }
 }
 
@@ -91,36 +93,41 @@ impl Cluster {
     fn new(nodes: u64) -> Cluster {
         let now = Timestamp(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64);
         let authority = Authority::create(ClusterId(7), now);
-        let node =
-            |number| (number, Node::start(identity(&authority, number), ANY, SealingKey::generate().reset_key()));
-        let nodes = (1..=nodes).map(node).collect();
+        let nodes = (1..=nodes)
+            .map(|number| {
+                (number, Node::start(issue_identity(&authority, number), ANY_PORT, SealingKey::generate().reset_key()))
+            })
+            .collect();
         Cluster { authority, nodes }
     }
 
     /// Applies tables with these replicas to one node.
-    async fn tell(&self, node: u64, replicas: &[Replica], change: impl Fn(&mut Upstream)) {
-        let nobody = SocketAddr::from(([0, 0, 0, 0], 0));
-        let mut upstream = upstream(&replicas.iter().map(|(id, ..)| (*id, nobody)).collect::<Vec<_>>());
-        for (backend, (_, on, reach)) in upstream.backends.iter_mut().zip(replicas) {
-            backend.reach = if *on == node { *reach } else { Reach::Via(NodeId(*on)) };
+    async fn apply_tables(&self, node: u64, replicas: &[Replica], change: impl Fn(&mut Upstream)) {
+        let placeholder = SocketAddr::from(([0, 0, 0, 0], 0));
+        let mut upstream = upstream(&replicas.iter().map(|(id, ..)| (*id, placeholder)).collect::<Vec<_>>());
+        for (backend, (_, replica_node, reach)) in upstream.backends.iter_mut().zip(replicas) {
+            backend.reach = if *replica_node == node { *reach } else { Reach::Via(NodeId(*replica_node)) };
             backend.revision = Revision(1);
         }
         change(&mut upstream);
+
         let mut tables = tables_with(upstream);
-        let others = self.nodes.iter().filter(|(number, _)| **number != node);
-        tables.neighbours = others.map(|(number, other)| (NodeId(*number), other.address)).collect();
-        let told = &self.nodes[&node];
-        told.mesh.apply(&tables);
+        let peers = self.nodes.iter().filter(|(number, _)| **number != node);
+        tables.neighbours = peers.map(|(number, other)| (NodeId(*number), other.address)).collect();
+
+        let target = &self.nodes[&node];
+        target.mesh.apply(&tables);
         // Sticky sessions need a key.
         let keys = BTreeMap::from([(KeyName::Edge, b"the same on every node".to_vec().into())]);
-        told.plane
+        target
+            .plane
             .apply_with(Arc::new(tables), Arc::new(DecryptedSecrets { keys, ..DecryptedSecrets::default() }))
             .await;
     }
 
-    async fn tell_all(&self, replicas: &[Replica]) {
+    async fn apply_tables_to_all(&self, replicas: &[Replica]) {
         for node in self.nodes.keys() {
-            self.tell(*node, replicas, |_| {}).await;
+            self.apply_tables(*node, replicas, |_| {}).await;
         }
     }
 
@@ -130,40 +137,42 @@ impl Cluster {
 }
 
 /// Forwards packets between one node's mesh and its dialers until it is cut.
-struct Wire {
+struct UdpRelay {
     address: SocketAddr,
     is_cut: Arc<AtomicBool>,
 }
 
-impl Wire {
-    async fn to(mesh: SocketAddr) -> Wire {
-        let near = Arc::new(UdpSocket::bind(ANY).await.unwrap());
+impl UdpRelay {
+    async fn start(mesh: SocketAddr) -> UdpRelay {
+        let listener = Arc::new(UdpSocket::bind(ANY_PORT).await.unwrap());
         let is_cut = Arc::new(AtomicBool::new(false));
-        let wire = Wire { address: near.local_addr().unwrap(), is_cut: is_cut.clone() };
+        let relay = UdpRelay { address: listener.local_addr().unwrap(), is_cut: is_cut.clone() };
         tokio::spawn(async move {
-            let mut far: BTreeMap<SocketAddr, Arc<UdpSocket>> = BTreeMap::new();
+            let mut upstream_sockets: BTreeMap<SocketAddr, Arc<UdpSocket>> = BTreeMap::new();
             let mut packet = vec![0; 65_536];
-            while let Ok((length, from)) = near.recv_from(&mut packet).await {
-                if let Entry::Vacant(vacant) = far.entry(from) {
-                    let socket = Arc::new(UdpSocket::bind(ANY).await.unwrap());
+            while let Ok((length, dialer)) = listener.recv_from(&mut packet).await {
+                if let Entry::Vacant(vacant) = upstream_sockets.entry(dialer) {
+                    let socket = Arc::new(UdpSocket::bind(ANY_PORT).await.unwrap());
                     socket.connect(mesh).await.unwrap();
-                    let (back, near, is_cut) = (socket.clone(), near.clone(), is_cut.clone());
+                    let upstream = socket.clone();
+                    let listener = listener.clone();
+                    let is_cut = is_cut.clone();
                     tokio::spawn(async move {
                         let mut packet = vec![0; 65_536];
-                        while let Ok(length) = back.recv(&mut packet).await {
+                        while let Ok(length) = upstream.recv(&mut packet).await {
                             if !is_cut.load(Ordering::SeqCst) {
-                                near.send_to(&packet[..length], from).await.unwrap();
+                                listener.send_to(&packet[..length], dialer).await.unwrap();
                             }
                         }
                     });
                     vacant.insert(socket);
                 }
                 if !is_cut.load(Ordering::SeqCst) {
-                    far[&from].send(&packet[..length]).await.unwrap();
+                    upstream_sockets[&dialer].send(&packet[..length]).await.unwrap();
                 }
             }
         });
-        wire
+        relay
     }
 
     fn cut(&self) {
@@ -172,15 +181,15 @@ impl Wire {
 }
 
 /// A server that echoes its input after a protocol upgrade.
-async fn upgrading() -> SocketAddr {
+async fn start_upgrade_server() -> SocketAddr {
     raw(|mut stream: TcpStream| async move {
         read_head(&mut stream).await.unwrap();
         stream
             .write_all(b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n")
             .await
             .unwrap();
-        let (mut from, mut to) = stream.split();
-        let _ = tokio::io::copy(&mut from, &mut to).await;
+        let (mut reader, mut writer) = stream.split();
+        let _ = tokio::io::copy(&mut reader, &mut writer).await;
     })
     .await
 }
@@ -195,7 +204,8 @@ async fn a_proxy_reaches_replicas_of_another_node_as_it_does_its_own() {
         http::Response::new(http_body_util::Full::new(vec![b'x'; length].into()))
     })
     .await;
-    cluster.tell_all(&[(1, 2, Reach::Here(address))]).await;
+    cluster.apply_tables_to_all(&[(1, 2, Reach::Here(address))]).await;
+
     for node in [2, 1] {
         let mut client = cluster.client(node).await;
         for length in [0, 5, 300_000, 5_000_000] {
@@ -210,8 +220,9 @@ async fn a_proxy_reaches_replicas_of_another_node_as_it_does_its_own() {
         client.send("HEAD / HTTP/1.1\r\nHost: a\r\n\r\n").await;
         assert_eq!(client.reply_to(true).await.unwrap().status, 200);
     }
-    let counted = traffic(&cluster.nodes[&1].plane);
-    assert_eq!(counted.services[&service()].total().requests, 5, "they count where they came in");
+
+    let node_traffic = traffic(&cluster.nodes[&1].plane);
+    assert_eq!(node_traffic.services[&service()].total().requests, 5, "requests are counted on the ingress node");
     assert_eq!(traffic(&cluster.nodes[&2].plane).services[&service()].total().requests, 5);
     until("nothing is in flight", || traffic(&cluster.nodes[&1].plane).in_flight.is_empty()).await;
 }
@@ -219,17 +230,19 @@ async fn a_proxy_reaches_replicas_of_another_node_as_it_does_its_own() {
 #[tokio::test]
 async fn sixteen_workers_never_send_a_request_to_the_busiest_replica() {
     let mut cluster = Cluster::new(3);
-    let certified = identity(&cluster.authority, 1);
-    cluster.nodes.insert(1, Node::with_workers(16, certified, ANY, SealingKey::generate().reset_key()));
+    let identity = issue_identity(&cluster.authority, 1);
+    cluster.nodes.insert(1, Node::with_workers(16, identity, ANY_PORT, SealingKey::generate().reset_key()));
     let mut replicas = Vec::new();
     for number in 1..=3 {
         replicas.push((number, number, Reach::Here(serve(|_| std::future::pending()).await)));
     }
-    cluster.tell_all(&replicas).await;
+    cluster.apply_tables_to_all(&replicas).await;
+
     let loads = || {
         let in_flight = traffic(&cluster.nodes[&1].plane).in_flight;
         [1, 2, 3].map(|number| in_flight.get(&ReplicaId(number)).map_or(0, |busy| busy.requests))
     };
+
     // Each request has its own connection, which the kernel gives to any worker, and never gets a response.
     let mut clients = Vec::new();
     for sent in 1..=60 {
@@ -249,27 +262,31 @@ async fn sixteen_workers_never_send_a_request_to_the_busiest_replica() {
 async fn new_sticky_sessions_go_to_other_nodes_too() {
     let cluster = Cluster::new(2);
     let replicas = [(1, 1, Reach::Here(named("near").await)), (2, 2, Reach::Here(named("far").await))];
-    cluster.tell(2, &replicas, |_| {}).await;
-    cluster.tell(1, &replicas, |upstream| upstream.edge.sticky = Sticky::Cookie).await;
+    cluster.apply_tables(2, &replicas, |_| {}).await;
+    cluster.apply_tables(1, &replicas, |upstream| upstream.edge.sticky = Sticky::Cookie).await;
+
     let mut client = cluster.client(1).await;
-    let mut seen = BTreeSet::new();
+    let mut bodies = BTreeSet::new();
     for _ in 0..64 {
-        seen.insert(client.get("/").await.text().to_owned());
+        bodies.insert(client.get("/").await.text().to_owned());
     }
-    assert_eq!(seen.len(), 2, "{seen:?}");
+    assert_eq!(bodies.len(), 2, "{bodies:?}");
 }
 
 #[tokio::test]
-async fn of_two_idle_replicas_the_local_one_is_chosen_and_the_other_takes_over() {
+async fn the_local_of_two_idle_replicas_is_preferred_and_the_remote_one_is_the_fallback() {
     let cluster = Cluster::new(2);
-    let (near, far) = (named("near").await, named("far").await);
-    cluster.tell_all(&[(1, 1, Reach::Here(near)), (2, 2, Reach::Here(far))]).await;
+    let near = named("near").await;
+    let far = named("far").await;
+    cluster.apply_tables_to_all(&[(1, 1, Reach::Here(near)), (2, 2, Reach::Here(far))]).await;
+
     let mut client = cluster.client(1).await;
     for _ in 0..20 {
         assert_eq!(client.get("/").await.text(), "near");
     }
     assert_eq!(cluster.client(2).await.get("/").await.text(), "far");
-    cluster.tell_all(&[(1, 1, Reach::Here(nobody().await)), (2, 2, Reach::Here(far))]).await;
+
+    cluster.apply_tables_to_all(&[(1, 1, Reach::Here(nobody().await)), (2, 2, Reach::Here(far))]).await;
     for _ in 0..20 {
         assert_eq!(client.get("/").await.text(), "far");
     }
@@ -278,7 +295,7 @@ async fn of_two_idle_replicas_the_local_one_is_chosen_and_the_other_takes_over()
 #[tokio::test]
 async fn an_upgraded_connection_crosses_nodes_and_outlives_a_renewed_certificate() {
     let cluster = Cluster::new(2);
-    cluster.tell_all(&[(1, 2, Reach::Here(upgrading().await))]).await;
+    cluster.apply_tables_to_all(&[(1, 2, Reach::Here(start_upgrade_server().await))]).await;
     let mut client = cluster.client(1).await;
     client.send(UPGRADE).await;
     assert_eq!(client.reply().await.unwrap().status, 101);
@@ -286,16 +303,16 @@ async fn an_upgraded_connection_crosses_nodes_and_outlives_a_renewed_certificate
     assert_eq!(client.exactly(6).await.unwrap(), b"before");
 
     for (number, node) in &cluster.nodes {
-        node.identity.send_replace(identity(&cluster.authority, *number));
+        node.identity.send_replace(issue_identity(&cluster.authority, *number));
     }
     client.send("after").await;
     assert_eq!(client.exactly(5).await.unwrap(), b"after");
     client.stream.shutdown().await.unwrap();
-    assert_eq!(client.rest().await, b"", "an end is an end on the other side");
+    assert_eq!(client.rest().await, b"", "the close is forwarded to the other side");
 }
 
 #[tokio::test]
-async fn a_replica_that_speaks_http2_is_shared_across_nodes() {
+async fn an_http2_replica_serves_concurrent_clients_of_another_node() {
     let cluster = Cluster::new(2);
     let address = raw(|stream| async move {
         let service = hyper::service::service_fn(|request: http::Request<hyper::body::Incoming>| async move {
@@ -307,14 +324,17 @@ async fn a_replica_that_speaks_http2_is_shared_across_nodes() {
         let _ = hyper::server::conn::http2::Builder::new(executor).serve_connection(io, service).await;
     })
     .await;
+
     for node in [1, 2] {
         let replicas = [(1, 2, Reach::Here(address))];
-        cluster.tell(node, &replicas, |upstream| upstream.backends[0].protocol = Protocol::H2c).await;
+        cluster.apply_tables(node, &replicas, |upstream| upstream.backends[0].protocol = Protocol::H2c).await;
     }
+
     let mut clients = Vec::new();
     for _ in 0..10 {
         clients.push(cluster.client(1).await);
     }
+
     for client in &mut clients {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody").await;
     }
@@ -324,11 +344,12 @@ async fn a_replica_that_speaks_http2_is_shared_across_nodes() {
 }
 
 #[tokio::test]
-async fn a_module_of_another_node_is_called_there() {
+async fn a_module_on_another_node_is_called_on_that_node() {
     let cluster = Cluster::new(2);
     for node in [1, 2] {
-        cluster.tell(node, &[(5, 2, Reach::Module)], |upstream| upstream.module = true).await;
+        cluster.apply_tables(node, &[(5, 2, Reach::Module)], |upstream| upstream.module = true).await;
     }
+
     let mut client = cluster.client(1).await;
     for _ in 0..3 {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody").await;
@@ -338,18 +359,21 @@ async fn a_module_of_another_node_is_called_there() {
 }
 
 #[tokio::test]
-async fn a_replica_that_is_not_there_any_more_is_refused_and_another_is_taken() {
+async fn a_request_for_a_removed_replica_is_refused_and_retried_on_another() {
     let cluster = Cluster::new(3);
-    let (old, new) = (named("old").await, named("new").await);
+    let old = named("old").await;
+    let new = named("new").await;
     let both = [(1, 2, Reach::Here(old)), (2, 3, Reach::Here(new))];
-    cluster.tell(1, &both, |_| {}).await;
-    cluster.tell(2, &both[1..], |_| {}).await;
-    cluster.tell(3, &both[1..], |_| {}).await;
+    cluster.apply_tables(1, &both, |_| {}).await;
+    cluster.apply_tables(2, &both[1..], |_| {}).await;
+    cluster.apply_tables(3, &both[1..], |_| {}).await;
+
     let mut client = cluster.client(1).await;
     for _ in 0..20 {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody").await;
         assert_eq!(client.reply().await.unwrap().text(), "new");
     }
+
     let refused = cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None).await;
     let error = refused.err().unwrap();
     assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
@@ -357,60 +381,63 @@ async fn a_replica_that_is_not_there_any_more_is_refused_and_another_is_taken() 
 }
 
 #[tokio::test]
-async fn what_goes_to_a_node_that_falls_silent_is_answered_by_another() {
+async fn requests_to_an_unreachable_node_are_served_by_another_node() {
     let mut cluster = Cluster::new(3);
-    let wire = Wire::to(cluster.nodes[&2].address).await;
-    cluster.nodes.get_mut(&2).unwrap().address = wire.address;
-    let asked = Count::default();
-    let slow = {
-        let asked = asked.clone();
+    let relay = UdpRelay::start(cluster.nodes[&2].address).await;
+    cluster.nodes.get_mut(&2).unwrap().address = relay.address;
+
+    let requests = Count::default();
+    let hanging = {
+        let requests = requests.clone();
         serve(move |_| {
-            asked.add(1);
+            requests.add(1);
             std::future::pending()
         })
         .await
     };
-    let all = [(1, 2, Reach::Here(slow)), (2, 3, Reach::Here(named("other").await))];
-    cluster.tell(2, &all, |_| {}).await;
-    cluster.tell(3, &all, |_| {}).await;
-    cluster.tell(1, &all[..1], |_| {}).await;
+    let replicas = [(1, 2, Reach::Here(hanging)), (2, 3, Reach::Here(named("other").await))];
+    cluster.apply_tables(2, &replicas, |_| {}).await;
+    cluster.apply_tables(3, &replicas, |_| {}).await;
+    cluster.apply_tables(1, &replicas[..1], |_| {}).await;
 
     // The replica has received the request when its node becomes unreachable.
     let mut waiting = cluster.client(1).await;
     waiting.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    until("it has come", || asked.get() == 1).await;
-    wire.cut();
-    cluster.tell(1, &all, |_| {}).await;
+    until("the request has arrived", || requests.get() == 1).await;
+    relay.cut();
+    cluster.apply_tables(1, &replicas, |_| {}).await;
+
     // New requests do not wait for the failure to be detected.
     let mut client = cluster.client(1).await;
     for _ in 0..20 {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody").await;
         assert_eq!(client.reply().await.unwrap().text(), "other");
     }
-    // The cluster has noticed.
-    cluster.tell(1, &all[1..], |_| {}).await;
+
+    // The cluster detects the failure and removes the replica.
+    cluster.apply_tables(1, &replicas[1..], |_| {}).await;
     assert_eq!(waiting.reply().await.unwrap().text(), "other");
 }
 
 #[tokio::test]
-async fn a_server_that_crashed_and_is_back_ends_what_it_left_behind() {
+async fn a_node_that_restarts_after_a_crash_resets_its_previous_connections() {
     let mut cluster = Cluster::new(2);
-    let replicas = [(1, 2, Reach::Here(upgrading().await))];
-    cluster.tell_all(&replicas).await;
+    let replicas = [(1, 2, Reach::Here(start_upgrade_server().await))];
+    cluster.apply_tables_to_all(&replicas).await;
     let mut client = cluster.client(1).await;
     client.send(UPGRADE).await;
     assert_eq!(client.reply().await.unwrap().status, 101);
 
     // The node's mesh stops with its process, without notifying its peers.
-    let Node { mesh, plane, resets, address, .. } = cluster.nodes.remove(&2).unwrap();
+    let Node { mesh, plane, reset_key, address, .. } = cluster.nodes.remove(&2).unwrap();
     plane.shutdown(Duration::ZERO).await;
     drop(mesh);
     until("its port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
-    cluster.nodes.insert(2, Node::start(identity(&cluster.authority, 2), address, resets));
-    cluster.tell_all(&replicas).await;
+    cluster.nodes.insert(2, Node::start(issue_identity(&cluster.authority, 2), address, reset_key));
+    cluster.apply_tables_to_all(&replicas).await;
 
     client.send("after").await;
-    assert_eq!(client.rest().await, b"", "long before an idle connection is given up");
+    assert_eq!(client.rest().await, b"", "the connection closes long before the idle timeout");
     let mut client = cluster.client(1).await;
     client.send(UPGRADE).await;
     assert_eq!(client.reply().await.unwrap().status, 101);
@@ -421,12 +448,12 @@ async fn a_write_waits_for_a_node_that_restarts_and_is_never_sent_on_a_pooled_st
     const WRITE: &str = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody";
     let mut cluster = Cluster::new(2);
     let replicas = [(1, 2, Reach::Here(named("there").await))];
-    cluster.tell_all(&replicas).await;
+    cluster.apply_tables_to_all(&replicas).await;
     let mut client = cluster.client(1).await;
     client.send(WRITE).await;
     assert_eq!(client.reply().await.unwrap().text(), "there");
 
-    let Node { mesh, plane, resets, address, .. } = cluster.nodes.remove(&2).unwrap();
+    let Node { mesh, plane, reset_key, address, .. } = cluster.nodes.remove(&2).unwrap();
     let lease = cluster.nodes[&1].mesh.lease(NodeId(2)).unwrap();
     mesh.drain();
     until("the notice has arrived", || lease.is_revoked()).await;
@@ -441,13 +468,14 @@ async fn a_write_waits_for_a_node_that_restarts_and_is_never_sent_on_a_pooled_st
     until("its port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
     let refused = cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None).await;
     assert_eq!(refused.err().map(|error| error.kind()), Some(RESTARTING));
-    cluster.nodes.insert(2, Node::start(identity(&cluster.authority, 2), address, resets));
-    cluster.tell_all(&replicas).await;
+
+    cluster.nodes.insert(2, Node::start(issue_identity(&cluster.authority, 2), address, reset_key));
+    cluster.apply_tables_to_all(&replicas).await;
     assert_eq!(client.reply().await.unwrap().text(), "there");
 }
 
 #[tokio::test]
-async fn readers_that_stand_still_harm_nobody_else() {
+async fn stalled_readers_do_not_block_other_clients() {
     const BODY: usize = 8 << 20;
     let cluster = Cluster::new(2);
     let address = serve(|request| async move {
@@ -455,28 +483,32 @@ async fn readers_that_stand_still_harm_nobody_else() {
         http::Response::new(http_body_util::Full::new(vec![b'x'; length].into()))
     })
     .await;
-    cluster.tell_all(&[(1, 2, Reach::Here(address))]).await;
-    let mut still = Vec::new();
+    cluster.apply_tables_to_all(&[(1, 2, Reach::Here(address))]).await;
+
+    let mut stalled_clients = Vec::new();
     for _ in 0..40 {
         let mut client = cluster.client(1).await;
         client.send("GET /large HTTP/1.1\r\nHost: a\r\n\r\n").await;
         // The first bytes have arrived; the rest fills every buffer on the path.
         client.exactly(1).await.unwrap();
-        still.push(client);
+        stalled_clients.push(client);
     }
+
     let mut client = cluster.client(1).await;
     for _ in 0..100 {
         assert_eq!(client.get("/").await.text(), "xxxxx");
     }
-    let mut one = still.pop().unwrap();
-    assert!(one.exactly(BODY).await.unwrap().ends_with(b"xxx"), "and goes on when it is read");
+
+    let mut stalled = stalled_clients.pop().unwrap();
+    assert!(stalled.exactly(BODY).await.unwrap().ends_with(b"xxx"), "a stalled response continues when it is read");
 }
 
 #[tokio::test]
-async fn datagrams_go_to_a_replica_and_back() {
+async fn datagrams_are_forwarded_to_a_replica_and_back() {
     let cluster = Cluster::new(2);
-    let server = UdpSocket::bind(ANY).await.unwrap();
-    cluster.tell_all(&[(1, 2, Reach::Here(server.local_addr().unwrap()))]).await;
+    let server = UdpSocket::bind(ANY_PORT).await.unwrap();
+    cluster.apply_tables_to_all(&[(1, 2, Reach::Here(server.local_addr().unwrap()))]).await;
+
     let mut stream = cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Datagrams, None).await.unwrap();
     stream.write_all(b"\0\x05hello\0\x00\0\x02yo").await.unwrap();
     let mut packet = [0; 100];
@@ -485,41 +517,46 @@ async fn datagrams_go_to_a_replica_and_back() {
         assert_eq!(&packet[..length], expected);
         server.send_to(&packet[..length], from).await.unwrap();
     }
-    let mut answers = [0; 13];
-    timeout(DEADLINE, stream.read_exact(&mut answers)).await.unwrap().unwrap();
-    assert_eq!(&answers, b"\0\x05hello\0\x00\0\x02yo");
+
+    let mut responses = [0; 13];
+    timeout(DEADLINE, stream.read_exact(&mut responses)).await.unwrap().unwrap();
+    assert_eq!(&responses, b"\0\x05hello\0\x00\0\x02yo");
 }
 
 #[tokio::test]
 async fn probes_detect_a_cut_link_without_any_request() {
     let mut cluster = Cluster::new(3);
-    let wire = Wire::to(cluster.nodes[&2].address).await;
-    cluster.nodes.get_mut(&2).unwrap().address = wire.address;
-    cluster.tell_all(&[]).await;
+    let relay = UdpRelay::start(cluster.nodes[&2].address).await;
+    cluster.nodes.get_mut(&2).unwrap().address = relay.address;
+    cluster.apply_tables_to_all(&[]).await;
     let links = cluster.nodes[&1].mesh.links();
     let statuses = || links.borrow().iter().map(|link| link.status.clone()).collect::<Vec<_>>();
     until("both peers respond", || statuses() == [LinkStatus::Reachable, LinkStatus::Reachable]).await;
 
-    wire.cut();
+    relay.cut();
     until("only the cut link fails", || {
         matches!(statuses()[..], [LinkStatus::Unreachable { failure: LinkFailure::Timeout, .. }, LinkStatus::Reachable])
     })
     .await;
     let link = links.borrow()[0].clone();
-    assert_eq!((link.node, link.address, link.local_port), (NodeId(2), wire.address, cluster.nodes[&1].address.port()));
+    assert_eq!(
+        (link.node, link.address, link.local_port),
+        (NodeId(2), relay.address, cluster.nodes[&1].address.port())
+    );
 }
 
 #[tokio::test]
-async fn who_is_no_member_reaches_nothing() {
+async fn a_node_that_is_not_a_member_cannot_connect() {
     let cluster = Cluster::new(2);
     let replicas = [(1, 2, Reach::Here(named("there").await))];
-    cluster.tell_all(&replicas).await;
+    cluster.apply_tables_to_all(&replicas).await;
     assert_eq!(cluster.client(1).await.get("/").await.text(), "there");
 
     // Node 1 is removed from node 2's tables, but still has a certificate.
     let mut tables = tables_with(upstream(&[]));
     tables.neighbours = BTreeMap::new();
     cluster.nodes[&2].mesh.apply(&tables);
+
     let connect = || cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None);
     let refused = async {
         loop {
@@ -537,10 +574,11 @@ async fn who_is_no_member_reaches_nothing() {
 async fn a_replica_without_a_port_is_reached_only_at_a_requested_port() {
     let cluster = Cluster::new(2);
     let address = named("admin").await;
-    cluster.tell_all(&[(1, 2, Reach::Here(SocketAddr::new(address.ip(), 0))), (2, 2, Reach::Module)]).await;
+    cluster.apply_tables_to_all(&[(1, 2, Reach::Here(SocketAddr::new(address.ip(), 0))), (2, 2, Reach::Module)]).await;
     let mesh = &cluster.nodes[&1].mesh;
     let stream = mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, Some(address.port())).await.unwrap();
     assert_eq!(Client::on(stream).get("/").await.text(), "admin");
+
     for (replica, channel, port, reason) in [
         (1, Channel::Stream, None, "declares no port"),
         (1, Channel::Datagrams, None, "declares no port"),

@@ -29,7 +29,7 @@ struct History {
 #[derive(Debug)]
 pub struct HistoryFile {
     path: PathBuf,
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 /// Adds a build to the history when it is dropped, so that a cancelled build is included.
@@ -49,8 +49,8 @@ impl Drop for Recording<'_> {
 }
 
 impl HistoryFile {
-    pub fn at(path: PathBuf) -> HistoryFile {
-        HistoryFile { path, writing: Mutex::default() }
+    pub fn new(path: PathBuf) -> HistoryFile {
+        HistoryFile { path, write_lock: Mutex::default() }
     }
 
     pub fn record(&self) -> Recording<'_> {
@@ -59,37 +59,44 @@ impl HistoryFile {
 
     /// Removes the records that have not been used for `age_min`, and returns their size.
     pub async fn prune(&self, docker: &Docker, age_min: Duration, dry_run: bool) -> Result<u64, String> {
-        let (history, until) = (self.read(), now() - age_min);
+        let history = self.read();
+        let until = now() - age_min;
         // To list the records, Docker 20.10 also measures every volume.
         if !history.is_due(until) {
             return Ok(0);
         }
+
         let records = docker.build_cache().await?;
         let unused: Vec<&CacheRecord> = records.iter().filter(|record| history.is_unused(record, until)).collect();
         if dry_run {
             return Ok(unused.iter().map(|record| record.bytes).sum());
         }
+
         let bytes = docker.prune_build_cache(&unused).await?;
         self.update(|history| {
             history.cleaned_until = until;
             history.builds.retain(|build| {
-                let has = |record: &CacheRecord| includes(*build, record.created) || includes(*build, record.used);
-                build.1 > until || records.iter().any(has)
+                let is_from_build = |record: &CacheRecord| {
+                    is_during_build(*build, record.created) || is_during_build(*build, record.used)
+                };
+                build.1 > until || records.iter().any(is_from_build)
             });
         });
         Ok(bytes)
     }
 
-    /// Empty if the file is missing or corrupt.
+    /// Returns an empty history if the file is missing or corrupt.
     fn read(&self) -> History {
         fs::read(&self.path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
     }
 
     fn update(&self, change: impl FnOnce(&mut History)) {
-        let _exclusive = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut history = self.read();
         change(&mut history);
-        let (bytes, temporary) = (serde_json::to_vec(&history).unwrap_or_default(), self.path.with_extension("new"));
+
+        let bytes = serde_json::to_vec(&history).unwrap_or_default();
+        let temporary = self.path.with_extension("new");
         if let Err(error) = fs::write(&temporary, bytes).and_then(|()| fs::rename(&temporary, &self.path)) {
             warn!(%error, "cannot store the build history; some of the build cache will not be removed");
         }
@@ -97,19 +104,20 @@ impl HistoryFile {
 }
 
 impl History {
+    /// Whether a build has ended between the previous cleanup and `until`.
     fn is_due(&self, until: Timestamp) -> bool {
         self.builds.iter().any(|(_, end)| self.cleaned_until < *end && *end <= until)
     }
 
     /// Whether the record is Orca's, and no build that ended after `until` has used it.
     fn is_unused(&self, record: &CacheRecord, until: Timestamp) -> bool {
-        let last_user = self.builds.iter().rfind(|build| includes(**build, record.used));
+        let last_build = self.builds.iter().rfind(|build| is_during_build(**build, record.used));
         self.builds.iter().any(|(start, end)| (*start..=*end).contains(&record.created))
-            && last_user.is_some_and(|(_, end)| *end <= until)
+            && last_build.is_some_and(|(_, end)| *end <= until)
     }
 }
 
-fn includes((start, end): (Timestamp, Timestamp), time: Timestamp) -> bool {
+fn is_during_build((start, end): (Timestamp, Timestamp), time: Timestamp) -> bool {
     (start..=end + RELEASE_DELAY).contains(&time)
 }
 

@@ -22,6 +22,7 @@ const FILE_MODE_MIN: u32 = 0o400;
 pub fn prepare(root: &Path, manifest: &Manifest) -> io::Result<Vec<String>> {
     manifest.check().map_err(io::Error::other)?;
     remove_differing(root, Path::new(""), manifest)?;
+
     let mut missing = Vec::new();
     for (name, entry) in &manifest.entries {
         let path = root.join(name);
@@ -44,17 +45,18 @@ pub fn prepare(root: &Path, manifest: &Manifest) -> io::Result<Vec<String>> {
 }
 
 fn remove_differing(root: &Path, directory: &Path, manifest: &Manifest) -> io::Result<()> {
-    // Listed first, so that a deep tree does not hold a descriptor for each level.
+    // The entries are listed first, so that a deep tree does not hold a descriptor for each level.
     let children: Vec<_> = fs::read_dir(root.join(directory))?
         .map(|child| child.map(|child| child.file_name()))
         .collect::<io::Result<_>>()?;
+
     for name in children {
         let relative = directory.join(name);
         let path = root.join(&relative);
-        let found = fs::symlink_metadata(&path)?;
+        let metadata = fs::symlink_metadata(&path)?;
         let entry = relative.to_str().and_then(|name| manifest.entries.get(name));
-        let is_kept = entry.is_some_and(|entry| is_equal(&path, &found, entry));
-        match (is_kept, found.is_dir()) {
+        let is_kept = entry.is_some_and(|entry| matches_entry(&path, &metadata, entry));
+        match (is_kept, metadata.is_dir()) {
             (true, true) => remove_differing(root, &relative, manifest)?,
             (true, false) => {}
             (false, true) => fs::remove_dir_all(&path)?,
@@ -65,18 +67,20 @@ fn remove_differing(root: &Path, directory: &Path, manifest: &Manifest) -> io::R
 }
 
 /// An unreadable file differs, and is therefore replaced.
-fn is_equal(path: &Path, found: &Metadata, entry: &Entry) -> bool {
+fn matches_entry(path: &Path, metadata: &Metadata, entry: &Entry) -> bool {
     match entry {
-        Entry::Directory { .. } => found.is_dir(),
+        Entry::Directory { .. } => metadata.is_dir(),
         Entry::File { size, sha256, .. } => {
-            found.is_file() && found.len() == *size && hash_file(path).is_ok_and(|hash| hash == *sha256)
+            metadata.is_file() && metadata.len() == *size && hash_file(path).is_ok_and(|hash| hash == *sha256)
         }
         Entry::Link { target } => fs::read_link(path).is_ok_and(|link| link.as_os_str() == target.as_str()),
     }
 }
 
 fn hash_file(path: &Path) -> io::Result<String> {
-    let (mut file, mut hash, mut buffer) = (File::open(path)?, Context::new(&SHA256), [0; 32 << 10]);
+    let mut file = File::open(path)?;
+    let mut hash = Context::new(&SHA256);
+    let mut buffer = [0; 32 << 10];
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(hex(hash)),
@@ -102,16 +106,19 @@ pub fn receive(
     let mut chunk = Bytes::new();
     for name in missing {
         let Some(Entry::File { mode, size, sha256 }) = manifest.entries.get(name) else { continue };
-        let (mut file, mut hash, mut left) = (File::create_new(root.join(name))?, Context::new(&SHA256), *size);
-        while left > 0 {
+        let mut file = File::create_new(root.join(name))?;
+        let mut hash = Context::new(&SHA256);
+        let mut remaining = *size;
+        while remaining > 0 {
             if chunk.is_empty() {
                 chunk = next_chunk().ok_or_else(|| io::Error::other(format!("{name} is incomplete")))?;
             }
-            let part = chunk.split_to(chunk.len().min(usize::try_from(left).unwrap_or(usize::MAX)));
+            let part = chunk.split_to(chunk.len().min(usize::try_from(remaining).unwrap_or(usize::MAX)));
             file.write_all(&part)?;
             hash.update(&part);
-            left -= part.len() as u64;
+            remaining -= part.len() as u64;
         }
+
         if hex(hash) != *sha256 {
             return Err(io::Error::other(format!("{name} changed while it was sent; deploy again")));
         }
@@ -155,11 +162,13 @@ mod tests {
         let root = scratch.path();
         let first = vec![file("a", 0o644, "one"), directory("d"), file("d/b", 0o644, "two"), file("e", 0o644, "")];
         assert_eq!(synchronize(root, first, "onetwo").unwrap(), ["a", "d/b", "e"]);
+
         let second = vec![file("a", 0o755, "one"), directory("d"), file("d/b", 0o644, "TWO")];
         assert_eq!(synchronize(root, second, "TWO").unwrap(), ["d/b"]);
         assert_eq!(fs::read_to_string(root.join("d/b")).unwrap(), "TWO");
         assert_eq!(fs::metadata(root.join("a")).unwrap().permissions().mode() & 0o777, 0o755);
         assert!(!root.join("e").exists());
+
         assert_eq!(synchronize(root, vec![file("d", 0o644, "now")], "now").unwrap(), ["d"]);
     }
 
@@ -175,9 +184,11 @@ mod tests {
     #[test]
     fn nothing_is_written_outside_the_directory() {
         let scratch = tempfile::tempdir().unwrap();
-        let (root, outside) = (scratch.path().join("root"), scratch.path().join("outside"));
+        let root = scratch.path().join("root");
+        let outside = scratch.path().join("outside");
         fs::create_dir(&root).unwrap();
         fs::create_dir(&outside).unwrap();
+
         let absolute = outside.join("x").display().to_string();
         for entries in [
             vec![file("../outside/x", 0o644, "x")],
@@ -186,6 +197,7 @@ mod tests {
         ] {
             assert!(synchronize(&root, entries, "x").is_err());
         }
+
         // The links of an earlier build are replaced, not followed.
         synchronize(&root, vec![link("d", &outside), link("f", &outside.join("f"))], "").unwrap();
         synchronize(&root, vec![directory("d"), file("d/x", 0o644, "x"), file("f", 0o644, "f")], "xf").unwrap();

@@ -7,32 +7,29 @@ use std::collections::BTreeMap;
 /// The `BUILDKIT_` arguments that affect only the image. Others select the frontend or the cache namespace.
 const BUILDKIT_ARGUMENTS: [&str; 2] = ["BUILDKIT_INLINE_CACHE", "BUILDKIT_SANDBOX_HOSTNAME"];
 
-/// The error names the part and an alternative.
+/// Checks a Dockerfile and its build arguments. The error names the refused part and an alternative.
 pub fn check(dockerfile: &str, args: &BTreeMap<String, String>, may_reach_host: bool) -> Result<(), String> {
-    let is_reserved = |name: &&String| name.starts_with("BUILDKIT_") && !BUILDKIT_ARGUMENTS.contains(&name.as_str());
-    if let Some(name) = args.keys().find(is_reserved) {
+    if let Some(name) = args.keys().find(|name| is_reserved_argument(name)) {
         return Err(format!("the build argument {name} is reserved; remove it"));
     }
+
     let text = dockerfile.trim_start_matches('\u{feff}').to_lowercase();
     if !may_reach_host && has_custom_frontend(&text) {
         return Err(
             "only an admin can build with a frontend other than docker/dockerfile; change `# syntax`".to_owned()
         );
     }
-    // A directive chooses one of two escape characters.
+
+    // A directive chooses one of two escape characters, so both interpretations are checked.
     for instruction in ['\\', '`'].into_iter().flat_map(|escape| instructions(&text, escape)) {
         let words: Vec<&str> = instruction.split_whitespace().skip_while(|word| *word == "onbuild").collect();
-        let is_remote = |source: &&str| {
-            let is_ssh = source.split_once('@').is_some_and(|(_, rest)| rest.contains(':'));
-            !source.starts_with("--") && (is_ssh || source.contains("://") || source.contains('$'))
-        };
         match words.as_slice() {
             ["run", rest @ ..]
                 if rest.iter().take_while(|word| word.starts_with("--")).any(|flag| *flag == "--network=host") =>
             {
                 return Err("a build cannot use the node's network; remove `--network=host`".to_owned());
             }
-            ["add", sources @ .., _] if !may_reach_host && sources.iter().any(is_remote) => {
+            ["add", sources @ .., _] if !may_reach_host && sources.iter().copied().any(is_remote_source) => {
                 return Err("only an admin can `ADD` a URL or a variable, because the node itself would download it; \
                             use `RUN curl` or `COPY`"
                     .to_owned());
@@ -40,7 +37,18 @@ pub fn check(dockerfile: &str, args: &BTreeMap<String, String>, may_reach_host: 
             _ => {}
         }
     }
+
     Ok(())
+}
+
+fn is_reserved_argument(name: &str) -> bool {
+    name.starts_with("BUILDKIT_") && !BUILDKIT_ARGUMENTS.contains(&name)
+}
+
+/// Whether the source of an `ADD` is a URL, a Git address, or a variable that could expand to one.
+fn is_remote_source(source: &str) -> bool {
+    let is_ssh = source.split_once('@').is_some_and(|(_, rest)| rest.contains(':'));
+    !source.starts_with("--") && (is_ssh || source.contains("://") || source.contains('$'))
 }
 
 fn has_custom_frontend(text: &str) -> bool {
@@ -65,6 +73,7 @@ fn instructions(text: &str, escape: char) -> Vec<String> {
             None => joined.extend([line, "\n"]),
         }
     }
+
     // The JSON form needs no spaces, and can encode any character. Such a character counts as a variable.
     let plain = joined.replace("\",", " ").replace("\\u", "$").replace(['"', '\'', '\\', '`'], "");
     plain.lines().map(str::to_owned).collect()

@@ -18,24 +18,25 @@ use tokio::process::Command;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use super::interrupted;
+use super::interrupted_error;
 use crate::docker::concealed;
 
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The client needs these to request registry tokens. They do not reach the build's steps.
-const INHERITED: [&str; 6] = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"];
+const INHERITED_VARIABLES: [&str; 6] =
+    ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"];
 /// The first client with `--secret id=ID,env=NAME`.
 const VERSION_MIN: u32 = 20;
 /// From this version, the client needs the buildx plugin for BuildKit.
 const VERSION_BUILDX: u32 = 23;
 /// How long the client may take to print a version.
-const QUERY_MAX: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longer lines are split.
 const LINE_BYTES_MAX: u64 = 64 << 10;
 
 /// A Docker client that can build with BuildKit.
 #[derive(Debug)]
-pub struct Program(PathBuf);
+pub struct DockerCli(PathBuf);
 
 /// Kills the client and its plugin when dropped. The engine then cancels the build.
 struct ProcessGroup(Option<Pid>);
@@ -49,23 +50,26 @@ impl Drop for ProcessGroup {
     }
 }
 
-impl Program {
+impl DockerCli {
     /// The first suitable `docker` in `PATH`. The error includes the remedy.
-    pub async fn find() -> Result<Program, String> {
-        let candidates: Vec<PathBuf> = env::split_paths(&search_path()).map(|place| place.join("docker")).collect();
+    pub async fn find() -> Result<DockerCli, String> {
+        let candidates: Vec<PathBuf> =
+            env::split_paths(&search_path()).map(|directory| directory.join("docker")).collect();
         let mut first_error = None;
         for candidate in candidates {
             if !candidate.is_absolute() || !candidate.is_file() {
                 continue;
             }
-            let program = Program(candidate);
+            let program = DockerCli(candidate);
             match program.check().await {
                 Ok(()) => return Ok(program),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        let absent = "the `docker` program is not installed; install the Docker client (docker-ce-cli or docker.io)";
-        Err(first_error.unwrap_or_else(|| absent.to_owned()))
+
+        let not_installed =
+            "the `docker` program is not installed; install the Docker client (docker-ce-cli or docker.io)";
+        Err(first_error.unwrap_or_else(|| not_installed.to_owned()))
     }
 
     async fn check(&self) -> Result<(), String> {
@@ -82,8 +86,8 @@ impl Program {
     /// The output of a command that succeeds.
     async fn query(&self, arguments: &[&str]) -> Option<String> {
         let mut command = self.command();
-        command.args(arguments).env("DOCKER_CONFIG", user_configuration());
-        let output = timeout(QUERY_MAX, command.output()).await.ok()?.ok()?;
+        command.args(arguments).env("DOCKER_CONFIG", user_config_directory());
+        let output = timeout(QUERY_TIMEOUT, command.output()).await.ok()?.ok()?;
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
@@ -95,23 +99,27 @@ impl Program {
 
     /// Builds the context in a service's directory, and sends the output.
     pub async fn build(&self, job: &Job, directory: &Path, socket: &Path, stream: &mut Stream) -> Result<(), String> {
-        let failed = |error: io::Error| format!("cannot run {}: {error}", self.0.display());
-        let directory = std::path::absolute(directory).map_err(failed)?;
-        prepare_home(&directory.join("home"), job.may_reach_host).await.map_err(failed)?;
+        let run_error = |error: io::Error| format!("cannot run {}: {error}", self.0.display());
+        let directory = std::path::absolute(directory).map_err(run_error)?;
+        prepare_home(&directory.join("home"), job.may_reach_host).await.map_err(run_error)?;
+
         let mut command = self.command();
         configure(&mut command, job, &directory, socket)?;
         let mut child =
-            command.stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0).spawn().map_err(failed)?;
+            command.stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0).spawn().map_err(run_error)?;
         let mut group = ProcessGroup(child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw));
+
         let mut output = BufReader::new(child.stderr.take().expect("standard error is piped"));
-        let (secrets, mut bytes) = (secret_lines(job), Vec::new());
-        while (&mut output).take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes).await.map_err(failed)? > 0 {
-            if let Some(line) = printable(&bytes, &secrets) {
-                stream.send(&NodeMessage::Log { line }).await.map_err(interrupted)?;
+        let secrets = secret_lines(job);
+        let mut bytes = Vec::new();
+        while (&mut output).take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes).await.map_err(run_error)? > 0 {
+            if let Some(line) = sanitize_line(&bytes, &secrets) {
+                stream.send(&NodeMessage::Log { line }).await.map_err(interrupted_error)?;
             }
             bytes.clear();
         }
-        let status = child.wait().await.map_err(failed)?;
+
+        let status = child.wait().await.map_err(run_error)?;
         // The process ID can now be reused.
         group.0.take();
         if status.success() { Ok(()) } else { Err(format!("`docker build` failed ({status})")) }
@@ -123,7 +131,7 @@ fn search_path() -> OsString {
 }
 
 /// The configuration directory of Orca's user, which may contain buildx.
-fn user_configuration() -> PathBuf {
+fn user_config_directory() -> PathBuf {
     let default = || env::home_dir().unwrap_or_else(|| "/root".into()).join(".docker");
     env::var_os("DOCKER_CONFIG").map_or_else(default, PathBuf::from)
 }
@@ -142,27 +150,31 @@ async fn prepare_home(home: &Path, has_logins: bool) -> io::Result<()> {
             Ok(()) | Err(_) => {}
         }
         if is_linked {
-            fs::symlink(user_configuration().join(name), home.join(name)).await?;
+            fs::symlink(user_config_directory().join(name), home.join(name)).await?;
         }
     }
     Ok(())
 }
 
 fn configure(command: &mut Command, job: &Job, directory: &Path, socket: &Path) -> Result<(), String> {
-    let (home, context) = (directory.join("home"), directory.join("context"));
+    let home = directory.join("home");
+    let context = directory.join("context");
+
     command.current_dir(&home).env("HOME", &home).env("DOCKER_CONFIG", &home);
     command.env("DOCKER_HOST", format!("unix://{}", socket.display())).env("DOCKER_BUILDKIT", "1");
-    command.envs(INHERITED.into_iter().filter_map(|name| Some((name, env::var_os(name)?))));
+    command.envs(INHERITED_VARIABLES.into_iter().filter_map(|name| Some((name, env::var_os(name)?))));
     // Otherwise buildx runs Git in the context, whose `.git/config` can name a program.
     command.env("BUILDX_GIT_INFO", "false").env("GIT_DIR", "/dev/null");
     // Attestations turn the image into an index.
     command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
+
     command.args(["build", "--progress=plain"]).arg(format!("--tag={}", job.image));
     command.args(job.rebuild.then_some("--no-cache"));
     command.arg("--file").arg(context.join(&job.manifest.dockerfile));
     command.args(job.spec.target.iter().map(|target| format!("--target={target}")));
     command.args(job.spec.args.iter().map(|(name, value)| format!("--build-arg={name}={value}")));
     command.arg(format!("--build-arg=BUILDKIT_CACHE_MOUNT_NS=orca/{}", job.service.project));
+
     for (index, (id, value)) in job.secrets.iter().enumerate() {
         if value.0.contains(&0) {
             return Err(format!("the build secret `{id}` contains a NUL byte; store it in base64"));
@@ -170,6 +182,7 @@ fn configure(command: &mut Command, job: &Job, directory: &Path, socket: &Path) 
         let variable = format!("ORCA_BUILD_SECRET_{index}");
         command.arg(format!("--secret=id={id},env={variable}")).env(variable, OsStr::from_bytes(&value.0));
     }
+
     command.arg(context);
     Ok(())
 }
@@ -187,7 +200,7 @@ fn secret_lines(job: &Job) -> Vec<(String, Zeroizing<Vec<u8>>)> {
 }
 
 /// A line without secrets and control characters. [`None`] if it is empty or has only the digest of a step.
-fn printable(bytes: &[u8], secrets: &[(String, Zeroizing<Vec<u8>>)]) -> Option<String> {
+fn sanitize_line(bytes: &[u8], secrets: &[(String, Zeroizing<Vec<u8>>)]) -> Option<String> {
     let text = concealed(String::from_utf8_lossy(bytes).into_owned(), secrets);
     let line = text.replace(char::is_control, " ").trim_end().to_owned();
     let is_digest = line.split_once(' ').is_some_and(|(_, rest)| rest.starts_with("sha256:") && !rest.contains(' '));
@@ -234,7 +247,8 @@ mod tests {
 
     #[test]
     fn a_rebuild_does_not_use_the_cache() {
-        let (mut command, job) = (Command::new("docker"), Job { rebuild: true, ..job() });
+        let mut command = Command::new("docker");
+        let job = Job { rebuild: true, ..job() };
         configure(&mut command, &job, Path::new("/b"), Path::new("/run/d.sock")).unwrap();
         assert!(command.as_std().get_args().any(|argument| argument == "--no-cache"));
     }
@@ -242,7 +256,7 @@ mod tests {
     #[test]
     fn output_has_no_secrets_or_control_characters() {
         let secrets = secret_lines(&job());
-        let line = |text: &str| printable(text.as_bytes(), &secrets);
+        let line = |text: &str| sanitize_line(text.as_bytes(), &secrets);
         assert_eq!(line("#4 0.4 hunter2\x1b!\r\n").as_deref(), Some("#4 0.4 ${secrets.NPMRC} !"));
         assert_eq!((line("\n"), line("#4 sha256:a648\n")), (None, None));
     }

@@ -17,15 +17,15 @@ use self::cgroup::{Groups, Limits};
 /// Reads the host's current properties, with disk figures for the directory `data`. Makes a few system calls and does
 /// not wait.
 pub fn host(data: &Path) -> HostFacts {
-    let name = rustix::system::uname();
+    let uname = rustix::system::uname();
     let machine = Machine::now();
     // A directory that does not exist yet will be on its parent's disk.
     let disk = data.ancestors().find_map(|directory| rustix::fs::statvfs(directory).ok());
     HostFacts {
         cluster_version_max: crate::update::reported_cluster_version(),
-        host_name: name.nodename().to_string_lossy().into_owned(),
+        host_name: uname.nodename().to_string_lossy().into_owned(),
         architecture: image_architecture(std::env::consts::ARCH).to_owned(),
-        kernel: name.release().to_string_lossy().into_owned(),
+        kernel: uname.release().to_string_lossy().into_owned(),
         cpu: machine.cpu,
         memory: machine.memory,
         memory_available: machine.memory_available,
@@ -49,23 +49,20 @@ impl Machine {
         static GROUPS: OnceLock<Groups> = OnceLock::new();
         let read = |path: &Path| fs::read_to_string(path).ok();
         let groups = GROUPS.get_or_init(|| {
-            let text = |path: &str| read(Path::new(path)).unwrap_or_default();
-            Groups::of(&text("/proc/self/cgroup"), &text("/proc/self/mountinfo"))
+            let read_or_empty = |path: &str| read(Path::new(path)).unwrap_or_default();
+            Groups::parse(&read_or_empty("/proc/self/cgroup"), &read_or_empty("/proc/self/mountinfo"))
         });
-        let memory = read(Path::new("/proc/meminfo")).unwrap_or_default();
-        Machine::of(&memory, processors_allowed(), groups.limits(read))
+
+        let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
+        Machine::new(&meminfo, allowed_cpu_count(), groups.limits(read))
     }
 
-    fn of(meminfo: &str, processors: usize, limits: Limits) -> Machine {
+    fn new(meminfo: &str, processors: usize, limits: Limits) -> Machine {
         let processors = Cpu(u32::try_from(processors).unwrap_or(u32::MAX).saturating_mul(1000));
-        let least = |of_machine: Option<Memory>, of_group: Option<Memory>| match (of_machine, of_group) {
-            (Some(machine), Some(group)) => machine.min(group),
-            (machine, group) => machine.or(group).unwrap_or_default(),
-        };
         Machine {
             cpu: limits.cpu.map_or(processors, |limit| limit.min(processors)),
-            memory: least(memory_field(meminfo, "MemTotal"), limits.memory),
-            memory_available: least(memory_field(meminfo, "MemAvailable"), limits.memory_left),
+            memory: effective_memory(memory_field(meminfo, "MemTotal"), limits.memory),
+            memory_available: effective_memory(memory_field(meminfo, "MemAvailable"), limits.memory_available),
         }
     }
 
@@ -75,8 +72,16 @@ impl Machine {
     }
 }
 
+/// The smaller of the machine's amount and the cgroup's, or zero if neither is known.
+fn effective_memory(machine: Option<Memory>, cgroup: Option<Memory>) -> Memory {
+    match (machine, cgroup) {
+        (Some(machine), Some(cgroup)) => machine.min(cgroup),
+        (machine, cgroup) => machine.or(cgroup).unwrap_or_default(),
+    }
+}
+
 /// The number of CPUs that this process may run on. The affinity mask reflects both cgroup CPU sets and `taskset`.
-fn processors_allowed() -> usize {
+fn allowed_cpu_count() -> usize {
     match rustix::thread::sched_getaffinity(None) {
         Ok(set) => set.count() as usize,
         // There are more CPUs than the mask can represent.
@@ -124,23 +129,30 @@ mod tests {
         assert_eq!(memory_field("", "MemTotal"), None);
     }
 
+    /// The total and available memory in MiB, and the CPU in thousandths, of a machine with these cgroup limits.
+    fn effective_resources(
+        meminfo: &str,
+        memory: Option<u64>,
+        available: Option<u64>,
+        cpu: Option<u32>,
+    ) -> (u64, u64, u32) {
+        let limits = Limits { memory: memory.map(Memory), memory_available: available.map(Memory), cpu: cpu.map(Cpu) };
+        let Machine { cpu, memory, memory_available } = Machine::new(meminfo, 4, limits);
+        (memory.0 >> 20, memory_available.0 >> 20, cpu.0)
+    }
+
     #[test]
-    fn a_control_group_makes_the_machine_smaller_and_never_larger() {
+    fn cgroup_limits_reduce_the_resources_and_never_increase_them() {
         let text = "MemTotal: 1048576 kB\nMemAvailable: 524288 kB\n";
-        let of = |memory: Option<u64>, left: Option<u64>, cpu: Option<u32>| {
-            let limits = Limits { memory: memory.map(Memory), memory_left: left.map(Memory), cpu: cpu.map(Cpu) };
-            let Machine { cpu, memory, memory_available } = Machine::of(text, 4, limits);
-            (memory.0 >> 20, memory_available.0 >> 20, cpu.0)
-        };
-        assert_eq!(of(None, None, None), (1024, 512, 4000));
-        assert_eq!(of(Some(256 << 20), Some(100 << 20), Some(1500)), (256, 100, 1500));
-        assert_eq!(of(Some(1 << 40), Some(1 << 40), Some(64_000)), (1024, 512, 4000));
+        assert_eq!(effective_resources(text, None, None, None), (1024, 512, 4000));
+        assert_eq!(effective_resources(text, Some(256 << 20), Some(100 << 20), Some(1500)), (256, 100, 1500));
+        assert_eq!(effective_resources(text, Some(1 << 40), Some(1 << 40), Some(64_000)), (1024, 512, 4000));
         let threads = |cpu| Machine { cpu: Cpu(cpu), memory: Memory(0), memory_available: Memory(0) }.threads().get();
         assert_eq!([0, 1, 500, 1000, 1001, 1500, 4000].map(threads), [1, 1, 1, 1, 2, 2, 4]);
     }
 
     #[test]
-    fn this_host_has_everything() {
+    fn every_fact_of_this_host_is_read() {
         let host = host(Path::new("/nonexistent/data"));
         assert!(!host.host_name.is_empty() && !host.kernel.is_empty() && !host.architecture.is_empty());
         assert!(host.cpu.0 > 0);
@@ -150,7 +162,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "(MemTotal)?:?[ 0-9kMB\n]{0,60}|\\PC*") {
+        fn parsing_arbitrary_text_does_not_panic(text in "(MemTotal)?:?[ 0-9kMB\n]{0,60}|\\PC*") {
             let _ = memory_field(&text, "MemTotal");
         }
     }

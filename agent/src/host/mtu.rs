@@ -18,8 +18,8 @@ const DISCARD_PORT: u16 = 9;
 /// The smallest MTU of the routes to these nodes. Without any, it is the smallest MTU of the devices through which a
 /// node could join, because the MTU of a Docker network cannot be changed later.
 pub fn underlay_mtu(peers: &[IpAddr]) -> u32 {
-    let of_peers = peers.iter().filter_map(|peer| route_mtu(*peer)).min();
-    of_peers.or_else(smallest_device_mtu).map_or(MTU_MAX, |mtu| mtu.min(MTU_MAX))
+    let peer_mtu = peers.iter().filter_map(|peer| route_mtu(*peer)).min();
+    peer_mtu.or_else(smallest_device_mtu).map_or(MTU_MAX, |mtu| mtu.min(MTU_MAX))
 }
 
 /// The MTU of a container network whose packets fit into the tunnel to these nodes.
@@ -30,8 +30,8 @@ pub fn container_mtu(peers: &[IpAddr]) -> u32 {
 /// Connecting a UDP socket looks up the route and sends nothing.
 fn route_mtu(peer: IpAddr) -> Option<u32> {
     let peer = peer.to_canonical();
-    let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
+    let unspecified: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((unspecified, 0)).ok()?;
     socket.connect((peer, DISCARD_PORT)).ok()?;
     let mtu = if peer.is_ipv4() { ip_mtu(&socket) } else { ipv6_mtu(&socket) };
     mtu.ok()
@@ -40,10 +40,11 @@ fn route_mtu(peer: IpAddr) -> Option<u32> {
 fn smallest_device_mtu() -> Option<u32> {
     let text = routes::read();
     let devices = routes::of(&text).map(|(device, _)| device).filter(|device| !routes::carries_containers(device));
-    let mtu = |device: &str| -> Option<u32> {
-        std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok()?.trim().parse().ok()
-    };
-    devices.filter_map(mtu).min()
+    devices.filter_map(device_mtu).min()
+}
+
+fn device_mtu(device: &str) -> Option<u32> {
+    std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok()?.trim().parse().ok()
 }
 
 #[cfg(test)]

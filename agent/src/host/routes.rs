@@ -34,7 +34,7 @@ pub fn of_clients() -> Vec<String> {
 
 /// The routes that container addresses must not overlap.
 pub fn foreign() -> Vec<HostRoute> {
-    foreign_in(&read())
+    parse_foreign(&read())
 }
 
 /// The first route that prevents the use of this range for containers.
@@ -46,24 +46,26 @@ pub fn overlapping(range: Ipv4Net) -> Option<HostRoute> {
 /// have no other route than the default one.
 pub fn hidden_address(overlay: &Overlay, nodes: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
     let blocks: Vec<Ipv4Net> = overlay.peers.values().map(|peer| peer.block).chain([overlay.block]).collect();
-    first_in(&blocks, nodes.into_iter().chain(resolv_conf::Config::of_containers().servers))
+    first_address_in(&blocks, nodes.into_iter().chain(resolv_conf::Config::of_containers().servers))
 }
 
-fn first_in(blocks: &[Ipv4Net], addresses: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
+fn first_address_in(blocks: &[Ipv4Net], addresses: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
     let is_in_block = |ip: Ipv4Addr| blocks.iter().any(|block| block.contains(&ip));
     addresses.into_iter().find(|address| matches!(address.to_canonical(), IpAddr::V4(ip) if is_in_block(ip)))
 }
 
-fn foreign_in(text: &str) -> Vec<HostRoute> {
-    // Docker itself refuses a project's subnet that is taken. A network of another size may hide a whole block.
-    let is_own = |device: &str, network: &Ipv4Net| {
-        device == tunnel::DEVICE || (carries_containers(device) && network.prefix_len() == PROJECT_PREFIX)
-    };
+fn parse_foreign(text: &str) -> Vec<HostRoute> {
     let routes = of(text).filter(|(_, network)| network.prefix_len() >= FOREIGN_PREFIX_MIN);
-    let routes = routes.filter(|(device, network)| !is_own(device, network));
+    let routes = routes.filter(|(device, network)| !is_own_route(device, network));
     // Unreachable routes have no device. The tunnel adds one for the whole range.
     let routes = routes.filter(|(device, _)| *device != "*");
     routes.map(|(device, network)| HostRoute { network, device: device.to_owned() }).collect()
+}
+
+/// Whether the route belongs to the tunnel or to a project's subnet.
+fn is_own_route(device: &str, network: &Ipv4Net) -> bool {
+    // Docker itself refuses a project's subnet that is in use. A network of another size may hide a whole block.
+    device == tunnel::DEVICE || (carries_containers(device) && network.prefix_len() == PROJECT_PREFIX)
 }
 
 /// Whether this is the tunnel or the bridge of a user-defined Docker network, whose name has 12 digits of its ID.
@@ -79,8 +81,8 @@ pub fn connected(text: &str) -> Vec<IpNet> {
 
 /// The gateways to other networks.
 pub fn routers(text: &str) -> Vec<IpAddr> {
-    let router = |line: &str| u32::from_str_radix(line.split_ascii_whitespace().nth(2)?, 16).ok();
-    let routers = text.lines().skip(1).filter_map(router).filter(|router| *router != 0);
+    let parse_gateway = |line: &str| u32::from_str_radix(line.split_ascii_whitespace().nth(2)?, 16).ok();
+    let routers = text.lines().skip(1).filter_map(parse_gateway).filter(|router| *router != 0);
     routers.map(|router| Ipv4Addr::from(router.to_ne_bytes()).into()).collect()
 }
 
@@ -88,12 +90,16 @@ pub fn routers(text: &str) -> Vec<IpAddr> {
 pub fn of(text: &str) -> impl Iterator<Item = (&str, Ipv4Net)> {
     text.lines().skip(1).filter_map(|line| {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        let address = |at: usize| {
-            let number = u32::from_str_radix(words.get(at)?, 16).ok()?;
-            Some(Ipv4Addr::from(number.to_ne_bytes()))
-        };
-        Some((*words.first()?, Ipv4Net::with_netmask(address(1)?, address(7)?).ok()?))
+        let device = *words.first()?;
+        let destination = parse_address(words.get(1)?)?;
+        let netmask = parse_address(words.get(7)?)?;
+        Some((device, Ipv4Net::with_netmask(destination, netmask).ok()?))
     })
+}
+
+fn parse_address(hex: &str) -> Option<Ipv4Addr> {
+    let number = u32::from_str_radix(hex, 16).ok()?;
+    Some(Ipv4Addr::from(number.to_ne_bytes()))
 }
 
 #[cfg(test)]
@@ -104,8 +110,8 @@ mod tests {
     fn a_node_inside_a_block_is_found_without_a_route() {
         let blocks = ["198.51.100.0/24".parse().unwrap()];
         let [outside, inside] = ["192.0.2.1", "::ffff:198.51.100.7"].map(|text| text.parse::<IpAddr>().unwrap());
-        assert_eq!(first_in(&blocks, [outside, inside]), Some(inside));
-        assert_eq!(first_in(&blocks, [outside]), None);
+        assert_eq!(first_address_in(&blocks, [outside, inside]), Some(inside));
+        assert_eq!(first_address_in(&blocks, [outside]), None);
     }
 
     #[test]
@@ -127,7 +133,7 @@ mod tests {
         }
         let expected = [("10.226.0.0/16", "br-ba9876543210"), ("10.0.0.0/8", "br-lan")]
             .map(|(network, device)| HostRoute { network: network.parse().unwrap(), device: device.to_owned() });
-        assert_eq!(foreign_in(&text), expected);
+        assert_eq!(parse_foreign(&text), expected);
     }
 
     #[test]
@@ -136,8 +142,8 @@ mod tests {
         let text = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
                     eth0\t00000000\t0100000A\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
                     br-1\t000012AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0\nx\n";
-        let found: Vec<_> = of(text).map(|(interface, route)| format!("{interface} {route}")).collect();
-        assert_eq!(found, ["eth0 0.0.0.0/0", "br-1 172.18.0.0/16"]);
+        let routes: Vec<_> = of(text).map(|(interface, route)| format!("{interface} {route}")).collect();
+        assert_eq!(routes, ["eth0 0.0.0.0/0", "br-1 172.18.0.0/16"]);
         assert_eq!(routers(text), ["10.0.0.1".parse::<IpAddr>().unwrap()]);
     }
 }

@@ -14,17 +14,17 @@ use orca_cluster::update::TRIAL_MAX;
 use orca_model::release::installation::InstallPhase;
 use tracing::{error, info, warn};
 
-use super::store::{Record, Store, UpdateError, cannot, sha256, sync};
+use super::store::{Record, Store, UpdateError, path_error, sha256, sync};
 pub use super::unit::GUARD_ARGUMENT;
 use super::unit::{self, property, systemctl};
 
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A reload fails while systemd restarts the unit, or while earlier processes hold all mesh ports.
 const RELOAD_ATTEMPTS: u32 = 4;
 const RELOAD_PAUSE: Duration = Duration::from_secs(3);
 
 pub fn run() -> ExitCode {
-    match guard(&Store::system()) {
+    match supervise_update(&Store::system()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             error!(%error, "the update guard failed; systemd restarts it");
@@ -33,47 +33,49 @@ pub fn run() -> ExitCode {
     }
 }
 
-fn guard(store: &Store) -> Result<(), UpdateError> {
+fn supervise_update(store: &Store) -> Result<(), UpdateError> {
     let mut trial_started = None;
     let mut restarts_before = None;
     loop {
         let locked = store.lock()?;
         let Some(record) = store.record()? else { return unit::remove_guard() };
         let phase = record.installation.phase;
-        let step = match phase {
+
+        let next_phase = match phase {
             InstallPhase::Staged => return unit::remove_guard(),
-            // Under the lock, so that the next update does not start before the files are gone.
+            // This runs under the lock, so that the next update does not start before the files are removed.
             InstallPhase::Finishing => return locked.write(None).and_then(|()| clean_up(&record)),
             // The record is kept, because it has the cause.
             InstallPhase::RolledBack => return clean_up(&record),
             InstallPhase::Switching => {
                 drop(locked);
-                restarts_before = restarts(&record);
-                switch(&record).map(|()| InstallPhase::Trial)
+                restarts_before = restart_count(&record);
+                switch_binary(&record).map(|()| InstallPhase::Trial)
             }
             InstallPhase::Trial | InstallPhase::Confirmed => {
                 drop(locked);
-                sleep(POLL);
-                let count = restarts(&record);
+                sleep(POLL_INTERVAL);
+                let count = restart_count(&record);
                 let has_crashed = restarts_before.zip(count).is_some_and(|(before, count)| count > before);
                 // A manual restart resets the count.
                 restarts_before = count.or(restarts_before);
-                let is_late = trial_started.get_or_insert_with(Instant::now).elapsed() > TRIAL_MAX;
-                check(&record, has_crashed, is_late).map(|()| phase)
+                let is_trial_expired = trial_started.get_or_insert_with(Instant::now).elapsed() > TRIAL_MAX;
+                check_trial(&record, has_crashed, is_trial_expired).map(|()| phase)
             }
             InstallPhase::RollingBack => {
                 drop(locked);
-                restore(&record)?;
+                restore_previous_binary(&record)?;
                 Ok(InstallPhase::RolledBack)
             }
         };
-        if step == Ok(phase) {
+        if next_phase == Ok(phase) {
             continue;
         }
+
         let locked = store.lock()?;
         // The server may have recorded a confirmation or a rollback meanwhile.
-        let Some(mut record) = store.record()?.filter(|now| now.installation.phase == phase) else { continue };
-        match step {
+        let Some(mut record) = store.record()?.filter(|current| current.installation.phase == phase) else { continue };
+        match next_phase {
             Ok(next) => record.installation.phase = next,
             Err(cause) => {
                 warn!(%cause, "rolling back to the previous binary");
@@ -81,13 +83,15 @@ fn guard(store: &Store) -> Result<(), UpdateError> {
                 record.installation.cause = Some(cause.to_string());
             }
         }
+
         if let Err(error) = locked.write(Some(&record)) {
             // A full disk must not keep a broken binary in service.
             if record.installation.phase == InstallPhase::RollingBack {
-                restore(&record)?;
+                restore_previous_binary(&record)?;
             }
             return Err(error);
         }
+
         if record.installation.phase == InstallPhase::RolledBack {
             return clean_up(&record);
         }
@@ -95,14 +99,16 @@ fn guard(store: &Store) -> Result<(), UpdateError> {
 }
 
 /// How often systemd has restarted the unit after its process exited.
-fn restarts(record: &Record) -> Option<u64> {
+fn restart_count(record: &Record) -> Option<u64> {
     property(&record.unit, "NRestarts").ok()?.parse().ok()
 }
 
-fn switch(record: &Record) -> Result<(), UpdateError> {
+/// Installs the new binary and reloads the unit, which hands over to a process of that binary.
+fn switch_binary(record: &Record) -> Result<(), UpdateError> {
     info!(version = record.installation.version, "installing the new binary");
     let since = format!("--since=@{}", crate::clock::now().0 / 1000);
     install_release(record)?;
+
     systemctl(&["reload", &record.unit]).map(drop).map_err(|_| {
         let mut journal = Command::new("journalctl");
         journal.args(["--no-pager", "--output=cat", "--unit", &record.unit, &since]);
@@ -114,28 +120,30 @@ fn switch(record: &Record) -> Result<(), UpdateError> {
     })
 }
 
-fn check(record: &Record, has_crashed: bool, is_late: bool) -> Result<(), UpdateError> {
+/// Fails if the update must be rolled back.
+fn check_trial(record: &Record, has_crashed: bool, is_trial_expired: bool) -> Result<(), UpdateError> {
     // An operator may have replaced the binary since an interrupted update.
     if has_crashed && sha256(&record.program)? == record.installation.binary {
         return Err(UpdateError::Failed("the new binary crashed".to_owned()));
     }
-    if is_late && record.installation.phase == InstallPhase::Trial {
+    if is_trial_expired && record.installation.phase == InstallPhase::Trial {
         let seconds = TRIAL_MAX.as_secs();
         return Err(UpdateError::Failed(format!("the new binary was not confirmed as healthy within {seconds} s")));
     }
     Ok(())
 }
 
-fn restore(record: &Record) -> Result<(), UpdateError> {
+fn restore_previous_binary(record: &Record) -> Result<(), UpdateError> {
     let is_previous = |binary: &Path| sha256(binary).is_ok_and(|digest| digest == record.previous_binary);
     if !is_previous(&record.program) {
-        let staged = record.staged();
+        let staged_path = record.staged_path();
         // If it exists and cannot be removed, the next call fails.
-        let _ = fs::remove_file(&staged);
+        let _ = fs::remove_file(&staged_path);
         // A link needs no space, and the guard's own binary stays in place for a restart.
-        fs::hard_link(record.previous(), &staged).map_err(cannot("create", &staged))?;
+        fs::hard_link(record.previous_path(), &staged_path).map_err(path_error("create", &staged_path))?;
         install(record)?;
     }
+
     // Reload even if the previous process is still running: it may have stopped its control plane for a successor that
     // failed.
     for _ in 0..RELOAD_ATTEMPTS {
@@ -145,6 +153,7 @@ fn restore(record: &Record) -> Result<(), UpdateError> {
         }
         sleep(RELOAD_PAUSE);
     }
+
     if !is_previous(&PathBuf::from(format!("/proc/{}/exe", property(&record.unit, "MainPID")?))) {
         // This does not start a unit that an operator has stopped.
         systemctl(&["try-restart", &record.unit])?;
@@ -152,9 +161,9 @@ fn restore(record: &Record) -> Result<(), UpdateError> {
     Ok(())
 }
 
-/// The staged file is already installed if the guard was interrupted after the rename.
+/// Installs the staged file, unless the guard was interrupted after it had renamed the file.
 fn install_release(record: &Record) -> Result<(), UpdateError> {
-    if !record.staged().exists() && sha256(&record.program)? == record.installation.binary {
+    if !record.staged_path().exists() && sha256(&record.program)? == record.installation.binary {
         return Ok(());
     }
     install(record)
@@ -162,7 +171,7 @@ fn install_release(record: &Record) -> Result<(), UpdateError> {
 
 /// Replaces the installed binary with the staged file.
 fn install(record: &Record) -> Result<(), UpdateError> {
-    fs::rename(record.staged(), &record.program).map_err(cannot("replace", &record.program))?;
+    fs::rename(record.staged_path(), &record.program).map_err(path_error("replace", &record.program))?;
     record.program.parent().map_or(Ok(()), sync)
 }
 

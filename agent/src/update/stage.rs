@@ -21,7 +21,7 @@ use orca_wire::cause::chain;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
-use super::store::{OWN_BINARY, Record, Store, UpdateError, cannot, hex, sha256, sync};
+use super::store::{OWN_BINARY, Record, Store, UpdateError, hex, path_error, sha256, sync};
 use super::unit::{self, OwnUnit, run};
 
 /// Set by `cargo xtask dist`.
@@ -38,7 +38,7 @@ pub fn is_signed(key: &PublicKey, list: &str, signature: &str) -> bool {
 pub fn trusted_keys() -> Result<Vec<PublicKey>, UpdateError> {
     let text = match fs::read_to_string(KEY_FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        read => read.map_err(cannot("read", Path::new(KEY_FILE)))?,
+        read => read.map_err(path_error("read", Path::new(KEY_FILE)))?,
     };
     let mut keys: Vec<&str> = text.lines().map(str::trim).filter(|line| Update::is_key(line)).collect();
     keys.extend(BUILT_IN_KEY);
@@ -51,7 +51,7 @@ pub fn verify(
     list: &str,
     signature: &str,
     file: &str,
-    running: &str,
+    running_version: &str,
 ) -> Result<Release, UpdateError> {
     if !keys.iter().any(|key| is_signed(key, list, signature)) {
         return Err(UpdateError::Failed(format!(
@@ -59,47 +59,60 @@ pub fn verify(
              {KEY_FILE} on every node"
         )));
     }
+
     let releases = release::read(list).map_err(|error| UpdateError::Failed(error.to_string()))?;
     let target = release::own_target();
     let release = releases.into_iter().find(|release| release.file == file && release.target == target);
     let release = release.ok_or_else(|| UpdateError::Failed(format!("the list has no {file} for {target}")))?;
+
     // An old release has a valid signature too, but may have known vulnerabilities or be unable to open the data.
-    if running.parse::<Version>().is_ok_and(|running| release.version < running) {
+    if running_version.parse::<Version>().is_ok_and(|running_version| release.version < running_version) {
         let version = release.version;
-        return Err(UpdateError::Failed(format!("it runs Orca {running}, and does not downgrade to {version}")));
+        return Err(UpdateError::Failed(format!(
+            "it runs Orca {running_version}, and does not downgrade to {version}"
+        )));
     }
     Ok(release)
 }
 
 /// Receives the archive into a file without a name, so that an interrupted transfer leaves nothing behind.
 pub async fn receive(store: &Store, release: &Release, stream: &mut Stream) -> Result<File, UpdateError> {
-    let failed = |cause: &str| UpdateError::Failed(format!("cannot receive {}: {cause}", release.file));
+    let receive_error = |cause: &str| UpdateError::Failed(format!("cannot receive {}: {cause}", release.file));
+
     let path = store.directory.join(format!("archive-{:x}", rand::random::<u64>()));
     let mut options = tokio::fs::OpenOptions::new();
     let mut file =
-        options.read(true).write(true).create_new(true).open(&path).await.map_err(cannot("create", &path))?;
-    tokio::fs::remove_file(&path).await.map_err(cannot("remove", &path))?;
-    let (mut digest, mut size) = (Context::new(&SHA256), 0);
+        options.read(true).write(true).create_new(true).open(&path).await.map_err(path_error("create", &path))?;
+    tokio::fs::remove_file(&path).await.map_err(path_error("remove", &path))?;
+
+    let mut digest = Context::new(&SHA256);
+    let mut size = 0;
     loop {
-        let next = timeout(STALL_MAX, stream.next_bytes()).await.map_err(|_| failed("the transfer stalled"))?;
-        let Some(bytes) = next.map_err(|error| failed(&chain(&error)))? else { break };
+        let next = timeout(STALL_MAX, stream.next_bytes()).await.map_err(|_| receive_error("the transfer stalled"))?;
+        let Some(bytes) = next.map_err(|error| receive_error(&chain(&error)))? else { break };
         size += bytes.len();
         if size > ARCHIVE_BYTES_MAX {
-            return Err(failed("it is too large"));
+            return Err(receive_error("it is too large"));
         }
         digest.update(&bytes);
-        file.write_all(&bytes).await.map_err(cannot("write", &path))?;
+        file.write_all(&bytes).await.map_err(path_error("write", &path))?;
     }
-    file.flush().await.map_err(cannot("write", &path))?;
+    file.flush().await.map_err(path_error("write", &path))?;
+
     if hex(digest) != release.sha256 {
-        return Err(failed("its checksum differs from the signed list; download the release again"));
+        return Err(receive_error("its checksum differs from the signed list; download the release again"));
     }
     Ok(file.into_std().await)
 }
 
-/// Writes the new binary and a copy of the running one, whose SHA-256 is `running`.
-pub fn unpack(before: Option<&Record>, release: &Release, archive: File, running: &str) -> Result<Record, UpdateError> {
-    if let Some(Record { installation, .. }) = before
+/// Writes the new binary and a copy of the running one, whose SHA-256 is `running_digest`.
+pub fn unpack(
+    current: Option<&Record>,
+    release: &Release,
+    archive: File,
+    running_digest: &str,
+) -> Result<Record, UpdateError> {
+    if let Some(Record { installation, .. }) = current
         && !matches!(installation.phase, InstallPhase::Staged | InstallPhase::RolledBack)
     {
         return Err(UpdateError::Failed(format!(
@@ -107,7 +120,8 @@ pub fn unpack(before: Option<&Record>, release: &Release, archive: File, running
             installation.version
         )));
     }
-    let OwnUnit { name, program } = unit::own()?;
+
+    let OwnUnit { name, program } = unit::own_unit()?;
     let mut record = Record {
         installation: Installation {
             version: release.version.to_string(),
@@ -118,10 +132,11 @@ pub fn unpack(before: Option<&Record>, release: &Release, archive: File, running
         },
         unit: name,
         program,
-        previous_binary: running.to_owned(),
+        previous_binary: running_digest.to_owned(),
         previous_cluster_version: ClusterVersion::NEWEST,
     };
-    // After a rollback, one of them can be a link to the installed binary.
+
+    // After a rollback, the staged or the previous binary can be a link to the installed one.
     record.remove_binaries();
     record.installation.binary = write_binaries(&record, release, archive).inspect_err(|_| record.remove_binaries())?;
     Ok(record)
@@ -129,26 +144,29 @@ pub fn unpack(before: Option<&Record>, release: &Release, archive: File, running
 
 /// Returns the SHA-256 of the new binary.
 fn write_binaries(record: &Record, release: &Release, mut archive: File) -> Result<String, UpdateError> {
-    let (staged, previous) = (record.staged(), record.previous());
-    archive.rewind().map_err(cannot("read", Path::new(&release.file)))?;
-    let output = File::create(&staged).map_err(cannot("create", &staged))?;
+    let staged_path = record.staged_path();
+    let previous_path = record.previous_path();
+    archive.rewind().map_err(path_error("read", Path::new(&release.file)))?;
+    let output = File::create(&staged_path).map_err(path_error("create", &staged_path))?;
     let member = format!("orca-{}-{}/orca", release.version, release.target);
     run(Command::new("tar").args(["-xzOf", "-", &member]).stdin(archive).stdout(output))
-        .map_err(cannot("unpack", Path::new(&release.file)))?;
-    fs::copy(OWN_BINARY, &previous).map_err(cannot("write", &previous))?;
-    for file in [&staged, &previous] {
-        fs::set_permissions(file, fs::Permissions::from_mode(0o755)).map_err(cannot("change the mode of", file))?;
+        .map_err(path_error("unpack", Path::new(&release.file)))?;
+
+    fs::copy(OWN_BINARY, &previous_path).map_err(path_error("write", &previous_path))?;
+    for file in [&staged_path, &previous_path] {
+        fs::set_permissions(file, fs::Permissions::from_mode(0o755)).map_err(path_error("change the mode of", file))?;
         sync(file)?;
     }
     // After a power cut, the guard starts from the previous binary.
-    previous.parent().map_or(Ok(()), sync)?;
+    previous_path.parent().map_or(Ok(()), sync)?;
+
     // This detects a missing library or an old glibc before any node is changed.
-    let version = run(Command::new("timeout").arg("20").arg(&staged).arg("--version").stdin(Stdio::null()))
-        .map_err(cannot("run the binary of", Path::new(&release.file)))?;
+    let version = run(Command::new("timeout").arg("20").arg(&staged_path).arg("--version").stdin(Stdio::null()))
+        .map_err(path_error("run the binary of", Path::new(&release.file)))?;
     if version != format!("orca {}", release.version) {
         return Err(UpdateError::Failed(format!("the binary in {} is not Orca {}", release.file, release.version)));
     }
-    sha256(&staged)
+    sha256(&staged_path)
 }
 
 #[cfg(test)]
@@ -160,17 +178,20 @@ mod tests {
     #[test]
     fn a_node_accepts_only_a_signed_release_for_its_platform_that_is_not_older() {
         let KeyPair { pk, sk } = KeyPair::generate_unencrypted_keypair().unwrap();
-        let other = KeyPair::generate_unencrypted_keypair().unwrap().pk;
-        let [key, other] = [&pk, &other].map(|key| [PublicKey::from_base64(&key.to_base64()).unwrap()]);
-        let (target, sum) = (release::own_target(), "0".repeat(64));
-        let list = format!("orca-releases 1\n2.0.0 {target} {sum} orca-a\n2.0.0 other-linux {sum} orca-b\n");
+        let other_key = KeyPair::generate_unencrypted_keypair().unwrap().pk;
+        let [key, other_key] = [&pk, &other_key].map(|key| [PublicKey::from_base64(&key.to_base64()).unwrap()]);
+        let target = release::own_target();
+        let checksum = "0".repeat(64);
+        let list = format!("orca-releases 1\n2.0.0 {target} {checksum} orca-a\n2.0.0 other-linux {checksum} orca-b\n");
         let signature = minisign::sign(Some(&pk), &sk, io::Cursor::new(&list), None, None).unwrap().into_string();
+
         for running in ["1.0.0", "2.0.0"] {
             assert_eq!(verify(&key, &list, &signature, "orca-a", running).unwrap().file, "orca-a");
         }
+
         for (result, cause) in [
             (verify(&[], &list, &signature, "orca-a", "1.0.0"), "not signed"),
-            (verify(&other, &list, &signature, "orca-a", "1.0.0"), "not signed"),
+            (verify(&other_key, &list, &signature, "orca-a", "1.0.0"), "not signed"),
             (verify(&key, &list.replace("2.0.0", "3.0.0"), &signature, "orca-a", "1.0.0"), "not signed"),
             (verify(&key, &list, "<html>", "orca-a", "1.0.0"), "not signed"),
             (verify(&key, &list, &signature, "orca-b", "1.0.0"), "has no orca-b"),

@@ -16,7 +16,7 @@ use orca_wire::identity::file as private;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Not in the data directory: like the binary and the unit, it belongs to the machine.
+/// This is outside the data directory, because it belongs to the machine, like the binary and the unit.
 const DIRECTORY: &str = "/var/lib/orca-update";
 const RECORD: &str = "installation.json";
 const LEASE_FILE: &str = "lease.json";
@@ -31,7 +31,7 @@ pub enum UpdateError {
     Failed(String),
 }
 
-/// Two releases read and write it, so a new field needs a default.
+/// The state of an update on this node. Two releases read and write it, so a new field needs a default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub installation: Installation,
@@ -43,6 +43,7 @@ pub struct Record {
     pub previous_cluster_version: ClusterVersion,
 }
 
+/// Permits one run of `orca update` at a time to change this node.
 #[derive(Debug, Serialize, Deserialize)]
 struct Lease {
     owner: u64,
@@ -61,20 +62,28 @@ pub struct LockedStore {
 }
 
 impl Record {
-    /// Next to the installed binary, so that a rename installs it.
-    pub fn staged(&self) -> PathBuf {
+    /// The path of the new binary. It is next to the installed one, so that a rename installs it.
+    pub fn staged_path(&self) -> PathBuf {
         self.program.with_added_extension("staged")
     }
 
-    pub fn previous(&self) -> PathBuf {
+    /// The path of the copy of the binary that ran before the update.
+    pub fn previous_path(&self) -> PathBuf {
         self.program.with_added_extension("previous")
     }
 
     pub fn remove_binaries(&self) {
-        for file in [self.staged(), self.previous()] {
+        for file in [self.staged_path(), self.previous_path()] {
             // It may not exist, and a file that remains only uses space.
             let _ = fs::remove_file(file);
         }
+    }
+}
+
+impl Lease {
+    /// The age counts in both directions, so that a clock that was set back does not extend the lease.
+    fn is_valid(&self, now: Timestamp) -> bool {
+        now.since(self.renewed).max(self.renewed.since(now)) < LEASE
     }
 }
 
@@ -84,7 +93,11 @@ impl Store {
     }
 
     pub fn create(&self) -> Result<(), UpdateError> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory).map_err(cannot("create", &self.directory))
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.directory)
+            .map_err(path_error("create", &self.directory))
     }
 
     /// Deletes the directory, and the staged and previous binaries of its record.
@@ -95,13 +108,13 @@ impl Store {
         }
         match fs::remove_dir_all(&self.directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(cannot("remove", &self.directory)),
+            removed => removed.map_err(path_error("remove", &self.directory)),
         }
     }
 
     pub fn lock(&self) -> Result<LockedStore, UpdateError> {
-        let lock = File::open(&self.directory).map_err(cannot("open", &self.directory))?;
-        lock.lock().map_err(cannot("lock", &self.directory))?;
+        let lock = File::open(&self.directory).map_err(path_error("open", &self.directory))?;
+        lock.lock().map_err(path_error("lock", &self.directory))?;
         Ok(LockedStore { store: Store { directory: self.directory.clone() }, _lock: lock })
     }
 
@@ -112,9 +125,9 @@ impl Store {
     fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, UpdateError> {
         let file = self.directory.join(name);
         match fs::read(&file) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(cannot("parse", &file)),
+            Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(path_error("parse", &file)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(cannot("read", &file)(error)),
+            Err(error) => Err(path_error("read", &file)(error)),
         }
     }
 }
@@ -128,10 +141,8 @@ impl LockedStore {
     }
 
     pub fn acquire(&self, owner: u64, now: Timestamp) -> Result<(), UpdateError> {
-        // In both directions, so that a clock that was set back does not extend the lease.
-        let is_valid = |lease: &Lease| now.since(lease.renewed).max(lease.renewed.since(now)) < LEASE;
         match self.store.read::<Lease>(LEASE_FILE)? {
-            Some(lease) if lease.owner != owner && is_valid(&lease) => Err(UpdateError::Locked),
+            Some(lease) if lease.owner != owner && lease.is_valid(now) => Err(UpdateError::Locked),
             Some(_) | None => self.replace(LEASE_FILE, &Lease { owner, renewed: now }),
         }
     }
@@ -153,33 +164,35 @@ impl LockedStore {
 
     fn replace(&self, name: &str, value: &impl Serialize) -> Result<(), UpdateError> {
         let file = self.store.directory.join(name);
-        let bytes = serde_json::to_vec(value).map_err(cannot("encode", &file))?;
+        let bytes = serde_json::to_vec(value).map_err(path_error("encode", &file))?;
         private::replace(&file, &bytes).map_err(|error| UpdateError::Failed(chain(&error)))
     }
 
     fn remove(&self, name: &str) -> Result<(), UpdateError> {
         let file = self.store.directory.join(name);
-        fs::remove_file(&file).map_err(cannot("remove", &file))?;
+        fs::remove_file(&file).map_err(path_error("remove", &file))?;
         // A record that returned after a power cut would have no guard, and would block later updates.
         sync(&self.store.directory)
     }
 }
 
-pub fn cannot<E: Display>(verb: &str, path: &Path) -> impl FnOnce(E) -> UpdateError + use<E> {
+/// Converts an error to the message `cannot VERB PATH: ERROR`.
+pub fn path_error<E: Display>(verb: &str, path: &Path) -> impl FnOnce(E) -> UpdateError + use<E> {
     let action = format!("cannot {verb} {}", path.display());
     move |error| UpdateError::Failed(format!("{action}: {error}"))
 }
 
 /// Makes a file, or the entries of a directory, durable.
 pub fn sync(path: &Path) -> Result<(), UpdateError> {
-    File::open(path).and_then(|file| file.sync_all()).map_err(cannot("sync", path))
+    File::open(path).and_then(|file| file.sync_all()).map_err(path_error("sync", path))
 }
 
 pub fn sha256(path: &Path) -> Result<String, UpdateError> {
-    let mut file = File::open(path).map_err(cannot("open", path))?;
-    let (mut digest, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 16]);
+    let mut file = File::open(path).map_err(path_error("open", path))?;
+    let mut digest = Context::new(&SHA256);
+    let mut buffer = vec![0; 1 << 16];
     loop {
-        match file.read(&mut buffer).map_err(cannot("read", path))? {
+        match file.read(&mut buffer).map_err(path_error("read", path))? {
             0 => return Ok(hex(digest)),
             length => digest.update(&buffer[..length]),
         }
@@ -202,7 +215,8 @@ pub(super) mod tests {
             fs::write(directory.join(name), content).unwrap();
         }
         let [binary, previous_binary] = ["orca.staged", "orca"].map(|name| sha256(&directory.join(name)).unwrap());
-        let (version, archive) = ("2.0.0".to_owned(), "archive".to_owned());
+        let version = "2.0.0".to_owned();
+        let archive = "archive".to_owned();
         Record {
             installation: Installation { version, archive, binary, phase: InstallPhase::Staged, cause: None },
             unit: "orca".to_owned(),
@@ -218,9 +232,11 @@ pub(super) mod tests {
         let store = Store { directory: directory.path().join("update") };
         store.create().unwrap();
         store.lock().unwrap().write(Some(&staged_record(directory.path()))).unwrap();
+
         assert_eq!((store.delete(), store.delete()), (Ok(()), Ok(())));
-        let left: Vec<_> = fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        assert_eq!(left, ["orca"]);
+        let remaining: Vec<_> =
+            fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(remaining, ["orca"]);
     }
 
     #[test]
@@ -228,7 +244,9 @@ pub(super) mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = Store { directory: directory.path().join("update") };
         store.create().unwrap();
-        let (locked, start) = (store.lock().unwrap(), Timestamp(1_000_000));
+        let locked = store.lock().unwrap();
+        let start = Timestamp(1_000_000);
+
         assert_eq!(locked.acquire(1, start), Ok(()));
         assert_eq!(locked.acquire(2, start + LEASE / 2), Err(UpdateError::Locked));
         assert_eq!(locked.renew(1, start + LEASE / 2), Ok(()));

@@ -5,13 +5,13 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::store::{Store, UpdateError, cannot, sync};
+use super::store::{Store, UpdateError, path_error, sync};
 
 /// The internal argument that starts the guard.
 pub const GUARD_ARGUMENT: &str = "--guard-update";
-const NAMES: [&str; 2] = ["orca", "orca-agent"];
-const GUARD: &str = "orca-update.service";
-const UNITS: &str = "/etc/systemd/system";
+const UNIT_NAMES: [&str; 2] = ["orca", "orca-agent"];
+const GUARD_UNIT: &str = "orca-update.service";
+const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 
 /// The unit that runs this process.
 #[derive(Debug)]
@@ -20,31 +20,34 @@ pub struct OwnUnit {
     pub program: PathBuf,
 }
 
-pub fn own() -> Result<OwnUnit, UpdateError> {
-    let unsupported = |cause: &str| {
-        UpdateError::Failed(format!("{cause}; run `sudo orca install-service` there, or upgrade the node manually"))
-    };
+pub fn own_unit() -> Result<OwnUnit, UpdateError> {
     let pid = std::process::id().to_string();
-    let is_ours = |name: &&str| property(name, "MainPID").is_ok_and(|main| main == pid);
-    let name = std::env::var_os("INVOCATION_ID").and_then(|_| NAMES.into_iter().find(is_ours));
-    let name = name.ok_or_else(|| unsupported("Orca does not run under its systemd unit"))?;
+    let runs_this_process = |name: &&str| property(name, "MainPID").is_ok_and(|main| main == pid);
+    let name = std::env::var_os("INVOCATION_ID").and_then(|_| UNIT_NAMES.into_iter().find(runs_this_process));
+    let name = name.ok_or_else(|| unsupported_error("Orca does not run under its systemd unit"))?;
     if !rustix::process::geteuid().is_root() || property(name, "CanReload")? != "yes" {
-        return Err(unsupported("its systemd unit is outdated"));
+        return Err(unsupported_error("its systemd unit is outdated"));
     }
-    // Not `current_exe`, which names a deleted file after a failed reload. A reload preserves the first argument.
+
+    // `current_exe` would name a deleted file after a failed reload, whereas a reload preserves the first argument.
     let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     // One of the two names is an alias, which the journal does not know.
     let name = property(name, "Id")?;
-    Ok(OwnUnit { name, program: fs::canonicalize(&program).map_err(cannot("resolve", &program))? })
+    Ok(OwnUnit { name, program: fs::canonicalize(&program).map_err(path_error("resolve", &program))? })
 }
 
-/// The unit is enabled, so that the guard also runs after a reboot.
+fn unsupported_error(cause: &str) -> UpdateError {
+    UpdateError::Failed(format!("{cause}; run `sudo orca install-service` there, or upgrade the node manually"))
+}
+
+/// Installs and starts the guard's unit. The unit is enabled, so that the guard also runs after a reboot.
 pub fn start_guard(store: &Store, binary: &Path) -> Result<(), UpdateError> {
-    // A link, because the path of the binary might need quoting.
+    // The unit runs a link, because the path of the binary might need quoting.
     let link = store.directory.join("guard");
     // If it exists and cannot be removed, the next call fails.
     let _ = fs::remove_file(&link);
-    symlink(binary, &link).map_err(cannot("create", &link))?;
+    symlink(binary, &link).map_err(path_error("create", &link))?;
+
     let text = format!(
         "# Written by `orca update`, and removed when the update is over.\n\n\
          [Unit]\nDescription=Orca rolls back a failed update\nStartLimitIntervalSec=0\n\n\
@@ -52,31 +55,33 @@ pub fn start_guard(store: &Store, binary: &Path) -> Result<(), UpdateError> {
          [Install]\nWantedBy=multi-user.target\n",
         link.display()
     );
-    let file = Path::new(UNITS).join(GUARD);
-    fs::write(&file, text).map_err(cannot("write", &file))?;
-    systemctl(&["enable", GUARD])?;
+    let file = Path::new(UNIT_DIRECTORY).join(GUARD_UNIT);
+    fs::write(&file, text).map_err(path_error("write", &file))?;
+
+    systemctl(&["enable", GUARD_UNIT])?;
     sync(&file)?;
-    sync(&Path::new(UNITS).join("multi-user.target.wants"))?;
-    systemctl(&["restart", GUARD]).map(drop)
+    sync(&Path::new(UNIT_DIRECTORY).join("multi-user.target.wants"))?;
+    systemctl(&["restart", GUARD_UNIT]).map(drop)
 }
 
 pub fn stop_guard() -> Result<(), UpdateError> {
-    if Path::new(UNITS).join(GUARD).exists() {
-        systemctl(&["stop", GUARD])?;
+    if Path::new(UNIT_DIRECTORY).join(GUARD_UNIT).exists() {
+        systemctl(&["stop", GUARD_UNIT])?;
     }
     Ok(())
 }
 
-/// Does not stop the guard.
+/// Removes the guard's unit without stopping the guard.
 pub fn remove_guard() -> Result<(), UpdateError> {
-    let file = Path::new(UNITS).join(GUARD);
+    let file = Path::new(UNIT_DIRECTORY).join(GUARD_UNIT);
     if !file.exists() {
         return Ok(());
     }
-    systemctl(&["disable", "--no-reload", GUARD])?;
-    fs::remove_file(&file).map_err(cannot("remove", &file))?;
+
+    systemctl(&["disable", "--no-reload", GUARD_UNIT])?;
+    fs::remove_file(&file).map_err(path_error("remove", &file))?;
     // The unit must not outlast its binary, which is deleted next.
-    sync(Path::new(UNITS))?;
+    sync(Path::new(UNIT_DIRECTORY))?;
     systemctl(&["daemon-reload"]).map(drop)
 }
 
@@ -88,14 +93,15 @@ pub fn systemctl(arguments: &[&str]) -> Result<String, UpdateError> {
     run(Command::new("systemctl").args(arguments).stdin(Stdio::null()))
 }
 
-/// Returns the standard output.
+/// Runs a command and returns its standard output.
 pub fn run(command: &mut Command) -> Result<String, UpdateError> {
     let program = PathBuf::from(command.get_program());
     // systemd would attribute the child's notifications to the server.
-    let output = command.env_remove("NOTIFY_SOCKET").output().map_err(cannot("run", &program))?;
+    let output = command.env_remove("NOTIFY_SOCKET").output().map_err(path_error("run", &program))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
+
     let stderr = String::from_utf8_lossy(&output.stderr);
     let message = stderr.lines().find(|line| !line.trim().is_empty());
     Err(UpdateError::Failed(message.map_or_else(|| output.status.to_string(), str::to_owned)))

@@ -35,72 +35,76 @@ use crate::docker::storage::renames::Rename;
 use crate::docker::{self, Docker, Paused};
 
 /// This process's binary, even if the file on disk has since been replaced.
-const PROGRAM: &str = "/proc/self/exe";
-/// Steps that wait to be sent.
-const STEPS_MAX: usize = 16;
-/// Snapshots in one message.
-const LISTED_MAX: usize = 1_000;
+const OWN_BINARY: &str = "/proc/self/exe";
+/// The number of steps that may wait to be sent.
+const QUEUED_STEPS_MAX: usize = 16;
+/// A longer listing is split into several messages.
+const SNAPSHOTS_PER_MESSAGE_MAX: usize = 1_000;
 /// Dumping a large database is slow, but all other backup work waits for it.
-const BEFORE_MAX: Duration = Duration::from_secs(60 * 60);
+const PRE_BACKUP_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// The directory next to a volume that stages its replacement.
-const STAGE: &str = ".orca-restore";
+const STAGING_DIRECTORY: &str = ".orca-restore";
 /// The directory next to a volume that holds a test restore.
-const DRILL: &str = ".orca-drill";
+const DRILL_DIRECTORY: &str = ".orca-drill";
 
 /// The interval between heartbeats to the control node while there is no other progress to report.
-const WORKING_EVERY: Duration = Duration::from_secs(60);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// A process that was killed may write a last file within this time.
-const DYING: Duration = Duration::from_secs(2);
+const KILLED_PROCESS_GRACE: Duration = Duration::from_secs(2);
 
 /// Locks the directories next to the volumes, which all requests share.
-static BESIDE: Mutex<()> = Mutex::const_new(());
+static STAGING_LOCK: Mutex<()> = Mutex::const_new(());
 
 type StepSender = mpsc::Sender<BackupStep>;
 
 /// Executes one request for as long as the client is connected.
 pub async fn run(docker: &Docker, rpc: BackupRpc, mut stream: Stream) -> Result<(), StreamError> {
-    let (tell, mut told) = mpsc::channel(STEPS_MAX);
+    let (steps, mut step_receiver) = mpsc::channel(QUEUED_STEPS_MAX);
     let BackupRpc { access, task } = rpc;
     let task = match task {
         BackupTask::CreateState { host, at, bytes } => {
-            return state::create(opened(access), Task::CreateState { host, at, bytes }, stream).await;
+            return state::create(decode_access(access), Task::CreateState { host, at, bytes }, stream).await;
         }
-        BackupTask::ReadState { id } => return state::read(opened(access), id, stream).await,
+        BackupTask::ReadState { id } => return state::read(decode_access(access), id, stream).await,
         task => task,
     };
-    let is_beside = is_beside(&task);
+
+    let uses_staging_directories = uses_staging_directories(&task);
     // Staged data is kept for the request that swaps it in. Nothing else is needed after its request.
-    let is_staging = matches!(task, BackupTask::Stage { .. } | BackupTask::StageCopies { .. });
-    let backups = Backups { docker, access: opened(access), tell };
-    let gone = stream.closed();
-    let telling = async {
-        while let Some(step) = told.recv().await {
+    let keeps_staged_data = matches!(task, BackupTask::Stage { .. } | BackupTask::StageCopies { .. });
+
+    let backups = Backups { docker, access: decode_access(access), steps };
+    let disconnected = stream.closed();
+    let forward_steps = async {
+        while let Some(step) = step_receiver.recv().await {
             stream.send(&step).await?;
         }
         stream.finish().await
     };
-    let ended = tokio::select! {
-        ((), told) = async { tokio::join!(backups.work(task), telling) } => Some(told),
-        () = gone => None,
-    };
-    let is_heard = matches!(ended, Some(Ok(())));
+    let result = tokio::select! {
+    ((), sent) = async { tokio::join!(backups.execute(task), forward_steps) } => Some(sent),
+            () = disconnected => None,
+        };
+
+    let is_delivered = matches!(result, Some(Ok(())));
     // If another request already holds the lock, that request cleans up.
-    if is_beside
-        && !(is_staging && is_heard)
-        && let Ok(turn) = BESIDE.try_lock()
+    if uses_staging_directories
+        && !(keeps_staged_data && is_delivered)
+        && let Ok(guard) = STAGING_LOCK.try_lock()
     {
         let docker = docker.clone();
         // Deleting the data that a restore replaced may take long.
         tokio::spawn(async move {
-            tidy(&docker).await;
-            drop(turn);
+            remove_temporary_data(&docker).await;
+            drop(guard);
         });
     }
-    ended.unwrap_or(Ok(()))
+
+    result.unwrap_or(Ok(()))
 }
 
 /// Whether the task uses the directories next to the volumes. Other tasks may run concurrently.
-fn is_beside(task: &BackupTask) -> bool {
+fn uses_staging_directories(task: &BackupTask) -> bool {
     match task {
         BackupTask::List
         | BackupTask::Forget { .. }
@@ -117,29 +121,38 @@ fn is_beside(task: &BackupTask) -> bool {
     }
 }
 
-fn opened(access: message::Access) -> Access {
+fn decode_access(access: message::Access) -> Access {
     let message::Access { repository, region, password, access_key, secret_key, expected } = access;
-    let text = |bytes: Opaque| Secret::from(String::from_utf8_lossy(&bytes.0).into_owned());
-    let (password, access_key, secret_key) = (text(password), text(access_key), text(secret_key));
+    let password = decode_secret(password);
+    let access_key = decode_secret(access_key);
+    let secret_key = decode_secret(secret_key);
+
     Access { repository, region, password, access_key, secret_key, expected }
 }
 
+fn decode_secret(bytes: Opaque) -> Secret {
+    Secret::from(String::from_utf8_lossy(&bytes.0).into_owned())
+}
+
+/// Executes the task of one request, and reports its steps to the client.
 struct Backups<'a> {
     docker: &'a Docker,
     access: Access,
-    tell: StepSender,
+    steps: StepSender,
 }
 
 impl Backups<'_> {
-    async fn work(self, task: BackupTask) {
-        let _turn = if is_beside(&task) { Some(BESIDE.lock().await) } else { None };
+    async fn execute(self, task: BackupTask) {
+        let _guard = if uses_staging_directories(&task) { Some(STAGING_LOCK.lock().await) } else { None };
+
         // Requests run one at a time, so any leftovers are from an aborted request or a previous process.
-        if is_beside(&task)
+        if uses_staging_directories(&task)
             && !matches!(task, BackupTask::Swap { .. } | BackupTask::Commit { .. } | BackupTask::Discard)
         {
-            self.wait(tidy(self.docker)).await;
+            self.with_heartbeats(remove_temporary_data(self.docker)).await;
         }
-        let done = match task {
+
+        let result = match task {
             BackupTask::Create { volumes, host, copied, before, exclude, more_before, sources, pause } => {
                 let pause = pause.unwrap_or(BackupSettings::PAUSE);
                 let creation = Creation { volumes: Vec::new(), host, copied, exclude, pause };
@@ -151,55 +164,58 @@ impl Backups<'_> {
             BackupTask::List => self.list().await,
             BackupTask::Stage { volumes, snapshot, host } => self.stage(&volumes, snapshot.as_deref(), &host).await,
             BackupTask::Swap { volumes } => self.swap(&volumes).await,
-            // See `run`.
+            // `run` deletes the staged data after this request.
             BackupTask::Discard => Ok(()),
             BackupTask::Drill { volumes, check, host } => self.drill(&volumes, check, &host).await,
-            BackupTask::Forget { keep, host } => self.job(None, Task::Forget { keep, host }).await.map(drop),
-            // See `run`.
+            BackupTask::Forget { keep, host } => self.run_job(None, Task::Forget { keep, host }).await.map(drop),
+            // `run` handles these itself, because they transfer data on the stream.
             BackupTask::CreateState { .. } | BackupTask::ReadState { .. } => Ok(()),
         };
-        if let Err(why) = done {
-            self.say(BackupStep::Failed { volume: None, why }).await;
+
+        if let Err(reason) = result {
+            self.report(BackupStep::Failed { volume: None, why: reason }).await;
         }
     }
 
     /// Reports a step. It is lost if the client has disconnected, which cancels the work anyway.
-    async fn say(&self, step: BackupStep) {
-        let _ = self.tell.send(step).await;
+    async fn report(&self, step: BackupStep) {
+        let _ = self.steps.send(step).await;
     }
 
-    /// Waits for work that reports no progress itself.
-    async fn wait<T>(&self, work: impl Future<Output = T>) -> T {
+    /// Waits for work that reports no progress itself, and sends heartbeats in the meantime.
+    async fn with_heartbeats<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
-            match timeout(WORKING_EVERY, &mut work).await {
-                Ok(done) => return done,
-                Err(_) => self.say(BackupStep::Working).await,
+            match timeout(HEARTBEAT_INTERVAL, &mut work).await {
+                Ok(output) => return output,
+                Err(_) => self.report(BackupStep::Working).await,
             }
         }
     }
 
-    async fn job(&self, volume: Option<&VolumeName>, task: Task) -> Result<Outcome, String> {
-        self.job_on(volume.cloned(), &[], task).await
+    async fn run_job(&self, volume: Option<&VolumeName>, task: Task) -> Result<Outcome, String> {
+        self.run_job_with_locations(volume.cloned(), &[], task).await
     }
 
-    /// Progress is reported for `volume`. The job can have the writers of `locations` paused.
-    async fn job_on(
+    /// Runs a task in the backup process, and reports its progress for `volume`. The process can request a pause of the
+    /// containers that write to `locations`.
+    async fn run_job_with_locations(
         &self,
         mut volume: Option<VolumeName>,
         locations: &[Location],
         task: Task,
     ) -> Result<Outcome, String> {
-        let limit = if let Task::Create(creation) = &task { creation.pause } else { Duration::ZERO };
+        let pause_limit = if let Task::Create(creation) = &task { creation.pause } else { Duration::ZERO };
         let job = Job { access: self.access.clone(), task };
-        let mut running = RunningJob::start(Path::new(PROGRAM), &job).await.map_err(|error| chain(&error))?;
-        let mut guard = None;
+        let mut worker = RunningJob::start(Path::new(OWN_BINARY), &job).await.map_err(|error| chain(&error))?;
+
+        let mut crash_guard = None;
         let mut paused: Option<Paused> = None;
         loop {
-            let told = match &paused {
-                None => running.next().await,
-                Some(writers) => match timeout_at(writers.until, running.next()).await {
-                    Ok(told) => told,
+            let message = match &paused {
+                None => worker.next().await,
+                Some(writers) => match timeout_at(writers.until, worker.next()).await {
+                    Ok(message) => message,
                     Err(_late) => {
                         // Requests are waiting for the paused containers. The backup process finds out when it requests
                         // the resume.
@@ -208,9 +224,10 @@ impl Backups<'_> {
                     }
                 },
             };
-            let step = match (told.map_err(|error| chain(&error))?, volume.clone()) {
+
+            let step = match (message.map_err(|error| chain(&error))?, volume.clone()) {
                 (WorkerMessage::Ended(outcome), _) => return Ok(outcome),
-                (WorkerMessage::Failed(why), _) => return Err(why),
+                (WorkerMessage::Failed(reason), _) => return Err(reason),
                 (WorkerMessage::Progress { done, of }, Some(volume)) => BackupStep::Progress { volume, done, of },
                 (WorkerMessage::Progress { .. } | WorkerMessage::Working | WorkerMessage::Bytes(_), _) => {
                     BackupStep::Working
@@ -220,30 +237,31 @@ impl Backups<'_> {
                     continue;
                 }
                 (WorkerMessage::CheckIdle, _) => {
-                    running.answer(&answer(self.docker.check_no_writers(locations).await)).await;
+                    worker.answer(&worker_reply(self.docker.check_no_writers(locations).await)).await;
                     continue;
                 }
                 (WorkerMessage::Pause, _) => {
-                    if guard.is_none() {
-                        let started = self.docker.start_guard(Path::new(PROGRAM));
-                        guard = started.inspect_err(|error| warn!(%error, "cannot start the process that unpauses containers if the server crashes")).ok();
+                    if crash_guard.is_none() {
+                        let started = self.docker.start_guard(Path::new(OWN_BINARY));
+                        crash_guard = started.inspect_err(|error| warn!(%error, "cannot start the process that unpauses containers if the server crashes")).ok();
                     }
-                    let writers =
-                        self.docker.pause_writers(locations, limit).await.map(|writers| paused = Some(writers));
-                    running.answer(&answer(writers)).await;
+                    let result =
+                        self.docker.pause_writers(locations, pause_limit).await.map(|writers| paused = Some(writers));
+                    worker.answer(&worker_reply(result)).await;
                     continue;
                 }
                 (WorkerMessage::Resume, _) => {
-                    let still = match paused.take() {
+                    let result = match paused.take() {
                         Some(writers) => writers.resume().await,
-                        None => Err(format!("copying the changed files exceeded the pause limit of {limit:?}")),
+                        None => Err(format!("copying the changed files exceeded the pause limit of {pause_limit:?}")),
                     };
-                    running.answer(&answer(still)).await;
+                    worker.answer(&worker_reply(result)).await;
                     continue;
                 }
             };
+
             // A dropped progress report is superseded by the next one.
-            let _ = self.tell.try_send(step);
+            let _ = self.steps.try_send(step);
         }
     }
 
@@ -252,25 +270,26 @@ impl Backups<'_> {
         mut creation: Creation,
         volumes: BTreeSet<VolumeName>,
         sources: &BTreeMap<VolumeName, (Location, Lineage)>,
-        before: Vec<(ReplicaId, Vec<String>)>,
+        pre_backup_commands: Vec<(ReplicaId, Vec<String>)>,
     ) -> Result<(), String> {
-        for (replica, command) in before {
+        for (replica, command) in pre_backup_commands {
             let program = command.first().map(String::as_str).unwrap_or_default();
-            match self.wait(self.docker.run(replica, &command, BEFORE_MAX)).await {
+            match self.with_heartbeats(self.docker.run(replica, &command, PRE_BACKUP_TIMEOUT)).await {
                 Ok(docker::ExecResult { code: 0, .. }) => {}
                 Ok(docker::ExecResult { code, output }) => {
                     let output = docker::ending(&output);
                     return Err(format!("the pre-backup command `{program}` exited with {code}: {output}"));
                 }
-                Err(why @ (docker::RunError::Failed(_) | docker::RunError::EngineUnavailable(_))) => {
-                    return Err(format!("the pre-backup command `{program}` did not run: {why}"));
+                Err(error @ (docker::RunError::Failed(_) | docker::RunError::EngineUnavailable(_))) => {
+                    return Err(format!("the pre-backup command `{program}` did not run: {error}"));
                 }
                 Err(docker::RunError::TimedOut) => {
-                    let limit = BEFORE_MAX.as_secs() / 60;
+                    let limit = PRE_BACKUP_TIMEOUT.as_secs() / 60;
                     return Err(format!("the pre-backup command `{program}` took longer than {limit} minutes"));
                 }
             }
         }
+
         let mut locations = Vec::new();
         for volume in volumes {
             let source = sources.get(&volume);
@@ -279,23 +298,24 @@ impl Backups<'_> {
             creation.volumes.push(Member { volume, directory, lineage: source.map(|(_, lineage)| *lineage) });
             locations.push(location);
         }
-        match self.job_on(None, &locations, Task::Create(creation)).await? {
+
+        match self.run_job_with_locations(None, &locations, Task::Create(creation)).await? {
             Outcome::Made(snapshots) => {
                 for snapshot in snapshots {
-                    self.say(BackupStep::Made(snapshot)).await;
+                    self.report(BackupStep::Made(snapshot)).await;
                 }
                 Ok(())
             }
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_outcome(&other)),
         }
     }
 
-    /// The directory of a volume that has no record.
-    async fn directory(&self, volume: &VolumeName) -> Result<PathBuf, String> {
+    /// The directory of a volume whose location the cluster has not recorded, and which is found by its name.
+    async fn default_directory(&self, volume: &VolumeName) -> Result<PathBuf, String> {
         self.directory_of(&Location::named(volume)).await
     }
 
-    /// The directory of a copy, if this process may read it.
+    /// The directory of a volume's copy. Fails if this process cannot read it.
     async fn directory_of(&self, location: &Location) -> Result<PathBuf, String> {
         let directory = self.docker.directory_of(location).await.map_err(|error| chain(&error))?;
         match fs::read_dir(&directory) {
@@ -308,140 +328,157 @@ impl Backups<'_> {
     }
 
     async fn list(&self) -> Result<(), String> {
-        let Outcome::Listed(snapshots, states) = self.job(None, Task::List).await? else { return Ok(()) };
-        for part in snapshots.chunks(LISTED_MAX) {
-            self.say(BackupStep::Listed(part.to_vec())).await;
+        let Outcome::Listed(snapshots, states) = self.run_job(None, Task::List).await? else { return Ok(()) };
+
+        for chunk in snapshots.chunks(SNAPSHOTS_PER_MESSAGE_MAX) {
+            self.report(BackupStep::Listed(chunk.to_vec())).await;
         }
-        for part in states.chunks(LISTED_MAX) {
-            self.say(BackupStep::StatesListed(part.to_vec())).await;
+        for chunk in states.chunks(SNAPSHOTS_PER_MESSAGE_MAX) {
+            self.report(BackupStep::StatesListed(chunk.to_vec())).await;
         }
+
         Ok(())
     }
 
-    /// Restores a volume into a directory of this name beside it.
+    /// Restores a volume into the directory `sibling_name` next to its data directory.
     async fn restore(
         &self,
         volume: &VolumeName,
-        id: Option<&str>,
+        snapshot_id: Option<&str>,
         host: &str,
-        beside: &str,
+        sibling_name: &str,
     ) -> Result<(PathBuf, Snapshot), String> {
-        let into = beside_of(&self.directory(volume).await?, beside);
-        remove(into.clone()).await?;
-        let (snapshot, host) = (id.map(str::to_owned), host.to_owned());
-        let task = Task::Restore { volume: volume.clone(), snapshot, host, into: into.clone() };
-        match self.job(Some(volume), task).await {
-            Ok(Outcome::Restored(snapshot)) => Ok((into, snapshot)),
-            failed => {
-                remove(into).await?;
-                Err(failed.map_or_else(|why| why, |other| unexpected(&other)))
+        let target = sibling_path(&self.default_directory(volume).await?, sibling_name);
+        remove_directory(target.clone()).await?;
+
+        let snapshot = snapshot_id.map(str::to_owned);
+        let host = host.to_owned();
+        let task = Task::Restore { volume: volume.clone(), snapshot, host, into: target.clone() };
+        match self.run_job(Some(volume), task).await {
+            Ok(Outcome::Restored(snapshot)) => Ok((target, snapshot)),
+            result => {
+                remove_directory(target).await?;
+                Err(result.map_or_else(|reason| reason, |other| unexpected_outcome(&other)))
             }
         }
     }
 
-    async fn stage(&self, volumes: &BTreeSet<VolumeName>, id: Option<&str>, host: &str) -> Result<(), String> {
+    async fn stage(&self, volumes: &BTreeSet<VolumeName>, snapshot_id: Option<&str>, host: &str) -> Result<(), String> {
         let mut staged = Vec::new();
         for volume in volumes {
-            match self.restore(volume, id, host, STAGE).await {
-                Ok((into, snapshot)) => {
-                    staged.push(into);
-                    self.say(BackupStep::Staged(snapshot)).await;
+            match self.restore(volume, snapshot_id, host, STAGING_DIRECTORY).await {
+                Ok((target, snapshot)) => {
+                    staged.push(target);
+                    self.report(BackupStep::Staged(snapshot)).await;
                 }
-                Err(why) => {
-                    for into in staged {
-                        remove(into).await?;
+                Err(reason) => {
+                    for target in staged {
+                        remove_directory(target).await?;
                     }
-                    self.say(BackupStep::Failed { volume: Some(volume.clone()), why }).await;
+                    self.report(BackupStep::Failed { volume: Some(volume.clone()), why: reason }).await;
                     return Ok(());
                 }
             }
         }
+
         Ok(())
     }
 
     async fn swap(&self, volumes: &BTreeSet<VolumeName>) -> Result<(), String> {
-        let mut places = Vec::new();
+        let mut exchanges = Vec::new();
         for volume in volumes {
             self.docker.check_volume_free(volume).await.map_err(|error| chain(&error))?;
-            let directory = self.directory(volume).await?;
-            let staged = beside_of(&directory, STAGE).join(volume.volume.hyphenated());
+            let directory = self.default_directory(volume).await?;
+            let staged = sibling_path(&directory, STAGING_DIRECTORY).join(volume.volume.hyphenated());
             if !staged.is_dir() {
                 return Err(format!("no restored data is staged for {volume}"));
             }
-            places.push(Rename { from: staged, to: directory, is_exchange: true });
+            exchanges.push(Rename { from: staged, to: directory, is_exchange: true });
         }
-        renames::apply(self.docker.restore_journal(), places)
+
+        renames::apply(self.docker.restore_journal(), exchanges)
     }
 
+    /// Tests that each volume can be restored. With `check`, it also checks the integrity of the repository.
     async fn drill(&self, volumes: &BTreeSet<VolumeName>, check: bool, host: &str) -> Result<(), String> {
         let mut drills = Vec::new();
         for volume in volumes {
-            let (at, begun) = (now(), Instant::now());
-            let restored = self.restore(volume, None, host, DRILL).await;
-            let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let at = now();
+            let started = Instant::now();
+            let restored = self.restore(volume, None, host, DRILL_DIRECTORY).await;
+            let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             drills.push(match restored {
-                Ok((into, snapshot)) => {
-                    remove(into).await?;
+                Ok((target, snapshot)) => {
+                    remove_directory(target).await?;
                     (volume, Drill { at, snapshot: Some((snapshot.id, snapshot.at)), took_ms, why: None })
                 }
-                Err(why) => (volume, Drill { at, snapshot: None, took_ms, why: Some(why) }),
+                Err(reason) => (volume, Drill { at, snapshot: None, took_ms, why: Some(reason) }),
             });
         }
-        let damage = match check {
-            true => self.job(None, Task::Check).await.err(),
+
+        let check_error = match check {
+            true => self.run_job(None, Task::Check).await.err(),
             false => None,
         };
+
         for (volume, mut drill) in drills {
-            drill.why = drill.why.or_else(|| damage.clone());
-            self.say(BackupStep::Drilled { volume: volume.clone(), drill }).await;
+            drill.why = drill.why.or_else(|| check_error.clone());
+            self.report(BackupStep::Drilled { volume: volume.clone(), drill }).await;
         }
         Ok(())
     }
 }
 
-fn answer(done: Result<(), String>) -> WorkerInput {
-    done.map_or_else(WorkerInput::Failed, |()| WorkerInput::Done)
+fn worker_reply(result: Result<(), String>) -> WorkerInput {
+    result.map_or_else(WorkerInput::Failed, |()| WorkerInput::Done)
 }
 
 /// Resumes the containers that a backup left paused when the previous server process was killed.
 pub async fn resume_left(docker: Docker) {
-    let noted = docker.noted_pauses();
-    // A new backup may pause other containers, or run a check container.
-    let guard = docker.resume_with_retries(Some(&BESIDE)).await;
-    // The next backup tries again.
+    let recorded_pauses = docker.noted_pauses();
+    // The lock keeps a new backup from pausing other containers or running a check container in the meantime.
+    let guard = docker.resume_with_retries(Some(&STAGING_LOCK)).await;
+    // After a failure, the next backup tries again.
     let _ = docker.remove_checks().await;
     drop(guard);
-    docker.resume_when_paused(noted, || true).await;
+
+    docker.resume_when_paused(recorded_pauses, || true).await;
 }
 
-fn unexpected(outcome: &Outcome) -> String {
+fn unexpected_outcome(outcome: &Outcome) -> String {
     format!("unexpected response from the backup process: {outcome:?}")
 }
 
 /// A sibling of a volume's data directory, inside Docker's directory for that volume.
-fn beside_of(directory: &Path, name: &str) -> PathBuf {
+fn sibling_path(directory: &Path, name: &str) -> PathBuf {
     directory.parent().unwrap_or(directory).join(name)
 }
 
 /// Deletes the leftovers of restores and drills next to this cluster's volumes.
-async fn tidy(docker: &Docker) {
-    // Until then, a staging directory may have the only copy of a volume's data.
-    if let Err(why) = renames::undo(docker.restore_journal()) {
-        return warn!(why, "cannot delete temporary restore data");
+async fn remove_temporary_data(docker: &Docker) {
+    // Until an interrupted swap is undone, a staging directory may have the only copy of a volume's data.
+    if let Err(reason) = renames::undo(docker.restore_journal()) {
+        return warn!(why = reason, "cannot delete temporary restore data");
     }
+
     let directories = match docker.volume_directories().await {
         Ok(directories) => directories,
         Err(error) => return warn!(error = chain(&error), "cannot scan volumes for temporary restore data"),
     };
+
     copies::discard(docker, &directories).await;
-    let beside = |directory: &PathBuf| [STAGE, DRILL].map(|name| beside_of(directory, name));
-    let mut found: Vec<PathBuf> = directories.iter().flat_map(beside).collect();
-    found.retain(|left| left.is_absolute() && left.symlink_metadata().is_ok());
-    for left in found {
-        let mut removed = remove(left.clone()).await;
+
+    let mut leftovers: Vec<PathBuf> = directories
+        .iter()
+        .flat_map(|directory| [STAGING_DIRECTORY, DRILL_DIRECTORY].map(|name| sibling_path(directory, name)))
+        .collect();
+    leftovers.retain(|path| path.is_absolute() && path.symlink_metadata().is_ok());
+
+    for path in leftovers {
+        let mut removed = remove_directory(path.clone()).await;
         if removed.is_err() {
-            sleep(DYING).await;
-            removed = remove(left).await;
+            sleep(KILLED_PROCESS_GRACE).await;
+            removed = remove_directory(path).await;
         }
         if let Err(error) = removed {
             warn!(error, "cannot delete temporary restore data; it still uses disk space");
@@ -449,7 +486,7 @@ async fn tidy(docker: &Docker) {
     }
 }
 
-async fn remove(directory: PathBuf) -> Result<(), String> {
+async fn remove_directory(directory: PathBuf) -> Result<(), String> {
     let removed = spawn_blocking(move || match fs::remove_dir_all(&directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(format!("{} cannot be deleted: {error}", directory.display()))
@@ -460,9 +497,9 @@ async fn remove(directory: PathBuf) -> Result<(), String> {
 }
 
 /// Exchanges two directories atomically, even across a crash.
-fn exchange(one: &Path, other: &Path) -> io::Result<()> {
-    renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?;
-    for directory in [one, other].into_iter().filter_map(Path::parent) {
+fn exchange_directories(first: &Path, second: &Path) -> io::Result<()> {
+    renameat_with(CWD, first, CWD, second, RenameFlags::EXCHANGE)?;
+    for directory in [first, second].into_iter().filter_map(Path::parent) {
         fs::File::open(directory)?.sync_all()?;
     }
     Ok(())
@@ -473,16 +510,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_directories_change_places() {
-        let place = tempfile::tempdir().unwrap();
-        let [one, other] = ["one", "other"].map(|name| place.path().join(name));
-        for directory in [&one, &other] {
+    fn two_directories_are_exchanged() {
+        let root = tempfile::tempdir().unwrap();
+        let [first, second] = ["one", "other"].map(|name| root.path().join(name));
+        for directory in [&first, &second] {
             fs::create_dir(directory).unwrap();
             fs::write(directory.join("who"), directory.to_str().unwrap()).unwrap();
         }
-        exchange(&one, &other).unwrap();
-        assert_eq!(fs::read_to_string(one.join("who")).unwrap(), other.to_str().unwrap());
-        assert!(exchange(&one, &place.path().join("absent")).is_err());
-        assert!(one.join("who").exists());
+
+        exchange_directories(&first, &second).unwrap();
+        assert_eq!(fs::read_to_string(first.join("who")).unwrap(), second.to_str().unwrap());
+        assert!(exchange_directories(&first, &root.path().join("absent")).is_err());
+        assert!(first.join("who").exists());
     }
 }

@@ -38,7 +38,7 @@ use self::send::{Sink, TreeSender};
 use crate::docker;
 use crate::docker::{Docker, UnsealError};
 
-/// Chunks of 64 KiB between the stream and the thread.
+/// The number of chunks, of 64 KiB each, that may wait between the stream and the thread.
 const QUEUE_LENGTH: usize = 16;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -75,11 +75,13 @@ pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Resul
             TransferRpc::SendSeed { name, subpath } => send_seed(docker, &name, &subpath, &mut stream).await,
         }
     };
-    let done = tokio::select! {
-        done = Box::pin(work) => done,
+
+    let result = tokio::select! {
+        result = Box::pin(work) => result,
         () = cancelled => return Ok(()),
     };
-    match done {
+
+    match result {
         Ok(()) => stream.finish().await,
         Err(TransferError::Stream(error)) => Err(error),
         Err(error) => {
@@ -108,28 +110,30 @@ async fn prepare(
     replicas: &[DesiredReplica],
     secrets: &BTreeMap<SecretName, Opaque>,
 ) -> Result<TransferReply, TransferError> {
-    let open = |name: &SecretName| {
+    let unseal = |name: &SecretName| {
         let value = secrets.get(name).ok_or(UnsealError::Absent)?;
         Ok(Zeroizing::new(value.0.clone()))
     };
     for replica in replicas {
-        let checked = match docker.fetch(replica, &open, |_| {}).await {
+        let checked = match docker.fetch(replica, &unseal, |_| {}).await {
             ActionResult::Failed(cause) => Err(cause.into()),
             _ => docker.check_host_paths(replica),
         };
         checked
             .map_err(|error| TransferError::Replica(format!("cannot run {}: {}", replica.service, chain(&error))))?;
     }
+
     let mut locations = BTreeMap::new();
-    for (volume, taken) in volumes {
-        locations.insert(volume.clone(), docker.unused_location(volume, taken).await?);
+    for (volume, used_locations) in volumes {
+        locations.insert(volume.clone(), docker.unused_location(volume, used_locations).await?);
     }
+
     let root = docker.volumes_root().await?;
     let disk = spawn_blocking(move || rustix::fs::statvfs(&root)).await?.map_err(io::Error::from)?;
     Ok(TransferReply::Prepared { locations, free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
 }
 
-async fn senders(docker: &Docker, locations: &[Location]) -> Result<Vec<TreeSender>, TransferError> {
+async fn tree_senders(docker: &Docker, locations: &[Location]) -> Result<Vec<TreeSender>, TransferError> {
     let mut senders = Vec::new();
     for location in locations {
         senders.push(TreeSender::new(docker.source_directory(location).await?));
@@ -138,7 +142,7 @@ async fn senders(docker: &Docker, locations: &[Location]) -> Result<Vec<TreeSend
 }
 
 async fn send(docker: &Docker, locations: &[Location], stream: &mut Stream) -> Result<(), TransferError> {
-    let mut senders = senders(docker, locations).await?;
+    let mut senders = tree_senders(docker, locations).await?;
     while let Some(SendPass { is_final }) = stream.next().await? {
         let unmounted = if is_final { locations } else { &[] };
         check_unmounted(docker, unmounted).await?;
@@ -149,17 +153,18 @@ async fn send(docker: &Docker, locations: &[Location], stream: &mut Stream) -> R
     Ok(())
 }
 
-/// The result is the state of all volumes at one instant, as after a power failure.
+/// Sends volumes whose containers keep running. The result is the state of all volumes at one instant, as after a power
+/// failure.
 async fn send_in_use(
     docker: &Docker,
     locations: &[Location],
-    limit: Duration,
+    pause_limit: Duration,
     stream: &mut Stream,
 ) -> Result<(), TransferError> {
-    let mut senders = senders(docker, locations).await?;
+    let mut senders = tree_senders(docker, locations).await?;
     while let Some(SendPass { is_final }) = stream.next().await? {
         senders = match is_final {
-            true => Box::pin(send_paused(docker, locations, limit, senders, stream)).await?,
+            true => Box::pin(send_paused(docker, locations, pause_limit, senders, stream)).await?,
             false => send_pass(senders, false, stream, |_| {}).await??,
         };
         stream.send(&TransferReply::PassDone).await?;
@@ -171,26 +176,30 @@ async fn send_in_use(
 async fn send_paused(
     docker: &Docker,
     locations: &[Location],
-    limit: Duration,
+    pause_limit: Duration,
     senders: Vec<TreeSender>,
     stream: &mut Stream,
 ) -> Result<Vec<TreeSender>, TransferError> {
     let _guard = docker.start_guard(Path::new("/proc/self/exe")).inspect_err(|error| {
         warn!(%error, "cannot start the process that unpauses containers if the server crashes");
     });
-    let paused = docker.pause_writers(locations, limit).await.map_err(TransferError::Pause)?;
+
+    let paused = docker.pause_writers(locations, pause_limit).await.map_err(TransferError::Pause)?;
     let sent = timeout_at(paused.until, send_pass(senders, true, stream, |_| {})).await;
     paused.resume().await.map_err(TransferError::Pause)?;
-    let late = format!(
-        "copying the changed files exceeded the pause limit of {limit:?}; try again, or raise `pause_secs` in \
+
+    let timeout_message = format!(
+        "copying the changed files exceeded the pause limit of {pause_limit:?}; try again, or raise `pause_secs` in \
          [service.backup]"
     );
-    Ok(sent.map_err(|_| TransferError::Pause(late))???)
+    Ok(sent.map_err(|_| TransferError::Pause(timeout_message))???)
 }
 
+/// Sends a directory of an existing Docker volume as the initial content of a new volume.
 async fn send_seed(docker: &Docker, name: &str, subpath: &str, stream: &mut Stream) -> Result<(), TransferError> {
-    let missing = || io::Error::other(format!("the Docker volume {name} has no directory {subpath}"));
-    let directory = docker.seed_directory(name, subpath).await?.ok_or_else(missing)?;
+    let missing_error = || io::Error::other(format!("the Docker volume {name} has no directory {subpath}"));
+    let directory = docker.seed_directory(name, subpath).await?.ok_or_else(missing_error)?;
+
     stream.may_rest();
     stream.send(&TransferReply::Progress { done: 0 }).await?;
     send_pass(vec![TreeSender::new(directory)], true, stream, |_| {}).await??;
@@ -217,13 +226,14 @@ async fn send_pass(
     stream: &mut Stream,
     mut progress: impl FnMut(u64),
 ) -> Result<io::Result<Vec<TreeSender>>, StreamError> {
-    let (queue, mut queued) = mpsc::channel(QUEUE_LENGTH);
-    let reading = spawn_blocking(move || {
-        let mut outbox = Outbox { queue, chunk: Vec::new(), done: 0, reported: Instant::now() };
-        senders.iter_mut().try_for_each(|sender| sender.pass(&mut outbox, is_final))?;
-        outbox.report().map(|()| senders)
+    let (queue, mut queue_receiver) = mpsc::channel(QUEUE_LENGTH);
+    let read_task = spawn_blocking(move || {
+        let mut writer = ChunkWriter { queue, chunk: Vec::new(), bytes_done: 0, reported_at: Instant::now() };
+        senders.iter_mut().try_for_each(|sender| sender.pass(&mut writer, is_final))?;
+        writer.report_progress().map(|()| senders)
     });
-    while let Some(item) = queued.recv().await {
+
+    while let Some(item) = queue_receiver.recv().await {
         match item {
             Item::Bytes(bytes) => stream.send_bytes(&bytes).await?,
             Item::Message(reply) => {
@@ -234,7 +244,8 @@ async fn send_pass(
             }
         }
     }
-    Ok(reading.await.unwrap_or_else(|error| Err(io::Error::other(error))))
+
+    Ok(read_task.await.unwrap_or_else(|error| Err(io::Error::other(error))))
 }
 
 async fn check_unmounted(docker: &Docker, locations: &[Location]) -> Result<(), docker::Error> {
@@ -253,66 +264,69 @@ async fn receive(
     for (volume, location) in volumes {
         directories.push((volume.clone(), docker.create_location(volume, location).await?));
     }
-    let (queue, queued) = mpsc::channel(QUEUE_LENGTH);
-    let (report, mut reports) = mpsc::channel(1);
+
+    let (queue, queue_receiver) = mpsc::channel(QUEUE_LENGTH);
+    let (result_sender, mut result_receiver) = mpsc::channel(1);
     spawn_blocking(move || {
-        let mut inbox = Inbox { queued, chunk: Bytes::new() };
+        let mut reader = ChunkReader { queue_receiver, chunk: Bytes::new() };
         loop {
-            let stored = directories.iter().try_for_each(|(volume, directory)| {
-                let stored = receive::receive_pass(directory, &mut inbox);
-                stored.map_err(|error| io::Error::new(error.kind(), format!("cannot write {volume}: {error}")))
+            let result = directories.iter().try_for_each(|(volume, directory)| {
+                let result = receive::receive_pass(directory, &mut reader);
+                result.map_err(|error| io::Error::new(error.kind(), format!("cannot write {volume}: {error}")))
             });
-            let is_last = stored.is_err() || directories.is_empty();
-            if report.blocking_send(stored).is_err() || is_last {
+            let is_last = result.is_err() || directories.is_empty();
+            if result_sender.blocking_send(result).is_err() || is_last {
                 return;
             }
         }
     });
+
     let Stream { sender, receiver } = stream;
-    let feeding = async {
+    let forward_chunks = async {
         while let Some(bytes) = receiver.next_bytes().await? {
             if queue.send(bytes).await.is_err() {
-                // The thread has failed, and its report has the reason.
+                // The thread has failed, and `report_passes` returns its error.
                 std::future::pending::<()>().await;
             }
         }
         Ok(())
     };
-    let reporting = async {
-        while let Some(stored) = reports.recv().await {
-            stored?;
+    let report_passes = async {
+        while let Some(result) = result_receiver.recv().await {
+            result?;
             sender.send(&TransferReply::PassDone).await?;
         }
         Ok(())
     };
+
     tokio::select! {
-        ended = feeding => ended,
-        ended = reporting => ended,
+        result = forward_chunks => result,
+        result = report_passes => result,
     }
 }
 
 /// The sending thread's end of the queue.
-struct Outbox {
+struct ChunkWriter {
     queue: mpsc::Sender<Item<TransferReply>>,
     chunk: Vec<u8>,
-    done: u64,
-    reported: Instant,
+    bytes_done: u64,
+    reported_at: Instant,
 }
 
-impl Outbox {
+impl ChunkWriter {
     fn push(&self, item: Item<TransferReply>) -> io::Result<()> {
         self.queue.blocking_send(item).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
-    fn report(&mut self) -> io::Result<()> {
+    fn report_progress(&mut self) -> io::Result<()> {
         // The receiver verifies unchanged blocks while the next ones are read, so their short frames must not wait.
         self.flush()?;
-        self.reported = Instant::now();
-        self.push(Item::Message(TransferReply::Progress { done: self.done }))
+        self.reported_at = Instant::now();
+        self.push(Item::Message(TransferReply::Progress { done: self.bytes_done }))
     }
 }
 
-impl Write for Outbox {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.chunk.len() == RAW_LENGTH_MAX {
             self.flush()?;
@@ -331,23 +345,23 @@ impl Write for Outbox {
     }
 }
 
-impl Sink for Outbox {
+impl Sink for ChunkWriter {
     fn advance(&mut self, bytes: u64) -> io::Result<()> {
-        self.done += bytes;
-        if self.reported.elapsed() >= PROGRESS_INTERVAL { self.report() } else { Ok(()) }
+        self.bytes_done += bytes;
+        if self.reported_at.elapsed() >= PROGRESS_INTERVAL { self.report_progress() } else { Ok(()) }
     }
 }
 
 /// The receiving thread's end of the queue.
-struct Inbox {
-    queued: mpsc::Receiver<Bytes>,
+struct ChunkReader {
+    queue_receiver: mpsc::Receiver<Bytes>,
     chunk: Bytes,
 }
 
-impl Read for Inbox {
+impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() {
-            let Some(chunk) = self.queued.blocking_recv() else { return Ok(0) };
+            let Some(chunk) = self.queue_receiver.blocking_recv() else { return Ok(0) };
             self.chunk = chunk;
         }
         let length = buffer.len().min(self.chunk.len());

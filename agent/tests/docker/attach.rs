@@ -3,18 +3,20 @@
 use orca_agent::docker::Error;
 use orca_model::id::ReplicaId;
 
-use super::bed::Bed;
+use super::bed::TestBed;
 
 /// The relay retries after `NoReplica`. After any other error, the client loses the output.
 #[tokio::test]
 async fn a_container_that_is_listed_before_it_can_be_addressed_does_not_exist_yet() {
     requires_docker!();
-    let (bed, replica) = (Bed::new("attach"), ReplicaId(1));
+    let bed = TestBed::new("attach");
+    let replica = ReplicaId(1);
     let desired = bed.desired();
     bed.fetch(&desired).await.unwrap();
     bed.create(replica, &desired).await;
+
     let not_found = "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n";
-    let (docker, _relay) = bed.relayed(|request| request.contains("/attach?").then(|| not_found.to_owned()));
+    let (docker, _relay) = bed.with_relay(|request| request.contains("/attach?").then(|| not_found.to_owned()));
     assert!(docker.has(replica).await.unwrap());
     let attached = docker.attach(replica).await;
     assert!(matches!(attached, Err(Error::NoReplica(_))), "{attached:?}");

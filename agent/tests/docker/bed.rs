@@ -23,14 +23,14 @@ use zeroize::Zeroizing;
 /// The timeout for any wait in a test, allowing for a machine under load.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub struct Bed {
+pub struct TestBed {
     pub docker: Docker,
     pub config: Config,
     pub project: Label,
 }
 
-impl Bed {
-    pub fn new(name: &str) -> Bed {
+impl TestBed {
+    pub fn new(name: &str) -> TestBed {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let cluster = format!("test-{name}-{}-{number}", std::process::id());
@@ -42,14 +42,15 @@ impl Bed {
             state_directories: vec![],
             restore_journal: Default::default(),
         };
+
         assert!(
             run("docker", &["version", "--format", "{{.Server.Version}}"]).is_ok(),
-            "no Docker engine answers; `cargo xtask test` starts one and builds the images"
+            "cannot reach a Docker engine; `cargo xtask test` starts one and builds the images"
         );
-        Bed { docker: Docker::new(config.clone()), config, project }
+        TestBed { docker: Docker::new(config.clone()), config, project }
     }
 
-    /// A replica of the test service that does nothing special.
+    /// A replica of the test service with default settings.
     pub fn desired(&self) -> DesiredReplica {
         DesiredReplica {
             datagrams: false,
@@ -98,18 +99,21 @@ impl Bed {
         }
     }
 
+    /// The default replica after `change`, which also receives the environment variables to fill in.
     pub fn desired_with<'a>(
         &self,
         change: impl FnOnce(&mut DesiredReplica, &mut BTreeMap<&'a str, &'a str>),
     ) -> DesiredReplica {
-        let (mut desired, mut env) = (self.desired(), BTreeMap::new());
+        let mut desired = self.desired();
+        let mut env = BTreeMap::new();
         change(&mut desired, &mut env);
         desired.env = env.into_iter().map(|(name, text)| (name.to_owned(), text.parse().unwrap())).collect();
         desired
     }
 
+    /// Returns the image's ID, its digest, and whether it was pulled.
     pub async fn fetch(&self, desired: &DesiredReplica) -> Result<(String, Option<String>, bool), Cause> {
-        match self.docker.fetch(desired, &open, |_| {}).await {
+        match self.docker.fetch(desired, &unseal, |_| {}).await {
             ActionResult::Fetched { image, digest, pulled } => Ok((image, digest, pulled.is_some())),
             ActionResult::Failed(cause) => Err(cause),
             other => panic!("{other:?}"),
@@ -118,15 +122,15 @@ impl Bed {
 
     pub async fn create(&self, replica: ReplicaId, desired: &DesiredReplica) -> ActionResult {
         let (image, _, _) = self.fetch(desired).await.unwrap();
-        self.docker.create(replica, desired, &image, &[], &open).await
+        self.docker.create(replica, desired, &image, &[], &unseal).await
     }
 
     pub async fn start(&self, replica: ReplicaId, desired: &DesiredReplica) -> ActionResult {
-        self.docker.start(replica, desired, &open).await
+        self.docker.start(replica, desired, &unseal).await
     }
 
     /// Starts a replica and returns its address.
-    pub async fn up(&self, replica: ReplicaId, desired: &DesiredReplica) -> std::net::SocketAddr {
+    pub async fn create_and_start(&self, replica: ReplicaId, desired: &DesiredReplica) -> std::net::SocketAddr {
         assert_eq!(self.create(replica, desired).await, ActionResult::Created);
         match self.start(replica, desired).await {
             ActionResult::Started { address, .. } => address.unwrap(),
@@ -134,6 +138,7 @@ impl Bed {
         }
     }
 
+    /// The name of the replica's container.
     pub fn container(&self, replica: ReplicaId) -> String {
         format!("orca-{}-web-{replica}", self.project)
     }
@@ -143,12 +148,12 @@ impl Bed {
     }
 
     /// The same environment through a relay that overrides the responses to some requests.
-    pub fn relayed(&self, answer: impl Fn(&str) -> Option<String> + Send + Sync + 'static) -> (Docker, Relay) {
-        let place = tempfile::tempdir().unwrap();
+    pub fn with_relay(&self, respond: impl Fn(&str) -> Option<String> + Send + Sync + 'static) -> (Docker, Relay) {
+        let directory = tempfile::tempdir().unwrap();
         let mut config = self.config.clone();
-        config.socket = place.path().join("docker.sock");
-        let mut relay = Relay::start(&config.socket, &self.config.socket, answer);
-        relay.place = Some(place);
+        config.socket = directory.path().join("docker.sock");
+        let mut relay = Relay::start(&config.socket, &self.config.socket, respond);
+        relay.directory = Some(directory);
         (Docker::new(config), relay)
     }
 
@@ -157,7 +162,7 @@ impl Bed {
     }
 }
 
-impl Drop for Bed {
+impl Drop for TestBed {
     /// Cleans up after a failed test, because the engine supports only a few networks.
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(format!("/dev/shm/orca-0/{}", self.config.cluster));
@@ -177,7 +182,7 @@ impl Drop for Bed {
 }
 
 /// The value of a secret in these tests: `ORCA-CANARY-` followed by its name.
-pub fn open(name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
+pub fn unseal(name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
     match name.name() {
         "ABSENT" => Err(UnsealError::Absent),
         "DAMAGED" => Err(UnsealError::Damaged("it was sealed to another node".to_owned())),
@@ -187,7 +192,7 @@ pub fn open(name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
 }
 
 /// Waits for an event for which `find` returns a value.
-pub async fn wait<T>(events: &mut Events, mut find: impl FnMut(ContainerEvent) -> Option<T>) -> T {
+pub async fn wait_for_event<T>(events: &mut Events, mut find: impl FnMut(ContainerEvent) -> Option<T>) -> T {
     let search = async {
         loop {
             if let Some(found) = find(events.next().await) {
@@ -195,39 +200,40 @@ pub async fn wait<T>(events: &mut Events, mut find: impl FnMut(ContainerEvent) -
             }
         }
     };
-    tokio::time::timeout(WAIT_TIMEOUT, search).await.expect("it was not seen in time")
+    tokio::time::timeout(WAIT_TIMEOUT, search).await.expect("the event did not arrive in time")
 }
 
-pub async fn wait_seen(events: &mut Events, is_it: impl Fn(&RuntimeEvent) -> bool) -> RuntimeEvent {
-    wait(events, |notice| match notice {
-        ContainerEvent::Seen(seen) if is_it(&seen) => Some(seen),
+pub async fn wait_for_runtime_event(events: &mut Events, is_match: impl Fn(&RuntimeEvent) -> bool) -> RuntimeEvent {
+    wait_for_event(events, |container_event| match container_event {
+        ContainerEvent::Seen(event) if is_match(&event) => Some(event),
         _ => None,
     })
     .await
 }
 
+/// Returns the standard output of a program, or its standard error if it fails.
 pub fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output().map_err(|e| e.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-/// GET, as text.
+/// Sends a GET request and returns the response body.
 pub async fn get(address: std::net::SocketAddr, target: &str) -> std::io::Result<String> {
     let mut stream = tokio::net::TcpStream::connect(address).await?;
     stream.write_all(format!("GET {target} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes()).await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    Ok(answer.split_once("\r\n\r\n").map_or(String::new(), |(_, body)| body.to_owned()))
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    Ok(response.split_once("\r\n\r\n").map_or(String::new(), |(_, body)| body.to_owned()))
 }
 
-/// Tries until it succeeds.
+/// Repeats `attempt` until it succeeds, and panics after [`WAIT_TIMEOUT`].
 pub async fn eventually<T, E: std::fmt::Debug>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
     let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
     loop {
         match attempt().await {
             Ok(value) => return value,
-            Err(error) => assert!(tokio::time::Instant::now() < deadline, "still: {error:?}"),
+            Err(error) => assert!(tokio::time::Instant::now() < deadline, "timed out; last error: {error:?}"),
         }
         tokio::task::yield_now().await;
     }
@@ -238,45 +244,52 @@ pub async fn eventually<T, E: std::fmt::Debug>(mut attempt: impl AsyncFnMut() ->
 pub struct Relay {
     connections: JoinHandle<()>,
     /// The directory of the socket, if the relay owns it.
-    place: Option<tempfile::TempDir>,
+    directory: Option<tempfile::TempDir>,
 }
 
 impl Relay {
-    pub fn start(at: &Path, to: &Path, answer: impl Fn(&str) -> Option<String> + Send + Sync + 'static) -> Relay {
-        let _ = std::fs::remove_file(at);
-        let listener = UnixListener::bind(at).unwrap();
-        let (to, answer) = (to.to_owned(), Arc::new(answer));
+    pub fn start(
+        socket: &Path,
+        engine_socket: &Path,
+        respond: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
+    ) -> Relay {
+        let _ = std::fs::remove_file(socket);
+        let listener = UnixListener::bind(socket).unwrap();
+        let engine_socket = engine_socket.to_owned();
+        let respond = Arc::new(respond);
         let connections = tokio::spawn(async move {
-            let mut passing = JoinSet::new();
+            let mut tasks = JoinSet::new();
             loop {
-                let (near, _) = listener.accept().await.unwrap();
-                let far = UnixStream::connect(&to).await.unwrap();
-                let answer = Arc::clone(&answer);
+                let (client, _) = listener.accept().await.unwrap();
+                let engine = UnixStream::connect(&engine_socket).await.unwrap();
+                let respond = Arc::clone(&respond);
                 // Connection errors are left for the client to detect.
-                passing.spawn(async move { drop(pass(near, far, &*answer).await) });
+                tasks.spawn(async move { drop(relay_connection(client, engine, &*respond).await) });
             }
         });
-        Relay { connections, place: None }
+        Relay { connections, directory: None }
     }
 }
 
-async fn pass(
-    mut near: UnixStream,
-    mut far: UnixStream,
-    answer: &(impl Fn(&str) -> Option<String> + Sync),
+async fn relay_connection(
+    mut client: UnixStream,
+    mut engine: UnixStream,
+    respond: &(impl Fn(&str) -> Option<String> + Sync),
 ) -> std::io::Result<()> {
     let mut head = Vec::new();
     while !head.windows(4).any(|end| end == b"\r\n\r\n") {
-        if near.read_buf(&mut head).await? == 0 {
+        if client.read_buf(&mut head).await? == 0 {
             return Ok(());
         }
     }
-    if let Some(answer) = answer(&String::from_utf8_lossy(&head)) {
-        near.write_all(answer.as_bytes()).await?;
+
+    if let Some(response) = respond(&String::from_utf8_lossy(&head)) {
+        client.write_all(response.as_bytes()).await?;
         return std::future::pending().await;
     }
-    far.write_all(&head).await?;
-    tokio::io::copy_bidirectional(&mut near, &mut far).await.map(drop)
+
+    engine.write_all(&head).await?;
+    tokio::io::copy_bidirectional(&mut client, &mut engine).await.map(drop)
 }
 
 impl Drop for Relay {
@@ -285,35 +298,37 @@ impl Drop for Relay {
     }
 }
 
-/// A registry of the test's own, on a free port of this machine.
+/// A private image registry on a free port of this machine.
 pub struct Registry {
     process: std::process::Child,
     pub address: String,
-    _place: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl Registry {
-    /// Starts a registry that serves the files in `storage`; with `password`, only to the user `reader`.
-    pub async fn start(storage: &Path, password: Option<&str>) -> Registry {
-        let place = tempfile::tempdir().unwrap();
+    /// Starts a registry that serves the files in `storage`; with `password_hash`, only to the user `reader`.
+    pub async fn start(storage: &Path, password_hash: Option<&str>) -> Registry {
+        let directory = tempfile::tempdir().unwrap();
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let address = format!("127.0.0.1:{port}");
+
         let mut config = format!(
             "version: 0.1\nlog: {{level: error}}\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: \"{address}\"}}\n",
             storage.display()
         );
-        if let Some(hash) = password {
-            let file: PathBuf = place.path().join("htpasswd");
+        if let Some(hash) = password_hash {
+            let file: PathBuf = directory.path().join("htpasswd");
             std::fs::write(&file, format!("reader:{hash}\n")).unwrap();
             config.push_str(&format!("auth: {{htpasswd: {{realm: test, path: {}}}}}\n", file.display()));
         }
-        let file = place.path().join("config.yml");
+        let file = directory.path().join("config.yml");
         std::fs::write(&file, config).unwrap();
+
         let mut command = Command::new("docker-registry");
         command.arg("serve").arg(&file).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().expect("docker-registry is missing; `cargo xtask test` installs it");
         eventually(async || tokio::net::TcpStream::connect(&address).await).await;
-        Registry { process, address, _place: place }
+        Registry { process, address, _directory: directory }
     }
 }
 

@@ -11,144 +11,152 @@ use orca_model::report::replica::{Cause, Engine, ProbeFailure};
 use orca_model::resource::Memory;
 use tokio::net::UnixListener;
 
-use super::bed::{Bed, Relay, eventually, get, open, run, wait, wait_seen};
+use super::bed::{Relay, TestBed, eventually, get, run, unseal, wait_for_event, wait_for_runtime_event};
 
 #[tokio::test]
-async fn without_an_engine_everything_says_what_to_do() {
+async fn errors_without_an_engine_name_the_remedy() {
     requires_docker!();
-    let bed = Bed::new("none");
-    let place = tempfile::tempdir().unwrap();
+    let bed = TestBed::new("none");
+    let directory = tempfile::tempdir().unwrap();
     let mut config = bed.config.clone();
-    config.socket = place.path().join("docker.sock");
+    config.socket = directory.path().join("docker.sock");
     let docker = Docker::new(config);
-    let reason = |engine: Engine| match engine {
-        Engine::Unreachable { reason } => reason,
-        other => panic!("{other:?}"),
-    };
-    assert!(reason(docker.engine().await).contains("apt-get install docker.io"));
-    let failed = docker.fetch(&bed.desired(), &open, |_| {}).await;
+
+    assert!(unreachable_reason(docker.engine().await).contains("apt-get install docker.io"));
+    let failed = docker.fetch(&bed.desired(), &unseal, |_| {}).await;
     assert!(matches!(failed, ActionResult::Failed(Cause::NoEngine { .. })), "{failed:?}");
+
     // A socket that no longer has a listener.
-    drop(UnixListener::bind(place.path().join("docker.sock")).unwrap());
-    assert!(reason(docker.engine().await).contains("systemctl start docker"));
+    drop(UnixListener::bind(directory.path().join("docker.sock")).unwrap());
+    assert!(unreachable_reason(docker.engine().await).contains("systemctl start docker"));
 }
 
 #[tokio::test]
-async fn after_every_gap_everything_is_listed() {
+async fn all_containers_are_listed_after_every_reconnection() {
     requires_docker!();
-    let bed = Bed::new("gap");
-    let place = tempfile::tempdir().unwrap();
+    let bed = TestBed::new("gap");
+    let directory = tempfile::tempdir().unwrap();
     let mut config = bed.config.clone();
-    config.socket = place.path().join("docker.sock");
+    config.socket = directory.path().join("docker.sock");
     let docker = Docker::new(config.clone());
     let mut events = docker.events();
-    let engine = |notice| match notice {
-        ContainerEvent::Engine(engine) => Some(engine),
-        ContainerEvent::Seen(_) => None,
-    };
-    assert!(matches!(wait(&mut events, engine).await, Engine::Unreachable { .. }));
+    assert!(matches!(wait_for_event(&mut events, engine_status).await, Engine::Unreachable { .. }));
 
     let relay = Relay::start(&config.socket, &bed.config.socket, |_| None);
-    assert!(matches!(wait(&mut events, engine).await, Engine::Ready { version } if !version.is_empty()));
-    assert_eq!(wait_seen(&mut events, |_| true).await, RuntimeEvent::All(vec![]));
+    assert!(
+        matches!(wait_for_event(&mut events, engine_status).await, Engine::Ready { version } if !version.is_empty())
+    );
+    assert_eq!(wait_for_runtime_event(&mut events, |_| true).await, RuntimeEvent::All(vec![]));
     let replica = ReplicaId(1);
-    bed.up(replica, &bed.desired()).await;
-    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Running { .. })).await;
+    bed.create_and_start(replica, &bed.desired()).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Running { .. })).await;
 
     drop(relay);
-    assert!(matches!(wait(&mut events, engine).await, Engine::Unreachable { .. }));
+    assert!(matches!(wait_for_event(&mut events, engine_status).await, Engine::Unreachable { .. }));
     run("docker", &["kill", &bed.container(replica)]).unwrap();
     let _relay = Relay::start(&config.socket, &bed.config.socket, |_| None);
-    let all = wait_seen(&mut events, |seen| !matches!(seen, RuntimeEvent::Exiting { .. })).await;
-    let RuntimeEvent::All(found) = all else { panic!("{all:?}") };
-    assert!(matches!(&found[..], [found] if found.replica == replica));
+    let listing = wait_for_runtime_event(&mut events, |event| !matches!(event, RuntimeEvent::Exiting { .. })).await;
+    let RuntimeEvent::All(replicas) = listing else { panic!("{listing:?}") };
+    assert!(matches!(&replicas[..], [discovered] if discovered.replica == replica));
 }
 
 #[tokio::test]
-async fn a_container_that_cannot_be_looked_into_hides_no_other() {
+async fn a_container_that_cannot_be_inspected_does_not_hide_the_others() {
     requires_docker!();
-    let bed = Bed::new("unreadable");
-    let (broken, whole) = (ReplicaId(1), ReplicaId(2));
-    for replica in [broken, whole] {
-        bed.up(replica, &bed.desired()).await;
+    let bed = TestBed::new("unreadable");
+    let broken = ReplicaId(1);
+    let intact = ReplicaId(2);
+    for replica in [broken, intact] {
+        bed.create_and_start(replica, &bed.desired()).await;
     }
-    let (path, answer) = unreadable(&bed, broken);
-    let (docker, _relay) = bed.relayed(move |request| request.contains(&path).then(|| answer.clone()));
+
+    let (path, response) = failed_inspection(&bed, broken);
+    let (docker, _relay) = bed.with_relay(move |request| request.contains(&path).then(|| response.clone()));
     let mut events = docker.events();
 
-    let all = wait_seen(&mut events, |_| true).await;
-    let RuntimeEvent::All(mut found) = all else { panic!("{all:?}") };
-    found.sort_by_key(|found| found.replica);
-    let [first, second] = &found[..] else { panic!("{found:?}") };
+    let listing = wait_for_runtime_event(&mut events, |_| true).await;
+    let RuntimeEvent::All(mut replicas) = listing else { panic!("{listing:?}") };
+    replicas.sort_by_key(|discovered| discovered.replica);
+    let [first, second] = &replicas[..] else { panic!("{replicas:?}") };
     assert_eq!((first.replica, &first.service), (broken, &bed.desired().service));
     let Condition::Unreadable { container, reason } = &first.condition else { panic!("{first:?}") };
     assert!(reason.contains("unexpectedly nil") && reason.contains(container.as_str()), "{reason}");
-    assert_eq!(second.replica, whole);
+    assert_eq!(second.replica, intact);
     assert!(matches!(second.condition, Condition::Running { .. }), "{second:?}");
+
     // The exit is still reported, but without details.
     run("docker", &["kill", &bed.container(broken)]).unwrap();
-    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     assert_eq!(exited, RuntimeEvent::Exited { replica: broken, exited: killed() });
-    run("docker", &["kill", &bed.container(whole)]).unwrap();
-    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+
+    run("docker", &["kill", &bed.container(intact)]).unwrap();
+    let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     let RuntimeEvent::Exited { replica, exited } = exited else { panic!("{exited:?}") };
-    assert_eq!((replica, exited.code), (whole, 137));
+    assert_eq!((replica, exited.code), (intact, 137));
 }
 
 #[tokio::test]
-async fn what_could_not_be_looked_into_is_told_as_soon_as_it_can() {
+async fn a_container_is_reported_as_soon_as_its_inspection_succeeds_again() {
     requires_docker!();
-    let bed = Bed::new("momentary");
+    let bed = TestBed::new("momentary");
     let replica = ReplicaId(1);
-    let address = bed.up(replica, &bed.desired()).await;
-    let (path, answer) = unreadable(&bed, replica);
-    let fails = Arc::new(AtomicBool::new(true));
-    let failing = Arc::clone(&fails);
+    let address = bed.create_and_start(replica, &bed.desired()).await;
+
+    let (path, response) = failed_inspection(&bed, replica);
+    let fail_next = Arc::new(AtomicBool::new(true));
+    let relay_fail_next = Arc::clone(&fail_next);
     // Each failure occurs once; the next request succeeds.
-    let (docker, _relay) = bed.relayed(move |request| {
-        let fails = request.contains(&path) && failing.swap(false, Ordering::SeqCst);
-        fails.then(|| answer.clone())
+    let (docker, _relay) = bed.with_relay(move |request| {
+        let fails = request.contains(&path) && relay_fail_next.swap(false, Ordering::SeqCst);
+        fails.then(|| response.clone())
     });
+
     let mut events = docker.events();
-    let RuntimeEvent::All(found) = wait_seen(&mut events, |_| true).await else { panic!("the list comes first") };
-    assert!(matches!(&found[..], [DiscoveredReplica { condition: Condition::Unreadable { .. }, .. }]), "{found:?}");
-    let is_it = |seen: &RuntimeEvent| match seen {
+    let RuntimeEvent::All(replicas) = wait_for_runtime_event(&mut events, |_| true).await else {
+        panic!("the list comes first")
+    };
+    assert!(
+        matches!(&replicas[..], [DiscoveredReplica { condition: Condition::Unreadable { .. }, .. }]),
+        "{replicas:?}"
+    );
+    let is_running = |event: &RuntimeEvent| match event {
         // The container's start event, if it started very recently.
-        RuntimeEvent::Found(DiscoveredReplica { condition: Condition::Running { address: at, .. }, .. })
-        | RuntimeEvent::Running { address: at, .. } => *at == Some(address),
+        RuntimeEvent::Found(DiscoveredReplica { condition: Condition::Running { address: actual, .. }, .. })
+        | RuntimeEvent::Running { address: actual, .. } => *actual == Some(address),
         _ => false,
     };
-    wait_seen(&mut events, is_it).await;
+    wait_for_runtime_event(&mut events, is_running).await;
 
     // A start by another client is not missed either.
     run("docker", &["stop", "--time", "0", &bed.container(replica)]).unwrap();
-    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
-    fails.store(true, Ordering::SeqCst);
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
+    fail_next.store(true, Ordering::SeqCst);
     run("docker", &["start", &bed.container(replica)]).unwrap();
     // The failed inspection may have been for the network join that accompanies a start.
-    wait_seen(&mut events, is_it).await;
+    wait_for_runtime_event(&mut events, is_running).await;
 }
 
 #[tokio::test]
 async fn an_exit_is_detected_and_fails_a_running_probe_without_an_event_from_docker() {
     requires_docker!();
-    let bed = Bed::new("late");
+    let bed = TestBed::new("late");
     let replica = ReplicaId(1);
-    let address = bed.up(replica, &bed.desired()).await;
-    let silent = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
-    let (docker, _relay) = bed.relayed(move |request| request.contains("/events?").then(|| silent.to_owned()));
+    let address = bed.create_and_start(replica, &bed.desired()).await;
+
+    let empty_stream = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
+    let (docker, _relay) = bed.with_relay(move |request| request.contains("/events?").then(|| empty_stream.to_owned()));
     let mut events = docker.events();
-    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
     assert_eq!(docker.confirm_probe(replica, Some(address), async { Some(Ok(())) }).await, Some(Ok(())));
 
-    let answered_by_another_container = async {
+    let probe_served_by_another_container = async {
         run("docker", &["kill", &bed.container(replica)]).unwrap();
         run("docker", &["wait", &bed.container(replica)]).unwrap();
         Some(Ok(()))
     };
-    let result = docker.confirm_probe(replica, Some(address), answered_by_another_container).await;
+    let result = docker.confirm_probe(replica, Some(address), probe_served_by_another_container).await;
     assert!(matches!(&result, Some(Err(ProbeFailure::Error(text))) if text.contains("has exited")), "{result:?}");
-    assert_eq!(wait_seen(&mut events, |_| true).await, RuntimeEvent::Exiting { replica });
+    assert_eq!(wait_for_runtime_event(&mut events, |_| true).await, RuntimeEvent::Exiting { replica });
     let refused = Some(Err(ProbeFailure::Refused));
     assert_eq!(docker.confirm_probe(replica, Some(address), async { refused.clone() }).await, refused);
 
@@ -160,15 +168,16 @@ async fn an_exit_is_detected_and_fails_a_running_probe_without_an_event_from_doc
 #[tokio::test]
 async fn an_oom_kill_is_detected_when_the_engine_has_missed_it() {
     requires_docker!();
-    let bed = Bed::new("missed");
+    let bed = TestBed::new("missed");
     let replica = ReplicaId(1);
     let desired = bed.desired_with(|desired, _| desired.resources.memory = Some(Memory(32 << 20)));
-    let address = bed.up(replica, &desired).await;
+    let address = bed.create_and_start(replica, &desired).await;
     eventually(async || get(address, "/healthz").await).await;
+
     let id = run("docker", &["inspect", "--format", "{{.Id}}", &bed.container(replica)]).unwrap().trim().to_owned();
     let inspection: OnceLock<String> = OnceLock::new();
     // Events are requested after the listing. The kernel kills the container then, and the engine reports only an exit.
-    let (docker, _relay) = bed.relayed(move |request| {
+    let (docker, _relay) = bed.with_relay(move |request| {
         let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n";
         if request.contains(&format!("/containers/{id}/json")) {
             return inspection.get().map(|body| format!("{head}content-length: {}\r\n\r\n{body}", body.len()));
@@ -177,6 +186,7 @@ async fn an_oom_kill_is_detected_when_the_engine_has_missed_it() {
             let mut connection = std::net::TcpStream::connect(address).unwrap();
             connection.write_all(b"GET /eat HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
             let code = run("docker", &["wait", &id]).unwrap();
+
             let inspected: serde_json::Value =
                 serde_json::from_str(&run("docker", &["inspect", &id]).unwrap()).unwrap();
             let mut inspected = inspected[0].clone();
@@ -184,15 +194,34 @@ async fn an_oom_kill_is_detected_when_the_engine_has_missed_it() {
             let mut attributes = inspected["Config"]["Labels"].clone();
             attributes["exitCode"] = code.trim().into();
             inspection.set(inspected.to_string()).unwrap();
+
             let event = serde_json::json!({ "Action": "die", "Actor": { "ID": id, "Attributes": attributes } });
             let line = format!("{event}\n");
             format!("{head}transfer-encoding: chunked\r\n\r\n{:x}\r\n{line}\r\n", line.len())
         })
     });
+
     let mut events = docker.events();
-    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
-    let is_oom_kill = |exited: &Exited| exited.code == 137 && exited.out_of_memory;
+    let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     assert!(matches!(&exited, RuntimeEvent::Exited { exited, .. } if is_oom_kill(exited)), "{exited:?}");
+}
+
+fn unreachable_reason(engine: Engine) -> String {
+    match engine {
+        Engine::Unreachable { reason } => reason,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn is_oom_kill(exited: &Exited) -> bool {
+    exited.code == 137 && exited.out_of_memory
+}
+
+fn engine_status(event: ContainerEvent) -> Option<Engine> {
+    match event {
+        ContainerEvent::Engine(engine) => Some(engine),
+        ContainerEvent::Seen(_) => None,
+    }
 }
 
 /// The exit of a container that was killed by SIGKILL and wrote no output.
@@ -202,33 +231,36 @@ fn killed() -> Exited {
 
 /// The inspect request for this replica's container, and an engine's response for a container whose removal was
 /// interrupted by a full disk.
-fn unreadable(bed: &Bed, replica: ReplicaId) -> (String, String) {
+fn failed_inspection(bed: &TestBed, replica: ReplicaId) -> (String, String) {
     let id = run("docker", &["inspect", "--format", "{{.Id}}", &bed.container(replica)]).unwrap();
     let body = format!("{{\"message\":\"RWLayer of container {} is unexpectedly nil\"}}", id.trim());
     let head = "HTTP/1.1 500 Internal Server Error\r\ncontent-type: application/json\r\n";
-    let answer = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
-    (format!("/containers/{}/json", id.trim()), answer)
+    let response = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
+    (format!("/containers/{}/json", id.trim()), response)
 }
 
 #[tokio::test]
-async fn an_exit_is_told_also_when_the_engine_never_ends_its_last_lines() {
+async fn an_exit_is_reported_even_if_the_log_response_never_finishes() {
     requires_docker!();
-    let bed = Bed::new("stalled");
+    let bed = TestBed::new("stalled");
     let replica = ReplicaId(1);
-    bed.up(replica, &bed.desired()).await;
-    let (asked, mut was_asked) = tokio::sync::watch::channel(false);
-    let (docker, _relay) = bed.relayed(move |request| {
+    bed.create_and_start(replica, &bed.desired()).await;
+
+    let (logs_requested, mut logs_requested_receiver) = tokio::sync::watch::channel(false);
+    let (docker, _relay) = bed.with_relay(move |request| {
         request.contains("/logs?").then(|| {
-            asked.send_replace(true);
+            logs_requested.send_replace(true);
             "HTTP/1.1 200 OK\r\ncontent-type: application/octet-stream\r\ntransfer-encoding: chunked\r\n\r\n".to_owned()
         })
     });
+
     let mut events = docker.events();
-    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
     run("docker", &["kill", &bed.container(replica)]).unwrap();
-    was_asked.wait_for(|asked| *asked).await.unwrap();
+    logs_requested_receiver.wait_for(|is_requested| *is_requested).await.unwrap();
+
     // Only timers remain from here on, so the clock can advance instantly.
     tokio::time::pause();
-    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     assert_eq!(exited, RuntimeEvent::Exited { replica, exited: killed() });
 }

@@ -10,45 +10,48 @@ use orca_model::spec::Registry as Credentials;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::bed::{Bed, Registry, open, run};
+use super::bed::{Registry, TestBed, run, unseal};
 
 /// The hash of `p?>~~~???w`. In standard base64 the credentials contain `+` and `/`, which the engine cannot decode.
 const PASSWORD_HASH: &str = "$2b$05$abcdefghijklmnopqrstuufNWTq9mSgOPNieerXLd5jRtarfgMCU2";
 
-fn of_image(bed: &Bed, image: &str, digest: Option<&str>) -> DesiredReplica {
+fn replica_with_image(bed: &TestBed, image: &str, digest: Option<&str>) -> DesiredReplica {
     bed.desired_with(|desired, _| {
         let Workload::Container(container) = &mut desired.workload else {
-            unreachable!("the tests' goal is a container")
+            unreachable!("the test workload is a container")
         };
         container.image = image.to_owned();
         container.digest = digest.map(str::to_owned);
     })
 }
 
-#[tokio::test]
-async fn an_image_that_is_here_is_used_and_known_by_its_id() {
-    requires_docker!();
-    let bed = Bed::new("local");
-    let id = run("docker", &["image", "inspect", "--format", "{{.Id}}", "orca-test/app:1"]).unwrap();
-    let id = id.trim();
-    let here = Ok((id.to_owned(), Some(id.to_owned()), false));
-    assert_eq!(bed.fetch(&of_image(&bed, "orca-test/app:1", None)).await, here);
-    // The tag's current target no longer matters.
-    assert_eq!(bed.fetch(&of_image(&bed, "orca-test/app:2", Some(id))).await, here);
+fn image_id(name: &str) -> String {
+    run("docker", &["image", "inspect", "--format", "{{.Id}}", name]).unwrap().trim().to_owned()
 }
 
 #[tokio::test]
-async fn what_names_mean_is_told_of_those_that_mean_something() {
+async fn a_local_image_is_used_and_identified_by_its_id() {
     requires_docker!();
-    let bed = Bed::new("meaning");
-    let id_of =
-        |name: &str| run("docker", &["image", "inspect", "--format", "{{.Id}}", name]).unwrap().trim().to_owned();
+    let bed = TestBed::new("local");
+    let id = run("docker", &["image", "inspect", "--format", "{{.Id}}", "orca-test/app:1"]).unwrap();
+    let id = id.trim();
+    let expected = Ok((id.to_owned(), Some(id.to_owned()), false));
+    assert_eq!(bed.fetch(&replica_with_image(&bed, "orca-test/app:1", None)).await, expected);
+    // The tag's current target no longer matters.
+    assert_eq!(bed.fetch(&replica_with_image(&bed, "orca-test/app:2", Some(id))).await, expected);
+}
+
+#[tokio::test]
+async fn only_the_names_of_existing_images_are_resolved() {
+    requires_docker!();
+    let bed = TestBed::new("meaning");
     let known = ["orca-test/app:1", "docker.io/orca-test/app:2"].map(str::to_owned);
     let unknown = (0..10).map(|number| format!("orca-test/none:{number}"));
+
     for names in [known.clone().into(), unknown.chain(known.clone()).collect::<BTreeSet<String>>()] {
         let images = bed.docker.images(&names).await.unwrap();
         let expected = known.clone().map(|name| {
-            let id = id_of(name.trim_start_matches("docker.io/"));
+            let id = image_id(name.trim_start_matches("docker.io/"));
             (name, id)
         });
         assert!(images.values().all(|image| image.digests.is_empty() && image.content.is_some()), "{images:?}");
@@ -59,32 +62,33 @@ async fn what_names_mean_is_told_of_those_that_mean_something() {
 }
 
 #[tokio::test]
-async fn what_a_revision_ran_is_run_again_or_said_to_be_gone() {
+async fn a_missing_pinned_image_is_reported_instead_of_using_its_tag() {
     requires_docker!();
-    let bed = Bed::new("gone");
+    let bed = TestBed::new("gone");
     let name = format!("orca-test/{}:1", bed.config.cluster);
     // Use a private image, because images that other tests push get a name in a registry.
     let container = run("docker", &["create", "orca-test/app:2"]).unwrap().trim().to_owned();
     run("docker", &["commit", "--change", "LABEL test=gone", &container, &name]).unwrap();
     run("docker", &["rm", &container]).unwrap();
+
     let digest = format!("sha256:{}", "0".repeat(64));
-    let gone = Cause::ImageGone { image: name.clone(), digest: digest.clone() };
-    assert_eq!(bed.fetch(&of_image(&bed, &name, Some(&digest))).await, Err(gone));
+    let expected = Cause::ImageGone { image: name.clone(), digest: digest.clone() };
+    assert_eq!(bed.fetch(&replica_with_image(&bed, &name, Some(&digest))).await, Err(expected));
     let _ = run("docker", &["rmi", &name]);
 }
 
 #[tokio::test]
 async fn an_image_for_another_architecture_is_refused() {
     requires_docker!();
-    let bed = Bed::new("arch");
-    let wrong = bed.fetch(&of_image(&bed, "orca-test/app:wrongarch", None)).await;
+    let bed = TestBed::new("arch");
+    let wrong = bed.fetch(&replica_with_image(&bed, "orca-test/app:wrongarch", None)).await;
     assert!(matches!(&wrong, Err(Cause::WrongArchitecture { has, needs, .. }) if has != needs), "{wrong:?}");
 }
 
 #[tokio::test]
 async fn an_image_is_pulled_by_name_then_by_digest() {
     requires_docker!();
-    let bed = Bed::new("pull");
+    let bed = TestBed::new("pull");
     let storage = tempfile::tempdir().unwrap();
     let registry = Registry::start(storage.path(), None).await;
     let name = format!("{}/org/app", registry.address);
@@ -94,25 +98,25 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
     run("docker", &["rmi", &tag]).unwrap();
 
     let missing = Cause::ImageMissing { image: format!("{name}:2"), present: false };
-    assert_eq!(bed.fetch(&of_image(&bed, &format!("{name}:2"), None)).await, Err(missing));
+    assert_eq!(bed.fetch(&replica_with_image(&bed, &format!("{name}:2"), None)).await, Err(missing));
 
-    let (id, digest, pulled) = bed.fetch(&of_image(&bed, &tag, None)).await.unwrap();
+    let (id, digest, pulled) = bed.fetch(&replica_with_image(&bed, &tag, None)).await.unwrap();
     let digest = digest.unwrap();
     assert!(pulled && digest.starts_with("sha256:") && digest != id);
-    let (_, again, pulled) = bed.fetch(&of_image(&bed, &tag, None)).await.unwrap();
-    assert_eq!((again.as_ref(), pulled), (Some(&digest), false));
+    let (_, second_digest, pulled) = bed.fetch(&replica_with_image(&bed, &tag, None)).await.unwrap();
+    assert_eq!((second_digest.as_ref(), pulled), (Some(&digest), false));
 
     // The tag moves; the digest does not.
     run("docker", &["rmi", &tag]).unwrap();
     run("docker", &["tag", "orca-test/app:2", &tag]).unwrap();
     run("docker", &["push", &tag]).unwrap();
     run("docker", &["rmi", &tag]).unwrap();
-    let (pinned, _, _) = bed.fetch(&of_image(&bed, &tag, Some(&digest))).await.unwrap();
+    let (pinned, _, _) = bed.fetch(&replica_with_image(&bed, &tag, Some(&digest))).await.unwrap();
     assert_eq!(pinned, id);
 
     // With the older image present under that tag, only `pull` checks for a newer one.
     run("docker", &["tag", &id, &tag]).unwrap();
-    let mut desired = of_image(&bed, &tag, None);
+    let mut desired = replica_with_image(&bed, &tag, None);
     assert_eq!(bed.fetch(&desired).await.unwrap().0, id);
     if let Workload::Container(container) = &mut desired.workload {
         container.pull = true;
@@ -125,11 +129,11 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
     let address = registry.address.clone();
     drop(registry);
     // A newer image may exist, but the registry is unreachable, so the local image is used and reported as a fallback.
-    let kept = bed.docker.fetch(&desired, &open, |_| {}).await;
+    let kept = bed.docker.fetch(&desired, &unseal, |_| {}).await;
     let ActionResult::Kept { image, digest: Some(_), reason } = kept else { panic!("{kept:?}") };
     assert!(image == by_name.trim() && reason.contains("refused"), "{image}: {reason}");
     let _ = run("docker", &["rmi", &tag]);
-    let unreachable = bed.fetch(&of_image(&bed, &format!("{address}/org/other:1"), None)).await;
+    let unreachable = bed.fetch(&replica_with_image(&bed, &format!("{address}/org/other:1"), None)).await;
     assert!(
         matches!(&unreachable, Err(Cause::PullFailed { reason, .. }) if reason.contains("refused")),
         "{unreachable:?}"
@@ -137,38 +141,40 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
 }
 
 #[tokio::test]
-async fn a_pull_that_falls_silent_fails_and_says_so() {
+async fn a_stalled_pull_fails_and_reports_the_cause() {
     requires_docker!();
-    let bed = Bed::new("silent");
+    let bed = TestBed::new("silent");
     let step = "{\"status\":\"Downloading\",\"id\":\"a\",\"progressDetail\":{\"current\":5,\"total\":10}}\r\n";
     let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
-    let begin = format!("{head}{:x}\r\n{step}\r\n", step.len());
-    let (docker, _relay) = bed.relayed(move |request| request.contains("/images/create?").then(|| begin.clone()));
-    let desired = of_image(&bed, "127.0.0.1:1/silent:1", None);
-    let begun = Notify::new();
-    let fetching = docker.fetch(&desired, &open, |pulled| {
+    let response = format!("{head}{:x}\r\n{step}\r\n", step.len());
+    let (docker, _relay) = bed.with_relay(move |request| request.contains("/images/create?").then(|| response.clone()));
+
+    let desired = replica_with_image(&bed, "127.0.0.1:1/silent:1", None);
+    let pull_started = Notify::new();
+    let fetching = docker.fetch(&desired, &unseal, |pulled| {
         assert_eq!(pulled, Pulling { bytes: 5, total: Some(10) });
-        begun.notify_one();
+        pull_started.notify_one();
     });
-    let silence = async {
-        begun.notified().await;
+    let pause_clock = async {
+        pull_started.notified().await;
         // Only timers remain from here on, so the clock can advance instantly.
         tokio::time::pause();
         std::future::pending::<()>().await;
     };
-    let failed = tokio::select! {
-        failed = fetching => failed,
-        () = silence => unreachable!("it is for ever"),
-    };
-    let ActionResult::Failed(Cause::PullFailed { image, reason, .. }) = failed else { panic!("{failed:?}") };
+
+    let result = tokio::select! {
+            result = fetching => result,
+    () = pause_clock => unreachable!("this future never completes"),
+        };
+    let ActionResult::Failed(Cause::PullFailed { image, reason, .. }) = result else { panic!("{result:?}") };
     assert_eq!(image, "127.0.0.1:1/silent:1");
     assert!(reason.contains("the registry sent no data"), "{reason}");
 }
 
 #[tokio::test]
-async fn a_registry_lets_in_who_has_the_password() {
+async fn a_private_registry_requires_the_correct_password() {
     requires_docker!();
-    let bed = Bed::new("denied");
+    let bed = TestBed::new("denied");
     let storage = tempfile::tempdir().unwrap();
     let open_registry = Registry::start(storage.path(), None).await;
     let pushed = format!("{}/private:1", open_registry.address);
@@ -179,65 +185,75 @@ async fn a_registry_lets_in_who_has_the_password() {
 
     let registry = Registry::start(storage.path(), Some(PASSWORD_HASH)).await;
     let image = format!("{}/private:1", registry.address);
-    let mut desired = of_image(&bed, &image, None);
+    let mut desired = replica_with_image(&bed, &image, None);
     let denied = ActionResult::Failed(Cause::ImageDenied { image: image.clone() });
-    assert_eq!(bed.docker.fetch(&desired, &open, |_| {}).await, denied);
+    assert_eq!(bed.docker.fetch(&desired, &unseal, |_| {}).await, denied);
 
-    let mut with = |password: &str| {
+    let mut with_password = |password: &str| {
         let Workload::Container(container) = &mut desired.workload else {
-            unreachable!("the tests' goal is a container")
+            unreachable!("the test workload is a container")
         };
-        let (username, password) = ("reader".parse().unwrap(), password.parse().unwrap());
+        let username = "reader".parse().unwrap();
+        let password = password.parse().unwrap();
         container.registry = Some(Credentials { username, password });
         desired.secrets = [("REGISTRY_PASSWORD".to_owned(), "REGISTRY_PASSWORD".parse().unwrap())].into();
         desired.clone()
     };
-    assert_eq!(bed.docker.fetch(&with("wrong"), &open, |_| {}).await, denied);
-    let fetched = bed.docker.fetch(&with("${secrets.REGISTRY_PASSWORD}"), &open, |_| {}).await;
+
+    assert_eq!(bed.docker.fetch(&with_password("wrong"), &unseal, |_| {}).await, denied);
+    let fetched = bed.docker.fetch(&with_password("${secrets.REGISTRY_PASSWORD}"), &unseal, |_| {}).await;
     assert!(matches!(fetched, ActionResult::Fetched { pulled: Some(_), .. }), "{fetched:?}");
     let _ = run("docker", &["rmi", &image]);
 }
 
+/// A response that reports one step of a pull and never finishes.
+fn pull_response(step: &str) -> String {
+    let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
+    format!("{head}{:x}\r\n{step}\r\n\r\n", step.len() + 2)
+}
+
 #[tokio::test]
-async fn a_pull_whose_layers_wait_for_those_of_another_is_not_silent() {
+async fn a_pull_that_is_queued_behind_another_does_not_count_as_stalled() {
     requires_docker!();
-    let bed = Bed::new("queue");
-    let answer = |step: &str| {
-        let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
-        format!("{head}{:x}\r\n{step}\r\n\r\n", step.len() + 2)
-    };
-    let waits = answer("{\"status\":\"Pulling fs layer\",\"id\":\"a\",\"progressDetail\":{}}");
-    let comes = answer("{\"status\":\"Downloading\",\"id\":\"b\",\"progressDetail\":{\"current\":5,\"total\":10}}");
-    let (docker, _relay) = bed.relayed(move |request| {
-        let pulls = request.contains("/images/create?");
-        pulls.then(|| if request.contains("waits") { waits.clone() } else { comes.clone() })
+    let bed = TestBed::new("queue");
+    let queued_response = pull_response("{\"status\":\"Pulling fs layer\",\"id\":\"a\",\"progressDetail\":{}}");
+    let active_response =
+        pull_response("{\"status\":\"Downloading\",\"id\":\"b\",\"progressDetail\":{\"current\":5,\"total\":10}}");
+    let (docker, _relay) = bed.with_relay(move |request| {
+        let is_pull = request.contains("/images/create?");
+        is_pull.then(|| if request.contains("waits") { queued_response.clone() } else { active_response.clone() })
     });
-    let [waiting, coming] = ["127.0.0.1:1/waits:1", "127.0.0.1:1/comes:1"].map(|image| of_image(&bed, image, None));
-    let (begun, queued) = (Instant::now(), Notify::new());
-    let waiting = async {
-        docker.fetch(&waiting, &open, |_| queued.notify_one()).await;
-        begun.elapsed().as_secs()
+
+    let [queued_replica, active_replica] =
+        ["127.0.0.1:1/waits:1", "127.0.0.1:1/comes:1"].map(|image| replica_with_image(&bed, image, None));
+    let started_at = Instant::now();
+    let queued = Notify::new();
+    let queued_pull = async {
+        docker.fetch(&queued_replica, &unseal, |_| queued.notify_one()).await;
+        started_at.elapsed().as_secs()
     };
-    let coming = async {
+
+    let active_pull = async {
         queued.notified().await;
         tokio::time::pause();
         tokio::time::advance(Duration::from_secs(60)).await;
         tokio::time::resume();
         // After the pull's first step only timers remain, so the clock can advance instantly.
-        docker.fetch(&coming, &open, |_| tokio::time::pause()).await;
-        begun.elapsed().as_secs()
+        docker.fetch(&active_replica, &unseal, |_| tokio::time::pause()).await;
+        started_at.elapsed().as_secs()
     };
-    let (waited, came) = tokio::join!(waiting, coming);
-    assert!((180..190).contains(&came), "{came}");
-    assert!((240..250).contains(&waited), "for its own two minutes, or for ever: {waited}");
+
+    let (queued_secs, active_secs) = tokio::join!(queued_pull, active_pull);
+    assert!((180..190).contains(&active_secs), "{active_secs}");
+    assert!((240..250).contains(&queued_secs), "the queued pull timed out too early or too late: {queued_secs}");
 }
 
 #[tokio::test]
-async fn a_name_that_is_none_is_refused() {
+async fn an_invalid_image_name_is_refused() {
     requires_docker!();
-    let bed = Bed::new("name");
-    for bad in ["Not A Name", "UPPER/case:1"] {
-        let refused = bed.fetch(&of_image(&bed, bad, None)).await;
-        assert!(matches!(&refused, Err(Cause::Refused { reason }) if reason.contains(bad)), "{refused:?}");
+    let bed = TestBed::new("name");
+    for name in ["Not A Name", "UPPER/case:1"] {
+        let refused = bed.fetch(&replica_with_image(&bed, name, None)).await;
+        assert!(matches!(&refused, Err(Cause::Refused { reason }) if reason.contains(name)), "{refused:?}");
     }
 }

@@ -12,7 +12,7 @@ use orca_model::report::replica::{Cause, Engine, ProbeFailure};
 use orca_model::resource::{Cpu, Memory};
 use orca_model::spec::{Protocol, Scheme, SecretsAs, Volume, VolumeSource};
 
-use super::bed::{Bed, WAIT_TIMEOUT, eventually, get, open, run, wait, wait_seen};
+use super::bed::{TestBed, WAIT_TIMEOUT, eventually, get, run, unseal, wait_for_event, wait_for_runtime_event};
 
 const R1: ReplicaId = ReplicaId(1);
 const GRACE: Duration = Duration::from_secs(10);
@@ -20,25 +20,40 @@ const GRACE: Duration = Duration::from_secs(10);
 fn container(desired: &mut orca_model::desired::DesiredReplica) -> &mut orca_model::desired::Container {
     match &mut desired.workload {
         Workload::Container(container) => container,
-        Workload::Module(_) => unreachable!("the tests' goal is a container"),
+        Workload::Module(_) => unreachable!("the test workload is a container"),
     }
 }
 
 /// A replica that mounts the named volume `data`.
-fn with_data_volume(bed: &Bed) -> orca_model::desired::DesiredReplica {
+fn with_data_volume(bed: &TestBed) -> orca_model::desired::DesiredReplica {
     let source = VolumeSource::Named(Label::new("data").unwrap());
     let volume = Volume { source, path: "/data".to_owned(), subpath: None, backup: None, read_only: false };
     bed.desired_with(|desired, _| container(desired).volumes.push(volume))
 }
 
+/// A replica that mounts a host path read-only at `/mnt`.
+fn with_host_mount(bed: &TestBed, source: &str) -> orca_model::desired::DesiredReplica {
+    bed.desired_with(|desired, _| {
+        let source = VolumeSource::Host(source.to_owned());
+        container(desired).volumes.push(Volume {
+            source,
+            path: "/mnt".to_owned(),
+            subpath: None,
+            backup: None,
+            read_only: true,
+        });
+    })
+}
+
 #[tokio::test]
-async fn a_replica_is_created_started_stopped_and_removed_and_each_twice_is_once() {
+async fn create_start_stop_and_remove_are_idempotent() {
     requires_docker!();
-    let bed = Bed::new("life");
+    let bed = TestBed::new("life");
     let desired = bed.desired();
     let mut events = bed.docker.events();
-    wait(&mut events, |notice| (matches!(notice, ContainerEvent::Engine(Engine::Ready { .. }))).then_some(())).await;
-    assert_eq!(wait_seen(&mut events, |_| true).await, RuntimeEvent::All(vec![]));
+    wait_for_event(&mut events, |event| (matches!(event, ContainerEvent::Engine(Engine::Ready { .. }))).then_some(()))
+        .await;
+    assert_eq!(wait_for_runtime_event(&mut events, |_| true).await, RuntimeEvent::All(vec![]));
 
     for _ in 0..2 {
         assert_eq!(bed.create(R1, &desired).await, ActionResult::Created);
@@ -46,16 +61,16 @@ async fn a_replica_is_created_started_stopped_and_removed_and_each_twice_is_once
     let first = bed.start(R1, &desired).await;
     assert_eq!(bed.start(R1, &desired).await, first);
     let ActionResult::Started { address: Some(address), has_check: false } = first else { panic!("{first:?}") };
-    let running = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Running { .. })).await;
+    let running = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Running { .. })).await;
     assert_eq!(running, RuntimeEvent::Running { replica: R1, address: Some(address), has_check: false });
     assert_eq!(eventually(async || get(address, "/version").await).await, "1\n");
 
-    let begun = Instant::now();
+    let started_at = Instant::now();
     for _ in 0..2 {
         assert_eq!(bed.docker.stop(R1, GRACE).await, ActionResult::Stopped);
     }
-    assert!(begun.elapsed() < GRACE, "it ends on SIGTERM");
-    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    assert!(started_at.elapsed() < GRACE, "the container exits on SIGTERM");
+    let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     let RuntimeEvent::Exited { exited: Exited { code: 0, out_of_memory: false, last_lines }, .. } = exited else {
         panic!("{exited:?}")
     };
@@ -64,39 +79,40 @@ async fn a_replica_is_created_started_stopped_and_removed_and_each_twice_is_once
     for _ in 0..2 {
         assert_eq!(bed.docker.remove(R1, &desired, false).await, ActionResult::Removed);
     }
-    wait_seen(&mut events, |seen| *seen == RuntimeEvent::Vanished { replica: R1 }).await;
+    wait_for_runtime_event(&mut events, |event| *event == RuntimeEvent::Vanished { replica: R1 }).await;
     assert!(!bed.network_exists());
     assert_eq!(bed.docker.stop(R1, GRACE).await, ActionResult::Stopped);
 }
 
 #[tokio::test]
-async fn what_ignores_sigterm_is_killed_after_its_grace() {
+async fn a_container_that_ignores_sigterm_is_killed_after_the_grace_period() {
     requires_docker!();
-    let bed = Bed::new("grace");
+    let bed = TestBed::new("grace");
     let desired = bed.desired_with(|_, env| env.extend([("IGNORE_SIGTERM", "1")]));
-    let address = bed.up(R1, &desired).await;
+    let address = bed.create_and_start(R1, &desired).await;
     eventually(async || get(address, "/healthz").await).await;
     let mut events = bed.docker.events();
-    let begun = Instant::now();
+
+    let started_at = Instant::now();
     assert_eq!(bed.docker.stop(R1, Duration::from_secs(1)).await, ActionResult::Stopped);
-    assert!(begun.elapsed() >= Duration::from_secs(1));
-    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    assert!(started_at.elapsed() >= Duration::from_secs(1));
+    let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     let RuntimeEvent::Exited { exited, .. } = exited else { panic!("{exited:?}") };
     assert_eq!((exited.code, exited.out_of_memory), (137, false));
 }
 
 #[tokio::test]
-async fn a_container_killed_from_outside_is_seen_with_its_last_lines() {
+async fn an_externally_killed_container_is_reported_with_its_last_log_lines() {
     requires_docker!();
-    let bed = Bed::new("killed");
+    let bed = TestBed::new("killed");
     let desired = bed.desired();
-    let address = bed.up(R1, &desired).await;
+    let address = bed.create_and_start(R1, &desired).await;
     eventually(async || get(address, "/healthz").await).await;
     let mut events = bed.docker.events();
-    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
 
     run("docker", &["kill", &bed.container(R1)]).unwrap();
-    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     let last_lines = vec!["version 1 listening on http://0.0.0.0:8080".to_owned()];
     let killed = Exited { code: 137, out_of_memory: false, last_lines };
     assert_eq!(exited, RuntimeEvent::Exited { replica: R1, exited: killed });
@@ -104,21 +120,22 @@ async fn a_container_killed_from_outside_is_seen_with_its_last_lines() {
     // After a restart, the container writes the same logs, and none of the old lines is reported again.
     assert!(matches!(bed.start(R1, &desired).await, ActionResult::Started { address: Some(_), .. }));
     run("docker", &["rm", "--force", &bed.container(R1)]).unwrap();
-    wait_seen(&mut events, |seen| *seen == RuntimeEvent::Vanished { replica: R1 }).await;
+    wait_for_runtime_event(&mut events, |event| *event == RuntimeEvent::Vanished { replica: R1 }).await;
 }
 
 #[tokio::test]
-async fn memory_over_the_limit_is_seen_as_that() {
+async fn exceeding_the_memory_limit_is_reported_as_an_oom_kill() {
     requires_docker!();
-    let bed = Bed::new("oom");
+    let bed = TestBed::new("oom");
     let desired = bed.desired_with(|desired, _| desired.resources.memory = Some(Memory(32 << 20)));
-    let address = bed.up(R1, &desired).await;
+    let address = bed.create_and_start(R1, &desired).await;
     let mut events = bed.docker.events();
     // An exit before the listing would be reported as part of the list.
-    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
     eventually(async || get(address, "/healthz").await).await;
-    let _cut_off = get(address, "/eat").await;
-    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+
+    let _interrupted_response = get(address, "/eat").await;
+    let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     let RuntimeEvent::Exited { exited: Exited { code: 137, out_of_memory: true, last_lines }, .. } = exited else {
         panic!("{exited:?}")
     };
@@ -126,73 +143,80 @@ async fn memory_over_the_limit_is_seen_as_that() {
 }
 
 #[tokio::test]
-async fn what_exits_at_once_shows_its_code_and_last_words_of_this_start_only() {
+async fn an_immediate_exit_reports_its_code_and_only_the_logs_of_that_start() {
     requires_docker!();
-    let bed = Bed::new("exits");
+    let bed = TestBed::new("exits");
     let desired = bed.desired_with(|_, env| env.extend([("EXIT_AT_START", "3")]));
     assert_eq!(bed.create(R1, &desired).await, ActionResult::Created);
     let mut events = bed.docker.events();
-    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
+
     for _ in 0..3 {
         let started = bed.start(R1, &desired).await;
         assert!(matches!(started, ActionResult::Started { .. } | ActionResult::Failed(Cause::Exited)), "{started:?}");
-        let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+        let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
         let RuntimeEvent::Exited { exited, .. } = exited else { panic!("{exited:?}") };
         assert_eq!((exited.code, exited.last_lines), (3, vec!["fatal: told to exit with 3 at start".to_owned()]));
     }
 }
 
 #[tokio::test]
-async fn a_new_handle_finds_everything_again() {
+async fn a_new_client_discovers_all_existing_replicas() {
     requires_docker!();
-    let bed = Bed::new("adopt");
+    let bed = TestBed::new("adopt");
     let desired = bed.desired();
-    let exits = bed.desired_with(|_, env| env.extend([("EXIT_AT_START", "4")]));
-    let (r2, r3) = (ReplicaId(2), ReplicaId(3));
-    let address = bed.up(R1, &desired).await;
-    assert_eq!(bed.create(r2, &exits).await, ActionResult::Created);
-    bed.start(r2, &exits).await;
+    let exiting = bed.desired_with(|_, env| env.extend([("EXIT_AT_START", "4")]));
+    let r2 = ReplicaId(2);
+    let r3 = ReplicaId(3);
+    let address = bed.create_and_start(R1, &desired).await;
+    assert_eq!(bed.create(r2, &exiting).await, ActionResult::Created);
+    bed.start(r2, &exiting).await;
     assert_eq!(bed.create(r3, &desired).await, ActionResult::Created);
     run("docker", &["wait", &bed.container(r2)]).unwrap();
 
-    let again = Docker::new(bed.config.clone());
-    let mut events = again.events();
-    let RuntimeEvent::All(mut found) = wait_seen(&mut events, |_| true).await else { panic!("the list comes first") };
-    found.sort_by_key(|found| found.replica);
+    let new_client = Docker::new(bed.config.clone());
+    let mut events = new_client.events();
+    let RuntimeEvent::All(mut replicas) = wait_for_runtime_event(&mut events, |_| true).await else {
+        panic!("the list comes first")
+    };
+    replicas.sort_by_key(|discovered| discovered.replica);
     let (_, digest, _) = bed.fetch(&desired).await.unwrap();
-    for found in &found {
-        assert_eq!((&found.service, found.revision), (&desired.service, desired.revision));
-        assert_eq!(found.digest, digest);
+    for discovered in &replicas {
+        assert_eq!((&discovered.service, discovered.revision), (&desired.service, desired.revision));
+        assert_eq!(discovered.digest, digest);
     }
-    let [one, two, three] = &found[..] else { panic!("{found:?}") };
+
+    let [running, exited, created] = &replicas[..] else { panic!("{replicas:?}") };
     assert!(
-        matches!(one.condition, Condition::Running { address: Some(at), since, .. } if at == address && since.0 > 0)
+        matches!(running.condition, Condition::Running { address: Some(at), since, .. } if at == address && since.0 > 0)
     );
     let last_lines = vec!["fatal: told to exit with 4 at start".to_owned()];
-    assert_eq!(two.condition, Condition::Exited(Exited { code: 4, out_of_memory: false, last_lines }));
-    assert_eq!(three.condition, Condition::Created);
+    assert_eq!(exited.condition, Condition::Exited(Exited { code: 4, out_of_memory: false, last_lines }));
+    assert_eq!(created.condition, Condition::Created);
 
     // The exit was in the list, so the replayed events do not report it again.
     run("docker", &["kill", &bed.container(R1)]).unwrap();
-    let next =
-        wait_seen(&mut events, |seen| !matches!(seen, RuntimeEvent::Running { .. } | RuntimeEvent::Exiting { .. }))
-            .await;
+    let next = wait_for_runtime_event(&mut events, |event| {
+        !matches!(event, RuntimeEvent::Running { .. } | RuntimeEvent::Exiting { .. })
+    })
+    .await;
     assert!(matches!(next, RuntimeEvent::Exited { replica: R1, .. }), "{next:?}");
 }
 
 #[tokio::test]
-async fn limits_and_confinement_are_what_the_desired_state_and_the_house_say() {
+async fn a_container_has_the_desired_limits_and_the_default_confinement() {
     requires_docker!();
-    let bed = Bed::new("limits");
+    let bed = TestBed::new("limits");
     let desired = bed.desired_with(|desired, _| {
         desired.resources.memory = Some(Memory(64 << 20));
         desired.resources.cpu = Some(Cpu(500));
     });
     let hosts = [("db".to_owned(), "10.1.2.3".parse().unwrap())];
     let (image, _, _) = bed.fetch(&desired).await.unwrap();
-    assert_eq!(bed.docker.create(R1, &desired, &image, &hosts, &open).await, ActionResult::Created);
+    assert_eq!(bed.docker.create(R1, &desired, &image, &hosts, &unseal).await, ActionResult::Created);
+
     let inspected = bed.inspect(R1).replace(char::is_whitespace, "");
-    for expect in [
+    for expected in [
         "\"Memory\":67108864",
         "\"NanoCpus\":500000000",
         "\"PidsLimit\":4096",
@@ -204,67 +228,70 @@ async fn limits_and_confinement_are_what_the_desired_state_and_the_house_say() {
         "\"Privileged\":false",
         "\"ExtraHosts\":[\"db:10.1.2.3\"]",
     ] {
-        assert!(inspected.contains(expect), "{expect} is not in {inspected}");
+        assert!(inspected.contains(expected), "{expected} is not in {inspected}");
     }
 }
 
 #[tokio::test]
 async fn services_of_a_project_find_each_other_by_name() {
     requires_docker!();
-    let bed = Bed::new("names");
+    let bed = TestBed::new("names");
     let desired = bed.desired();
-    bed.up(R1, &desired).await;
+    bed.create_and_start(R1, &desired).await;
     let other = bed.desired_with(|desired, _| desired.service.service = Label::new("other").unwrap());
-    bed.up(ReplicaId(2), &other).await;
+    bed.create_and_start(ReplicaId(2), &other).await;
+
     // Docker's resolver serves aliases, and the test app's lookup uses it.
     let argv = ["/orca-test-app", "fetch", "web:8080", "/version"].map(str::to_owned);
-    let ended = eventually(async || {
-        let ended = bed.docker.run(ReplicaId(2), &argv, GRACE).await.unwrap();
-        if ended.code == 0 { Ok(ended) } else { Err(ended) }
+    let lookup = eventually(async || {
+        let result = bed.docker.run(ReplicaId(2), &argv, GRACE).await.unwrap();
+        if result.code == 0 { Ok(result) } else { Err(result) }
     });
-    assert_eq!(ended.await.output, "1");
+    assert_eq!(lookup.await.output, "1");
 }
 
 #[tokio::test]
-async fn a_network_that_someone_pruned_is_made_again() {
+async fn a_pruned_network_is_recreated() {
     requires_docker!();
-    let bed = Bed::new("pruned");
+    let bed = TestBed::new("pruned");
     let desired = bed.desired();
-    bed.up(R1, &desired).await;
+    bed.create_and_start(R1, &desired).await;
     bed.docker.stop(R1, GRACE).await;
     run("docker", &["network", "rm", &format!("orca-{}", bed.project)]).unwrap();
     assert!(matches!(bed.start(R1, &desired).await, ActionResult::Started { address: Some(_), .. }));
 }
 
 #[tokio::test]
-async fn on_the_hosts_network_it_is_reached_on_the_host() {
+async fn a_replica_on_the_host_network_is_reached_at_a_host_address() {
     requires_docker!();
-    let bed = Bed::new("host");
+    let bed = TestBed::new("host");
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let text = port.to_string();
+    let port_text = port.to_string();
     let desired = bed.desired_with(|desired, env| {
         container(desired).host.network = true;
         desired.port = Some(port);
-        env.extend([("PORT", text.as_str()), ("BIND", "127.0.0.1")]);
+        env.extend([("PORT", port_text.as_str()), ("BIND", "127.0.0.1")]);
     });
-    let address = bed.up(R1, &desired).await;
+
+    let address = bed.create_and_start(R1, &desired).await;
     assert_eq!(address, SocketAddr::from(([127, 0, 0, 1], port)));
     assert_eq!(eventually(async || get(address, "/version").await).await, "1\n");
-    assert_eq!(bed.docker.listening(R1).await, None, "those are everybody's");
+    assert_eq!(bed.docker.listening(R1).await, None, "the host's sockets do not belong to the replica");
     assert!(!bed.network_exists());
 }
 
 #[tokio::test]
 async fn secrets_as_files_are_in_memory_and_nowhere_in_docker() {
     requires_docker!();
-    let bed = Bed::new("files");
+    let bed = TestBed::new("files");
     let mut desired = bed.desired_with(|desired, env| {
         container(desired).secrets_as = SecretsAs::Files;
-        desired.secrets = [("PASSWORD", "PASSWORD")].map(|(a, b)| (a.to_owned(), b.parse().unwrap())).into();
+        desired.secrets = [("PASSWORD", "PASSWORD")].map(|(key, name)| (key.to_owned(), name.parse().unwrap())).into();
         env.insert("DATABASE", "postgres://app:${secrets.PASSWORD}@db/app");
         env.insert("PLAIN", "shown");
     });
-    let address = bed.up(R1, &desired).await;
+
+    let address = bed.create_and_start(R1, &desired).await;
     let text = eventually(async || get(address, "/file?/run/secrets/DATABASE").await).await;
     assert_eq!(text, "postgres://app:ORCA-CANARY-PASSWORD@db/app");
     assert_eq!(get(address, "/env?DATABASE_FILE").await.unwrap(), "/run/secrets/DATABASE");
@@ -278,7 +305,7 @@ async fn secrets_as_files_are_in_memory_and_nowhere_in_docker() {
     let kind = run("stat", &["--file-system", "--format", "%T", &source]).unwrap();
     assert_eq!(kind.trim(), "tmpfs");
 
-    // After a reboot the files are gone, and a start brings them back.
+    // A reboot deletes the files, and a start recreates them.
     bed.docker.stop(R1, GRACE).await;
     std::fs::remove_dir_all(&source).unwrap();
     assert!(matches!(bed.start(R1, &desired).await, ActionResult::Started { .. }));
@@ -286,7 +313,7 @@ async fn secrets_as_files_are_in_memory_and_nowhere_in_docker() {
     assert_eq!(bed.docker.remove(R1, &desired, false).await, ActionResult::Removed);
     assert!(!std::path::Path::new(&source).exists());
 
-    for (name, expect) in [
+    for (name, expected) in [
         ("ABSENT", Cause::SecretMissing { name: "ABSENT".to_owned() }),
         (
             "DAMAGED",
@@ -296,24 +323,25 @@ async fn secrets_as_files_are_in_memory_and_nowhere_in_docker() {
     ] {
         desired.env = [("X".to_owned(), format!("${{secrets.{name}}}").parse().unwrap())].into();
         desired.secrets = ["ABSENT", "DAMAGED"].map(|name| (name.to_owned(), name.parse().unwrap())).into();
-        assert_eq!(bed.create(R1, &desired).await, ActionResult::Failed(expect));
+        assert_eq!(bed.create(R1, &desired).await, ActionResult::Failed(expected));
     }
 }
 
 #[tokio::test]
-async fn secrets_as_files_go_where_they_can_when_the_first_place_is_somebody_elses() {
+async fn secret_files_use_a_fallback_directory_if_the_preferred_one_is_unusable() {
     requires_docker!();
-    let mut bed = Bed::new("elsewhere");
+    let mut bed = TestBed::new("elsewhere");
     // A memory-backed location that is unusable, like `/run/orca` for an ordinary user.
-    let taken = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
-    bed.config.runtime_directory = taken.path().join("orca");
+    let blocking_file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+    bed.config.runtime_directory = blocking_file.path().join("orca");
     bed.docker = Docker::new(bed.config.clone());
     let desired = bed.desired_with(|desired, env| {
         container(desired).secrets_as = SecretsAs::Files;
         desired.secrets = [("PASSWORD".to_owned(), "PASSWORD".parse().unwrap())].into();
         env.insert("PASSWORD", "${secrets.PASSWORD}");
     });
-    let address = bed.up(R1, &desired).await;
+
+    let address = bed.create_and_start(R1, &desired).await;
     let text = eventually(async || get(address, "/file?/run/secrets/PASSWORD").await).await;
     assert_eq!(text, "ORCA-CANARY-PASSWORD");
     let inspected = bed.inspect(R1);
@@ -321,8 +349,8 @@ async fn secrets_as_files_go_where_they_can_when_the_first_place_is_somebody_els
     let source = source.trim_end_matches(['"', ',']).to_owned();
 
     // An Orca process started with a different preferred location also finds the files.
-    let place = tempfile::tempdir_in("/dev/shm").unwrap();
-    bed.config.runtime_directory = place.path().join("orca");
+    let directory = tempfile::tempdir_in("/dev/shm").unwrap();
+    bed.config.runtime_directory = directory.path().join("orca");
     bed.docker = Docker::new(bed.config.clone());
     assert_eq!(bed.docker.remove(R1, &desired, false).await, ActionResult::Removed);
     assert!(!std::path::Path::new(&source).exists());
@@ -331,15 +359,16 @@ async fn secrets_as_files_go_where_they_can_when_the_first_place_is_somebody_els
 #[tokio::test]
 async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
     requires_docker!();
-    let bed = Bed::new("pause");
+    let bed = TestBed::new("pause");
     let volume = Label::new("data").unwrap();
     let desired = with_data_volume(&bed);
-    bed.up(R1, &desired).await;
+    bed.create_and_start(R1, &desired).await;
     let volume = orca_model::backup::VolumeName { project: bed.project.clone(), volume };
     let probe = ["/orca-test-app", "exit", "0"].map(str::to_owned);
+
     let mut pauses = 0;
     for _ in 0..6 {
-        // The second of two consecutive commands is starting when the first of the others has finished.
+        // The second command of `probes` is starting when the command of `pause` has finished.
         let probes = async {
             for _ in 0..2 {
                 // A command that is created during the pause is refused.
@@ -348,7 +377,7 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
         };
         let pause = async {
             bed.docker.run(R1, &probe, WAIT_TIMEOUT).await.unwrap();
-            // A busy engine may be too slow to pause; that is no fault.
+            // A busy engine may be too slow to pause, which is not a failure.
             let Ok(paused) =
                 bed.docker.pause_writers(&[orca_model::volume::Location::named(&volume)], WAIT_TIMEOUT).await
             else {
@@ -360,41 +389,44 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
         };
         pauses += tokio::time::timeout(WAIT_TIMEOUT, async { tokio::join!(probes, pause).1 }).await.unwrap();
     }
+
     assert!(pauses > 0);
     assert_eq!(bed.docker.run(R1, &probe, WAIT_TIMEOUT).await.unwrap().code, 0);
 }
 
 #[tokio::test]
-async fn named_volumes_outlive_the_container_and_go_only_when_erased() {
+async fn named_volumes_outlive_the_container_and_are_deleted_only_on_request() {
     requires_docker!();
-    let bed = Bed::new("volumes");
+    let bed = TestBed::new("volumes");
     let desired = with_data_volume(&bed);
     let volume = format!("orca-{}.data", bed.project);
     let exists = || run("docker", &["volume", "inspect", &volume]).is_ok();
-    bed.up(R1, &desired).await;
+
+    bed.create_and_start(R1, &desired).await;
     let r2 = ReplicaId(2);
     assert_eq!(bed.create(r2, &desired).await, ActionResult::Created);
     let busy = Cause::VolumeBusy { volume: volume.clone(), by: r2 };
     assert_eq!(bed.docker.remove(R1, &desired, true).await, ActionResult::Failed(busy));
     assert_eq!(bed.docker.remove(r2, &desired, false).await, ActionResult::Removed);
     assert!(exists());
+
     for _ in 0..2 {
         assert_eq!(bed.docker.remove(R1, &desired, true).await, ActionResult::Removed);
     }
     assert!(!exists());
 
     // A container that is in no desired state is removed, but its data is kept.
-    bed.up(R1, &desired).await;
+    bed.create_and_start(R1, &desired).await;
     assert_eq!(bed.docker.remove_found(R1, &desired.service).await, ActionResult::Removed);
     assert!(exists() && !bed.network_exists());
 }
 
 #[tokio::test]
-async fn the_host_is_not_mounted_whatever_it_is_called() {
+async fn sensitive_host_paths_are_not_mounted_under_any_name() {
     requires_docker!();
-    let mut bed = Bed::new("mounts");
-    let place = tempfile::tempdir().unwrap();
-    let path = |name: &str| place.path().join(name).to_str().unwrap().to_owned();
+    let mut bed = TestBed::new("mounts");
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     for directory in ["ok", "state"] {
         std::fs::create_dir(path(directory)).unwrap();
     }
@@ -402,48 +434,40 @@ async fn the_host_is_not_mounted_whatever_it_is_called() {
     std::fs::write(path("ok/file"), "from the host").unwrap();
     bed.config.state_directories.push(path("state").into());
     bed.docker = Docker::new(bed.config.clone());
-    let with = |source: &str| {
-        bed.desired_with(|desired, _| {
-            let source = VolumeSource::Host(source.to_owned());
-            container(desired).volumes.push(Volume {
-                source,
-                path: "/mnt".to_owned(),
-                subpath: None,
-                backup: None,
-                read_only: true,
-            });
-        })
-    };
-    for bad in ["/", "/etc", "/proc/1", "/var/run/docker.sock", "/run", &path("innocent"), &path("state"), &path("")] {
-        let refused = bed.create(R1, &with(bad)).await;
+
+    for forbidden in
+        ["/", "/etc", "/proc/1", "/var/run/docker.sock", "/run", &path("innocent"), &path("state"), &path("")]
+    {
+        let refused = bed.create(R1, &with_host_mount(&bed, forbidden)).await;
         assert!(
-            matches!(&refused, ActionResult::Failed(Cause::Refused { reason }) if reason.contains(bad)),
-            "{bad}: {refused:?}"
+            matches!(&refused, ActionResult::Failed(Cause::Refused { reason }) if reason.contains(forbidden)),
+            "{forbidden}: {refused:?}"
         );
     }
-    let address = bed.up(R1, &with(&path("ok"))).await;
+    let address = bed.create_and_start(R1, &with_host_mount(&bed, &path("ok"))).await;
     assert_eq!(eventually(async || get(address, "/file?/mnt/file").await).await, "from the host");
 
     // A directory may be replaced by a link before the next start.
     run("docker", &["stop", "--time", "0", &bed.container(R1)]).unwrap();
     std::fs::rename(path("ok"), path("was-ok")).unwrap();
     std::os::unix::fs::symlink("/etc", path("ok")).unwrap();
-    let refused = bed.start(R1, &with(&path("ok"))).await;
+    let refused = bed.start(R1, &with_host_mount(&bed, &path("ok"))).await;
     assert!(matches!(&refused, ActionResult::Failed(Cause::Refused { .. })), "{refused:?}");
+
     std::fs::remove_file(path("ok")).unwrap();
     std::os::unix::fs::symlink(path("was-ok"), path("ok")).unwrap();
-    let refused = bed.start(R1, &with(&path("ok"))).await;
-    let told = format!("set `host = \"{}\"`", path("was-ok"));
+    let refused = bed.start(R1, &with_host_mount(&bed, &path("ok"))).await;
+    let hint = format!("set `host = \"{}\"`", path("was-ok"));
     assert!(
-        matches!(&refused, ActionResult::Failed(Cause::Refused { reason }) if reason.contains(&told)),
+        matches!(&refused, ActionResult::Failed(Cause::Refused { reason }) if reason.contains(&hint)),
         "{refused:?}"
     );
 }
 
 #[tokio::test]
-async fn a_command_that_is_not_there_is_named() {
+async fn the_error_for_a_missing_command_names_the_command() {
     requires_docker!();
-    let bed = Bed::new("command");
+    let bed = TestBed::new("command");
     for (number, command) in ["/nope", "nope", "/tmp"].into_iter().enumerate() {
         let replica = ReplicaId(10 + number as u64);
         let desired = bed.desired_with(|desired, _| {
@@ -452,17 +476,18 @@ async fn a_command_that_is_not_there_is_named() {
         });
         assert_eq!(bed.create(replica, &desired).await, ActionResult::Created);
         let failed = bed.start(replica, &desired).await;
-        let ActionResult::Failed(Cause::NoSuchCommand { command: named, .. }) = failed else { panic!("{failed:?}") };
-        assert_eq!(named, command);
+        let ActionResult::Failed(Cause::NoSuchCommand { command: reported, .. }) = failed else { panic!("{failed:?}") };
+        assert_eq!(reported, command);
     }
+
     let desired = bed.desired_with(|desired, _| container(desired).image = "orca-test/bare:1".to_owned());
-    bed.up(R1, &desired).await;
+    bed.create_and_start(R1, &desired).await;
 }
 
 #[tokio::test]
-async fn what_is_in_the_way_and_not_ours_is_named_and_left_alone() {
+async fn a_foreign_container_with_the_same_name_is_reported_and_not_removed() {
     requires_docker!();
-    let bed = Bed::new("foreign");
+    let bed = TestBed::new("foreign");
     let desired = bed.desired();
     let name = bed.container(R1);
     run("docker", &["create", "--name", &name, "orca-test/app:1"]).unwrap();
@@ -474,67 +499,72 @@ async fn what_is_in_the_way_and_not_ours_is_named_and_left_alone() {
     );
 }
 
-fn http(path: &str) -> ProbeRequest {
-    let (scheme, protocol) = (Scheme::Http, Protocol::Http1);
+fn http_probe(path: &str) -> ProbeRequest {
+    let scheme = Scheme::Http;
+    let protocol = Protocol::Http1;
     ProbeRequest::Http(Get { path: path.to_owned(), host: None, headers: vec![], scheme, protocol })
 }
 
 #[tokio::test]
 async fn a_loopback_address_is_the_evidence_for_a_failing_probe() {
     requires_docker!();
-    let bed = Bed::new("loopback");
+    let bed = TestBed::new("loopback");
     let desired = bed.desired_with(|_, env| env.extend([("BIND", "127.0.0.1")]));
-    let address = bed.up(R1, &desired).await;
-    let expect: SocketAddr = "127.0.0.1:8080".parse().unwrap();
+    let address = bed.create_and_start(R1, &desired).await;
+
+    let expected: SocketAddr = "127.0.0.1:8080".parse().unwrap();
     eventually(async || match bed.docker.listening(R1).await.unwrap() {
-        sockets if sockets == [expect] => Ok(()),
+        sockets if sockets == [expected] => Ok(()),
         other => Err(other),
     })
     .await;
-    let saw = probe(&http("/healthz"), Some(address), GRACE).await;
-    assert_eq!(saw, Err(ProbeFailure::Refused));
+    let result = probe(&http_probe("/healthz"), Some(address), GRACE).await;
+    assert_eq!(result, Err(ProbeFailure::Refused));
     assert_eq!(bed.docker.listening(ReplicaId(99)).await, None);
 }
 
 #[tokio::test]
-async fn probes_look_at_a_real_replica() {
+async fn probes_check_a_real_replica() {
     requires_docker!();
-    let bed = Bed::new("probes");
+    let bed = TestBed::new("probes");
     let desired = bed.desired();
-    let address = bed.up(R1, &desired).await;
-    let look = async |request: ProbeRequest, timeout: Duration| probe(&request, Some(address), timeout).await;
-    eventually(async || look(ProbeRequest::Tcp, GRACE).await).await;
-    assert_eq!(look(http("/healthz"), GRACE).await, Ok(()));
-    assert_eq!(look(http("/nothing"), GRACE).await, Err(ProbeFailure::Status(404)));
-    assert_eq!(look(http("/hang"), Duration::from_millis(100)).await, Err(ProbeFailure::TimedOut));
+    let address = bed.create_and_start(R1, &desired).await;
+
+    let run_probe = async |request: ProbeRequest, timeout: Duration| probe(&request, Some(address), timeout).await;
+    eventually(async || run_probe(ProbeRequest::Tcp, GRACE).await).await;
+    assert_eq!(run_probe(http_probe("/healthz"), GRACE).await, Ok(()));
+    assert_eq!(run_probe(http_probe("/nothing"), GRACE).await, Err(ProbeFailure::Status(404)));
+    assert_eq!(run_probe(http_probe("/hang"), Duration::from_millis(100)).await, Err(ProbeFailure::TimedOut));
     // An HTTP/1.1 server fails a gRPC probe.
-    assert!(matches!(look(ProbeRequest::Grpc, GRACE).await, Err(ProbeFailure::Error(_))));
+    assert!(matches!(run_probe(ProbeRequest::Grpc, GRACE).await, Err(ProbeFailure::Error(_))));
     get(address, "/unready").await.unwrap();
-    assert_eq!(look(http("/healthz"), GRACE).await, Err(ProbeFailure::Status(503)));
+    assert_eq!(run_probe(http_probe("/healthz"), GRACE).await, Err(ProbeFailure::Status(503)));
+}
+
+fn has_address(replica: ReplicaId, address: Option<SocketAddr>) -> impl Fn(&RuntimeEvent) -> bool {
+    move |event: &RuntimeEvent| *event == RuntimeEvent::Running { replica, address, has_check: false }
 }
 
 #[tokio::test]
-async fn an_address_is_followed_to_wherever_its_network_has_it() {
+async fn address_changes_on_the_project_network_are_tracked() {
     requires_docker!();
     const R2: ReplicaId = ReplicaId(2);
-    let bed = Bed::new("moves");
+    let bed = TestBed::new("moves");
     let desired = bed.desired();
-    let (first, second) = (bed.up(R1, &desired).await, bed.up(R2, &desired).await);
+    let first = bed.create_and_start(R1, &desired).await;
+    let second = bed.create_and_start(R2, &desired).await;
     let mut events = bed.docker.events();
-    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
     let network = desired.network();
-    let is_at = |replica, address| {
-        move |seen: &RuntimeEvent| *seen == RuntimeEvent::Running { replica, address, has_check: false }
-    };
 
     // In the other order, each gets the address that the other one had.
     for replica in [R1, R2] {
         run("docker", &["network", "disconnect", "--force", &network, &bed.container(replica)]).unwrap();
-        wait_seen(&mut events, is_at(replica, None)).await;
+        wait_for_runtime_event(&mut events, has_address(replica, None)).await;
     }
     for (replica, address) in [(R2, first), (R1, second)] {
         run("docker", &["network", "connect", &network, &bed.container(replica)]).unwrap();
-        wait_seen(&mut events, is_at(replica, Some(address))).await;
+        wait_for_runtime_event(&mut events, has_address(replica, Some(address))).await;
     }
 
     // The container's address on another network is ignored.
@@ -542,9 +572,9 @@ async fn an_address_is_followed_to_wherever_its_network_has_it() {
     let label = format!("orca.cluster={}", bed.config.cluster);
     run("docker", &["network", "create", "--label", &label, &other]).unwrap();
     run("docker", &["network", "connect", &other, &bed.container(R1)]).unwrap();
-    wait_seen(&mut events, is_at(R1, Some(second))).await;
+    wait_for_runtime_event(&mut events, has_address(R1, Some(second))).await;
     run("docker", &["network", "disconnect", &network, &bed.container(R1)]).unwrap();
-    wait_seen(&mut events, is_at(R1, None)).await;
+    wait_for_runtime_event(&mut events, has_address(R1, None)).await;
 
     // A restarted container is reconnected to its network.
     assert_eq!(bed.docker.stop(R1, GRACE).await, ActionResult::Stopped);

@@ -1,6 +1,6 @@
-//! The agent's Docker half against a real engine. `cargo xtask test` starts one and builds the images.
+//! Tests the agent's Docker client against a real engine. `cargo xtask test` starts one and builds the images.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 /// Prints the reason and returns from the calling test if `cargo xtask test` found that no Docker engine can run.
 macro_rules! requires_docker {

@@ -11,14 +11,15 @@ use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::network::overlay::{self, DEFAULT_TUNNEL_PORT, Overlay, TunnelKind};
 use orca_model::route::{Absence, Endpoint, Tables, Upstream};
 
-use super::bed::{Bed, WAIT_TIMEOUT, eventually, get, run};
+use super::bed::{TestBed, WAIT_TIMEOUT, eventually, get, run};
 
 /// Reserved for benchmarks, so that it overlaps neither the routes of the host nor the clusters of other tests.
 const BLOCK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 19, 0, 0), 16);
 const RESOLVER: DnsMode = DnsMode::Resolver(Ipv4Addr::LOCALHOST);
 
-/// The tables have the test service, without a port and without ready replicas.
-fn enable_overlay(bed: &Bed, index: u8) -> Ipv4Net {
+/// Enables the overlay and returns the project's subnet. The tables have the test service, without a port and without
+/// ready replicas.
+fn enable_overlay(bed: &TestBed, index: u8) -> Ipv4Net {
     let upstream = Upstream {
         backends: Vec::new(),
         absence: Absence::Failing,
@@ -37,6 +38,7 @@ fn enable_overlay(bed: &Bed, index: u8) -> Ipv4Net {
         dotted_aliases: Default::default(),
     };
     let services = [(bed.desired().service, Arc::new(upstream))].into();
+
     let overlay = Overlay {
         kind: TunnelKind::Vxlan,
         port: DEFAULT_TUNNEL_PORT,
@@ -46,29 +48,32 @@ fn enable_overlay(bed: &Bed, index: u8) -> Ipv4Net {
         projects: [(bed.project.clone(), index)].into(),
         peers: Default::default(),
     };
+
     bed.docker.set_naming(RESOLVER);
     bed.docker.set_overlay(&Tables { overlay: Some(Arc::new(overlay)), services, ..Tables::default() });
     overlay::subnet(BLOCK, index)
 }
 
-fn is_in(subnet: Ipv4Net, address: SocketAddr) -> bool {
+fn is_in_subnet(subnet: Ipv4Net, address: SocketAddr) -> bool {
     matches!(address.ip(), IpAddr::V4(ip) if subnet.contains(&ip))
 }
 
 #[tokio::test]
 async fn addresses_are_assigned_round_robin_and_survive_restarts() {
     requires_docker!();
-    let mut bed = Bed::new("round-robin");
+    let mut bed = TestBed::new("round-robin");
     let desired = bed.desired();
     enable_overlay(&bed, 201);
-    let at = |octet: u8| SocketAddr::from(([198, 19, 201, octet], 8080));
-    let (first, second) = tokio::join!(bed.up(ReplicaId(1), &desired), bed.up(ReplicaId(2), &desired));
-    assert_eq!((first.min(second), first.max(second)), (at(2), at(3)));
+
+    let address = |octet: u8| SocketAddr::from(([198, 19, 201, octet], 8080));
+    let (first, second) =
+        tokio::join!(bed.create_and_start(ReplicaId(1), &desired), bed.create_and_start(ReplicaId(2), &desired));
+    assert_eq!((first.min(second), first.max(second)), (address(2), address(3)));
     let options = run("docker", &["network", "inspect", "--format", "{{.Options}}", &desired.network()]).unwrap();
     assert!(options.contains(&format!("mtu:{}", bed.docker.container_mtu())), "{options}");
 
     assert_eq!(bed.docker.remove(ReplicaId(1), &desired, false).await, ActionResult::Removed);
-    assert_eq!(bed.up(ReplicaId(3), &desired).await, at(4));
+    assert_eq!(bed.create_and_start(ReplicaId(3), &desired).await, address(4));
     assert_eq!(bed.docker.remove(ReplicaId(2), &desired, false).await, ActionResult::Removed);
 
     // A new agent process respects the address of a stopped container, even if its network was pruned.
@@ -76,17 +81,18 @@ async fn addresses_are_assigned_round_robin_and_survive_restarts() {
     run("docker", &["network", "rm", &desired.network()]).unwrap();
     bed.docker = Docker::new(bed.config.clone());
     enable_overlay(&bed, 201);
-    assert_eq!(bed.up(ReplicaId(4), &desired).await, at(5));
-    assert_eq!(bed.up(ReplicaId(3), &desired).await, at(4));
+    assert_eq!(bed.create_and_start(ReplicaId(4), &desired).await, address(5));
+    assert_eq!(bed.create_and_start(ReplicaId(3), &desired).await, address(4));
 }
 
 #[tokio::test]
 async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
     requires_docker!();
-    let bed = Bed::new("migration");
-    let (desired, portless) = (bed.desired(), bed.desired_with(|desired, _| desired.port = None));
+    let bed = TestBed::new("migration");
+    let desired = bed.desired();
+    let portless = bed.desired_with(|desired, _| desired.port = None);
     bed.docker.set_naming(RESOLVER);
-    let old = bed.up(ReplicaId(1), &desired).await;
+    let old = bed.create_and_start(ReplicaId(1), &desired).await;
     let subnet = enable_overlay(&bed, 202);
 
     let mut started = bed.docker.started_containers();
@@ -94,8 +100,8 @@ async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
         let StartedContainer { container, done: _ } = started.recv().await.unwrap();
         container
     };
-    let (new, announced) = tokio::join!(bed.up(ReplicaId(2), &portless), acknowledge);
-    assert!(!is_in(subnet, old) && is_in(subnet, new), "{old}, {new}");
+    let (new, announced) = tokio::join!(bed.create_and_start(ReplicaId(2), &portless), acknowledge);
+    assert!(!is_in_subnet(subnet, old) && is_in_subnet(subnet, new), "{old}, {new}");
     assert_eq!(new, SocketAddr::from((announced.address, 0)));
     let running = bed.docker.running_containers().await.unwrap();
     assert!(running.len() == 2 && running.contains(&announced), "{running:?}");
@@ -111,22 +117,23 @@ async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
 #[tokio::test]
 async fn a_project_stays_in_one_network_while_the_tunnel_reaches_no_peer() {
     requires_docker!();
-    let bed = Bed::new("postponed");
+    let bed = TestBed::new("postponed");
     let desired = bed.desired();
     bed.docker.set_naming(RESOLVER);
-    bed.up(ReplicaId(1), &desired).await;
+    bed.create_and_start(ReplicaId(1), &desired).await;
     let subnet = enable_overlay(&bed, 204);
+
     bed.docker.postpone_migration(true);
-    assert!(!is_in(subnet, bed.up(ReplicaId(2), &desired).await));
+    assert!(!is_in_subnet(subnet, bed.create_and_start(ReplicaId(2), &desired).await));
     assert_eq!(bed.docker.projects().await.unwrap().len(), 1);
 }
 
 #[tokio::test]
 async fn docker_does_not_resolve_the_name_of_a_service_without_a_port() {
     requires_docker!();
-    let bed = Bed::new("portless");
+    let bed = TestBed::new("portless");
     enable_overlay(&bed, 205);
-    bed.up(ReplicaId(1), &bed.desired_with(|desired, _| desired.port = None)).await;
+    bed.create_and_start(ReplicaId(1), &bed.desired_with(|desired, _| desired.port = None)).await;
     let inspected = bed.inspect(ReplicaId(1));
     assert!(!inspected.contains("\"web\""), "{inspected}");
 }
@@ -134,11 +141,11 @@ async fn docker_does_not_resolve_the_name_of_a_service_without_a_port() {
 #[tokio::test]
 async fn docker_resolves_aliases_if_there_is_no_resolver() {
     requires_docker!();
-    let bed = Bed::new("aliases");
+    let bed = TestBed::new("aliases");
     let desired = bed.desired();
     let alias = ServiceName::new(bed.project.clone(), Label::new("www").unwrap());
     bed.docker.set_overlay(&Tables { aliases: [(alias, desired.service.clone())].into(), ..Tables::default() });
-    bed.up(ReplicaId(1), &desired).await;
+    bed.create_and_start(ReplicaId(1), &desired).await;
     let inspected = bed.inspect(ReplicaId(1));
     assert!(inspected.contains("\"www\""), "{inspected}");
 }
@@ -146,10 +153,11 @@ async fn docker_resolves_aliases_if_there_is_no_resolver() {
 #[tokio::test]
 async fn docker_chooses_the_subnet_if_another_cluster_has_taken_it() {
     requires_docker!();
-    let (owner, other) = (Bed::new("owner"), Bed::new("taken"));
+    let owner = TestBed::new("owner");
+    let other = TestBed::new("taken");
     let subnet = enable_overlay(&owner, 203);
     enable_overlay(&other, 203);
     assert_eq!(owner.create(ReplicaId(1), &owner.desired()).await, ActionResult::Created);
-    assert!(!is_in(subnet, other.up(ReplicaId(1), &other.desired()).await));
+    assert!(!is_in_subnet(subnet, other.create_and_start(ReplicaId(1), &other.desired()).await));
     assert!(other.network_exists());
 }

@@ -5,7 +5,7 @@ use orca_model::desired::{DesiredReplica, Workload};
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::ProbeFailure;
 
-use super::bed::{Bed, eventually, run, wait_seen};
+use super::bed::{TestBed, eventually, run, wait_for_runtime_event};
 
 const R1: ReplicaId = ReplicaId(1);
 
@@ -15,17 +15,18 @@ const APP: &str = "orca-test/app:1";
 struct Image(String);
 
 impl Image {
-    fn with(bed: &Bed, name: &str, base: &str, changes: &[&str]) -> Image {
+    fn derive(bed: &TestBed, name: &str, base: &str, changes: &[&str]) -> Image {
         let image = format!("{}-{name}:1", bed.project);
-        let made_from = format!("{image}-made-from").replace(':', "-");
-        run("docker", &["create", "--name", &made_from, base]).unwrap();
+        let container = format!("{image}-made-from").replace(':', "-");
+        run("docker", &["create", "--name", &container, base]).unwrap();
+
         let mut arguments = vec!["commit"];
         for change in changes {
             arguments.extend(["--change", change]);
         }
-        arguments.extend([made_from.as_str(), image.as_str()]);
+        arguments.extend([container.as_str(), image.as_str()]);
         run("docker", &arguments).unwrap();
-        run("docker", &["rm", &made_from]).unwrap();
+        run("docker", &["rm", &container]).unwrap();
         Image(image)
     }
 }
@@ -36,10 +37,10 @@ impl Drop for Image {
     }
 }
 
-fn of(bed: &Bed, image: &str, init: Option<bool>) -> DesiredReplica {
+fn replica_with_image(bed: &TestBed, image: &str, init: Option<bool>) -> DesiredReplica {
     bed.desired_with(|desired, _| {
         let Workload::Container(container) = &mut desired.workload else {
-            unreachable!("the tests' goal is a container")
+            unreachable!("the test workload is a container")
         };
         container.image = image.to_owned();
         container.init = init;
@@ -47,31 +48,35 @@ fn of(bed: &Bed, image: &str, init: Option<bool>) -> DesiredReplica {
 }
 
 #[tokio::test]
-async fn an_init_is_process_1_unless_the_image_brings_one_or_the_service_says_so() {
+async fn an_init_process_is_added_unless_the_image_has_one_or_the_service_overrides_it() {
     requires_docker!();
-    let bed = Bed::new("init");
+    let bed = TestBed::new("init");
     // Named like an init process, because only the name is checked.
-    let own = Image::with(&bed, "own", APP, &["ENTRYPOINT [\"/init\"]", "CMD [\"serve\"]"]);
-    let after = Image::with(&bed, "after", "orca-test/bare:1", &["CMD [\"/usr/bin/tini\", \"--\", \"app\"]"]);
-    for (number, (image, said, has_init)) in [
+    let init_entrypoint = Image::derive(&bed, "own", APP, &["ENTRYPOINT [\"/init\"]", "CMD [\"serve\"]"]);
+    let init_command = Image::derive(&bed, "after", "orca-test/bare:1", &["CMD [\"/usr/bin/tini\", \"--\", \"app\"]"]);
+
+    for (number, (image, init_setting, has_init)) in [
         ("orca-test/app:1", None, "true"),
         ("orca-test/app:1", Some(false), "false"),
-        (own.0.as_str(), None, "false"),
-        (own.0.as_str(), Some(true), "true"),
-        (after.0.as_str(), None, "false"),
+        (init_entrypoint.0.as_str(), None, "false"),
+        (init_entrypoint.0.as_str(), Some(true), "true"),
+        (init_command.0.as_str(), None, "false"),
     ]
     .into_iter()
     .enumerate()
     {
         let replica = ReplicaId(10 + number as u64);
-        assert_eq!(bed.create(replica, &of(&bed, image, said)).await, ActionResult::Created);
+        assert_eq!(bed.create(replica, &replica_with_image(&bed, image, init_setting)).await, ActionResult::Created);
         let container = bed.container(replica);
         let init = run("docker", &["inspect", "--format", "{{.HostConfig.Init}}", &container]).unwrap();
-        assert_eq!(init.trim(), has_init, "{image} {said:?}");
+        assert_eq!(init.trim(), has_init, "{image} {init_setting:?}");
     }
+
     // The service's command takes precedence, if it has one.
-    let mut desired = of(&bed, &after.0, None);
-    let Workload::Container(container) = &mut desired.workload else { unreachable!("the tests' goal is a container") };
+    let mut desired = replica_with_image(&bed, &init_command.0, None);
+    let Workload::Container(container) = &mut desired.workload else {
+        unreachable!("the test workload is a container")
+    };
     container.command = vec!["/orca-test-app".to_owned()];
     assert_eq!(bed.create(R1, &desired).await, ActionResult::Created);
     let init = run("docker", &["inspect", "--format", "{{.HostConfig.Init}}", &bed.container(R1)]).unwrap();
@@ -79,17 +84,19 @@ async fn an_init_is_process_1_unless_the_image_brings_one_or_the_service_says_so
 }
 
 #[tokio::test]
-async fn the_check_of_an_image_is_followed_as_the_engine_tells_it() {
+async fn the_health_check_of_an_image_follows_the_status_from_the_engine() {
     requires_docker!();
-    let bed = Bed::new("check");
+    let bed = TestBed::new("check");
     let health = "HEALTHCHECK --interval=1s --retries=1 CMD [\"/orca-test-app\", \"exit\", \"4\"]";
-    let image = Image::with(&bed, "unhealthy", APP, &[health]);
+    let image = Image::derive(&bed, "unhealthy", APP, &[health]);
     let mut events = bed.docker.events();
-    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
-    let desired = of(&bed, &image.0, None);
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
+
+    let desired = replica_with_image(&bed, &image.0, None);
     assert_eq!(bed.create(R1, &desired).await, ActionResult::Created);
     let started = bed.start(R1, &desired).await;
     assert!(matches!(started, ActionResult::Started { has_check: true, .. }), "{started:?}");
+
     // The probe fails both while the engine reports `starting` and when it reports `unhealthy`.
     let failed = Err(ProbeFailure::Exit { code: 4, output: "exit 4".to_owned() });
     eventually(async || match bed.docker.own_check(R1).await {
@@ -97,48 +104,52 @@ async fn the_check_of_an_image_is_followed_as_the_engine_tells_it() {
         other => Err(other),
     })
     .await;
-    wait_seen(&mut events, |seen| *seen == RuntimeEvent::Checked { replica: R1 }).await;
+    wait_for_runtime_event(&mut events, |event| *event == RuntimeEvent::Checked { replica: R1 }).await;
     let status = ["inspect", "--format", "{{.State.Health.Status}}", &bed.container(R1)];
     assert_eq!(run("docker", &status).unwrap().trim(), "unhealthy");
     assert_eq!(bed.docker.own_check(R1).await, Some(failed));
 
     // An agent that starts later also detects the health check.
-    let RuntimeEvent::All(all) = wait_seen(&mut bed.docker.events(), |_| true).await else {
-        panic!("it begins with a list")
+    let RuntimeEvent::All(replicas) = wait_for_runtime_event(&mut bed.docker.events(), |_| true).await else {
+        panic!("the list comes first")
     };
-    let [DiscoveredReplica { condition: Condition::Running { has_check: true, .. }, .. }] = all.as_slice() else {
-        panic!("{all:?}")
+    let [DiscoveredReplica { condition: Condition::Running { has_check: true, .. }, .. }] = replicas.as_slice() else {
+        panic!("{replicas:?}")
     };
 }
 
 #[tokio::test]
-async fn a_check_that_the_engine_has_not_run_yet_is_run_at_once() {
+async fn a_health_check_that_the_engine_has_not_run_yet_is_run_immediately() {
     requires_docker!();
-    let bed = Bed::new("starting");
+    let bed = TestBed::new("starting");
     // The exec form, and the shell form, whose shell is missing from the image.
-    let passes = "HEALTHCHECK --interval=1h CMD [\"/orca-test-app\", \"echo\", \"fine\"]";
-    let passes = Image::with(&bed, "passes", APP, &[passes]);
-    let no_shell = Image::with(&bed, "no-shell", APP, &["HEALTHCHECK --interval=1h CMD exit 0"]);
-    bed.up(R1, &of(&bed, &passes.0, None)).await;
+    let health = "HEALTHCHECK --interval=1h CMD [\"/orca-test-app\", \"echo\", \"fine\"]";
+    let passing = Image::derive(&bed, "passes", APP, &[health]);
+    let no_shell = Image::derive(&bed, "no-shell", APP, &["HEALTHCHECK --interval=1h CMD exit 0"]);
+
+    bed.create_and_start(R1, &replica_with_image(&bed, &passing.0, None)).await;
     assert_eq!(bed.docker.own_check(R1).await, Some(Ok(())));
     let status = ["inspect", "--format", "{{.State.Health.Status}}", &bed.container(R1)];
     assert_eq!(run("docker", &status).unwrap().trim(), "starting");
+
     let other = ReplicaId(2);
-    bed.up(other, &of(&bed, &no_shell.0, None)).await;
-    let saw = bed.docker.own_check(other).await;
-    assert!(matches!(&saw, Some(Err(ProbeFailure::Error(reason))) if reason.contains("/bin/sh")), "{saw:?}");
+    bed.create_and_start(other, &replica_with_image(&bed, &no_shell.0, None)).await;
+    let result = bed.docker.own_check(other).await;
+    assert!(matches!(&result, Some(Err(ProbeFailure::Error(reason))) if reason.contains("/bin/sh")), "{result:?}");
 }
 
 #[tokio::test]
-async fn none_is_no_check_and_what_does_not_run_has_nothing_to_say() {
+async fn healthcheck_none_disables_the_check_and_a_missing_container_or_engine_has_no_result() {
     requires_docker!();
-    let bed = Bed::new("no-check");
-    let image = Image::with(&bed, "none", APP, &["HEALTHCHECK NONE"]);
-    let desired = of(&bed, &image.0, None);
+    let bed = TestBed::new("no-check");
+    let image = Image::derive(&bed, "none", APP, &["HEALTHCHECK NONE"]);
+    let desired = replica_with_image(&bed, &image.0, None);
     assert_eq!(bed.create(R1, &desired).await, ActionResult::Created);
     let started = bed.start(R1, &desired).await;
     assert!(matches!(started, ActionResult::Started { has_check: false, .. }), "{started:?}");
+
     assert_eq!(bed.docker.own_check(ReplicaId(9)).await, None);
-    let (away, _relay) = bed.relayed(|_| Some("HTTP/1.1 500 No\r\ncontent-length: 2\r\n\r\n{}".to_owned()));
-    assert_eq!(away.own_check(R1).await, None);
+    let (failing_client, _relay) =
+        bed.with_relay(|_| Some("HTTP/1.1 500 No\r\ncontent-length: 2\r\n\r\n{}".to_owned()));
+    assert_eq!(failing_client.own_check(R1).await, None);
 }

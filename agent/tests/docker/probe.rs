@@ -8,7 +8,7 @@ use orca_model::desired::Workload;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::ProbeFailure;
 
-use super::bed::{Bed, WAIT_TIMEOUT, eventually, run};
+use super::bed::{TestBed, WAIT_TIMEOUT, eventually, run};
 
 const R1: ReplicaId = ReplicaId(1);
 
@@ -16,8 +16,8 @@ fn shell(script: &str) -> Vec<String> {
     ["sh", "-c", script].map(str::to_owned).to_vec()
 }
 
-async fn start_busybox(name: &str) -> Bed {
-    let bed = Bed::new(name);
+async fn start_busybox(name: &str) -> TestBed {
+    let bed = TestBed::new(name);
     let mut desired = bed.desired();
     if let Workload::Container(container) = &mut desired.workload {
         container.image = "orca-test/busybox:1".to_owned();

@@ -9,7 +9,7 @@ use orca_model::resource::Cpu;
 use orca_model::time::Timestamp;
 use tokio::io::AsyncWriteExt as _;
 
-use super::bed::{Bed, WAIT_TIMEOUT, eventually, get};
+use super::bed::{TestBed, WAIT_TIMEOUT, eventually, get};
 
 const R1: ReplicaId = ReplicaId(1);
 
@@ -17,7 +17,11 @@ fn argv(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-async fn lines(bed: &Bed, request: LogRequest) -> Vec<LogLine> {
+fn exec_request(words: &[&str]) -> ExecRequest {
+    ExecRequest { argv: argv(words), ..Default::default() }
+}
+
+async fn read_logs(bed: &TestBed, request: LogRequest) -> Vec<LogLine> {
     bed.docker.logs(R1, request).await.unwrap().map(Result::unwrap).collect().await
 }
 
@@ -26,15 +30,16 @@ fn texts(lines: &[LogLine]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn logs_are_had_since_a_time_from_the_end_and_as_they_come() {
+async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     requires_docker!();
-    let bed = Bed::new("logs");
+    let bed = TestBed::new("logs");
     let desired = bed.desired();
-    let address = bed.up(R1, &desired).await;
+    let address = bed.create_and_start(R1, &desired).await;
     eventually(async || get(address, "/unready").await).await;
+
     let request = LogRequest::default();
-    let first = eventually(async || match lines(&bed, request).await {
-        two if two.len() == 2 => Ok(two),
+    let first = eventually(async || match read_logs(&bed, request).await {
+        lines if lines.len() == 2 => Ok(lines),
         other => Err(other),
     })
     .await;
@@ -43,16 +48,16 @@ async fn logs_are_had_since_a_time_from_the_end_and_as_they_come() {
 
     let mut follow =
         Box::pin(bed.docker.logs(R1, LogRequest { follow: true, tail: Some(1), since: None }).await.unwrap());
-    let next = |line: Option<Result<LogLine, Error>>| line.unwrap().unwrap().text;
-    assert_eq!(next(follow.next().await), "told to be unready");
+    let text_of = |line: Option<Result<LogLine, Error>>| line.unwrap().unwrap().text;
+    assert_eq!(text_of(follow.next().await), "told to be unready");
     get(address, "/ready").await.unwrap();
     let line = tokio::time::timeout(WAIT_TIMEOUT, follow.next()).await.unwrap();
-    assert_eq!(next(line), "told to be ready");
+    assert_eq!(text_of(line), "told to be ready");
 
-    let all = lines(&bed, request).await;
+    let all = read_logs(&bed, request).await;
     assert_eq!(texts(&all).len(), 3);
-    assert_eq!(lines(&bed, LogRequest { tail: Some(2), ..request }).await, all[1..]);
-    let since = lines(&bed, LogRequest { since: Some(all[2].at), ..request }).await;
+    assert_eq!(read_logs(&bed, LogRequest { tail: Some(2), ..request }).await, all[1..]);
+    let since = read_logs(&bed, LogRequest { since: Some(all[2].at), ..request }).await;
     assert_eq!(texts(&since).last(), Some(&"told to be ready"));
     assert!(since.iter().all(|line| line.at >= all[2].at));
 
@@ -66,15 +71,14 @@ async fn logs_are_had_since_a_time_from_the_end_and_as_they_come() {
 #[tokio::test]
 async fn a_command_has_its_streams_and_its_exit_code() {
     requires_docker!();
-    let bed = Bed::new("exec");
-    bed.up(R1, &bed.desired()).await;
-    let request = |words: &[&str]| ExecRequest { argv: argv(words), ..Default::default() };
+    let bed = TestBed::new("exec");
+    bed.create_and_start(R1, &bed.desired()).await;
     for (words, source, text, code) in [
         (&["/orca-test-app", "echo", "a b"][..], Source::Stdout, "a b\n", 0),
         (&["/orca-test-app", "complain", "c"], Source::Stderr, "c\n", 0),
         (&["/orca-test-app", "exit", "42"], Source::Stdout, "exit 42\n", 42),
     ] {
-        let mut exec = bed.docker.exec(R1, request(words)).await.unwrap();
+        let mut exec = bed.docker.exec(R1, exec_request(words)).await.unwrap();
         let mut written = Vec::new();
         while let Some(output) = exec.output.next().await {
             let output = output.unwrap();
@@ -85,30 +89,30 @@ async fn a_command_has_its_streams_and_its_exit_code() {
         assert_eq!(exec.control.code().await, Ok(code));
     }
 
-    let env = ExecRequest { env: argv(&["GIVEN=yes"]), ..request(&["/orca-test-app", "env", "GIVEN"]) };
+    let env = ExecRequest { env: argv(&["GIVEN=yes"]), ..exec_request(&["/orca-test-app", "env", "GIVEN"]) };
     let mut exec = bed.docker.exec(R1, env).await.unwrap();
     assert_eq!(&exec.output.next().await.unwrap().unwrap().bytes[..], b"yes\n");
 
     let mut exec =
-        bed.docker.exec(R1, ExecRequest { stdin: true, ..request(&["/orca-test-app", "cat"]) }).await.unwrap();
+        bed.docker.exec(R1, ExecRequest { stdin: true, ..exec_request(&["/orca-test-app", "cat"]) }).await.unwrap();
     for text in ["one\n", "\u{1}\u{0} two"] {
         exec.input.write_all(text.as_bytes()).await.unwrap();
         assert_eq!(exec.output.next().await.unwrap().unwrap().bytes, text.as_bytes());
     }
     exec.input.shutdown().await.unwrap();
-    assert!(exec.output.next().await.is_none(), "the end of the input ends it");
+    assert!(exec.output.next().await.is_none(), "the command exits at the end of its input");
     assert_eq!(exec.control.code().await, Ok(0));
 
-    assert!(matches!(bed.docker.exec(ReplicaId(9), request(&["x"])).await, Err(Error::NoReplica(_))));
+    assert!(matches!(bed.docker.exec(ReplicaId(9), exec_request(&["x"])).await, Err(Error::NoReplica(_))));
     bed.docker.stop(R1, Duration::from_secs(10)).await;
-    assert!(matches!(bed.docker.exec(R1, request(&["x"])).await, Err(Error::NotRunning(_))));
+    assert!(matches!(bed.docker.exec(R1, exec_request(&["x"])).await, Err(Error::NotRunning(_))));
 }
 
 #[tokio::test]
-async fn a_terminal_has_a_size_that_changes() {
+async fn a_terminal_can_be_resized() {
     requires_docker!();
-    let bed = Bed::new("terminal");
-    bed.up(R1, &bed.desired()).await;
+    let bed = TestBed::new("terminal");
+    bed.create_and_start(R1, &bed.desired()).await;
     let request = ExecRequest {
         argv: argv(&["/orca-test-app", "size"]),
         terminal: Some(Size { columns: 100, rows: 30 }),
@@ -116,17 +120,20 @@ async fn a_terminal_has_a_size_that_changes() {
         ..Default::default()
     };
     let mut exec = bed.docker.exec(R1, request).await.unwrap();
+
     let mut text = String::new();
     // The command may read the terminal size before it is first set, which then also appears as a change.
     while !text.contains("100x30") {
-        let piece = tokio::time::timeout(WAIT_TIMEOUT, exec.output.next()).await.unwrap().unwrap().unwrap();
-        text.push_str(&String::from_utf8_lossy(&piece.bytes));
+        let output = tokio::time::timeout(WAIT_TIMEOUT, exec.output.next()).await.unwrap().unwrap().unwrap();
+        text.push_str(&String::from_utf8_lossy(&output.bytes));
     }
+
     if text == "100x30\r\n" {
         exec.control.resize(Size { columns: 120, rows: 40 }).await.unwrap();
-        let piece = tokio::time::timeout(WAIT_TIMEOUT, exec.output.next()).await.unwrap().unwrap().unwrap();
-        assert_eq!(&piece.bytes[..], b"120x40\r\n");
+        let output = tokio::time::timeout(WAIT_TIMEOUT, exec.output.next()).await.unwrap().unwrap().unwrap();
+        assert_eq!(&output.bytes[..], b"120x40\r\n");
     }
+
     assert!(exec.output.next().await.is_none());
     assert_eq!(exec.control.code().await, Ok(0));
     exec.control.resize(Size { columns: 1, rows: 1 }).await.unwrap();
@@ -135,26 +142,29 @@ async fn a_terminal_has_a_size_that_changes() {
 #[tokio::test]
 async fn usage_is_memory_without_file_pages_and_cpu_between_readings() {
     requires_docker!();
-    let bed = Bed::new("usage");
-    let address = bed.up(R1, &bed.desired()).await;
+    let bed = TestBed::new("usage");
+    let address = bed.create_and_start(R1, &bed.desired()).await;
     eventually(async || get(address, "/healthz").await).await;
+
     // As in the agent, one sampler provides consecutive readings.
     let mut usage = bed.docker.measure(Duration::from_millis(50));
     let before = usage.next().await[&R1];
-    assert_eq!(before.cpu, Cpu(0), "one reading says nothing about CPU");
+    assert_eq!(before.cpu, Cpu(0), "CPU usage needs two readings");
+
     get(address, "/eat?50").await.unwrap();
-    let mut worked = false;
-    let eaten = async {
+    let mut has_used_cpu = false;
+    let usage_increased = async {
         loop {
-            let now = usage.next().await[&R1];
-            worked |= now.cpu > Cpu(0);
-            if worked && now.memory.0 >= before.memory.0 + (45 << 20) {
+            let current = usage.next().await[&R1];
+            has_used_cpu |= current.cpu > Cpu(0);
+            if has_used_cpu && current.memory.0 >= before.memory.0 + (45 << 20) {
                 return;
             }
         }
     };
-    tokio::time::timeout(WAIT_TIMEOUT, eaten).await.expect("what it uses is seen");
+    tokio::time::timeout(WAIT_TIMEOUT, usage_increased).await.expect("the increased usage is reported");
+
     bed.docker.stop(R1, Duration::from_secs(10)).await;
-    let none = async { while !usage.next().await.is_empty() {} };
-    tokio::time::timeout(WAIT_TIMEOUT, none).await.expect("what has ended uses nothing");
+    let usage_cleared = async { while !usage.next().await.is_empty() {} };
+    tokio::time::timeout(WAIT_TIMEOUT, usage_cleared).await.expect("a stopped container has no usage");
 }

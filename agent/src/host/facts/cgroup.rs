@@ -15,7 +15,7 @@ use orca_model::resource::{Cpu, Memory};
 pub(super) struct Limits {
     pub(super) memory: Option<Memory>,
     /// The memory available before the first limit is reached, including reclaimable cache.
-    pub(super) memory_left: Option<Memory>,
+    pub(super) memory_available: Option<Memory>,
     pub(super) cpu: Option<Cpu>,
 }
 
@@ -37,22 +37,37 @@ pub(crate) struct Groups {
     unified: Vec<PathBuf>,
 }
 
+impl Limits {
+    /// Applies the memory limit of one cgroup. Its reclaimable `cache` does not count as used.
+    fn restrict_memory(&mut self, limit: u64, used: Option<u64>, cache: u64) {
+        let available = limit.saturating_sub(used.unwrap_or(0).saturating_sub(cache));
+        self.memory = min_limit(self.memory, Memory(limit));
+        self.memory_available = min_limit(self.memory_available, Memory(available));
+    }
+
+    /// Applies the CPU quota of one cgroup.
+    fn restrict_cpu(&mut self, quota: u64, period: u64) {
+        self.cpu = quota_to_cpu(quota, period).map_or(self.cpu, |cpu| min_limit(self.cpu, cpu));
+    }
+}
+
 impl Groups {
-    /// Empty if the process does not exist.
+    /// The cgroups of a process, or none if it does not exist.
     pub(crate) fn of_process(pid: u32) -> Groups {
-        let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-        Groups::of(&text(&format!("/proc/{pid}/cgroup")), &text("/proc/self/mountinfo"))
+        let read_or_empty = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+        Groups::parse(&read_or_empty(&format!("/proc/{pid}/cgroup")), &read_or_empty("/proc/self/mountinfo"))
     }
 
     /// The counters of the process's own cgroup; `read` returns the text of a file.
     pub(crate) fn counters(&self, read: impl Fn(&Path) -> Option<String>) -> CgroupCounters {
         // A single directory is the mount point, which also stands in for a cgroup that is not visible here.
-        let own = |groups: &[PathBuf], file: &str| match groups {
-            [own, _, ..] => read(&own.join(file)),
+        let read_own = |groups: &[PathBuf], file: &str| match groups {
+            [group, _, ..] => read(&group.join(file)),
             _ => None,
         };
-        let cpu = own(&self.cpu, "cpu.stat").or_else(|| own(&self.unified, "cpu.stat")).unwrap_or_default();
-        let memory = own(&self.memory, "memory.oom_control").or_else(|| own(&self.unified, "memory.events"));
+        let cpu = read_own(&self.cpu, "cpu.stat").or_else(|| read_own(&self.unified, "cpu.stat")).unwrap_or_default();
+        let memory = read_own(&self.memory, "memory.oom_control").or_else(|| read_own(&self.unified, "memory.events"));
+
         CgroupCounters {
             periods: field(&cpu, "nr_periods"),
             throttled: field(&cpu, "nr_throttled"),
@@ -60,29 +75,22 @@ impl Groups {
         }
     }
 
-    /// From the text of `/proc/self/cgroup` and `/proc/self/mountinfo`.
-    pub(super) fn of(own: &str, mounts: &str) -> Groups {
-        let path = |wanted: &dyn Fn(&str) -> bool| {
-            own.lines().find_map(|line| {
-                let mut parts = line.splitn(3, ':');
-                let (_, controllers, path) = (parts.next()?, parts.next()?, parts.next()?);
-                wanted(controllers).then_some(path)
-            })
-        };
+    /// Parses the text of `/proc/self/cgroup` and `/proc/self/mountinfo`.
+    pub(super) fn parse(cgroups: &str, mounts: &str) -> Groups {
         let mut groups = Groups::default();
         for mount in mounts.lines().filter_map(Mount::parse) {
             if mount.kind == "cgroup2" {
-                if let Some(path) = path(&str::is_empty) {
-                    groups.unified = mount.upwards(path);
+                if let Some(path) = cgroup_path(cgroups, str::is_empty) {
+                    groups.unified = mount.directories_up_to_root(path);
                 }
                 continue;
             }
             for (controller, directories) in [("memory", &mut groups.memory), ("cpu", &mut groups.cpu)] {
-                let has = |list: &str| list.split(',').any(|name| name == controller);
-                if has(mount.options)
-                    && let Some(path) = path(&has)
+                let has_controller = |list: &str| list.split(',').any(|name| name == controller);
+                if has_controller(mount.options)
+                    && let Some(path) = cgroup_path(cgroups, has_controller)
                 {
-                    *directories = mount.upwards(path);
+                    *directories = mount.directories_up_to_root(path);
                 }
             }
         }
@@ -91,66 +99,80 @@ impl Groups {
 
     /// Reads the current limits; `read` returns the text of a file.
     pub(super) fn limits(&self, read: impl Fn(&Path) -> Option<String>) -> Limits {
-        let number = |path: PathBuf| read(&path).and_then(|text| text.trim().parse::<u64>().ok());
+        let read_number = |path: PathBuf| read(&path).and_then(|text| text.trim().parse::<u64>().ok());
         let mut limits = Limits::default();
-        let mut memory = |limit: Option<u64>, used: Option<u64>, cache: u64| {
-            let Some(limit) = limit else { return };
-            let left = limit.saturating_sub(used.unwrap_or(0).saturating_sub(cache));
-            limits.memory = smaller(limits.memory, Memory(limit));
-            limits.memory_left = smaller(limits.memory_left, Memory(left));
-        };
+
         for group in &self.memory {
             // "Unlimited" is represented by a number near the maximum, above the machine's memory size.
-            let limit = number(group.join("memory.limit_in_bytes")).filter(|limit| *limit < UNLIMITED_V1);
-            if limit.is_some() {
+            let limit = read_number(group.join("memory.limit_in_bytes")).filter(|limit| *limit < UNLIMITED_V1);
+            if let Some(limit) = limit {
                 let stat = read(&group.join("memory.stat")).unwrap_or_default();
                 let cache = field(&stat, "total_inactive_file").unwrap_or(0);
-                memory(limit, number(group.join("memory.usage_in_bytes")), cache);
+                limits.restrict_memory(limit, read_number(group.join("memory.usage_in_bytes")), cache);
             }
         }
+
         for group in &self.unified {
             // Above `high`, the process is throttled until it barely makes progress.
-            let limit =
-                [number(group.join("memory.max")), number(group.join("memory.high"))].into_iter().flatten().min();
-            if limit.is_some() {
+            let limit = [read_number(group.join("memory.max")), read_number(group.join("memory.high"))]
+                .into_iter()
+                .flatten()
+                .min();
+            if let Some(limit) = limit {
                 let stat = read(&group.join("memory.stat")).unwrap_or_default();
-                memory(limit, number(group.join("memory.current")), field(&stat, "inactive_file").unwrap_or(0));
+                let used = read_number(group.join("memory.current"));
+                limits.restrict_memory(limit, used, field(&stat, "inactive_file").unwrap_or(0));
             }
         }
+
         for group in &self.cpu {
-            let (quota, period) = (group.join("cpu.cfs_quota_us"), group.join("cpu.cfs_period_us"));
-            if let (Some(quota), Some(period)) = (number(quota), number(period)) {
-                limits.cpu = share(quota, period).map_or(limits.cpu, |cpu| smaller(limits.cpu, cpu));
+            let quota = group.join("cpu.cfs_quota_us");
+            let period = group.join("cpu.cfs_period_us");
+            if let (Some(quota), Some(period)) = (read_number(quota), read_number(period)) {
+                limits.restrict_cpu(quota, period);
             }
         }
+
         for group in &self.unified {
             let text = read(&group.join("cpu.max")).unwrap_or_default();
             let mut words = text.split_whitespace();
-            // "max" in place of a number: no limit.
-            let mut next = || words.next().and_then(|word| word.parse().ok());
-            if let (Some(quota), Some(period)) = (next(), next()) {
-                limits.cpu = share(quota, period).map_or(limits.cpu, |cpu| smaller(limits.cpu, cpu));
+            // Without a limit, the quota is "max", which does not parse.
+            let mut next_number = || words.next().and_then(|word| word.parse().ok());
+            if let (Some(quota), Some(period)) = (next_number(), next_number()) {
+                limits.restrict_cpu(quota, period);
             }
         }
+
         limits
     }
 }
 
-/// Version 1 rounds the largest number down to a page, whose size differs.
+/// Version 1 represents "unlimited" by the largest number rounded down to a page, and page sizes differ.
 const UNLIMITED_V1: u64 = 1 << 62;
 
-fn smaller<T: Ord>(known: Option<T>, other: T) -> Option<T> {
-    Some(match known {
-        Some(known) => known.min(other),
-        None => other,
+/// The path on the first line of `/proc/PID/cgroup` whose list of controllers satisfies `is_match`.
+fn cgroup_path(cgroups: &str, is_match: impl Fn(&str) -> bool) -> Option<&str> {
+    cgroups.lines().find_map(|line| {
+        let mut parts = line.splitn(3, ':');
+        let _hierarchy_id = parts.next()?;
+        let controllers = parts.next()?;
+        let path = parts.next()?;
+        is_match(controllers).then_some(path)
+    })
+}
+
+fn min_limit<T: Ord>(current: Option<T>, limit: T) -> Option<T> {
+    Some(match current {
+        Some(current) => current.min(limit),
+        None => limit,
     })
 }
 
 /// Converts a quota per period to thousandths of a CPU, rounded up.
-fn share(quota: u64, period: u64) -> Option<Cpu> {
+fn quota_to_cpu(quota: u64, period: u64) -> Option<Cpu> {
     let thousandths = quota.saturating_mul(1000).checked_div(period)?;
-    let exact = thousandths.saturating_mul(period) == quota.saturating_mul(1000);
-    u32::try_from(thousandths + u64::from(!exact)).ok().map(|share| Cpu(share.max(1)))
+    let is_exact = thousandths.saturating_mul(period) == quota.saturating_mul(1000);
+    u32::try_from(thousandths + u64::from(!is_exact)).ok().map(|millis| Cpu(millis.max(1)))
 }
 
 /// Reads a counter from the kernel's `name value` lines.
@@ -172,23 +194,28 @@ impl Mount<'_> {
     fn parse(line: &str) -> Option<Mount<'_>> {
         let (before, after) = line.split_once(" - ")?;
         let mut after = after.split(' ');
-        let (kind, _source, options) = (after.next()?, after.next()?, after.next().unwrap_or_default());
+        let kind = after.next()?;
+        let _source = after.next()?;
+        let options = after.next().unwrap_or_default();
+
         let mut before = before.split(' ').skip(3);
-        let (root, point) = (unescape(before.next()?), unescape(before.next()?));
+        let root = unescape(before.next()?);
+        let point = unescape(before.next()?);
+
         matches!(kind, "cgroup" | "cgroup2").then(|| Mount { root, point: point.into(), kind, options })
     }
 
     /// The directories of a cgroup and its visible ancestors.
-    fn upwards(&self, path: &str) -> Vec<PathBuf> {
-        let inside = match self.root.as_str() {
+    fn directories_up_to_root(&self, path: &str) -> Vec<PathBuf> {
+        let relative = match self.root.as_str() {
             "/" => Some(path),
             // A container's own group is mounted in place of the root, while its path may be the machine's.
             root => path.strip_prefix(root).filter(|rest| rest.is_empty() || rest.starts_with('/')),
         };
         // For a cgroup outside the visible hierarchy, the nearest visible one is the mounted cgroup.
-        let inside = inside.filter(|path| !path.split('/').any(|part| part == "..")).unwrap_or("");
-        let own = self.point.join(inside.trim_start_matches('/'));
-        own.ancestors().take_while(|group| group.starts_with(&self.point)).map(Path::to_owned).collect()
+        let relative = relative.filter(|path| !path.split('/').any(|part| part == "..")).unwrap_or("");
+        let directory = self.point.join(relative.trim_start_matches('/'));
+        directory.ancestors().take_while(|group| group.starts_with(&self.point)).map(Path::to_owned).collect()
     }
 }
 
@@ -215,9 +242,9 @@ mod tests {
         22 1 254:0 / / rw,relatime - ext4 /dev/vda rw\n";
     const V2: &str = "29 22 0:25 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
 
-    fn limits(own: &str, mounts: &str, files: &[(&str, &str)]) -> Limits {
+    fn limits(cgroups: &str, mounts: &str, files: &[(&str, &str)]) -> Limits {
         let files: BTreeMap<&Path, &str> = files.iter().map(|(path, text)| (Path::new(*path), *text)).collect();
-        Groups::of(own, mounts).limits(|path| files.get(path).map(|text| (*text).to_owned()))
+        Groups::parse(cgroups, mounts).limits(|path| files.get(path).map(|text| (*text).to_owned()))
     }
 
     fn memory(mib: u64) -> Option<Memory> {
@@ -225,10 +252,10 @@ mod tests {
     }
 
     #[test]
-    fn version_1_has_a_hierarchy_for_each_kind() {
-        let own = "4:memory:/system.slice/orca.service\n3:cpu,cpuacct:/system.slice/orca.service\n0::/x\n";
-        let seen = limits(
-            own,
+    fn version_1_has_a_hierarchy_for_each_controller() {
+        let cgroups = "4:memory:/system.slice/orca.service\n3:cpu,cpuacct:/system.slice/orca.service\n0::/x\n";
+        let actual = limits(
+            cgroups,
             V1,
             &[
                 ("/sys/fs/cgroup/memory/system.slice/orca.service/memory.limit_in_bytes", "9223372036854771712\n"),
@@ -242,45 +269,48 @@ mod tests {
                 ("/sys/fs/cgroup/cpu,cpuacct/system.slice/cpu.cfs_period_us", "100000\n"),
             ],
         );
-        let expected = Limits { memory: memory(512), memory_left: memory(512 - 128 + 32), cpu: Some(Cpu(1500)) };
-        assert_eq!(seen, expected);
+        let expected = Limits { memory: memory(512), memory_available: memory(512 - 128 + 32), cpu: Some(Cpu(1500)) };
+        assert_eq!(actual, expected);
     }
 
     #[test]
-    fn the_smallest_limit_on_the_way_to_the_root_counts() {
-        let at = |group: &str, file: &str| format!("/sys/fs/cgroup{group}/{file}");
+    fn the_smallest_limit_of_a_cgroup_and_its_ancestors_applies() {
+        let cgroup_file = |group: &str, file: &str| format!("/sys/fs/cgroup{group}/{file}");
         let files = [
-            (at("/a/b", "memory.max"), "1073741824"),
-            (at("/a/b", "memory.high"), "max"),
-            (at("/a/b", "memory.current"), "10485760"),
-            (at("/a/b", "cpu.max"), "max 100000"),
-            (at("/a", "memory.max"), "max"),
-            (at("/a", "memory.high"), "268435456"),
-            (at("/a", "memory.current"), "104857600"),
-            (at("/a", "memory.stat"), "anon 1\ninactive_file 4194304\n"),
-            (at("/a", "cpu.max"), "33333 100000"),
+            (cgroup_file("/a/b", "memory.max"), "1073741824"),
+            (cgroup_file("/a/b", "memory.high"), "max"),
+            (cgroup_file("/a/b", "memory.current"), "10485760"),
+            (cgroup_file("/a/b", "cpu.max"), "max 100000"),
+            (cgroup_file("/a", "memory.max"), "max"),
+            (cgroup_file("/a", "memory.high"), "268435456"),
+            (cgroup_file("/a", "memory.current"), "104857600"),
+            (cgroup_file("/a", "memory.stat"), "anon 1\ninactive_file 4194304\n"),
+            (cgroup_file("/a", "cpu.max"), "33333 100000"),
             // This limit belongs to another cgroup.
-            (at("/c", "memory.max"), "1"),
+            (cgroup_file("/c", "memory.max"), "1"),
         ];
         let files: Vec<_> = files.iter().map(|(path, text)| (path.as_str(), *text)).collect();
-        let seen = limits("0::/a/b\n", V2, &files);
-        let expected = Limits { memory: memory(256), memory_left: memory(256 - 100 + 4), cpu: Some(Cpu(334)) };
-        assert_eq!(seen, expected);
+
+        let actual = limits("0::/a/b\n", V2, &files);
+        let expected = Limits { memory: memory(256), memory_available: memory(256 - 100 + 4), cpu: Some(Cpu(334)) };
+        assert_eq!(actual, expected);
     }
 
     #[test]
     fn a_container_sees_its_own_group_in_place_of_the_root() {
         let file = [("/sys/fs/cgroup/memory/memory.limit_in_bytes", "67108864")];
         let mounts = "9 8 0:32 /docker/ab /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n";
-        for own in ["4:memory:/docker/ab\n", "4:memory:/\n", "4:memory:/../../elsewhere\n", "4:memory:/docker/abc\n"] {
-            assert_eq!(limits(own, mounts, &file).memory, memory(64), "{own}");
+        for cgroups in
+            ["4:memory:/docker/ab\n", "4:memory:/\n", "4:memory:/../../elsewhere\n", "4:memory:/docker/abc\n"]
+        {
+            assert_eq!(limits(cgroups, mounts, &file).memory, memory(64), "{cgroups}");
         }
         let inner = [("/sys/fs/cgroup/memory/in/memory.limit_in_bytes", "33554432"), file[0]];
         assert_eq!(limits("4:memory:/docker/ab/in\n", mounts, &inner).memory, memory(32));
     }
 
     #[test]
-    fn without_limits_there_are_none() {
+    fn missing_unlimited_or_invalid_values_set_no_limit() {
         assert_eq!(limits("", "", &[]), Limits::default());
         let files = [("/sys/fs/cgroup/cpu.max", "max"), ("/sys/fs/cgroup/memory.max", "max")];
         assert_eq!(limits("0::/\n", V2, &files), Limits::default());
@@ -288,15 +318,15 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_point_may_have_a_blank_in_it() {
+    fn a_mount_point_may_contain_a_space() {
         let mounts = "29 22 0:25 / /my\\040groups rw - cgroup2 none rw\n";
         assert_eq!(limits("0::/\n", mounts, &[("/my groups/memory.max", "1048576")]).memory, memory(1));
     }
 
     proptest! {
         #[test]
-        fn no_text_panics(own in "([0-9]*:[a-z,]*:/?[a-z./]*\n){0,3}|\\PC*", mounts in "(0 0 0:0 /[a-z]* /[a-z/]* - cgroup2? [a-z,]*\n){0,3}|\\PC*", text in "[0-9max -]{0,25}|\\PC*") {
-            let _ = Groups::of(&own, &mounts).limits(|_| Some(text.clone()));
+        fn parsing_arbitrary_text_does_not_panic(cgroups in "([0-9]*:[a-z,]*:/?[a-z./]*\n){0,3}|\\PC*", mounts in "(0 0 0:0 /[a-z]* /[a-z/]* - cgroup2? [a-z,]*\n){0,3}|\\PC*", text in "[0-9max -]{0,25}|\\PC*") {
+            let _ = Groups::parse(&cgroups, &mounts).limits(|_| Some(text.clone()));
         }
     }
 
@@ -311,11 +341,12 @@ mod tests {
             };
             Some(text.to_owned())
         };
+
         let v1 = "1 0 0:1 / /cg/cpu rw - cgroup cgroup rw,cpu\n2 0 0:2 / /cg/memory rw - cgroup cgroup rw,memory\n";
         let v2 = "1 0 0:1 / /cg rw - cgroup2 cgroup2 rw\n";
         let expected = CgroupCounters { periods: Some(90), throttled: Some(60), oom_kills: Some(2) };
-        assert_eq!(Groups::of("2:cpu:/c1\n1:memory:/c1\n", v1).counters(read), expected);
-        assert_eq!(Groups::of("0::/c1\n", v2).counters(read), expected);
-        assert_eq!(Groups::of("0::/../c1\n", v2).counters(read), CgroupCounters::default());
+        assert_eq!(Groups::parse("2:cpu:/c1\n1:memory:/c1\n", v1).counters(read), expected);
+        assert_eq!(Groups::parse("0::/c1\n", v2).counters(read), expected);
+        assert_eq!(Groups::parse("0::/../c1\n", v2).counters(read), CgroupCounters::default());
     }
 }

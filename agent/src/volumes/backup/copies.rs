@@ -18,7 +18,7 @@ use orca_wire::cause::chain;
 use orca_wire::message::backup::{BackupStep, Staging};
 use tracing::warn;
 
-use super::{Backups, STAGE, beside_of, exchange, remove, unexpected};
+use super::{Backups, STAGING_DIRECTORY, exchange_directories, remove_directory, sibling_path, unexpected_outcome};
 use crate::clock::now;
 use crate::docker::storage::renames;
 use crate::docker::storage::renames::{Rename, sync_parent};
@@ -28,7 +28,7 @@ const MARKER: &str = ".orca-staged";
 
 /// The staged data of host directories, by the location that a commit gives it. After a crash, the next restore of the same
 /// directory deletes the data.
-static STAGED_HOSTS: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
+static STAGED_HOST_DIRECTORIES: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
 
 impl Backups<'_> {
     pub(super) async fn stage_copies(&self, copies: BTreeMap<VolumeName, Staging>) -> Result<(), String> {
@@ -37,9 +37,9 @@ impl Backups<'_> {
                 Location::Docker(_) => self.stage_in_docker(&volume, snapshot, is_elsewhere).await,
                 Location::Host(path) => self.stage_on_host(&volume, snapshot, path, in_place).await,
             };
-            let (location, snapshot) = staged.map_err(|why| format!("{volume}: {why}"))?;
-            self.say(BackupStep::Staged(snapshot)).await;
-            self.say(BackupStep::Spare { volume, location }).await;
+            let (location, snapshot) = staged.map_err(|reason| format!("{volume}: {reason}"))?;
+            self.report(BackupStep::Staged(snapshot)).await;
+            self.report(BackupStep::Spare { volume, location }).await;
         }
         Ok(())
     }
@@ -47,139 +47,157 @@ impl Backups<'_> {
     async fn stage_in_docker(
         &self,
         volume: &VolumeName,
-        id: String,
-        plain_name: bool,
+        snapshot_id: String,
+        use_plain_name: bool,
     ) -> Result<(Location, Snapshot), String> {
-        let location = match plain_name {
+        let location = match use_plain_name {
             true => self.docker.create_volume(volume).await.map_err(|error| chain(&error))?,
             false => self.docker.create_spare(volume).await.map_err(|cause| words(&cause))?,
         };
         let directory = self.directory_of(&location).await?;
-        fs::write(beside_of(&directory, MARKER), "").map_err(failure(&directory))?;
-        let (restored, snapshot) = self.restore_into(volume, id, beside_of(&directory, STAGE)).await?;
-        exchange(&restored, &directory).map_err(failure(&directory))?;
+        fs::write(sibling_path(&directory, MARKER), "").map_err(path_error(&directory))?;
+
+        let (restored, snapshot) =
+            self.restore_into(volume, snapshot_id, sibling_path(&directory, STAGING_DIRECTORY)).await?;
+        exchange_directories(&restored, &directory).map_err(path_error(&directory))?;
         Ok((location, snapshot))
     }
 
     async fn stage_on_host(
         &self,
         volume: &VolumeName,
-        id: String,
+        snapshot_id: String,
         path: &str,
         in_place: bool,
     ) -> Result<(Location, Snapshot), String> {
-        // Also checks that the path may be mounted and has no symbolic link.
+        // This also checks that the path may be mounted and contains no symbolic link.
         let directory = self.directory_of(&Location::Host(path.to_owned())).await;
+
         let parent = Path::new(path).parent().unwrap_or(Path::new("/"));
         let is_absent = !in_place && fs::symlink_metadata(path).is_err();
-        if !(is_absent && fs::canonicalize(parent).is_ok_and(|real| real == parent)) {
+        if !(is_absent && fs::canonicalize(parent).is_ok_and(|resolved| resolved == parent)) {
             let directory = directory?;
-            let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).map_err(failure(path));
-            if device(&directory)? != device(parent)? {
+            if device_of(&directory)? != device_of(parent)? {
                 return Err(format!("{path} is a mount point and cannot be replaced; restore it with `restic`"));
             }
-            if !in_place && fs::read_dir(&directory).map_err(failure(&directory))?.next().is_some() {
+            if !in_place && fs::read_dir(&directory).map_err(path_error(&directory))?.next().is_some() {
                 return Err(format!("{path} is not empty on this node; move it away first"));
             }
         }
-        let into = PathBuf::from(format!("{path}{STAGE}"));
+
+        let target = PathBuf::from(format!("{path}{STAGING_DIRECTORY}"));
         let spare = if in_place { format!("{path}.orca-replaced-{}", now().0) } else { path.to_owned() };
-        let restored = into.join(volume.volume.hyphenated());
-        STAGED_HOSTS.lock().unwrap_or_else(PoisonError::into_inner).insert(spare.clone(), restored);
-        let (_, snapshot) = self.restore_into(volume, id, into).await?;
+        let restored = target.join(volume.volume.hyphenated());
+        STAGED_HOST_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner).insert(spare.clone(), restored);
+        let (_, snapshot) = self.restore_into(volume, snapshot_id, target).await?;
+
         if in_place {
             // The copy is recorded before the commit, and a record of an absent directory would be dropped.
-            fs::create_dir(&spare).map_err(failure(Path::new(&spare)))?;
+            fs::create_dir(&spare).map_err(path_error(Path::new(&spare)))?;
         }
         Ok((Location::Host(spare), snapshot))
     }
 
-    /// Returns the restored directory, which is inside `into`.
+    /// Returns the restored directory, which is inside `target`.
     async fn restore_into(
         &self,
         volume: &VolumeName,
-        id: String,
-        into: PathBuf,
+        snapshot_id: String,
+        target: PathBuf,
     ) -> Result<(PathBuf, Snapshot), String> {
-        remove(into.clone()).await?;
-        let restored = into.join(volume.volume.hyphenated());
-        let task = Task::Restore { volume: volume.clone(), snapshot: Some(id), host: String::new(), into };
-        match self.job(Some(volume), task).await? {
+        remove_directory(target.clone()).await?;
+        let restored = target.join(volume.volume.hyphenated());
+        let task =
+            Task::Restore { volume: volume.clone(), snapshot: Some(snapshot_id), host: String::new(), into: target };
+        match self.run_job(Some(volume), task).await? {
             Outcome::Restored(snapshot) => Ok((restored, snapshot)),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_outcome(&other)),
         }
     }
 
+    /// Puts staged copies into service. Each pair has a staged copy and the current copy that it replaces, if any.
     pub(super) async fn commit(&self, copies: &[(Location, Option<Location>)]) -> Result<(), String> {
         let current: Vec<Location> = copies.iter().filter_map(|(_, current)| current.clone()).collect();
         self.docker.check_no_writers(&current).await?;
+
         let mut planned = Vec::new();
         for (spare, current) in copies {
             match (spare, current) {
                 (_, Some(current)) => {
                     let to = self.directory_of(current).await?;
-                    planned.push(Rename { from: self.keep(spare).await?, to, is_exchange: true });
+                    planned.push(Rename { from: self.make_permanent(spare).await?, to, is_exchange: true });
                 }
                 // A missing host directory counts as found as soon as it exists, and its service can then start.
                 (Location::Host(path), None) => {
-                    planned.push(Rename { from: staged_host(path)?, to: PathBuf::from(path), is_exchange: false });
+                    planned.push(Rename {
+                        from: staged_host_directory(path)?,
+                        to: PathBuf::from(path),
+                        is_exchange: false,
+                    });
                 }
-                (Location::Docker(_), None) => _ = self.keep(spare).await?,
+                (Location::Docker(_), None) => _ = self.make_permanent(spare).await?,
             }
         }
+
         renames::apply(self.docker.restore_journal(), planned)
     }
 
     /// Makes a staged copy permanent, and returns its directory.
-    async fn keep(&self, spare: &Location) -> Result<PathBuf, String> {
+    async fn make_permanent(&self, spare: &Location) -> Result<PathBuf, String> {
         let directory = match spare {
             Location::Docker(_) => {
                 let directory = self.directory_of(spare).await?;
-                fs::remove_file(beside_of(&directory, MARKER)).map_err(failure(&directory))?;
+                fs::remove_file(sibling_path(&directory, MARKER)).map_err(path_error(&directory))?;
                 directory
             }
             Location::Host(path) => {
-                fs::rename(staged_host(path)?, path).map_err(failure(Path::new(path)))?;
+                fs::rename(staged_host_directory(path)?, path).map_err(path_error(Path::new(path)))?;
                 PathBuf::from(path)
             }
         };
         sync_parent(&directory).map(|()| directory)
     }
 
+    /// Tests a restore of several volumes together, and runs `command` on the restored copies. With `check`, it also
+    /// checks the integrity of the repository.
     pub(super) async fn drill_set(
         &self,
         snapshots: BTreeMap<VolumeName, String>,
         command: Option<Box<Check>>,
         check: bool,
     ) -> Result<(), String> {
-        let (mut drills, mut copies) = (Vec::new(), BTreeMap::new());
-        for (volume, id) in snapshots {
-            let (at, begun) = (now(), Instant::now());
-            let staged = self.stage_in_docker(&volume, id, false).await;
-            let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let mut drills = Vec::new();
+        let mut copies = BTreeMap::new();
+        for (volume, snapshot_id) in snapshots {
+            let at = now();
+            let started = Instant::now();
+            let staged = self.stage_in_docker(&volume, snapshot_id, false).await;
+            let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             let drill = match staged {
                 Ok((location, snapshot)) => {
                     copies.insert(volume.clone(), location);
                     Drill { at, snapshot: Some((snapshot.id, snapshot.at)), took_ms, why: None }
                 }
-                Err(why) => Drill { at, snapshot: None, took_ms, why: Some(why) },
+                Err(reason) => Drill { at, snapshot: None, took_ms, why: Some(reason) },
             };
             drills.push((volume, drill));
         }
-        let mut fault = match command {
+
+        let mut check_error = match command {
             Some(command) if copies.len() == drills.len() => {
-                self.wait(Box::pin(self.docker.check_restored(&command, &copies))).await.err()
+                self.with_heartbeats(Box::pin(self.docker.check_restored(&command, &copies))).await.err()
             }
             Some(_) => Some("the check command did not run, because another volume cannot be restored".to_owned()),
             None => None,
         };
-        self.wait(super::tidy(self.docker)).await;
+        self.with_heartbeats(super::remove_temporary_data(self.docker)).await;
         if check {
-            fault = fault.or(self.job(None, Task::Check).await.err());
+            check_error = check_error.or(self.run_job(None, Task::Check).await.err());
         }
+
         for (volume, mut drill) in drills {
-            drill.why = drill.why.or_else(|| fault.clone());
-            self.say(BackupStep::Drilled { volume, drill }).await;
+            drill.why = drill.why.or_else(|| check_error.clone());
+            self.report(BackupStep::Drilled { volume, drill }).await;
         }
         Ok(())
     }
@@ -188,26 +206,32 @@ impl Backups<'_> {
 /// Deletes check containers and uncommitted copies. `directories` are those of the cluster's Docker volumes.
 pub(super) async fn discard(docker: &Docker, directories: &[PathBuf]) {
     let mut results = vec![docker.remove_checks().await.map_err(|cause| words(&cause))];
-    for directory in directories.iter().filter(|directory| beside_of(directory, MARKER).is_file()) {
+    for directory in directories.iter().filter(|directory| sibling_path(directory, MARKER).is_file()) {
         // Docker stores a volume in `NAME/_data`.
         let Some(name) = directory.parent().and_then(Path::file_name) else { continue };
         results.push(docker.remove_spare(&name.to_string_lossy()).await.map_err(|cause| words(&cause)));
     }
-    let hosts = std::mem::take(&mut *STAGED_HOSTS.lock().unwrap_or_else(PoisonError::into_inner));
-    for into in hosts.values().filter_map(|restored| restored.parent()) {
-        results.push(remove(into.to_owned()).await);
+
+    let host_directories = std::mem::take(&mut *STAGED_HOST_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner));
+    for directory in host_directories.values().filter_map(|restored| restored.parent()) {
+        results.push(remove_directory(directory.to_owned()).await);
     }
+
     for error in results.into_iter().filter_map(Result::err) {
         warn!(error, "cannot delete the temporary data of a restore or drill");
     }
 }
 
-fn staged_host(path: &str) -> Result<PathBuf, String> {
-    let staged = STAGED_HOSTS.lock().unwrap_or_else(PoisonError::into_inner).get(path).cloned();
+fn staged_host_directory(path: &str) -> Result<PathBuf, String> {
+    let staged = STAGED_HOST_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner).get(path).cloned();
     staged.ok_or_else(|| format!("the restored data for {path} was discarded"))
 }
 
-fn failure(path: &Path) -> impl Fn(io::Error) -> String {
+fn device_of(path: &Path) -> Result<u64, String> {
+    fs::metadata(path).map(|metadata| metadata.dev()).map_err(path_error(path))
+}
+
+fn path_error(path: &Path) -> impl Fn(io::Error) -> String {
     let path = path.to_owned();
     move |error| format!("{}: {error}", path.display())
 }

@@ -8,69 +8,79 @@ use orca_wire::cause::chain;
 use orca_wire::message::backup::BackupStep;
 use orca_wire::stream::StreamError;
 
-use super::{PROGRAM, unexpected};
+use super::{OWN_BINARY, unexpected_outcome};
 
-/// The state follows on the stream. If the client disconnects, the process exits.
+/// Stores the cluster state that follows on the stream. If the client disconnects, the backup process exits.
 pub async fn create(access: Access, task: Task, mut stream: Stream) -> Result<(), StreamError> {
-    let gone = stream.closed();
-    let working = async {
-        let step = match make(access, task, &mut stream).await? {
+    let disconnected = stream.closed();
+    let work = async {
+        let step = match run_create_job(access, task, &mut stream).await? {
             Ok(Outcome::StateMade(backup)) => BackupStep::StateMade(backup),
-            Ok(other) => BackupStep::Failed { volume: None, why: unexpected(&other) },
-            Err(why) => BackupStep::Failed { volume: None, why },
+            Ok(other) => BackupStep::Failed { volume: None, why: unexpected_outcome(&other) },
+            Err(reason) => BackupStep::Failed { volume: None, why: reason },
         };
         stream.answer(&step).await
     };
+
     tokio::select! {
-        done = working => done,
-        () = gone => Ok(()),
+        result = work => result,
+        () = disconnected => Ok(()),
     }
 }
 
-async fn make(access: Access, task: Task, stream: &mut Stream) -> Result<Result<Outcome, String>, StreamError> {
+/// The inner error is a failure of the backup process.
+async fn run_create_job(
+    access: Access,
+    task: Task,
+    stream: &mut Stream,
+) -> Result<Result<Outcome, String>, StreamError> {
     let job = Job { access, task };
-    let mut running = match RunningJob::start(Path::new(PROGRAM), &job).await {
-        Ok(running) => running,
+    let mut worker = match RunningJob::start(Path::new(OWN_BINARY), &job).await {
+        Ok(worker) => worker,
         Err(error) => return Ok(Err(chain(&error))),
     };
-    let mut takes = true;
+
+    let mut accepts_input = true;
     while let Some(bytes) = stream.next_bytes().await? {
         // The remaining input is still read after the process has failed; the outcome reports the cause.
-        takes = takes && running.feed(&bytes).await.is_ok();
+        accepts_input = accepts_input && worker.feed(&bytes).await.is_ok();
     }
+
     loop {
-        match running.next().await {
+        match worker.next().await {
             Ok(WorkerMessage::Ended(outcome)) => return Ok(Ok(outcome)),
-            Ok(WorkerMessage::Failed(why)) => return Ok(Err(why)),
+            Ok(WorkerMessage::Failed(reason)) => return Ok(Err(reason)),
             Ok(_) => {}
             Err(error) => return Ok(Err(chain(&error))),
         }
     }
 }
 
+/// Sends the cluster state of the snapshot `id` on the stream.
 pub async fn read(access: Access, id: String, mut stream: Stream) -> Result<(), StreamError> {
-    let gone = stream.closed();
-    let working = async {
+    let disconnected = stream.closed();
+    let work = async {
         let job = Job { access, task: Task::ReadState { id } };
-        let why = match RunningJob::start(Path::new(PROGRAM), &job).await {
-            Ok(running) => pass(running, &mut stream).await?,
+        let failure = match RunningJob::start(Path::new(OWN_BINARY), &job).await {
+            Ok(worker) => forward_state(worker, &mut stream).await?,
             Err(error) => Some(chain(&error)),
         };
-        match why {
+        match failure {
             None => stream.finish().await,
-            Some(why) => stream.answer(&BackupStep::Failed { volume: None, why }).await,
+            Some(reason) => stream.answer(&BackupStep::Failed { volume: None, why: reason }).await,
         }
     };
+
     tokio::select! {
-        done = working => done,
-        () = gone => Ok(()),
+        result = work => result,
+        () = disconnected => Ok(()),
     }
 }
 
-/// Forwards the file, and returns the reason if it is incomplete.
-async fn pass(mut running: RunningJob, stream: &mut Stream) -> Result<Option<String>, StreamError> {
+/// Forwards the state from the backup process to the stream, and returns the reason if it is incomplete.
+async fn forward_state(mut worker: RunningJob, stream: &mut Stream) -> Result<Option<String>, StreamError> {
     loop {
-        match running.next().await {
+        match worker.next().await {
             Ok(WorkerMessage::Bytes(bytes)) => stream.send_bytes(&bytes.0).await?,
             Ok(WorkerMessage::Ended(_)) => return Ok(None),
             Ok(
@@ -81,7 +91,7 @@ async fn pass(mut running: RunningJob, stream: &mut Stream) -> Result<Option<Str
                 | WorkerMessage::Resume
                 | WorkerMessage::CheckIdle,
             ) => {}
-            Ok(WorkerMessage::Failed(why)) => return Ok(Some(why)),
+            Ok(WorkerMessage::Failed(reason)) => return Ok(Some(reason)),
             Err(error) => return Ok(Some(chain(&error))),
         }
     }

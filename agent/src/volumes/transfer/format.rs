@@ -82,24 +82,26 @@ pub struct Attributes {
 }
 
 impl Frame {
-    pub fn write(&self, to: &mut impl Write) -> io::Result<()> {
+    pub fn write(&self, writer: &mut impl Write) -> io::Result<()> {
         let bytes = postcard::to_allocvec(self).map_err(io::Error::other)?;
         if bytes.len() > FRAME_LENGTH_MAX {
             return Err(io::Error::other("its extended attributes are too large"));
         }
-        to.write_all(&(bytes.len() as u32).to_be_bytes())?;
-        to.write_all(&bytes)
+
+        writer.write_all(&(bytes.len() as u32).to_be_bytes())?;
+        writer.write_all(&bytes)
     }
 
-    pub fn read(from: &mut impl Read) -> io::Result<Frame> {
+    pub fn read(reader: &mut impl Read) -> io::Result<Frame> {
         let mut length = [0; 4];
-        from.read_exact(&mut length)?;
+        reader.read_exact(&mut length)?;
         let length = u32::from_be_bytes(length) as usize;
         if length > FRAME_LENGTH_MAX {
             return Err(malformed("a frame is too long"));
         }
+
         let mut bytes = vec![0; length];
-        from.read_exact(&mut bytes)?;
+        reader.read_exact(&mut bytes)?;
         postcard::from_bytes(&bytes).map_err(|_| malformed("a frame cannot be decoded"))
     }
 }
@@ -116,6 +118,6 @@ pub fn block_range(index: u64, size: u64) -> Option<(u64, usize)> {
     Some((offset, (size - offset).min(BLOCK_LENGTH) as usize))
 }
 
-pub fn malformed(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the stream from the other node is invalid: {why}"))
+pub fn malformed(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the stream from the other node is invalid: {reason}"))
 }

@@ -31,18 +31,18 @@ pub struct Inode {
 impl Inode {
     pub fn root(directory: &Path) -> io::Result<Inode> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Inode::of(rustix::fs::open(directory, flags, Mode::empty())?.into())
+        Inode::from_file(rustix::fs::open(directory, flags, Mode::empty())?.into())
     }
 
-    fn of(file: File) -> io::Result<Inode> {
+    fn from_file(file: File) -> io::Result<Inode> {
         Ok(Inode { metadata: file.metadata()?, file })
     }
 
     /// The entry of this directory with that name, if there is one.
     pub fn child(&self, name: &[u8]) -> io::Result<Option<Inode>> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        match rustix::fs::openat(self, checked(name)?, flags, Mode::empty()) {
-            Ok(descriptor) => Inode::of(descriptor.into()).map(Some),
+        match rustix::fs::openat(self, validate_name(name)?, flags, Mode::empty()) {
+            Ok(descriptor) => Inode::from_file(descriptor.into()).map(Some),
             Err(Errno::NOENT) => Ok(None),
             Err(error) => Err(error.into()),
         }
@@ -63,7 +63,7 @@ impl Inode {
     }
 
     pub fn path_of(&self, name: &[u8]) -> io::Result<PathBuf> {
-        Ok(self.path().join(checked(name)?))
+        Ok(self.path().join(validate_name(name)?))
     }
 
     pub fn current_metadata(&self) -> io::Result<Metadata> {
@@ -81,7 +81,9 @@ impl Inode {
 
     pub fn attributes(&self) -> io::Result<Attributes> {
         let metadata = self.current_metadata()?;
-        let (mode, uid, gid) = (metadata.mode(), metadata.uid(), metadata.gid());
+        let mode = metadata.mode();
+        let uid = metadata.uid();
+        let gid = metadata.gid();
         Ok(Attributes { mode, uid, gid, mtime: (metadata.mtime(), metadata.mtime_nsec()), xattrs: self.xattrs()? })
     }
 
@@ -92,7 +94,9 @@ impl Inode {
             Ok(_) => {}
             Err(error) => return Err(error.into()),
         }
-        let (mut names, mut value) = (vec![0u8; XATTR_LENGTH_MAX], vec![0u8; XATTR_LENGTH_MAX]);
+
+        let mut names = vec![0u8; XATTR_LENGTH_MAX];
+        let mut value = vec![0u8; XATTR_LENGTH_MAX];
         let length = rustix::fs::listxattr(&path, &mut names[..])?;
         let mut xattrs = Vec::new();
         for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != SELINUX_LABEL) {
@@ -103,37 +107,44 @@ impl Inode {
                 Err(error) => return Err(error.into()),
             }
         }
+
         xattrs.sort_unstable();
         Ok(xattrs)
     }
 
     /// Sets the attributes, and verifies that the file system has stored them.
-    pub fn set_attributes(&self, wanted: &Attributes) -> io::Result<()> {
-        if self.attributes()? == *wanted {
+    pub fn set_attributes(&self, desired: &Attributes) -> io::Result<()> {
+        if self.attributes()? == *desired {
             return Ok(());
         }
+
         let path = self.path();
-        // First, because it clears the set-user-ID and set-group-ID bits and file capabilities.
-        std::os::unix::fs::chown(&path, Some(wanted.uid), Some(wanted.gid))?;
+        // The owner is set first, because a change of owner clears the set-user-ID and set-group-ID bits and file
+        // capabilities.
+        std::os::unix::fs::chown(&path, Some(desired.uid), Some(desired.gid))?;
+
         // A new entry inherits the default ACL of its directory.
-        for (name, _) in self.xattrs()?.iter().filter(|xattr| !wanted.xattrs.contains(xattr)) {
+        for (name, _) in self.xattrs()?.iter().filter(|xattr| !desired.xattrs.contains(xattr)) {
             rustix::fs::removexattr(&path, OsStr::from_bytes(name))?;
         }
-        for (name, value) in &wanted.xattrs {
+        for (name, value) in &desired.xattrs {
             rustix::fs::setxattr(&path, OsStr::from_bytes(name), value, XattrFlags::empty()).map_err(|error| {
                 io::Error::other(format!("cannot set the extended attribute {}: {error}", name.escape_ascii()))
             })?;
         }
+
         if !self.metadata.is_symlink() {
-            fs::set_permissions(&path, Permissions::from_mode(wanted.mode & 0o7777))?;
+            fs::set_permissions(&path, Permissions::from_mode(desired.mode & 0o7777))?;
         }
+
         let times = Timestamps {
             last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
-            last_modification: Timespec { tv_sec: wanted.mtime.0, tv_nsec: wanted.mtime.1 },
+            last_modification: Timespec { tv_sec: desired.mtime.0, tv_nsec: desired.mtime.1 },
         };
         rustix::fs::utimensat(CWD, &path, &times, AtFlags::empty())?;
+
         // File systems differ in the range and precision of timestamps.
-        match (Attributes { mtime: wanted.mtime, ..self.attributes()? }) == *wanted {
+        match (Attributes { mtime: desired.mtime, ..self.attributes()? }) == *desired {
             true => Ok(()),
             false => Err(io::Error::other("the file system did not store its owner, mode or extended attributes")),
         }
@@ -146,7 +157,7 @@ impl AsFd for Inode {
     }
 }
 
-fn checked(name: &[u8]) -> io::Result<&OsStr> {
+fn validate_name(name: &[u8]) -> io::Result<&OsStr> {
     match matches!(name, b"" | b"." | b"..") || name.contains(&b'/') || name.contains(&0) {
         true => Err(malformed("a file name is not valid")),
         false => Ok(OsStr::from_bytes(name)),
@@ -154,7 +165,7 @@ fn checked(name: &[u8]) -> io::Result<&OsStr> {
 }
 
 /// Adds the path within the volume to an error.
-pub fn located(path: &[Name], error: &io::Error) -> io::Error {
+pub fn with_path(path: &[Name], error: &io::Error) -> io::Error {
     let path = path.join(&b'/');
     io::Error::new(error.kind(), format!("/{}: {error}", String::from_utf8_lossy(&path).escape_debug()))
 }

@@ -19,7 +19,7 @@ use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
 use super::format::{BLOCK_LENGTH, Checksum, DEPTH_MAX, Frame, Name, block_range, checksum};
-use super::inode::{Inode, located};
+use super::inode::{Inode, with_path};
 
 /// Longer than the coarsest timestamp tick of the file systems below, which is one second.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -55,11 +55,12 @@ struct FileVersion {
     ctime: (i64, i64),
 }
 
+/// The state of one pass on the sending side.
 struct Pass<'a, S> {
     sink: &'a mut S,
-    /// Nothing may write to the tree.
+    /// In the final pass, any concurrent change of the tree is an error.
     is_final: bool,
-    /// Seconds since the epoch.
+    /// Files whose change time is before this one, in seconds since the epoch, are settled.
     settled_before: i64,
     previous: HashMap<Checksum, SentFile>,
     sent: HashMap<Checksum, SentFile>,
@@ -77,12 +78,14 @@ impl TreeSender {
     /// Sends one pass. The final pass fails if it notices a concurrent change; the others tolerate any.
     pub fn pass(&mut self, sink: &mut impl Sink, is_final: bool) -> io::Result<()> {
         let root = Inode::root(&self.directory)?;
+
         let mut settled_before = i64::MIN;
         if !is_final && RELIABLE_CHANGE_TIMES.contains(&(rustix::fs::fstatfs(&root)?.f_type as u32)) {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             settled_before = i64::try_from(now.saturating_sub(SETTLE_TIME).as_secs()).unwrap_or(i64::MIN);
             root.sync_file_system()?;
         }
+
         let mut pass = Pass {
             sink,
             is_final,
@@ -93,7 +96,8 @@ impl TreeSender {
             path: Vec::new(),
             buffer: vec![0; BLOCK_LENGTH as usize],
         };
-        pass.directory(&root).map_err(|error| located(&pass.path, &error))?;
+        pass.send_directory(&root).map_err(|error| with_path(&pass.path, &error))?;
+
         self.sent = pass.sent;
         sink.flush()
     }
@@ -101,33 +105,37 @@ impl TreeSender {
 
 impl FileVersion {
     fn of(metadata: &Metadata) -> FileVersion {
-        let (inode, ctime) = ((metadata.dev(), metadata.ino()), (metadata.ctime(), metadata.ctime_nsec()));
+        let inode = (metadata.dev(), metadata.ino());
+        let ctime = (metadata.ctime(), metadata.ctime_nsec());
         FileVersion { inode, size: metadata.len(), ctime }
     }
 }
 
 impl<S: Sink> Pass<'_, S> {
     /// After an error, `path` names the entry that caused it.
-    fn directory(&mut self, directory: &Inode) -> io::Result<()> {
+    fn send_directory(&mut self, directory: &Inode) -> io::Result<()> {
         check_depth(&self.path)?;
-        for name in names(directory)? {
+
+        for name in entry_names(directory)? {
             self.path.push(name.clone());
             // An entry that was deleted meanwhile has also changed its directory.
             if let Some(entry) = directory.child(&name)? {
-                self.entry(name, &entry)?;
+                self.send_entry(name, &entry)?;
             }
             self.path.pop();
         }
+
         self.check_unchanged(directory)?;
         Frame::Leave { attributes: directory.attributes()? }.write(self.sink)
     }
 
-    fn entry(&mut self, name: Name, entry: &Inode) -> io::Result<()> {
+    fn send_entry(&mut self, name: Name, entry: &Inode) -> io::Result<()> {
         let metadata = &entry.metadata;
         if metadata.is_dir() {
             Frame::Enter { name }.write(self.sink)?;
-            return self.directory(entry);
+            return self.send_directory(entry);
         }
+
         if metadata.nlink() > 1 {
             let inode = (metadata.dev(), metadata.ino());
             if let Some(path) = self.linked.get(&inode) {
@@ -135,9 +143,11 @@ impl<S: Sink> Pass<'_, S> {
             }
             self.linked.insert(inode, self.path.clone());
         }
+
         if metadata.is_file() {
-            return self.file(name, entry);
+            return self.send_file(name, entry);
         }
+
         let attributes = entry.attributes()?;
         match metadata.is_symlink() {
             true => Frame::Symlink { name, target: entry.link_target()?, attributes }.write(self.sink),
@@ -145,12 +155,14 @@ impl<S: Sink> Pass<'_, S> {
         }
     }
 
-    fn file(&mut self, name: Name, entry: &Inode) -> io::Result<()> {
-        let (key, version) = (checksum(&self.path.join(&b'/')), FileVersion::of(&entry.metadata));
+    fn send_file(&mut self, name: Name, entry: &Inode) -> io::Result<()> {
+        let key = checksum(&self.path.join(&b'/'));
+        let version = FileVersion::of(&entry.metadata);
         let size = version.size;
+
         // Another inode starts as a new file: the receiver's old one may have other names, which must keep their content.
         let previous = self.previous.remove(&key).filter(|previous| previous.version.inode == version.inode);
-        let known = match previous {
+        let previous_blocks = match previous {
             Some(previous) if previous.is_settled && previous.version == version => {
                 self.sent.insert(key, previous);
                 Frame::Unchanged { name, size }.write(self.sink)?;
@@ -158,28 +170,34 @@ impl<S: Sink> Pass<'_, S> {
             }
             previous => previous.map(|previous| previous.blocks),
         };
+
         let is_sparse = stored_bytes(&entry.metadata) < size;
         let file = File::open(entry.path())?;
-        Frame::File { name, size, is_new: known.is_none(), is_sparse }.write(self.sink)?;
-        let known = known.unwrap_or_default();
-        let (mut blocks, mut next) = (Vec::new(), 0);
+        Frame::File { name, size, is_new: previous_blocks.is_none(), is_sparse }.write(self.sink)?;
+
+        let previous_blocks = previous_blocks.unwrap_or_default();
+        let mut blocks = Vec::new();
+        let mut next_index = 0;
         let mut uncounted = stored_bytes(&entry.metadata);
-        while let Some(index) = if is_sparse { next_block_with_data(&file, next)? } else { Some(next) } {
+        while let Some(index) = if is_sparse { next_block_with_data(&file, next_index)? } else { Some(next_index) } {
             let Some((offset, length)) = block_range(index, size) else { break };
             let block = &mut self.buffer[..length];
             read_padded(&file, block, offset)?;
+
             let checksum = checksum(block);
-            let has_content = known.binary_search(&(index, checksum)).is_err();
+            let has_content = previous_blocks.binary_search(&(index, checksum)).is_err();
             Frame::Block { index, checksum, has_content }.write(self.sink)?;
             if has_content {
                 self.sink.write_all(block)?;
             }
+
             let counted = uncounted.min(length as u64);
             uncounted -= counted;
             self.sink.advance(counted)?;
             blocks.push((index, checksum));
-            next = index + 1;
+            next_index = index + 1;
         }
+
         self.check_unchanged(entry)?;
         blocks.shrink_to_fit();
         self.sent.insert(key, SentFile { version, is_settled: version.ctime.0 < self.settled_before, blocks });
@@ -197,15 +215,19 @@ impl<S: Sink> Pass<'_, S> {
 
 /// The bytes that the files of a tree store, without holes and with hard-linked files counted once.
 pub fn measure(directory: &Path) -> io::Result<u64> {
-    fn sum(directory: &Inode, path: &mut Vec<Name>, linked: &mut HashMap<(u64, u64), u64>) -> io::Result<u64> {
+    fn sum_stored_bytes(
+        directory: &Inode,
+        path: &mut Vec<Name>,
+        linked: &mut HashMap<(u64, u64), u64>,
+    ) -> io::Result<u64> {
         check_depth(path)?;
         let mut total = 0;
-        for name in names(directory)? {
+        for name in entry_names(directory)? {
             let Some(entry) = directory.child(&name)? else { continue };
             let metadata = &entry.metadata;
             if metadata.is_dir() {
                 path.push(name);
-                total += sum(&entry, path, linked)?;
+                total += sum_stored_bytes(&entry, path, linked)?;
                 path.pop();
             } else if metadata.is_file() && metadata.nlink() > 1 {
                 linked.insert((metadata.dev(), metadata.ino()), stored_bytes(metadata));
@@ -215,13 +237,16 @@ pub fn measure(directory: &Path) -> io::Result<u64> {
         }
         Ok(total)
     }
-    let (mut path, mut linked) = (Vec::new(), HashMap::new());
-    let total = sum(&Inode::root(directory)?, &mut path, &mut linked).map_err(|error| located(&path, &error))?;
+
+    let mut path = Vec::new();
+    let mut linked = HashMap::new();
+    let total =
+        sum_stored_bytes(&Inode::root(directory)?, &mut path, &mut linked).map_err(|error| with_path(&path, &error))?;
     Ok(total + linked.values().sum::<u64>())
 }
 
-/// A directory that was deleted after it was opened has none.
-fn names(directory: &Inode) -> io::Result<Vec<Name>> {
+/// The names in a directory. A directory that was deleted after it was opened has none.
+fn entry_names(directory: &Inode) -> io::Result<Vec<Name>> {
     match directory.names() {
         Err(error) if error.kind() == io::ErrorKind::NotFound && directory.current_metadata()?.nlink() == 0 => {
             Ok(Vec::new())
@@ -241,12 +266,12 @@ fn stored_bytes(metadata: &Metadata) -> u64 {
     metadata.len().min(metadata.blocks().saturating_mul(512))
 }
 
-fn next_block_with_data(file: &File, from: u64) -> io::Result<Option<u64>> {
-    match rustix::fs::seek(file, SeekFrom::Data(from * BLOCK_LENGTH)) {
+fn next_block_with_data(file: &File, start_index: u64) -> io::Result<Option<u64>> {
+    match rustix::fs::seek(file, SeekFrom::Data(start_index * BLOCK_LENGTH)) {
         Ok(offset) => Ok(Some(offset / BLOCK_LENGTH)),
         Err(Errno::NXIO) => Ok(None),
         // The file system cannot locate holes.
-        Err(Errno::INVAL) => Ok(Some(from)),
+        Err(Errno::INVAL) => Ok(Some(start_index)),
         Err(error) => Err(error.into()),
     }
 }
