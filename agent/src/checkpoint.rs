@@ -33,9 +33,9 @@ const FORMAT: &str = "orca-ledger 2\n";
 const FIRST_FORMAT: &str = "orca-ledger 1";
 
 /// `LENGTH CRC CRC-OF-BOTH` and the end of the line: three numbers of eight hexadecimal digits.
-const HEAD_LENGTH: usize = 27;
+const HEADER_LENGTH: usize = 27;
 /// The length of the first two numbers, which the third checksums.
-const HEAD_CHECKED: usize = 17;
+const HEADER_CHECKED_LENGTH: usize = 17;
 
 /// The bytes allowed for change records, however small the desired state is.
 const CHANGES_LENGTH_MIN: u64 = 64 << 10;
@@ -71,10 +71,10 @@ struct LastWrite {
 pub enum CheckpointError {
     #[error(transparent)]
     File(#[from] file::PrivateFileError),
-    #[error("the local state file {} is corrupt ({reason}); it was saved as {}", path.display(), aside.display())]
-    Damaged { path: PathBuf, reason: &'static str, aside: PathBuf },
+    #[error("the local state file {} is corrupt ({reason}); it was saved as {}", path.display(), saved_path.display())]
+    Corrupt { path: PathBuf, reason: &'static str, saved_path: PathBuf },
     #[error("cannot rename the corrupt local state file {}", path.display())]
-    Aside {
+    Rename {
         path: PathBuf,
         #[source]
         source: io::Error,
@@ -96,10 +96,10 @@ impl Checkpoint {
         match decode(&bytes) {
             Ok(desired) => Ok(Some(desired)),
             Err(reason) => {
-                let aside = self.path.with_extension("damaged");
-                std::fs::rename(&self.path, &aside)
-                    .map_err(|source| CheckpointError::Aside { path: self.path.clone(), source })?;
-                Err(CheckpointError::Damaged { path: self.path.clone(), reason, aside })
+                let saved_path = self.path.with_extension("damaged");
+                std::fs::rename(&self.path, &saved_path)
+                    .map_err(|source| CheckpointError::Rename { path: self.path.clone(), source })?;
+                Err(CheckpointError::Corrupt { path: self.path.clone(), reason, saved_path })
             }
         }
     }
@@ -124,9 +124,11 @@ impl CheckpointWriter {
             self.last = Some(last);
             return Ok(());
         }
-        let whole = encode(desired);
-        file::replace(path, &whole)?;
-        let length = whole.len() as u64;
+
+        let content = encode(desired);
+        file::replace(path, &content)?;
+
+        let length = content.len() as u64;
         let length_max = length + length.max(CHANGES_LENGTH_MIN).min(MESSAGE_LENGTH_MAX as u64);
         // The write succeeded. If the file cannot be opened for appending, the next write replaces it again.
         let file = OpenOptions::new().append(true).open(path).ok();
@@ -138,44 +140,50 @@ impl CheckpointWriter {
 impl LastWrite {
     /// Returns whether the desired state was stored. If not, the file may end with a partial record.
     fn append(&mut self, desired: &DesiredState, path: &Path) -> bool {
-        let record = record(&DesiredStateDelta::between(&self.desired, desired));
+        let record = encode_record(&DesiredStateDelta::between(&self.desired, desired));
         let length = self.length + record.len() as u64;
         if length > self.length_max || !self.is_at(path) {
             return false;
         }
+
         // Errors are reported by the fallback, which replaces the file.
         if self.file.write_all(&record).and_then(|()| self.file.sync_data()).is_err() {
             return false;
         }
-        (self.length, self.desired) = (length, desired.clone());
+
+        self.length = length;
+        self.desired = desired.clone();
         true
     }
 
     /// Whether the open file is unchanged and is the one the next start will read. It may have been removed or
     /// restored, and data appended to an unlinked file is lost.
     fn is_at(&self, path: &Path) -> bool {
-        let (Ok(ours), Ok(named)) = (self.file.metadata(), std::fs::symlink_metadata(path)) else { return false };
-        (ours.dev(), ours.ino(), ours.len()) == (named.dev(), named.ino(), self.length)
+        let Ok(opened) = self.file.metadata() else { return false };
+        let Ok(at_path) = std::fs::symlink_metadata(path) else { return false };
+
+        (opened.dev(), opened.ino(), opened.len()) == (at_path.dev(), at_path.ino(), self.length)
     }
 }
 
 fn encode(desired: &DesiredState) -> Vec<u8> {
-    [FORMAT.as_bytes(), &record(desired)].concat()
+    [FORMAT.as_bytes(), &encode_record(desired)].concat()
 }
 
-fn record(content: &impl Serialize) -> Vec<u8> {
-    let json = serde_json::to_vec(content).expect("a goal has only text keys and finite numbers");
-    let checked = format!("{:08x} {:08x}", json.len(), crc32c::crc32c(&json));
-    let mut bytes = format!("{checked} {:08x}\n", crc32c::crc32c(checked.as_bytes())).into_bytes();
+fn encode_record(content: &impl Serialize) -> Vec<u8> {
+    let json = serde_json::to_vec(content).expect("a desired state has only text keys and finite numbers");
+    let checked_part = format!("{:08x} {:08x}", json.len(), crc32c::crc32c(&json));
+    let mut bytes = format!("{checked_part} {:08x}\n", crc32c::crc32c(checked_part.as_bytes())).into_bytes();
     bytes.extend_from_slice(&json);
     bytes.push(b'\n');
     bytes
 }
 
 fn decode(bytes: &[u8]) -> Result<DesiredState, &'static str> {
-    if let Some(first) = bytes.strip_prefix(FIRST_FORMAT.as_bytes()) {
-        return decode_first(first);
+    if let Some(rest) = bytes.strip_prefix(FIRST_FORMAT.as_bytes()) {
+        return decode_first_format(rest);
     }
+
     let mut rest = bytes.strip_prefix(FORMAT.as_bytes()).ok_or("unknown format")?;
     let mut desired: DesiredState = take_record(&mut rest)?.ok_or("the desired state record is truncated")?;
     while let Some(changes) = take_record::<DesiredStateDelta>(&mut rest)? {
@@ -188,36 +196,44 @@ fn decode(bytes: &[u8]) -> Result<DesiredState, &'static str> {
 
 /// Returns the next record, or `None` if it is missing or incomplete.
 fn take_record<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<Option<T>, &'static str> {
-    let Some((head, after)) = rest.split_at_checked(HEAD_LENGTH) else { return Ok(None) };
-    let head = std::str::from_utf8(head).map_err(|_| "a record header is not valid UTF-8")?;
-    let number = |at: usize| {
-        let digits = head.get(at..at + 8).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
-        digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()).ok_or("a record header is malformed")
-    };
-    let checked = head.get(..HEAD_CHECKED).unwrap_or_default();
+    let Some((header, after)) = rest.split_at_checked(HEADER_LENGTH) else { return Ok(None) };
+    let header = std::str::from_utf8(header).map_err(|_| "a record header is not valid UTF-8")?;
+
+    let checked_part = header.get(..HEADER_CHECKED_LENGTH).unwrap_or_default();
     // Without this check, a corrupt record could be mistaken for a truncated one, and the previous desired state for
     // the latest.
-    if number(18)? != crc32c::crc32c(checked.as_bytes()) || !head.ends_with('\n') {
+    if header_number(header, 18)? != crc32c::crc32c(checked_part.as_bytes()) || !header.ends_with('\n') {
         return Err("a record header has a wrong checksum");
     }
-    let length = number(0)? as usize;
+
+    let length = header_number(header, 0)? as usize;
     let Some((json, after)) = after.split_at_checked(length) else { return Ok(None) };
     let Some((end, after)) = after.split_first() else { return Ok(None) };
-    if *end != b'\n' || number(9)? != crc32c::crc32c(json) {
+    if *end != b'\n' || header_number(header, 9)? != crc32c::crc32c(json) {
         return Err("its checksum is wrong");
     }
+
     *rest = after;
     serde_json::from_slice(json).map(Some).map_err(|_| "a record cannot be decoded")
 }
 
-fn decode_first(bytes: &[u8]) -> Result<DesiredState, &'static str> {
+/// Parses the eight hexadecimal digits at `offset` in a record header.
+fn header_number(header: &str, offset: usize) -> Result<u32, &'static str> {
+    let digits = header.get(offset..offset + 8).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()).ok_or("a record header is malformed")
+}
+
+fn decode_first_format(bytes: &[u8]) -> Result<DesiredState, &'static str> {
     let end = bytes.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
-    let (sum, json) = (bytes.get(..end).unwrap_or_default(), bytes.get(end + 1..).unwrap_or_default());
-    let sum = std::str::from_utf8(sum).map_err(|_| "its header is not text")?;
-    let sum = u32::from_str_radix(sum.trim(), 16).map_err(|_| "its checksum is not a number")?;
-    if crc32c::crc32c(json) != sum {
+    let checksum = bytes.get(..end).unwrap_or_default();
+    let json = bytes.get(end + 1..).unwrap_or_default();
+
+    let checksum = std::str::from_utf8(checksum).map_err(|_| "its header is not text")?;
+    let checksum = u32::from_str_radix(checksum.trim(), 16).map_err(|_| "its checksum is not a number")?;
+    if crc32c::crc32c(json) != checksum {
         return Err("its checksum is wrong");
     }
+
     serde_json::from_slice(json).map_err(|_| "the desired state cannot be decoded")
 }
 
@@ -234,7 +250,7 @@ mod tests {
     fn desired(count: u64) -> DesiredState {
         let number = DesiredStateVersion { term: 3, count };
         let service: ServiceName = "app/web".parse().unwrap();
-        let route = |at: u64| (RouteKey::try_from(format!("a.test/{at}")).unwrap(), service.clone());
+        let route = |index: u64| (RouteKey::try_from(format!("a.test/{index}")).unwrap(), service.clone());
         let mut desired = DesiredState { number, ..DesiredState::default() };
         desired.tables.routes = (count.saturating_sub(3)..=count).map(route).collect();
         desired
@@ -245,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_nothing_is_nothing() {
+    fn a_read_returns_the_last_written_state_or_none() {
         let directory = tempfile::tempdir().unwrap();
         let checkpoint = Checkpoint::in_directory(directory.path());
         assert_eq!(checkpoint.read().unwrap(), None);
@@ -257,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_desired_state_of_a_full_node_is_read_back_also_as_changes_of_an_empty_one() {
+    fn a_large_desired_state_is_read_back_before_and_after_a_small_one() {
         let directory = tempfile::tempdir().unwrap();
         let checkpoint = Checkpoint::in_directory(directory.path());
         let sealed = |number: usize| (format!("A{number}").parse().unwrap(), Sealed(Opaque(vec![7; 64 << 10])));
@@ -276,33 +292,39 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let checkpoint = Checkpoint::in_directory(directory.path());
         let mut writer = checkpoint.writer();
-        let mut replaced = 0;
-        let mut before = 0;
+
+        let mut rewrite_count = 0;
+        let mut previous_length = 0;
         for count in 1..2_000 {
             writer.write(&desired(count)).unwrap();
-            let now = length(directory.path());
-            replaced += u32::from(now < before);
-            assert!(now < 2 * CHANGES_LENGTH_MIN, "{now}");
-            before = now;
+            let current_length = length(directory.path());
+            rewrite_count += u32::from(current_length < previous_length);
+            assert!(current_length < 2 * CHANGES_LENGTH_MIN, "{current_length}");
+            previous_length = current_length;
         }
-        assert!((2..20).contains(&replaced), "{replaced}");
+
+        assert!((2..20).contains(&rewrite_count), "{rewrite_count}");
         assert_eq!(checkpoint.read().unwrap(), Some(desired(1_999)));
     }
 
     #[test]
-    fn a_file_that_is_not_the_one_that_was_written_is_replaced() {
+    fn a_file_that_was_changed_externally_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
-        let (checkpoint, path) = (Checkpoint::in_directory(directory.path()), directory.path().join(FILE));
+        let checkpoint = Checkpoint::in_directory(directory.path());
+        let path = directory.path().join(FILE);
         let mut writer = checkpoint.writer();
         writer.write(&desired(1)).unwrap();
+
         std::fs::remove_file(&path).unwrap();
         writer.write(&desired(2)).unwrap();
         assert_eq!(checkpoint.read().unwrap(), Some(desired(2)));
+
         // The file is restored in place.
         std::fs::write(&path, encode(&desired(1))).unwrap();
         writer.write(&desired(3)).unwrap();
         assert_eq!(checkpoint.read().unwrap(), Some(desired(3)));
-        // Written by another process, which started with its own desired state.
+
+        // Another process writes the file. It started with its own desired state.
         let mut other = checkpoint.writer();
         other.write(&desired(4)).unwrap();
         writer.write(&desired(5)).unwrap();
@@ -310,11 +332,12 @@ mod tests {
     }
 
     #[test]
-    fn where_it_cannot_be_appended_to_it_is_replaced() {
+    fn the_file_is_replaced_when_an_append_fails() {
         let directory = tempfile::tempdir().unwrap();
         let checkpoint = Checkpoint::in_directory(directory.path());
         let mut writer = checkpoint.writer();
         writer.write(&desired(1)).unwrap();
+
         let last = writer.last.as_mut().unwrap();
         // Simulates a full disk: half a record is written, and further writes fail.
         last.file.write_all(b"00000010 0000").unwrap();
@@ -328,27 +351,28 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_before_there_were_changes_is_read() {
+    fn the_first_format_is_still_readable() {
         let json = serde_json::to_vec(&desired(7)).unwrap();
-        let first = |json: &[u8]| [format!("{FIRST_FORMAT} {:08x}\n", crc32c::crc32c(json)).as_bytes(), json].concat();
-        assert_eq!(decode(&first(&json)), Ok(desired(7)));
-        assert!(decode(&first(&json)[..60]).is_err());
+        let content = [format!("{FIRST_FORMAT} {:08x}\n", crc32c::crc32c(&json)).as_bytes(), &json].concat();
+
+        assert_eq!(decode(&content), Ok(desired(7)));
+        assert!(decode(&content[..60]).is_err());
     }
 
     /// Returns the file content after three writes (a desired state and its changes), and its length after each.
-    fn three() -> (Vec<u8>, [usize; 3]) {
+    fn content_after_three_writes() -> (Vec<u8>, [usize; 3]) {
         let first = encode(&desired(7));
-        let second = [first.clone(), record(&DesiredStateDelta::between(&desired(7), &desired(8)))].concat();
-        let third = [second.clone(), record(&DesiredStateDelta::between(&desired(8), &desired(9)))].concat();
+        let second = [first.clone(), encode_record(&DesiredStateDelta::between(&desired(7), &desired(8)))].concat();
+        let third = [second.clone(), encode_record(&DesiredStateDelta::between(&desired(8), &desired(9)))].concat();
         let ends = [first.len(), second.len(), third.len()];
         (third, ends)
     }
 
     #[test]
-    fn a_write_that_was_cut_short_anywhere_leaves_the_desired_state_before_it() {
-        let (whole, [first, second, third]) = three();
+    fn a_write_truncated_at_any_offset_leaves_the_previous_desired_state() {
+        let (content, [first, second, third]) = content_after_three_writes();
         for length in 0..=third {
-            let read = decode(&whole[..length]);
+            let read = decode(&content[..length]);
             match length {
                 _ if length < first => assert!(read.is_err(), "{length}"),
                 _ if length < second => assert_eq!(read, Ok(desired(7)), "{length}"),
@@ -359,27 +383,31 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_checkpoint_is_set_aside_and_never_believed() {
+    fn a_corrupt_checkpoint_is_renamed_and_never_used() {
         let directory = tempfile::tempdir().unwrap();
         let checkpoint = Checkpoint::in_directory(directory.path());
-        let (whole, _) = three();
-        for bit in 0..whole.len() * 8 {
-            let mut bytes = whole.clone();
+        let (content, _) = content_after_three_writes();
+        for bit in 0..content.len() * 8 {
+            let mut bytes = content.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
             if let Ok(read) = decode(&bytes) {
                 // Only the case of a hex digit may change without a difference.
                 assert_eq!(read, desired(9), "bit {bit}");
             }
         }
+
         file::replace(&directory.path().join(FILE), &encode(&desired(7))[..100]).unwrap();
-        assert!(matches!(checkpoint.read(), Err(CheckpointError::Damaged { .. })));
+        assert!(matches!(checkpoint.read(), Err(CheckpointError::Corrupt { .. })));
         assert_eq!(checkpoint.read().unwrap(), None);
         assert!(directory.path().join("ledger.damaged").exists());
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_goal_or_damage(start in 0..3usize, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_decode_to_the_written_state_or_an_error(
+            start in 0..3usize,
+            bytes in prop::collection::vec(any::<u8>(), 0..200),
+        ) {
             let start = [Vec::new(), FORMAT.as_bytes().to_vec(), encode(&desired(7))][start].clone();
             // Decoding must not panic or return a state that was never written.
             if let Ok(read) = decode(&[start, bytes].concat()) {

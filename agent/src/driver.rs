@@ -42,7 +42,7 @@ pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Driver {
     pub state_machine: Reconciler,
     pub executor: Arc<Executor>,
-    pub finished: mpsc::UnboundedReceiver<(ActionId, ActionResult)>,
+    pub results: mpsc::UnboundedReceiver<(ActionId, ActionResult)>,
     pub checkpoint: Checkpoint,
     pub events: Events,
     pub usage: Measurements,
@@ -52,9 +52,9 @@ pub struct Driver {
     pub desired_states: mpsc::Receiver<DesiredState>,
     pub fence: Fence,
     /// The counters of the predecessor proxy during a handover.
-    pub legacy: Option<watch::Receiver<HandoverCounters>>,
+    pub handover_counters: Option<watch::Receiver<HandoverCounters>>,
     pub reports: watch::Sender<Option<Arc<Observed>>>,
-    pub data: std::path::PathBuf,
+    pub directory: std::path::PathBuf,
     pub mesh: Arc<Mesh>,
     pub tunnel: TunnelHandle,
     pub version: String,
@@ -65,18 +65,22 @@ impl Driver {
     /// Runs until the session's end of `desired_states` is dropped.
     pub async fn run(mut self) {
         let mut engine = Engine::Unknown;
-        let (mut reported, mut has_news) = (Instant::now(), false);
+        let mut reported_at = Instant::now();
+        let mut has_changes = false;
         // A report sent right after a new desired state would show no progress, and would delay the one that does by
         // `REPORT_PAUSE`. Until this time, changes are reported only once the resulting operations have finished.
-        let mut deferred: Option<Instant> = None;
-        let mut named = BTreeSet::new();
+        let mut deferred_until: Option<Instant> = None;
+        let mut module_digests = BTreeSet::new();
+
         let mut intake = Intake::new(self.checkpoint.clone());
         self.configure();
+
         let mut scans = JoinSet::new();
         let mut links = self.mesh.links();
         let mut routing = self.tunnel.routing();
         let mut is_fenced = false;
-        let mut newest = self.state_machine.desired().number;
+        let mut newest_version = self.state_machine.desired().number;
+
         loop {
             self.state_machine.handle_clock(now(), steady());
             while let Some(mut action) = self.state_machine.poll_action() {
@@ -88,66 +92,74 @@ impl Driver {
             if let Some(desired) = self.state_machine.poll_scan(steady()) {
                 scans.spawn(Arc::clone(&self.executor).scan_volumes(desired));
             }
-            has_news |= self.state_machine.take_changed();
-            let mut due = reported + self.state_machine.report_interval();
-            if has_news {
-                let earliest = reported + REPORT_PAUSE;
-                let limit = deferred.filter(|_| self.state_machine.is_busy());
-                due = due.min(limit.map_or(earliest, |limit| limit.max(earliest)));
+
+            has_changes |= self.state_machine.take_changed();
+            let mut report_due = reported_at + self.state_machine.report_interval();
+            if has_changes {
+                let earliest = reported_at + REPORT_PAUSE;
+                let limit = deferred_until.filter(|_| self.state_machine.is_busy());
+                report_due = report_due.min(limit.map_or(earliest, |limit| limit.max(earliest)));
             }
-            if Instant::now() >= due {
-                (reported, has_news, deferred) = (Instant::now(), false, None);
-                due = reported + self.state_machine.report_interval();
-                self.report(&engine, intake.fault().as_deref());
+            if Instant::now() >= report_due {
+                reported_at = Instant::now();
+                has_changes = false;
+                deferred_until = None;
+                report_due = reported_at + self.state_machine.report_interval();
+                self.report(&engine, intake.error().as_deref());
             }
-            let wake = self.state_machine.poll_timeout().map(|(at, _why)| at);
+
+            let wake_at = self.state_machine.poll_timeout().map(|(at, _reason)| at);
             tokio::select! {
                 desired = self.desired_states.recv() => match desired {
-                    Some(desired) if desired.number > self.state_machine.desired().number && !self.fence.is_closed() => {
-                        newest = newest.max(desired.number);
-                        intake.take(desired);
+                    Some(desired)
+                        if desired.number > self.state_machine.desired().number && !self.fence.is_fenced() =>
+                    {
+                        newest_version = newest_version.max(desired.number);
+                        intake.enqueue(desired);
                     }
-                    Some(_old) => {}
+                    Some(_outdated) => {}
                     None => return,
                 },
-                () = self.fence.closed(), if !is_fenced => {
+                () = self.fence.fenced(), if !is_fenced => {
                     is_fenced = true;
-                    // Effective immediately: a disk that cannot be written must not keep the replicas running.
-                    self.state_machine.handle_desired_state(empty_desired_state(newest), steady());
+                    // Do not wait for the checkpoint, because an unwritable disk must not keep replicas running.
+                    self.state_machine.handle_desired_state(empty_desired_state(newest_version), steady());
                     self.configure();
-                    intake.take(empty_desired_state(newest));
+                    intake.enqueue(empty_desired_state(newest_version));
                 }
-                desired = intake.written() => {
+                desired = intake.next_persisted() => {
                     // A rollout's baseline needs the counters from before its first replica is ready.
                     let known = &self.state_machine.desired().replicas;
                     let adds_replica = desired.replicas.keys().any(|id| !known.contains_key(id));
-                    deferred = (!adds_replica && !has_news).then(|| Instant::now() + REPORT_PAUSE);
+                    deferred_until = (!adds_replica && !has_changes).then(|| Instant::now() + REPORT_PAUSE);
                     self.state_machine.handle_desired_state(desired, steady());
                     self.configure();
-                    self.sweep_modules(&mut named);
+                    self.sweep_modules(&mut module_digests);
                 }
-                Some((id, finished)) = self.finished.recv() => self.state_machine.handle_finished(id, finished, steady()),
-                notice = self.events.next() => match notice {
-                    ContainerEvent::Seen(seen) => {
-                        if let RuntimeEvent::Running { replica, .. } = &seen {
+                Some((id, result)) = self.results.recv() => self.state_machine.handle_finished(id, result, steady()),
+                event = self.events.next() => match event {
+                    ContainerEvent::Seen(runtime_event) => {
+                        if let RuntimeEvent::Running { replica, .. } = &runtime_event {
                             self.tunnel.request_scan(Some(*replica));
-                        } else if matches!(seen, RuntimeEvent::All(_) | RuntimeEvent::Found(_)) {
+                        } else if matches!(runtime_event, RuntimeEvent::All(_) | RuntimeEvent::Found(_)) {
                             self.tunnel.request_scan(None);
                         }
-                        self.state_machine.handle_seen(seen, steady());
+                        self.state_machine.handle_seen(runtime_event, steady());
                     }
-                    ContainerEvent::Engine(is) => {
-                        engine = is;
-                        self.report(&engine, intake.fault().as_deref());
+                    ContainerEvent::Engine(status) => {
+                        engine = status;
+                        self.report(&engine, intake.error().as_deref());
                     }
                 },
-                legacy = news(&mut self.legacy) => self.state_machine.handle_legacy(legacy, steady()),
-                Some(scanned) = scans.join_next() => self.state_machine.handle_scan(scanned.ok().flatten(), steady()),
+                counters = next_handover_counters(&mut self.handover_counters) => {
+                    self.state_machine.handle_legacy(counters, steady());
+                }
+                Some(scan) = scans.join_next() => self.state_machine.handle_scan(scan.ok().flatten(), steady()),
                 usage = self.usage.next() => self.state_machine.handle_usage(usage),
-                Ok(()) = links.changed() => has_news = true,
+                Ok(()) = links.changed() => has_changes = true,
                 Ok(()) = routing.changed() => self.state_machine.handle_path_change(steady()),
-                () = sleep_until(due) => {}
-                () = until(wake) => self.state_machine.handle_timeout(steady()),
+                () = sleep_until(report_due) => {}
+                () = until(wake_at) => self.state_machine.handle_timeout(steady()),
             }
         }
     }
@@ -157,27 +169,31 @@ impl Driver {
         self.tunnel.configure(self.state_machine.desired());
     }
 
-    fn sweep_modules(&self, named: &mut BTreeSet<String>) {
-        let names = module_files::named(self.state_machine.desired());
-        if names != *named {
-            named.clone_from(&names);
-            self.executor.sweep_modules(names);
+    /// Deletes unused module files if the set of desired modules has changed since the last call.
+    fn sweep_modules(&self, previous_digests: &mut BTreeSet<String>) {
+        let digests = module_files::named(self.state_machine.desired());
+        if digests != *previous_digests {
+            previous_digests.clone_from(&digests);
+            self.executor.sweep_modules(digests);
         }
     }
 
-    fn report(&mut self, engine: &Engine, fault: Option<&str>) {
+    /// Publishes the observed state, unless the node is still discovering its replicas.
+    fn report(&mut self, engine: &Engine, checkpoint_error: Option<&str>) {
         let now = steady();
         if !self.state_machine.is_oriented(now) {
             return;
         }
+
         self.state_machine.handle_pulls(&self.executor.pulls());
         // The acknowledgement is read first, so that the count includes every request that earlier tables admitted.
         let (replicas, acknowledged) = self.state_machine.observed();
         let mut traffic = self.dataplane.traffic(now);
-        if let Some(legacy) = self.state_machine.legacy() {
-            traffic.inherit(&legacy.traffic);
+        if let Some(counters) = self.state_machine.legacy() {
+            traffic.inherit(&counters.traffic);
         }
-        let facts = self.facts(engine, fault);
+
+        let facts = self.facts(engine, checkpoint_error);
         let symptoms = self.symptoms.borrow().clone();
         let mut observed = Observed {
             at: now,
@@ -188,17 +204,19 @@ impl Driver {
             facts,
             volumes: self.state_machine.volumes(),
         };
-        if let Some(before) = &*self.reports.borrow() {
-            observed.share(before);
+
+        if let Some(previous) = &*self.reports.borrow() {
+            observed.share(previous);
         }
         self.reports.send_replace(Some(Arc::new(observed)));
     }
 
-    fn facts(&self, engine: &Engine, fault: Option<&str>) -> HostFacts {
+    fn facts(&self, engine: &Engine, checkpoint_error: Option<&str>) -> HostFacts {
         let PortsStatus { closed: closed_ports, served: exposes, hooks, traffic: ports } =
-            self.executor.exposed().seen();
+            self.executor.exposed_ports().seen();
         let peers = self.mesh.links().borrow().clone();
         let HostGpus { devices, error: gpu_error } = self.gpus.borrow().clone();
+
         HostFacts {
             gpus: devices.into_iter().map(|device| device.gpu).collect(),
             gpu_error,
@@ -209,33 +227,33 @@ impl Driver {
             peers,
             version: self.version.clone(),
             labels: self.labels.clone(),
-            fault: fault.map(str::to_owned),
-            unwritten: self.executor.unwritten(),
+            fault: checkpoint_error.map(str::to_owned),
+            unwritten: self.executor.write_errors(),
             module_memory: self.executor.module_memory(),
-            names: self.executor.names().fault(),
-            connects: self.executor.names().connects(),
-            nearsighted: self.executor.names().nearsighted(),
+            names: self.executor.discovery().fault(),
+            connects: self.executor.discovery().connects(),
+            nearsighted: self.executor.discovery().nearsighted(),
             closed_ports,
             exposes,
             hooks,
             ports,
             network: NetworkReport {
-                ports: self.executor.exposed().paths(),
-                unstable_names: self.executor.names().unstable_names(),
+                ports: self.executor.exposed_ports().paths(),
+                unstable_names: self.executor.discovery().unstable_names(),
                 ..self.tunnel.report()
             },
-            forwarded: self.executor.shipper().forwarded(),
-            ..facts::host(&self.data)
+            forwarded: self.executor.log_exporter().statuses(),
+            ..facts::host(&self.directory)
         }
     }
 }
 
 /// Waits for the next update of the handover counters. Never returns if there is no sender.
-async fn news(legacy: &mut Option<watch::Receiver<HandoverCounters>>) -> HandoverCounters {
-    if let Some(legacy) = legacy
-        && legacy.changed().await.is_ok()
+async fn next_handover_counters(receiver: &mut Option<watch::Receiver<HandoverCounters>>) -> HandoverCounters {
+    if let Some(receiver) = receiver
+        && receiver.changed().await.is_ok()
     {
-        return legacy.borrow_and_update().clone();
+        return receiver.borrow_and_update().clone();
     }
     std::future::pending().await
 }
@@ -262,7 +280,7 @@ mod tests {
     use crate::session::Session;
     use crate::testing::control_and_agent;
 
-    const SOON: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     fn desired(count: u64) -> DesiredState {
         let number = DesiredStateVersion { term: 1, count };
@@ -280,6 +298,7 @@ mod tests {
             state_directories: Vec::new(),
             restore_journal: Default::default(),
         });
+
         let config = orca_dataplane::Config {
             http: vec!["127.0.0.1:0".parse().unwrap()],
             workers: 1,
@@ -287,8 +306,9 @@ mod tests {
             ..Default::default()
         };
         let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+
         let (_server, _accepted, endpoint) = control_and_agent();
-        let (executor, finished) = Executor::new(ExecutorConfig {
+        let (executor, results) = Executor::new(ExecutorConfig {
             docker: docker.clone(),
             wasm: orca_wasm::Engine::new(
                 directory.join("compiled"),
@@ -300,25 +320,26 @@ mod tests {
             replicas: Arc::default(),
             mesh: Arc::default(),
             logs: Logs::open(directory.join("logs")),
-            leftovers: docker::AnonymousVolumes::in_directory(directory.join("leftovers")),
+            anonymous_volumes: docker::AnonymousVolumes::in_directory(directory.join("leftovers")),
             dataplane: dataplane.clone(),
             session: Session::new(endpoint, None),
-            names: Discovery::default(),
-            exposed: ExposedPorts::default(),
+            discovery: Discovery::default(),
+            exposed_ports: ExposedPorts::default(),
             cluster: ClusterId(7),
             node: NodeId(2),
             sealing_key: SealingKey::load_or_create(&directory.join("keys")).unwrap(),
-            modules: directory.join("modules"),
+            module_directory: directory.join("modules"),
             secret_sets: SecretSets::new(&directory.join("secret-sets"), ClusterId(7), NodeId(2)),
-            once: RunOnceMarkers::in_directory(&directory.join("once")),
-            shipper: Default::default(),
+            run_once: RunOnceMarkers::in_directory(&directory.join("once")),
+            log_exporter: Default::default(),
         });
+
         let (desired_states, desired_receiver) = mpsc::channel(4);
-        let (reports, reports_sent) = watch::channel(None);
+        let (reports, report_receiver) = watch::channel(None);
         let driver = Driver {
             state_machine: Reconciler::new(None, steady()),
             executor,
-            finished,
+            results,
             checkpoint: Checkpoint::in_directory(directory),
             events: docker.events(),
             usage: docker.measure(USAGE_INTERVAL),
@@ -327,19 +348,23 @@ mod tests {
             dataplane,
             desired_states: desired_receiver,
             fence: Fence::default(),
-            legacy: None,
+            handover_counters: None,
             reports,
-            data: directory.to_owned(),
+            directory: directory.to_owned(),
             mesh: Arc::default(),
             tunnel: TunnelHandle::default(),
             version: "test".to_owned(),
             labels: BTreeMap::new(),
         };
-        (driver, desired_states, reports_sent)
+        (driver, desired_states, report_receiver)
+    }
+
+    fn acknowledged_version(report: &Option<Arc<Observed>>) -> DesiredStateVersion {
+        report.as_ref().unwrap().acknowledged.0
     }
 
     #[test]
-    fn a_disk_that_takes_its_time_for_a_desired_state_stops_nothing_else() {
+    fn a_slow_checkpoint_write_does_not_block_reports() {
         // The single blocking thread simulates the disk: writes stall while it is occupied.
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
@@ -347,32 +372,32 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let (driver, desired_states, mut reports) = driver(directory.path());
             let checkpoint = driver.checkpoint.clone();
-            let driving = tokio::spawn(driver.run());
-            timeout(SOON, reports.changed()).await.unwrap().unwrap();
+            let driver_task = tokio::spawn(driver.run());
+            timeout(TIMEOUT, reports.changed()).await.unwrap().unwrap();
 
-            let (release, held) = std::sync::mpsc::channel::<()>();
-            let disk = tokio::task::spawn_blocking(move || held.recv());
+            let (release, release_receiver) = std::sync::mpsc::channel::<()>();
+            let disk = tokio::task::spawn_blocking(move || release_receiver.recv());
             for count in 1..=3 {
                 desired_states.send(desired(count)).await.unwrap();
             }
             for _ in 0..3 {
                 reports.mark_unchanged();
-                timeout(SOON, reports.changed()).await.expect("it stands still, and would be taken for gone").unwrap();
+                timeout(TIMEOUT, reports.changed()).await.expect("the driver keeps reporting").unwrap();
             }
-            let acknowledged = |report: &Option<Arc<Observed>>| report.as_ref().unwrap().acknowledged.0;
+
             assert_eq!(
-                acknowledged(&reports.borrow()),
+                acknowledged_version(&reports.borrow()),
                 DesiredStateVersion::default(),
-                "and nothing of it is in the ledger"
+                "a state that is not on disk is not acknowledged"
             );
             assert_eq!(checkpoint.read().unwrap(), None);
 
             drop(release);
             let newest = desired(3).number;
-            timeout(SOON, reports.wait_for(|report| acknowledged(report) == newest)).await.unwrap().unwrap();
+            timeout(TIMEOUT, reports.wait_for(|report| acknowledged_version(report) == newest)).await.unwrap().unwrap();
             assert_eq!(checkpoint.read().unwrap(), Some(desired(3)));
             drop(desired_states);
-            driving.await.unwrap();
+            driver_task.await.unwrap();
             assert!(disk.await.unwrap().is_err());
         });
     }

@@ -1,7 +1,7 @@
 //! Stops a node that must not run replicas: one that was removed from the cluster, or a clone of another node.
 //!
 //! Such a node replaces its desired state with an empty one, on disk too, so that it starts nothing at its next boot.
-//! Its volumes are not touched. A clone also writes a marker file, because it must stay out when the original is away.
+//! Its volumes are not touched. A clone also writes a marker file, so it stays fenced while the original is offline.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,67 +15,69 @@ use orca_wire::message::agent::{CLONE_MARKER, CLONED, REMOVED_PREFIX};
 use tokio::sync::watch;
 use tracing::error;
 
-/// A handle; cheap to clone.
+/// Records whether this node is fenced, which forbids it to run replicas. It is a handle; cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Fence {
     /// The directory with the node's identity.
-    keys: Option<PathBuf>,
+    key_directory: Option<PathBuf>,
     is_fenced: Arc<watch::Sender<bool>>,
 }
 
 impl Fence {
-    pub fn new(keys: &Path) -> Fence {
-        let fence = Fence { keys: Some(keys.to_owned()), is_fenced: Arc::default() };
+    pub fn new(key_directory: &Path) -> Fence {
+        let fence = Fence { key_directory: Some(key_directory.to_owned()), is_fenced: Arc::default() };
         if fence.is_clone() {
-            fence.close(CLONED);
+            fence.activate(CLONED);
         }
         fence
     }
 
     /// Identifies this boot of this machine with this data directory. The value does not change across a handover.
     pub fn instance(&self) -> Option<String> {
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-        let (network, keys) = (fs::metadata("/proc/self/ns/net").ok()?, fs::metadata(self.keys.as_ref()?).ok()?);
-        Some(format!("{}/{}/{}/{}", boot.trim(), network.ino(), keys.dev(), keys.ino()))
+        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        let network_namespace = fs::metadata("/proc/self/ns/net").ok()?;
+        let key_directory = fs::metadata(self.key_directory.as_ref()?).ok()?;
+        Some(format!("{}/{}/{}/{}", boot_id.trim(), network_namespace.ino(), key_directory.dev(), key_directory.ino()))
     }
 
     pub fn is_clone(&self) -> bool {
-        self.keys.as_ref().is_some_and(|keys| keys.join(CLONE_MARKER).exists())
+        self.key_directory.as_ref().is_some_and(|key_directory| key_directory.join(CLONE_MARKER).exists())
     }
 
-    /// A server has refused or closed a connection for this reason.
+    /// Fences the node if a server refused or closed a connection because the node was removed or is a clone.
     pub fn handle_refusal(&self, reason: &str) {
         if reason.contains(CLONED) {
-            if let Some(keys) = self.keys.as_ref().filter(|_| !self.is_clone())
-                && let Err(error) = orca_wire::identity::file::replace(&keys.join(CLONE_MARKER), CLONED.as_bytes())
+            if let Some(key_directory) = self.key_directory.as_ref().filter(|_| !self.is_clone())
+                && let Err(error) =
+                    orca_wire::identity::file::replace(&key_directory.join(CLONE_MARKER), CLONED.as_bytes())
             {
                 error!(%error, "cannot record that this machine is a clone");
             }
-            self.close(reason);
+            self.activate(reason);
         } else if reason.contains(REMOVED_PREFIX) {
-            self.close(reason);
+            self.activate(reason);
         }
     }
 
-    fn close(&self, reason: &str) {
+    fn activate(&self, reason: &str) {
         if !self.is_fenced.send_replace(true) {
             error!(reason, "stopping all replicas on this node; their volumes are kept");
         }
     }
 
-    pub fn is_closed(&self) -> bool {
+    pub fn is_fenced(&self) -> bool {
         *self.is_fenced.borrow()
     }
 
     /// Completes when the node is fenced.
-    pub async fn closed(&self) {
+    pub async fn fenced(&self) {
         // This handle holds the sender, so the channel stays open.
         let _ = self.is_fenced.subscribe().wait_for(|is_fenced| *is_fenced).await;
     }
 }
 
 /// A desired state without replicas and routes that replaces the one with this number.
-pub fn empty_desired_state(after: DesiredStateVersion) -> DesiredState {
-    let number = DesiredStateVersion { count: after.count + 1, ..after };
+pub fn empty_desired_state(previous: DesiredStateVersion) -> DesiredState {
+    let number = DesiredStateVersion { count: previous.count + 1, ..previous };
     DesiredState { number, tables: Tables { number, ..Tables::default() }, ..DesiredState::default() }
 }

@@ -32,7 +32,7 @@ const GRPC_REQUEST: &[u8] = &[0, 0, 0, 0, 0];
 /// `HealthCheckResponse.ServingStatus`: SERVING.
 const GRPC_SERVING: u64 = 1;
 /// The maximum length of a gRPC check response; the expected one has seven bytes.
-const GRPC_ANSWER_MAX: usize = 4096;
+const GRPC_RESPONSE_LENGTH_MAX: usize = 4096;
 
 /// A probe with its secrets resolved.
 #[expect(missing_debug_implementations, reason = "it has secrets in it")]
@@ -66,24 +66,30 @@ pub struct Get {
 
 /// Runs a check within `timeout`. `address` is the replica's address.
 pub async fn probe(
-    question: &ProbeRequest,
+    probe_request: &ProbeRequest,
     address: Option<SocketAddr>,
     timeout: Duration,
 ) -> Result<(), ProbeFailure> {
-    let reach = || {
-        address.ok_or_else(|| {
-            ProbeFailure::Error("its container has no network address, so it has probably exited".to_owned())
-        })
-    };
-    match question {
-        ProbeRequest::Http(get) => within(timeout, http(reach()?, get)).await,
-        ProbeRequest::Tcp => within(timeout, async { connect(reach()?).await.map(drop) }).await,
-        ProbeRequest::Startup { request, wait } => startup::probe(reach()?, request, timeout, *wait).await,
-        ProbeRequest::Grpc => within(timeout, grpc(reach()?)).await,
+    match probe_request {
+        ProbeRequest::Http(get) => with_timeout(timeout, probe_http(require_address(address)?, get)).await,
+        ProbeRequest::Tcp => with_timeout(timeout, async { connect(require_address(address)?).await.map(drop) }).await,
+        ProbeRequest::Startup { request, wait } => {
+            startup::probe(require_address(address)?, request, timeout, *wait).await
+        }
+        ProbeRequest::Grpc => with_timeout(timeout, probe_grpc(require_address(address)?)).await,
     }
 }
 
-async fn within(timeout: Duration, check: impl Future<Output = Result<(), ProbeFailure>>) -> Result<(), ProbeFailure> {
+fn require_address(address: Option<SocketAddr>) -> Result<SocketAddr, ProbeFailure> {
+    address.ok_or_else(|| {
+        ProbeFailure::Error("its container has no network address, so it has probably exited".to_owned())
+    })
+}
+
+async fn with_timeout(
+    timeout: Duration,
+    check: impl Future<Output = Result<(), ProbeFailure>>,
+) -> Result<(), ProbeFailure> {
     tokio::time::timeout(timeout, check).await.unwrap_or(Err(ProbeFailure::TimedOut))
 }
 
@@ -95,7 +101,7 @@ async fn connect(address: SocketAddr) -> Result<TcpStream, ProbeFailure> {
 }
 
 /// Redirects count as success and are not followed, because they may point anywhere.
-async fn http(address: SocketAddr, get: &Get) -> Result<(), ProbeFailure> {
+async fn probe_http(address: SocketAddr, get: &Get) -> Result<(), ProbeFailure> {
     let Get { path, host, headers, scheme, protocol } = get;
     let host = host.clone().unwrap_or_else(|| address.to_string());
     let mut request = Request::builder()
@@ -105,50 +111,57 @@ async fn http(address: SocketAddr, get: &Get) -> Result<(), ProbeFailure> {
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(|error| ProbeFailure::Error(format!("`{path}` cannot be requested: {error}")))?;
+
     request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
     for (name, value) in headers {
-        // The error omits the value, which may be a secret.
-        let wrong = || {
-            ProbeFailure::Error(format!("the header `{name}` cannot be sent: its value is not a valid header value"))
-        };
-        let key: HeaderName = name.parse().map_err(|_| wrong())?;
-        let mut value = HeaderValue::from_str(value).map_err(|_| wrong())?;
+        let key: HeaderName = name.parse().map_err(|_| invalid_header(name))?;
+        let mut value = HeaderValue::from_str(value).map_err(|_| invalid_header(name))?;
         value.set_sensitive(true);
         request.headers_mut().insert(key, value);
     }
+
     let stream = connect(address).await?;
     match (scheme, protocol) {
-        (Scheme::Http, Protocol::Http1) => asked(stream, request).await,
-        (Scheme::Http, Protocol::H2c) => asked_in_h2c(stream, request, &host).await,
-        (Scheme::Https, _) | (_, Protocol::Https) => asked(tls(stream, &host, address).await?, request).await,
+        (Scheme::Http, Protocol::Http1) => send_http1(stream, request).await,
+        (Scheme::Http, Protocol::H2c) => send_h2c(stream, request, &host).await,
+        (Scheme::Https, _) | (_, Protocol::Https) => {
+            send_http1(connect_tls(stream, &host, address).await?, request).await
+        }
     }
 }
 
-async fn asked(
+/// The error omits the header's value, which may be a secret.
+fn invalid_header(name: &str) -> ProbeFailure {
+    ProbeFailure::Error(format!("the header `{name}` cannot be sent: its value is not a valid header value"))
+}
+
+async fn send_http1(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Empty<Bytes>>,
 ) -> Result<(), ProbeFailure> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(saw)?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(describe_error)?;
     // Dropping the response closes the connection; the body is ignored.
-    let answer = async { sender.send_request(request).await.map_err(saw) };
-    passed(driven(connection, answer).await?.status())
+    let response = async { sender.send_request(request).await.map_err(describe_error) };
+    check_status(drive_connection(connection, response).await?.status())
 }
 
 /// Sends the request over HTTP/2, where the host is part of the target and there is no `Connection` header.
-async fn asked_in_h2c(stream: TcpStream, mut request: Request<Empty<Bytes>>, host: &str) -> Result<(), ProbeFailure> {
+async fn send_h2c(stream: TcpStream, mut request: Request<Empty<Bytes>>, host: &str) -> Result<(), ProbeFailure> {
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
     let target = Uri::builder().scheme("http").authority(host).path_and_query(path).build();
     *request.uri_mut() =
         target.map_err(|error| ProbeFailure::Error(format!("`{host}` is not a valid host name: {error}")))?;
     request.headers_mut().remove(header::HOST);
     request.headers_mut().remove(header::CONNECTION);
-    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(saw)?;
-    let foreign = |error| foreign(error, "it does not speak HTTP/2, which `protocol = \"h2c\"` requires");
-    let answer = async { sender.send_request(request).await.map_err(foreign) };
-    passed(driven(connection, answer).await?.status())
+
+    let (mut sender, connection) =
+        http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(describe_error)?;
+    let describe = |error| describe_http2_error(error, "it does not speak HTTP/2, which `protocol = \"h2c\"` requires");
+    let response = async { sender.send_request(request).await.map_err(describe) };
+    check_status(drive_connection(connection, response).await?.status())
 }
 
-fn passed(status: StatusCode) -> Result<(), ProbeFailure> {
+fn check_status(status: StatusCode) -> Result<(), ProbeFailure> {
     match status.as_u16() {
         200..400 => Ok(()),
         status => Err(ProbeFailure::Status(status)),
@@ -156,31 +169,33 @@ fn passed(status: StatusCode) -> Result<(), ProbeFailure> {
 }
 
 /// Describes a failure that may come from a server that does not support HTTP/2, whose response is arbitrary.
-fn foreign(error: hyper::Error, otherwise: &str) -> ProbeFailure {
+fn describe_http2_error(error: hyper::Error, unsupported_message: &str) -> ProbeFailure {
     match error.is_incomplete_message() || error.is_canceled() {
-        true => saw(error),
-        false => ProbeFailure::Error(otherwise.to_owned()),
+        true => describe_error(error),
+        false => ProbeFailure::Error(unsupported_message.to_owned()),
     }
 }
 
 /// Opens a TLS connection to a replica without verifying its identity.
-async fn tls(stream: TcpStream, host: &str, address: SocketAddr) -> Result<TlsStream<TcpStream>, ProbeFailure> {
+async fn connect_tls(stream: TcpStream, host: &str, address: SocketAddr) -> Result<TlsStream<TcpStream>, ProbeFailure> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let anyone = Arc::new(AcceptAnyCertificate(provider.signature_verification_algorithms));
+    let verifier = Arc::new(AcceptAnyCertificate(provider.signature_verification_algorithms));
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| ProbeFailure::Error(error.to_string()))?
         .dangerous()
-        .with_custom_certificate_verifier(anyone)
+        .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
+
     let name = host.rsplit_once(':').filter(|(_, port)| !port.contains(']')).map_or(host, |(name, _)| name);
     let name = match ServerName::try_from(name.to_owned()) {
         Ok(name) => name,
         Err(_) => ServerName::from(address.ip()),
     };
-    let secured = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-    secured.map_err(|error| ProbeFailure::Error(format!("TLS handshake failed: {error}")))
+
+    let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
+    handshake.map_err(|error| ProbeFailure::Error(format!("TLS handshake failed: {error}")))
 }
 
 /// Accepts any certificate, as Kubernetes does: a replica's certificate is not issued for the probed address, and a
@@ -223,7 +238,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
     }
 }
 
-async fn grpc(address: SocketAddr) -> Result<(), ProbeFailure> {
+async fn probe_grpc(address: SocketAddr) -> Result<(), ProbeFailure> {
     let uri = Uri::builder().scheme("http").authority(address.to_string()).path_and_query(GRPC_PATH).build();
     let request = Request::builder()
         .method(Method::POST)
@@ -233,45 +248,51 @@ async fn grpc(address: SocketAddr) -> Result<(), ProbeFailure> {
         .header(header::USER_AGENT, USER_AGENT)
         .body(Full::new(Bytes::from_static(GRPC_REQUEST)))
         .expect("the parts of the request are valid");
+
     let stream = TokioIo::new(connect(address).await?);
-    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(saw)?;
-    let foreign = |error| foreign(error, "it does not speak HTTP/2, which gRPC needs");
-    let answer = async {
-        let response = sender.send_request(request).await.map_err(foreign)?;
+    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(describe_error)?;
+    let describe = |error| describe_http2_error(error, "it does not speak HTTP/2, which gRPC needs");
+
+    let exchange = async {
+        let response = sender.send_request(request).await.map_err(describe)?;
         if response.status() != StatusCode::OK {
             return Err(ProbeFailure::Status(response.status().as_u16()));
         }
+
         let mut status = grpc_status(response.headers());
-        let (mut body, mut message) = (response.into_body(), BytesMut::new());
+        let mut body = response.into_body();
+        let mut message = BytesMut::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(saw)?;
+            let frame = frame.map_err(describe_error)?;
             match frame.into_data() {
-                Ok(data) if message.len() + data.len() <= GRPC_ANSWER_MAX => message.extend_from_slice(&data),
+                Ok(data) if message.len() + data.len() <= GRPC_RESPONSE_LENGTH_MAX => message.extend_from_slice(&data),
                 Ok(_) => return Err(ProbeFailure::Error("the response is too long".to_owned())),
                 Err(frame) => status = frame.trailers_ref().map_or(status, grpc_status),
             }
         }
+
         match status {
-            Some(0) => grpc_answer(&message),
+            Some(0) => check_grpc_response(&message),
             Some(12) => Err(ProbeFailure::Error("gRPC status 12: it has no grpc.health.v1.Health service".to_owned())),
             Some(code) => Err(ProbeFailure::Error(format!("gRPC status {code}"))),
             None => Err(ProbeFailure::Error("the response has no gRPC status".to_owned())),
         }
     };
-    driven(connection, answer).await
+
+    drive_connection(connection, exchange).await
 }
 
 /// Drives a connection while waiting for a response on it.
-async fn driven<T>(
+async fn drive_connection<T>(
     connection: impl Future,
-    answer: impl Future<Output = Result<T, ProbeFailure>>,
+    response: impl Future<Output = Result<T, ProbeFailure>>,
 ) -> Result<T, ProbeFailure> {
-    let mut answer = pin!(answer);
+    let mut response = pin!(response);
     tokio::select! {
         biased;
-        answer = &mut answer => answer,
+        result = &mut response => result,
         // The connection's result is redundant: the response is either ready or an error.
-        _ended = connection => answer.await,
+        _closed = connection => response.await,
     }
 }
 
@@ -280,11 +301,12 @@ fn grpc_status(headers: &http::HeaderMap) -> Option<u32> {
 }
 
 /// Parses one message: a compression flag byte, the length, and a `HealthCheckResponse`, whose field 1 is the status.
-fn grpc_answer(bytes: &[u8]) -> Result<(), ProbeFailure> {
+fn check_grpc_response(bytes: &[u8]) -> Result<(), ProbeFailure> {
     let message = match bytes.split_at_checked(5) {
         Some(([0, length @ ..], message)) if *length == (message.len() as u32).to_be_bytes() => message,
         _ => return Err(ProbeFailure::Error("the response is not a gRPC message".to_owned())),
     };
+
     match grpc_serving_status(message) {
         Some(GRPC_SERVING) => Ok(()),
         Some(0) => Err(ProbeFailure::Error("its health is UNKNOWN".to_owned())),
@@ -297,32 +319,36 @@ fn grpc_answer(bytes: &[u8]) -> Result<(), ProbeFailure> {
 
 /// Reads numeric field 1 of a protobuf message. As in protobuf, the default is 0 and the last occurrence wins.
 fn grpc_serving_status(mut message: &[u8]) -> Option<u64> {
-    const NUMBER: u64 = 0;
+    // These are protobuf's wire types, which are the lowest three bits of a field's key.
+    const VARINT: u64 = 0;
+    const FIXED_64: u64 = 1;
     const BYTES: u64 = 2;
+    const FIXED_32: u64 = 5;
+
     let mut status = 0;
     while !message.is_empty() {
-        let key = varint(&mut message)?;
+        let key = read_varint(&mut message)?;
         match key & 7 {
-            NUMBER => {
-                let value = varint(&mut message)?;
+            VARINT => {
+                let value = read_varint(&mut message)?;
                 if key >> 3 == 1 {
                     status = value;
                 }
             }
             BYTES => {
-                let length = usize::try_from(varint(&mut message)?).ok()?;
+                let length = usize::try_from(read_varint(&mut message)?).ok()?;
                 message = message.get(length..)?;
             }
-            1 => message = message.get(8..)?,
-            5 => message = message.get(4..)?,
+            FIXED_64 => message = message.get(8..)?,
+            FIXED_32 => message = message.get(4..)?,
             _ => return None,
         }
     }
     Some(status)
 }
 
-/// Seven bits per byte, least significant first; the top bit marks continuation.
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+/// Consumes a varint: seven bits per byte, least significant first, with the top bit marking continuation.
+fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
         let (byte, rest) = bytes.split_first()?;
@@ -336,7 +362,7 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// Describes a connection error concisely.
-fn saw(error: hyper::Error) -> ProbeFailure {
+fn describe_error(error: hyper::Error) -> ProbeFailure {
     if error.is_incomplete_message() || error.is_canceled() {
         return ProbeFailure::Error("it closed the connection without a response".to_owned());
     }
@@ -370,8 +396,8 @@ mod tests {
         (listener, address)
     }
 
-    async fn check(question: ProbeRequest, address: SocketAddr, timeout: Duration) -> Result<(), ProbeFailure> {
-        probe(&question, Some(address), timeout).await
+    async fn check(request: ProbeRequest, address: SocketAddr, timeout: Duration) -> Result<(), ProbeFailure> {
+        probe(&request, Some(address), timeout).await
     }
 
     fn get(path: &str) -> ProbeRequest {
@@ -385,7 +411,7 @@ mod tests {
     }
 
     /// Responds to one connection with these bytes and closes it.
-    async fn answering(bytes: &'static [u8]) -> SocketAddr {
+    async fn respond_once(bytes: &'static [u8]) -> SocketAddr {
         let (listener, address) = listen().await;
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -399,25 +425,24 @@ mod tests {
 
     #[tokio::test]
     async fn http_passes_from_200_to_399() {
-        let get = || get("/healthz");
-        for (answer, expect) in [
+        for (response, expected) in [
             (&b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok"[..], Ok(())),
             (b"HTTP/1.1 302 Found\r\nlocation: /login\r\ncontent-length: 0\r\n\r\n", Ok(())),
             (b"HTTP/1.1 404 Not Found\r\n\r\n", Err(ProbeFailure::Status(404))),
             (b"HTTP/1.1 503 No\r\ncontent-length: 0\r\n\r\n", Err(ProbeFailure::Status(503))),
             (b"", Err(ProbeFailure::Error("it closed the connection without a response".to_owned()))),
         ] {
-            let address = answering(answer).await;
-            assert_eq!(check(get(), address, SECOND).await, expect);
+            let address = respond_once(response).await;
+            assert_eq!(check(get("/healthz"), address, SECOND).await, expected);
         }
-        let address = answering(b"SSH-2.0-OpenSSH\r\n").await;
-        assert!(matches!(check(get(), address, SECOND).await, Err(ProbeFailure::Error(_))));
+        let address = respond_once(b"SSH-2.0-OpenSSH\r\n").await;
+        assert!(matches!(check(get("/healthz"), address, SECOND).await, Err(ProbeFailure::Error(_))));
     }
 
     /// The request head that the server receives.
-    async fn head(host: Option<&str>, headers: &[(&str, &str)]) -> (String, SocketAddr) {
+    async fn received_head(host: Option<&str>, headers: &[(&str, &str)]) -> (String, SocketAddr) {
         let (listener, address) = listen().await;
-        let asked = tokio::spawn(async move {
+        let server = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut head = Vec::new();
             while !head.ends_with(b"\r\n\r\n") {
@@ -426,6 +451,7 @@ mod tests {
             stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
             String::from_utf8(head).unwrap()
         });
+
         let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned().into())).collect();
         let get = Get {
             path: "/up?x".to_owned(),
@@ -435,16 +461,17 @@ mod tests {
             protocol: Protocol::Http1,
         };
         assert_eq!(check(ProbeRequest::Http(get), address, SECOND * 20).await, Ok(()));
-        (asked.await.unwrap(), address)
+        (server.await.unwrap(), address)
     }
 
     #[tokio::test]
-    async fn a_host_and_headers_are_sent_as_they_were_given() {
-        let (head, address) = head(None, &[]).await;
+    async fn the_configured_host_and_headers_are_sent() {
+        let (head, address) = received_head(None, &[]).await;
         assert!(head.starts_with("GET /up?x HTTP/1.1\r\n") && head.contains(&format!("host: {address}\r\n")), "{head}");
         let agent = format!("user-agent: {USER_AGENT}\r\n");
         assert!(head.contains(&agent), "{head}");
-        let (head, _) = self::head(Some("shop.test"), &[("X-Probe", "1"), ("User-Agent", "mine")]).await;
+
+        let (head, _) = received_head(Some("shop.test"), &[("X-Probe", "1"), ("User-Agent", "mine")]).await;
         assert_eq!(head.matches("host: ").count(), 1, "{head}");
         for line in ["host: shop.test\r\n", "x-probe: 1\r\n", "user-agent: mine\r\n"] {
             assert!(head.contains(line), "{head}");
@@ -453,27 +480,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_value_that_no_header_can_have_is_not_said() {
+    async fn an_invalid_header_value_is_omitted_from_the_error() {
         let (_listener, address) = listen().await;
         let headers = vec![("X-Key".to_owned(), "CANARY\n".to_owned().into())];
         let get = Get { path: "/".to_owned(), host: None, headers, scheme: Scheme::Http, protocol: Protocol::Http1 };
         let Err(ProbeFailure::Error(reason)) = check(ProbeRequest::Http(get), address, SECOND).await else {
-            panic!("it was sent")
+            panic!("the invalid header was sent")
         };
         assert!(reason.contains("X-Key") && !reason.contains("CANARY"), "{reason}");
     }
 
     #[tokio::test]
-    async fn https_takes_any_certificate_and_tells_who_speaks_no_tls() {
-        let own = rcgen::generate_simple_self_signed(["elsewhere.test".to_owned()]).unwrap();
-        let key = rustls::pki_types::PrivateKeyDer::try_from(own.signing_key.serialize_der()).unwrap();
+    async fn https_accepts_any_certificate_and_reports_a_server_without_tls() {
+        let certified_key = rcgen::generate_simple_self_signed(["elsewhere.test".to_owned()]).unwrap();
+        let key = rustls::pki_types::PrivateKeyDer::try_from(certified_key.signing_key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config =
             rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-        let config = config.with_no_client_auth().with_single_cert(vec![own.cert.der().clone()], key).unwrap();
+        let config =
+            config.with_no_client_auth().with_single_cert(vec![certified_key.cert.der().clone()], key).unwrap();
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+
         let (listener, address) = listen().await;
-        let asked = tokio::spawn(async move {
+        let server = tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
             let mut stream = acceptor.accept(stream).await.unwrap();
             let name = stream.get_ref().1.server_name().map(str::to_owned);
@@ -484,6 +513,7 @@ mod tests {
             stream.write_all(b"HTTP/1.1 204 No\r\n\r\n").await.unwrap();
             name
         });
+
         let get = || {
             let host = Some("shop.test:8443".to_owned());
             ProbeRequest::Http(Get {
@@ -495,28 +525,28 @@ mod tests {
             })
         };
         assert_eq!(check(get(), address, SECOND * 20).await, Ok(()));
-        assert_eq!(asked.await.unwrap().as_deref(), Some("shop.test"), "it is told which host is meant");
+        assert_eq!(server.await.unwrap().as_deref(), Some("shop.test"), "the probe sends the host as SNI");
 
-        let plain = answering(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
-        let saw = check(get(), plain, SECOND * 20).await;
+        let plain = respond_once(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
+        let result = check(get(), plain, SECOND * 20).await;
         assert!(
-            matches!(&saw, Err(ProbeFailure::Error(reason)) if reason.starts_with("TLS handshake failed: ")),
-            "{saw:?}"
+            matches!(&result, Err(ProbeFailure::Error(reason)) if reason.starts_with("TLS handshake failed: ")),
+            "{result:?}"
         );
     }
 
     #[tokio::test]
-    async fn who_does_not_listen_or_does_not_answer_is_told_apart() {
-        let (listener, silent) = listen().await;
-        let (closed, refused) = listen().await;
+    async fn a_refused_connection_is_distinguished_from_a_timeout() {
+        let (listener, unresponsive_address) = listen().await;
+        let (closed, closed_address) = listen().await;
         drop(closed);
-        let short = Duration::from_millis(50);
-        for kind in [|| get("/"), || ProbeRequest::Grpc] {
-            assert_eq!(check(kind(), silent, short).await, Err(ProbeFailure::TimedOut));
-            assert_eq!(check(kind(), refused, SECOND).await, Err(ProbeFailure::Refused));
+        let short_timeout = Duration::from_millis(50);
+        for new_request in [|| get("/"), || ProbeRequest::Grpc] {
+            assert_eq!(check(new_request(), unresponsive_address, short_timeout).await, Err(ProbeFailure::TimedOut));
+            assert_eq!(check(new_request(), closed_address, SECOND).await, Err(ProbeFailure::Refused));
         }
-        assert_eq!(check(ProbeRequest::Tcp, silent, SECOND).await, Ok(()));
-        assert_eq!(check(ProbeRequest::Tcp, refused, SECOND).await, Err(ProbeFailure::Refused));
+        assert_eq!(check(ProbeRequest::Tcp, unresponsive_address, SECOND).await, Ok(()));
+        assert_eq!(check(ProbeRequest::Tcp, closed_address, SECOND).await, Err(ProbeFailure::Refused));
         drop(listener);
     }
 
@@ -527,7 +557,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_replica_that_speaks_http2_is_asked_in_it() {
+    async fn an_h2c_replica_is_probed_over_http2() {
         let (listener, address) = listen().await;
         tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
@@ -539,15 +569,18 @@ mod tests {
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             let _ = server.serve_connection(TokioIo::new(stream), service).await;
         });
+
         let get = || {
             let headers = vec![("X-Probe".to_owned(), "1".to_owned().into())];
-            let (path, host) = ("/up?x".to_owned(), Some("shop.test".to_owned()));
+            let path = "/up?x".to_owned();
+            let host = Some("shop.test".to_owned());
             ProbeRequest::Http(Get { path, host, headers, scheme: Scheme::Http, protocol: Protocol::H2c })
         };
         assert_eq!(check(get(), address, SECOND * 20).await, Ok(()));
-        let other = answering(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await;
-        let saw = check(get(), other, SECOND * 20).await;
-        assert!(matches!(&saw, Err(ProbeFailure::Error(reason)) if reason.contains("h2c")), "{saw:?}");
+
+        let other = respond_once(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await;
+        let result = check(get(), other, SECOND * 20).await;
+        assert!(matches!(&result, Err(ProbeFailure::Error(reason)) if reason.contains("h2c")), "{result:?}");
     }
 
     /// A gRPC server that always responds with this message and status.
@@ -576,7 +609,7 @@ mod tests {
 
     #[tokio::test]
     async fn grpc_passes_when_serving() {
-        for (message, status, expect) in [
+        for (message, status, expected) in [
             (&[8, 1][..], "0", Ok(())),
             (&[8, 2], "0", Err("its health is NOT_SERVING")),
             (&[], "0", Err("its health is UNKNOWN")),
@@ -584,15 +617,15 @@ mod tests {
             (&[], "12", Err("gRPC status 12: it has no grpc.health.v1.Health service")),
         ] {
             let address = grpc_server(message, status).await;
-            let expect = expect.map_err(|text: &str| ProbeFailure::Error(text.to_owned()));
-            assert_eq!(check(ProbeRequest::Grpc, address, SECOND).await, expect);
+            let expected = expected.map_err(|text: &str| ProbeFailure::Error(text.to_owned()));
+            assert_eq!(check(ProbeRequest::Grpc, address, SECOND).await, expected);
         }
     }
 
     proptest! {
         #[test]
-        fn no_answer_panics(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
-            let _ = grpc_answer(&bytes);
+        fn arbitrary_grpc_responses_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
+            let _ = check_grpc_response(&bytes);
             let _ = grpc_serving_status(&bytes);
         }
 

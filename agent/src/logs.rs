@@ -37,10 +37,10 @@ use crate::docker::Docker;
 /// The export's memory budget: the lines queued for all collectors, one JSON batch for each, and allocator overhead (a
 /// third, as measured by `bench/forward.sh`).
 pub const BYTES_MAX: usize = 32 << 20;
-const HELD_BYTES_MAX: usize = BYTES_MAX / 8 * 5;
+const QUEUED_BYTES_MAX: usize = BYTES_MAX / 8 * 5;
 
 /// The interval between saves of the collectors' positions.
-const NOTE_EVERY: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The replicas to export and their collectors.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,8 +55,12 @@ struct ExportConfig {
 
 impl Default for ExportConfig {
     fn default() -> ExportConfig {
-        let (node, collectors, replicas) = Default::default();
-        ExportConfig { node, collectors, headers: Ok(HeaderMap::new()), replicas }
+        ExportConfig {
+            node: String::new(),
+            collectors: Vec::new(),
+            headers: Ok(HeaderMap::new()),
+            replicas: BTreeMap::new(),
+        }
     }
 }
 
@@ -73,7 +77,7 @@ pub struct LogExporter(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     /// `None` until the first desired state arrives.
-    wanted: watch::Sender<Option<ExportConfig>>,
+    config: watch::Sender<Option<ExportConfig>>,
     /// The number of replica starts. A replica that had exited may write again after one.
     starts: watch::Sender<u64>,
     queues: Mutex<Vec<Arc<Queue>>>,
@@ -84,17 +88,17 @@ struct Shared {
 struct Queue {
     protocol: Protocol,
     address: String,
-    inner: Mutex<Inner>,
+    state: Mutex<QueueState>,
     /// Notified when the next send is due earlier than scheduled.
-    sooner: Notify,
+    wakeup: Notify,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct QueueState {
     outbox: Outbox,
     /// The position that an earlier process reached for each replica, kept until a newer line arrives.
-    before: BTreeMap<ReplicaId, ExportPosition>,
-    fault: Option<String>,
+    resume_positions: BTreeMap<ReplicaId, ExportPosition>,
+    error: Option<String>,
     node: String,
     headers: Result<HeaderMap, String>,
 }
@@ -105,13 +109,14 @@ impl LogExporter {
         if desired.number == DesiredStateVersion::default() {
             return;
         }
+
         let replicas = desired.replicas.iter().map(|(id, replica)| {
             let is_module = matches!(replica.workload, Workload::Module(_));
             (*id, Source { service: replica.service.clone(), is_module })
         });
         let collectors = desired.forwarding.to.collectors().map(|(protocol, address)| (protocol, address.to_owned()));
         let collectors: Vec<_> = collectors.collect();
-        let wanted = match collectors.is_empty() {
+        let config = match collectors.is_empty() {
             true => ExportConfig::default(),
             false => ExportConfig {
                 node: desired.forwarding.node.clone(),
@@ -120,104 +125,113 @@ impl LogExporter {
                 replicas: replicas.collect(),
             },
         };
-        self.0.wanted.send_if_modified(|before| {
-            let is_other = before.as_ref() != Some(&wanted);
-            *before = Some(wanted);
-            is_other
+
+        self.0.config.send_if_modified(|current| {
+            let has_changed = current.as_ref() != Some(&config);
+            *current = Some(config);
+            has_changed
         });
     }
 
     /// Notifies the exporter that a replica has started.
-    pub fn started(&self) {
+    pub fn notify_replica_started(&self) {
         self.0.starts.send_modify(|starts| *starts += 1);
     }
 
     /// The export status of each collector.
-    pub fn forwarded(&self) -> Vec<ExportStatus> {
+    pub fn statuses(&self) -> Vec<ExportStatus> {
         let queues = lock(&self.0.queues);
-        let each = queues.iter().map(|queue| {
-            let inner = lock(&queue.inner);
-            let counts = inner.outbox.counts();
+        let statuses = queues.iter().map(|queue| {
+            let state = lock(&queue.state);
+            let counts = state.outbox.counts();
             ExportStatus {
                 to: queue.address.clone(),
                 acknowledged: counts.acknowledged,
                 lost: counts.lost,
                 held: counts.held,
-                fault: inner.fault.clone(),
+                fault: state.error.clone(),
             }
         });
-        each.collect()
+        statuses.collect()
     }
 
-    /// Never returns.
+    /// Exports logs whenever a collector is configured, and stores the positions in `file`. Never returns.
     pub async fn run(self, docker: Docker, logs: Logs, file: PathBuf) {
         let store = Store::new(file);
-        let mut wanted = self.0.wanted.subscribe();
+        let mut config_updates = self.0.config.subscribe();
         loop {
-            let is_anywhere = wanted.borrow_and_update().as_ref().map(|wanted| !wanted.collectors.is_empty());
-            if is_anywhere == Some(true) {
-                Box::pin(self.send_all(&docker, &logs, &store)).await;
+            let is_enabled = config_updates.borrow_and_update().as_ref().map(|config| !config.collectors.is_empty());
+            if is_enabled == Some(true) {
+                Box::pin(self.export(&docker, &logs, &store)).await;
                 continue;
             }
-            if is_anywhere == Some(false) {
+            if is_enabled == Some(false) {
                 // If the export is enabled again, it starts with the lines written from then on.
-                store.forget().await;
+                store.remove().await;
                 lock(&self.0.queues).clear();
             }
-            if wanted.changed().await.is_err() {
+            if config_updates.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
     }
 
     /// Runs while any collector is configured.
-    async fn send_all(&self, docker: &Docker, logs: &Logs, store: &Store) {
-        let mut wanted = self.0.wanted.subscribe();
+    async fn export(&self, docker: &Docker, logs: &Logs, store: &Store) {
+        let mut config_updates = self.0.config.subscribe();
+
         let mut progress = store.read().await;
-        let begun = progress.since;
-        let (mut followers, mut followed) = (JoinSet::new(), BTreeMap::new());
+        let since = progress.since;
+
+        let mut followers = JoinSet::new();
+        let mut followed = BTreeMap::new();
         let mut senders = JoinSet::new();
-        let mut ended: BTreeMap<ReplicaId, ExportPosition> = BTreeMap::new();
-        let mut note = interval(NOTE_EVERY);
-        note.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut is_new = true;
+        let mut finished: BTreeMap<ReplicaId, ExportPosition> = BTreeMap::new();
+
+        let mut save_interval = interval(SAVE_INTERVAL);
+        save_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        let mut has_new_config = true;
         loop {
-            if is_new {
-                let wanted = wanted.borrow_and_update().clone().unwrap_or_default();
-                if wanted.collectors.is_empty() {
+            if has_new_config {
+                let config = config_updates.borrow_and_update().clone().unwrap_or_default();
+                if config.collectors.is_empty() {
                     return;
                 }
-                self.open_queues(&wanted, &progress, &mut senders);
+                self.open_queues(&config, &progress, &mut senders);
+
                 // Removed replicas may still have lines that no collector has received.
-                let gone = progress.services.clone().into_iter();
-                let gone = gone.map(|(id, service)| (id, Source { service, is_module: false }));
-                for (replica, source) in wanted.replicas.into_iter().chain(gone) {
-                    if followed.contains_key(&replica) || ended.contains_key(&replica) {
+                let removed = progress.services.clone().into_iter();
+                let removed = removed.map(|(id, service)| (id, Source { service, is_module: false }));
+                for (replica, source) in config.replicas.into_iter().chain(removed) {
+                    if followed.contains_key(&replica) || finished.contains_key(&replica) {
                         continue;
                     }
                     followed.insert(replica, source.service.clone());
-                    let read = progress.earliest(replica).unwrap_or(ExportPosition { at: begun, lines: 0 });
-                    let (docker, logs) = (docker.clone(), logs.clone());
-                    let follower = Follower { shipper: self.clone(), docker, logs, replica, source, read };
+                    let position = progress.earliest(replica).unwrap_or(ExportPosition { at: since, lines: 0 });
+                    let docker = docker.clone();
+                    let logs = logs.clone();
+                    let follower = Follower { log_exporter: self.clone(), docker, logs, replica, source, position };
                     followers.spawn(Box::pin(follower.run()));
                 }
             }
-            is_new = tokio::select! {
-                changed = wanted.changed() => match changed {
+
+            has_new_config = tokio::select! {
+                changed = config_updates.changed() => match changed {
                     Ok(()) => true,
                     Err(_) => return std::future::pending().await,
                 },
                 Some(follower) = followers.join_next() => {
-                    if let Ok((replica, read)) = follower {
-                        ended.insert(replica, read);
+                    if let Ok((replica, position)) = follower {
+                        finished.insert(replica, position);
                     }
                     false
                 }
-                _ = note.tick() => {
-                    let next = self.progress(begun, &mut followed, &mut ended);
-                    if next != progress {
-                        store.write(&next).await;
-                        progress = next;
+                _ = save_interval.tick() => {
+                    let latest = self.progress(since, &mut followed, &mut finished);
+                    if latest != progress {
+                        store.write(&latest).await;
+                        progress = latest;
                     }
                     false
                 }
@@ -226,37 +240,41 @@ impl LogExporter {
     }
 
     /// Opens one queue per collector. Existing collectors keep their queued lines.
-    fn open_queues(&self, wanted: &ExportConfig, progress: &Progress, senders: &mut JoinSet<()>) {
+    fn open_queues(&self, config: &ExportConfig, progress: &Progress, senders: &mut JoinSet<()>) {
         let mut queues = lock(&self.0.queues);
-        let is_wanted = |queue: &Arc<Queue>| wanted.collectors.iter().any(|one| queue.is(one));
+
         queues.retain(|queue| {
-            if !is_wanted(queue) {
+            let is_configured = config.collectors.iter().any(|collector| queue.is_for(collector));
+            if !is_configured {
                 info!(to = queue.address, "stopped exporting logs to a collector");
-                queue.sooner.notify_one();
+                queue.wakeup.notify_one();
             }
-            is_wanted(queue)
+            is_configured
         });
-        for one in &wanted.collectors {
-            let known = queues.iter().find(|queue| queue.is(one)).cloned();
-            let queue = known.unwrap_or_else(|| {
-                let before = progress.of(one).cloned().unwrap_or_default();
-                let bytes_max = HELD_BYTES_MAX / wanted.collectors.len();
-                let inner = Inner {
-                    outbox: Outbox::new(bytes_max, before.clone(), progress.loss_of(one)),
-                    before,
-                    fault: None,
+
+        for collector in &config.collectors {
+            let existing = queues.iter().find(|queue| queue.is_for(collector)).cloned();
+            let queue = existing.unwrap_or_else(|| {
+                let resume_positions = progress.positions_of(collector).cloned().unwrap_or_default();
+                let bytes_max = QUEUED_BYTES_MAX / config.collectors.len();
+                let state = QueueState {
+                    outbox: Outbox::new(bytes_max, resume_positions.clone(), progress.loss_of(collector)),
+                    resume_positions,
+                    error: None,
                     node: String::new(),
                     headers: Ok(HeaderMap::new()),
                 };
-                let (protocol, address) = one.clone();
-                let queue = Arc::new(Queue { protocol, address, inner: Mutex::new(inner), sooner: Notify::new() });
+                let (protocol, address) = collector.clone();
+                let queue = Arc::new(Queue { protocol, address, state: Mutex::new(state), wakeup: Notify::new() });
                 queues.push(Arc::clone(&queue));
-                senders.spawn(Box::pin(Arc::clone(&queue).send()));
+                senders.spawn(Box::pin(Arc::clone(&queue).send_batches()));
                 queue
             });
-            let mut inner = lock(&queue.inner);
-            inner.outbox.set_bytes_max(HELD_BYTES_MAX / wanted.collectors.len());
-            (inner.node, inner.headers) = (wanted.node.clone(), wanted.headers.clone());
+
+            let mut state = lock(&queue.state);
+            state.outbox.set_bytes_max(QUEUED_BYTES_MAX / config.collectors.len());
+            state.node = config.node.clone();
+            state.headers = config.headers.clone();
         }
     }
 
@@ -265,63 +283,60 @@ impl LogExporter {
         &self,
         since: Timestamp,
         followed: &mut BTreeMap<ReplicaId, ServiceName>,
-        ended: &mut BTreeMap<ReplicaId, ExportPosition>,
+        finished: &mut BTreeMap<ReplicaId, ExportPosition>,
     ) -> Progress {
         let queues = lock(&self.0.queues);
-        let is_settled = |replica: ReplicaId, read: ExportPosition| {
-            queues.iter().all(|queue| {
-                let inner = lock(&queue.inner);
-                inner.outbox.settled().get(&replica).is_some_and(|mark| *mark >= read) || read.lines == 0
-            })
-        };
-        ended.retain(|replica, read| {
-            let is_over = is_settled(*replica, *read);
-            if is_over {
+        finished.retain(|replica, last_read| {
+            let is_finished = is_settled(&queues, *replica, *last_read);
+            if is_finished {
                 followed.remove(replica);
             }
-            !is_over
+            !is_finished
         });
-        let (mut collectors, mut losses) = (BTreeMap::new(), BTreeMap::new());
+
+        let mut collectors = BTreeMap::new();
+        let mut losses = BTreeMap::new();
         for queue in queues.iter() {
-            let mut inner = lock(&queue.inner);
-            inner.outbox.retain_settled(|replica| followed.contains_key(&replica));
-            collectors.insert(queue.key(), inner.outbox.settled().clone());
-            losses.extend(inner.outbox.untold().map(|loss| (queue.key(), loss)));
+            let mut state = lock(&queue.state);
+            state.outbox.retain_settled(|replica| followed.contains_key(&replica));
+            collectors.insert(queue.key(), state.outbox.settled().clone());
+            losses.extend(state.outbox.untold().map(|loss| (queue.key(), loss)));
         }
+
         Progress { since, services: followed.clone(), collectors, losses }
     }
 
     /// Reports a gap in a replica's log to each collector that had not passed it before a restart.
-    fn put_loss(&self, replica: ReplicaId, loss: Loss) {
+    fn enqueue_loss(&self, replica: ReplicaId, loss: Loss) {
         warn!(%replica, %loss, "a container's log was rotated before it could be exported");
         for queue in lock(&self.0.queues).iter() {
-            let mut inner = lock(&queue.inner);
-            if inner.before.get(&replica).is_none_or(|before| before.at < loss.until) {
-                inner.outbox.put_loss(loss);
-                queue.sooner.notify_one();
+            let mut state = lock(&queue.state);
+            if state.resume_positions.get(&replica).is_none_or(|exported| exported.at < loss.until) {
+                state.outbox.put_loss(loss);
+                queue.wakeup.notify_one();
             }
         }
     }
 
-    /// Queues the line for each collector. `mark` is its position in the replica's log.
-    fn put(&self, line: Line<'_>, mark: ExportPosition) {
+    /// Queues the line for each collector. `position` is its position in the replica's log.
+    fn enqueue_line(&self, line: Line<'_>, position: ExportPosition) {
         for queue in lock(&self.0.queues).iter() {
-            let mut inner = lock(&queue.inner);
-            if inner.before.get(&line.replica).is_some_and(|before| mark <= *before) {
+            let mut state = lock(&queue.state);
+            if state.resume_positions.get(&line.replica).is_some_and(|exported| position <= *exported) {
                 continue;
             }
-            inner.before.remove(&line.replica);
-            let due = inner.outbox.poll_timeout();
-            inner.outbox.put(line, steady());
-            if inner.outbox.poll_timeout() != due {
-                queue.sooner.notify_one();
+            state.resume_positions.remove(&line.replica);
+            let due = state.outbox.poll_timeout();
+            state.outbox.put(line, steady());
+            if state.outbox.poll_timeout() != due {
+                queue.wakeup.notify_one();
             }
         }
     }
 }
 
 impl Queue {
-    fn is(&self, (protocol, address): &(Protocol, String)) -> bool {
+    fn is_for(&self, (protocol, address): &(Protocol, String)) -> bool {
         self.protocol == *protocol && self.address == *address
     }
 
@@ -330,51 +345,54 @@ impl Queue {
     }
 
     /// Sends batches until this task holds the only reference to the queue.
-    async fn send(self: Arc<Self>) {
+    async fn send_batches(self: Arc<Self>) {
         let client = match tokio::task::spawn_blocking(|| Client::new(None)).await {
             Ok(client) => client,
             Err(error) => return warn!(%error, "cannot export logs"),
         };
+
         while Arc::strong_count(&self) > 1 {
-            let (parcel, due, node, headers) = {
-                let mut inner = lock(&self.inner);
-                let parcel = inner.outbox.poll(steady());
-                (parcel, inner.outbox.poll_timeout(), inner.node.clone(), inner.headers.clone())
+            let (export_batch, due, node, headers) = {
+                let mut state = lock(&self.state);
+                let export_batch = state.outbox.poll(steady());
+                (export_batch, state.outbox.poll_timeout(), state.node.clone(), state.headers.clone())
             };
-            let Some(parcel) = parcel else {
+            let Some(export_batch) = export_batch else {
                 tokio::select! {
-                    () = self.sooner.notified() => {}
+                    () = self.wakeup.notified() => {}
                     () = until(due) => {}
                 }
                 continue;
             };
+
             let delivery = match headers {
-                Ok(headers) => self.push(&parcel, &node, headers, &client).await,
-                Err(why) => Delivery::Later { after: None, why },
+                Ok(headers) => self.push(&export_batch, &node, headers, &client).await,
+                Err(reason) => Delivery::Later { after: None, why: reason },
             };
-            let (answer, fault) = match delivery {
-                Delivery::Accepted { rejected, why } => {
-                    let why = why.unwrap_or_else(|| "no reason given".to_owned());
+            let (result, error) = match delivery {
+                Delivery::Accepted { rejected, why: reason } => {
+                    let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
                     (
                         ExportResult::Accepted { rejected },
-                        (rejected > 0).then(|| format!("the collector rejected some lines: {why}")),
+                        (rejected > 0).then(|| format!("the collector rejected some lines: {reason}")),
                     )
                 }
-                Delivery::Refused { why } => (ExportResult::Refused, Some(why)),
-                Delivery::Later { after, why } => (ExportResult::Later { after }, Some(why)),
+                Delivery::Refused { why: reason } => (ExportResult::Refused, Some(reason)),
+                Delivery::Later { after, why: reason } => (ExportResult::Later { after }, Some(reason)),
             };
-            let mut inner = lock(&self.inner);
-            inner.outbox.handle_answer(answer, steady());
-            match (&inner.fault, &fault) {
-                (None, Some(why)) => warn!(to = self.address, why, "cannot export logs"),
+
+            let mut state = lock(&self.state);
+            state.outbox.handle_answer(result, steady());
+            match (&state.error, &error) {
+                (None, Some(reason)) => warn!(to = self.address, why = reason, "cannot export logs"),
                 (Some(_), None) => info!(to = self.address, "log export has resumed"),
                 (None, None) | (Some(_), Some(_)) => {}
             }
-            inner.fault = fault;
+            state.error = error;
         }
     }
 
-    async fn push(&self, parcel: &ExportBatch, node: &str, headers: HeaderMap, client: &Client) -> Delivery {
+    async fn push(&self, export_batch: &ExportBatch, node: &str, headers: HeaderMap, client: &Client) -> Delivery {
         let protocol = match self.protocol {
             Protocol::Otlp => collector::Protocol::Otlp,
             Protocol::Loki => collector::Protocol::Loki,
@@ -383,8 +401,9 @@ impl Queue {
             Ok(collector) => collector,
             Err(error) => return Delivery::Later { after: None, why: error.to_string() },
         };
+
         let mut groups: BTreeMap<(ReplicaId, LogStream), Group<'_>> = BTreeMap::new();
-        for (number, line) in parcel.batch.lines() {
+        for (number, line) in export_batch.batch.lines() {
             let group = groups.entry((line.replica, line.stream)).or_insert_with(|| {
                 let stream = match line.stream {
                     LogStream::Stdout => "stdout",
@@ -403,8 +422,9 @@ impl Queue {
             // remaining digits hold the line number, which also preserves order.
             group.records.push((line.at.0 * 1_000_000 + number % 1_000_000, line.text));
         }
-        let loss = parcel.loss.map(|loss| loss.to_string());
-        let told = loss.iter().map(|loss| Group {
+
+        let loss = export_batch.loss.map(|loss| loss.to_string());
+        let loss_group = loss.iter().map(|loss| Group {
             labels: vec![
                 (Label::Service, "orca".to_owned()),
                 (Label::Node, node.to_owned()),
@@ -412,9 +432,18 @@ impl Queue {
             ],
             records: vec![(now().0 * 1_000_000, loss)],
         });
-        let groups: Vec<Group<'_>> = told.chain(groups.into_values()).collect();
+
+        let groups: Vec<Group<'_>> = loss_group.chain(groups.into_values()).collect();
         collector.push(&groups).await
     }
+}
+
+/// Whether every collector is finished with the replica's log up to `last_read`.
+fn is_settled(queues: &[Arc<Queue>], replica: ReplicaId, last_read: ExportPosition) -> bool {
+    queues.iter().all(|queue| {
+        let state = lock(&queue.state);
+        state.outbox.settled().get(&replica).is_some_and(|settled| *settled >= last_read) || last_read.lines == 0
+    })
 }
 
 /// A poisoned lock still holds a consistent value, because every change is a single call.

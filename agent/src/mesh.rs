@@ -38,8 +38,8 @@ mod peer;
 mod probe;
 
 /// The reason given to a node that is no longer in the tables.
-const NO_MEMBER: &str = "the connecting node is not a member of the cluster, or was removed or declared dead";
-const RESTARTS: &str = "Orca is restarting on that node";
+const NOT_A_MEMBER_REASON: &str = "the connecting node is not a member of the cluster, or was removed or declared dead";
+const RESTARTING_REASON: &str = "Orca is restarting on that node";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MeshConfig {
@@ -63,7 +63,7 @@ pub enum OpenError {
 }
 
 /// The number of consecutive ports to try.
-const PORTS: u16 = 4;
+const PORT_COUNT: u16 = 4;
 
 /// This node's mesh endpoint. It is created before the proxy, which needs it, and [opened](Mesh::open) by the agent.
 #[derive(Debug, Default)]
@@ -71,21 +71,22 @@ pub struct Mesh {
     shared: Arc<Shared>,
     probes: Probes,
     /// Stops the thread when dropped.
-    running: Mutex<Option<oneshot::Sender<()>>>,
+    stop_sender: Mutex<Option<oneshot::Sender<()>>>,
 }
 
 #[derive(Debug, Default)]
 struct Shared {
-    open: RwLock<Option<Arc<Open>>>,
-    neighbours: RwLock<BTreeMap<NodeId, Arc<MeshPeer>>>,
+    open: RwLock<Option<Arc<OpenEndpoint>>>,
+    peers: RwLock<BTreeMap<NodeId, Arc<MeshPeer>>>,
     /// The IDs of the peers, for the tasks that serve their connections.
     members: watch::Sender<BTreeSet<NodeId>>,
     is_draining: watch::Sender<bool>,
     is_refusing: AtomicBool,
 }
 
+/// The state that exists only while the mesh is open.
 #[derive(Debug, Clone)]
-struct Open {
+struct OpenEndpoint {
     endpoint: Endpoint,
     advertised: SocketAddr,
     /// All connections are opened on this runtime, regardless of the caller, because a connection's I/O task stays on
@@ -94,54 +95,59 @@ struct Open {
 }
 
 impl Mesh {
-    /// Starts serving and connecting to other nodes. `resets` is specific to the node and stable across restarts;
+    /// Starts serving and connecting to other nodes. `reset_key` is specific to the node and stable across restarts;
     /// `services` identifies the local replicas.
     pub fn open(
         &self,
         config: MeshConfig,
-        resets: ResetKey,
+        reset_key: ResetKey,
         identity: watch::Receiver<Identity>,
         services: Services,
     ) -> Result<SocketAddr, OpenError> {
-        let (running, ended) = oneshot::channel::<()>();
-        let (made, is_made) = std::sync::mpsc::sync_channel(1);
+        let (stop_sender, stop_receiver) = oneshot::channel::<()>();
+        let (started_sender, started_receiver) = std::sync::mpsc::sync_channel(1);
         let shared = Arc::downgrade(&self.shared);
-        let begin = move || -> Result<_, OpenError> {
+
+        let start = move || -> Result<_, OpenError> {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(OpenError::Thread)?;
-            let inside = runtime.enter();
-            let (endpoint, listener) = listen(config.listen, &resets, &identity.borrow(), &shared)?;
-            runtime.spawn(keep_certified(endpoint.clone(), identity));
+            let runtime_guard = runtime.enter();
+            let (endpoint, listener) = listen(config.listen, &reset_key, &identity.borrow(), &shared)?;
+            runtime.spawn(apply_renewed_certificates(endpoint.clone(), identity));
             runtime.spawn(serve(listener, services, shared));
-            drop(inside);
+            drop(runtime_guard);
             Ok((endpoint, runtime))
         };
-        let run = move || match begin() {
+
+        let run = move || match start() {
             Ok((endpoint, runtime)) => {
-                if made.send(Ok((endpoint, runtime.handle().clone()))).is_ok() {
+                if started_sender.send(Ok((endpoint, runtime.handle().clone()))).is_ok() {
                     // The sender signals only by being dropped.
-                    let _ = runtime.block_on(ended);
+                    let _ = runtime.block_on(stop_receiver);
                 }
             }
-            Err(error) => drop(made.send(Err(error))),
+            Err(error) => drop(started_sender.send(Err(error))),
         };
+
         std::thread::Builder::new().name("mesh".to_owned()).spawn(run).map_err(OpenError::Thread)?;
-        let begun = is_made.recv().map_err(|_| OpenError::Thread(io::ErrorKind::Other.into()))?;
-        let (endpoint, runtime) = begun?;
+        let started = started_receiver.recv().map_err(|_| OpenError::Thread(io::ErrorKind::Other.into()))?;
+        let (endpoint, runtime) = started?;
+
         let local =
             endpoint.local_address().map_err(|source| OpenError::Endpoint { address: config.listen, source })?;
         let advertised = SocketAddr::new(config.advertise.ip(), advertised_port(&config, local.port()));
-        *self.running.lock().unwrap_or_else(PoisonError::into_inner) = Some(running);
+        *self.stop_sender.lock().unwrap_or_else(PoisonError::into_inner) = Some(stop_sender);
         info!(address = %local, advertised = %advertised, "the mesh is listening");
+
         runtime.spawn(self.probes.clone().run(endpoint.clone(), local.port()));
-        let open = Arc::new(Open { endpoint, advertised, runtime });
+        let open = Arc::new(OpenEndpoint { endpoint, advertised, runtime });
         *self.shared.open.write().unwrap_or_else(PoisonError::into_inner) = Some(open);
         Ok(advertised)
     }
 
     /// The address that other nodes connect to; `None` if the mesh is not open.
     pub fn advertised(&self) -> Option<SocketAddr> {
-        self.shared.open().map(|open| open.advertised)
+        self.shared.open_endpoint().map(|open| open.advertised)
     }
 
     /// Updates the set of peers. The connection to a removed peer is closed with all its streams.
@@ -153,23 +159,26 @@ impl Mesh {
                 Reach::Here(_) | Reach::Module => None,
             })
             .collect();
-        let mut neighbours = self.shared.neighbours.write().unwrap_or_else(PoisonError::into_inner);
-        neighbours.retain(|node, neighbour| {
-            let stays = tables.neighbours.contains_key(node);
-            if !stays {
-                neighbour.end();
+
+        let mut peers = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner);
+        peers.retain(|node, peer| {
+            let is_member = tables.neighbours.contains_key(node);
+            if !is_member {
+                peer.disconnect();
             }
-            stays
+            is_member
         });
+
         let members = tables.neighbours.keys().copied().collect();
-        self.shared.members.send_if_modified(|before| {
-            let is_new = *before != members;
-            *before = members;
-            is_new
+        self.shared.members.send_if_modified(|current| {
+            let has_changed = *current != members;
+            *current = members;
+            has_changed
         });
+
         for (&node, &address) in &tables.neighbours {
-            let neighbour = neighbours.entry(node).or_insert_with(|| Arc::new(MeshPeer::new(node, address)));
-            neighbour.is_now(address, serving.contains(&node));
+            let peer = peers.entry(node).or_insert_with(|| Arc::new(MeshPeer::new(node, address)));
+            peer.update(address, serving.contains(&node));
         }
         self.probes.set_targets(&tables.neighbours);
     }
@@ -181,8 +190,8 @@ impl Mesh {
 
     /// The path statistics of each connected peer.
     pub fn paths(&self) -> BTreeMap<NodeId, Path> {
-        let neighbours = self.shared.neighbours.read().unwrap_or_else(PoisonError::into_inner);
-        neighbours.iter().filter_map(|(node, neighbour)| Some((*node, neighbour.path()?))).collect()
+        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        peers.iter().filter_map(|(node, peer)| Some((*node, peer.path()?))).collect()
     }
 
     /// Whether a process that starts now finds a free port in the range that begins at `listen`.
@@ -191,7 +200,7 @@ impl Mesh {
             Ok(_) => true,
             Err(error) => error.kind() != io::ErrorKind::AddrInUse,
         };
-        (0..PORTS).filter_map(|next| listen.port().checked_add(next)).any(is_free)
+        (0..PORT_COUNT).filter_map(|next| listen.port().checked_add(next)).any(is_free)
     }
 
     pub fn has_neighbours(&self) -> bool {
@@ -213,9 +222,9 @@ impl Mesh {
     /// either direction.
     pub fn release(&self) -> bool {
         self.probes.set_targets(&BTreeMap::new());
-        let neighbours = self.shared.neighbours.read().unwrap_or_else(PoisonError::into_inner);
-        neighbours.values().for_each(|neighbour| neighbour.release());
-        self.shared.open().is_some_and(|open| open.endpoint.connection_count() > 0)
+        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        peers.values().for_each(|peer| peer.release());
+        self.shared.open_endpoint().is_some_and(|open| open.endpoint.connection_count() > 0)
     }
 
     /// Closes all connections with their streams, and frees the port.
@@ -224,8 +233,8 @@ impl Mesh {
         if let Some(open) = open {
             open.endpoint.close(reason).await;
         }
-        self.shared.neighbours.write().unwrap_or_else(PoisonError::into_inner).clear();
-        self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.shared.peers.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.stop_sender.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 }
 
@@ -239,56 +248,59 @@ impl MeshConnector for Mesh {
     }
 
     fn lease(&self, node: NodeId) -> Option<Lease> {
-        self.shared.neighbour(node).map(|neighbour| neighbour.lease())
+        self.shared.peer(node).map(|peer| peer.lease())
     }
 
     fn runtime(&self) -> Option<tokio::runtime::Handle> {
-        self.shared.open().map(|open| open.runtime.clone())
+        self.shared.open_endpoint().map(|open| open.runtime.clone())
     }
 }
 
 impl Shared {
-    fn open(&self) -> Option<Arc<Open>> {
+    fn open_endpoint(&self) -> Option<Arc<OpenEndpoint>> {
         self.open.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn neighbour(&self, node: NodeId) -> Option<Arc<MeshPeer>> {
-        self.neighbours.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
+    fn peer(&self, node: NodeId) -> Option<Arc<MeshPeer>> {
+        self.peers.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
 
     async fn connect(&self, node: NodeId, connect: Connect) -> io::Result<Box<dyn Duplex>> {
         self.open_stream(node, connect).await.map_err(|error| {
-            let is_restarting = self.neighbour(node).is_some_and(|neighbour| neighbour.is_restarting());
+            let is_restarting = self.peer(node).is_some_and(|peer| peer.is_restarting());
             if is_restarting { io::Error::new(RESTARTING, error) } else { error }
         })
     }
 
     async fn open_stream(&self, node: NodeId, connect: Connect) -> io::Result<Box<dyn Duplex>> {
         let replica = connect.replica;
-        let unreachable = |why: &str| {
-            let error = format!("replica {replica} on a peer node cannot be reached: {why}");
+        let unreachable = |reason: &str| {
+            let error = format!("replica {replica} on a peer node cannot be reached: {reason}");
             io::Error::new(io::ErrorKind::HostUnreachable, error)
         };
-        let open = self.open().ok_or_else(|| unreachable("the mesh is not running on this node"))?;
-        let neighbour = self
-            .neighbour(node)
+
+        let open = self.open_endpoint().ok_or_else(|| unreachable("the mesh is not running on this node"))?;
+        let peer = self
+            .peer(node)
             .ok_or_else(|| unreachable("the peer's address is unknown, or the peer has left the cluster"))?;
-        let connection = neighbour.connection(&open).await.map_err(|why| unreachable(&why))?;
-        let asked = async {
+        let connection = peer.connection(&open).await.map_err(|reason| unreachable(&reason))?;
+
+        let exchange = async {
             let mut stream = connection.open(&connect).await?;
-            let answer = stream.next::<Connected>().await?;
-            Ok((stream, answer))
+            let response = stream.next::<Connected>().await?;
+            Ok((stream, response))
         };
-        let (stream, answer) =
-            asked.await.map_err(|error: orca_wire::stream::StreamError| unreachable(&chain(&error)))?;
-        match answer {
+        let (stream, response) =
+            exchange.await.map_err(|error: orca_wire::stream::StreamError| unreachable(&chain(&error)))?;
+
+        match response {
             Some(Connected::Here) => Ok(Box::new(stream.into_pipe())),
             Some(Connected::Gone) => {
                 let error = format!("replica {replica} was not found on the peer node");
                 Err(io::Error::new(io::ErrorKind::NotFound, error))
             }
-            Some(Connected::Refused { why }) => {
-                let error = format!("replica {replica} on a peer node refused the connection: {why}");
+            Some(Connected::Refused { why: reason }) => {
+                let error = format!("replica {replica} on a peer node refused the connection: {reason}");
                 Err(io::Error::new(io::ErrorKind::ConnectionRefused, error))
             }
             None => Err(unreachable("the peer closed the stream without a response")),
@@ -309,7 +321,7 @@ impl Shared {
 
 fn listen(
     address: SocketAddr,
-    resets: &ResetKey,
+    reset_key: &ResetKey,
     identity: &Identity,
     shared: &Weak<Shared>,
 ) -> Result<(Endpoint, Listener), OpenError> {
@@ -319,66 +331,68 @@ fn listen(
             Some(shared) => shared.admit(caller),
             None => Err(Rejection::Unavailable("the peer is stopping".to_owned())),
         };
-        Endpoint::mesh(address, resets, identity.clone(), admit)
+        Endpoint::mesh(address, reset_key, identity.clone(), admit)
             .map_err(|source| OpenError::Endpoint { address, source })
     };
-    let is_taken = |opened: &Result<_, OpenError>| {
-        matches!(opened, Err(OpenError::Endpoint { source: LocalError::Bind(error), .. })
-            if error.kind() == io::ErrorKind::AddrInUse)
-    };
+
     // Servers that have handed over keep their ports until their requests finish.
     let mut opened = open(address);
-    for next in 1..PORTS {
-        let Some(port) = address.port().checked_add(next).filter(|_| is_taken(&opened)) else { break };
+    for next in 1..PORT_COUNT {
+        let Some(port) = address.port().checked_add(next).filter(|_| is_address_in_use(&opened)) else { break };
         opened = open(SocketAddr::new(address.ip(), port));
     }
     opened
+}
+
+fn is_address_in_use(opened: &Result<(Endpoint, Listener), OpenError>) -> bool {
+    matches!(opened, Err(OpenError::Endpoint { source: LocalError::Bind(error), .. })
+        if error.kind() == io::ErrorKind::AddrInUse)
 }
 
 /// Offsets the advertised port by the difference between the used and the configured port.
 fn advertised_port(config: &MeshConfig, used: u16) -> u16 {
     match config.listen.port() {
         0 => used,
-        asked => config.advertise.port().saturating_add(used.saturating_sub(asked)),
+        configured => config.advertise.port().saturating_add(used.saturating_sub(configured)),
     }
 }
 
 /// Certificates last for days and connections for longer. Each new connection uses the newest certificate.
-async fn keep_certified(endpoint: Endpoint, mut identity: watch::Receiver<Identity>) {
+async fn apply_renewed_certificates(endpoint: Endpoint, mut identity: watch::Receiver<Identity>) {
     while identity.changed().await.is_ok() {
         let newest = identity.borrow_and_update().clone();
-        if let Err(fault) = endpoint.renew(newest) {
-            error!(error = chain(&fault), "the mesh cannot use the node's new certificate");
+        if let Err(error) = endpoint.renew(newest) {
+            error!(error = chain(&error), "the mesh cannot use the node's new certificate");
         }
     }
 }
 
 async fn serve(mut listener: Listener, services: Services, shared: Weak<Shared>) {
-    let mut neighbours = JoinSet::new();
+    let mut handlers = JoinSet::new();
     loop {
         tokio::select! {
             connection = listener.accept() => match connection {
-                Some(connection) => drop(neighbours.spawn(serve_one(connection, services.clone(), shared.clone()))),
+                Some(connection) => {
+                    handlers.spawn(serve_connection(connection, services.clone(), shared.clone()));
+                }
                 None => return,
             },
-            Some(ended) = neighbours.join_next() => {
-                if let Err(failed) = ended && failed.is_panic() {
-                    error!(%failed, "a mesh connection handler panicked");
+            Some(result) = handlers.join_next() => {
+                if let Err(error) = result && error.is_panic() {
+                    error!(failed = %error, "a mesh connection handler panicked");
                 }
             }
         }
     }
 }
 
-async fn serve_one(connection: Connection, services: Services, shared: Weak<Shared>) {
+async fn serve_connection(connection: Connection, services: Services, shared: Weak<Shared>) {
     debug!(peer = %connection.peer(), source = %connection.remote_address(), "a peer connected to the mesh");
-    let subscribe = |shared: Arc<Shared>| (shared.members.subscribe(), shared.is_draining.subscribe());
-    let (Some((mut members, mut is_draining)), Peer::Node { node, .. }) =
-        (shared.upgrade().map(subscribe), connection.peer().clone())
-    else {
-        return;
-    };
-    let carry = move |connect: Connect, stream: Stream| {
+    let subscriptions = shared.upgrade().map(|shared| (shared.members.subscribe(), shared.is_draining.subscribe()));
+    let Some((mut members, mut is_draining)) = subscriptions else { return };
+    let Peer::Node { node, .. } = connection.peer().clone() else { return };
+
+    let handle_stream = move |connect: Connect, stream: Stream| {
         // Count the request first, so that a shutdown that has started refusing streams and sees none in flight cannot
         // miss one.
         let active = (connect != Connect::PROBE).then(|| services.activity().begin(Stage::Request));
@@ -392,15 +406,16 @@ async fn serve_one(connection: Connection, services: Services, shared: Weak<Shar
             };
             if is_refusing {
                 // Without a response, the other node also knows that nothing was sent.
-                let _ = stream.answer(&Connected::Refused { why: RESTARTS.to_owned() }).await;
+                let _ = stream.answer(&Connected::Refused { why: RESTARTING_REASON.to_owned() }).await;
             } else {
-                inbound::carry(services, connect, stream, active).await;
+                inbound::serve_stream(services, connect, stream, active).await;
             }
         }
     };
+
     let notify = async {
-        let drains = is_draining.wait_for(|is_draining| *is_draining).await.is_ok();
-        if drains && let Ok(mut stream) = connection.open(&Notice::Draining).await {
+        let must_notify = is_draining.wait_for(|is_draining| *is_draining).await.is_ok();
+        if must_notify && let Ok(mut stream) = connection.open(&Notice::Draining).await {
             // It fails only if the connection has ended.
             let _ = stream.finish().await;
         }
@@ -408,17 +423,18 @@ async fn serve_one(connection: Connection, services: Services, shared: Weak<Shar
     };
     // A node's certificate remains valid after its removal.
     let removed = async { drop(members.wait_for(|members| !members.contains(&node)).await) };
-    let end = tokio::select! {
-        end = connection.serve(carry) => Some(end),
+
+    let close_reason = tokio::select! {
+        close_reason = connection.serve(handle_stream) => Some(close_reason),
         () = removed => None,
         () = notify => None,
     };
-    let end = match end {
-        Some(end) => end,
+    let close_reason = match close_reason {
+        Some(close_reason) => close_reason,
         None => {
-            connection.close(NO_MEMBER);
+            connection.close(NOT_A_MEMBER_REASON);
             connection.closed().await
         }
     };
-    debug!(peer = %connection.peer(), reason = chain(&end), "a peer's mesh connection closed");
+    debug!(peer = %connection.peer(), reason = chain(&close_reason), "a peer's mesh connection closed");
 }

@@ -31,7 +31,7 @@ use crate::network::expose::ExposedPorts;
 use crate::volumes::{backup, transfer};
 
 /// The size of one read from a replica.
-const CHUNK: usize = 32 * 1024;
+const CHUNK_SIZE: usize = 32 * 1024;
 
 /// Handles requests from control nodes; cheap to clone.
 #[derive(Debug, Clone)]
@@ -39,15 +39,15 @@ pub struct RpcHandler {
     pub docker: Docker,
     pub logs: Logs,
     pub node: NodeId,
-    pub exposed: ExposedPorts,
+    pub exposed_ports: ExposedPorts,
     pub attachments: Attachments,
     pub builds: Builds,
 }
 
 impl RpcHandler {
     pub async fn run(self, rpc: AgentRpc, mut stream: Stream) {
-        // The client closes the stream when it is done. Until then, wait for a pager or for another replica's slower
-        // log.
+        // The client may stop reading while it waits for a pager or for another replica's slower log, so the stream has
+        // no stall timeout. The client closes it when it is done.
         stream.may_rest();
         let result = match rpc {
             AgentRpc::Logs(rpc) if rpc.module => self.module_logs(rpc, stream).await,
@@ -61,11 +61,12 @@ impl RpcHandler {
             AgentRpc::Attach { replica, resume_at } => {
                 self.attachments.serve(self.docker, replica, self.node, resume_at, stream).await
             }
-            AgentRpc::TurnDataPlane { on } => self.turn_dataplane(on, stream).await,
+            AgentRpc::TurnDataPlane { on } => self.switch_dataplane(on, stream).await,
             AgentRpc::Transfer(rpc) => transfer::run(&self.docker, *rpc, stream).await,
             AgentRpc::Backup(rpc) => backup::run(&self.docker, *rpc, stream).await,
             AgentRpc::Update(rpc) => Box::pin(crate::update::serve(rpc, stream)).await,
         };
+
         if let Err(error) = result {
             debug!(error = chain(&error), "a request from a control node was interrupted");
         }
@@ -76,33 +77,24 @@ impl RpcHandler {
             since: rpc.since,
             tail: rpc.tail.map(|tail| usize::try_from(tail).unwrap_or(usize::MAX)),
         };
-        let line = |line: module_log::Line| {
-            LogRead::Line(LogLine {
-                at: line.at,
-                replica: rpc.replica,
-                node: self.node,
-                stream: match line.source {
-                    module_log::Source::Stdout => LogStream::Stdout,
-                    module_log::Source::Stderr | module_log::Source::Orca => LogStream::Stderr,
-                },
-                text: line.text,
-            })
-        };
+
         // A replica that never printed has no log, which is not an error. An existing log that cannot be read is one.
         if !rpc.follow {
             let lines = match self.logs.read(rpc.replica, query) {
                 Ok(lines) => lines,
-                Err(error) => return stream.answer(&failed(&error)).await,
+                Err(error) => return stream.answer(&log_failure(&error)).await,
             };
-            for read in lines {
-                stream.send(&line(read)).await?;
+            for line in lines {
+                stream.send(&self.module_log_line(rpc.replica, line)).await?;
             }
             return stream.finish().await;
         }
+
         let lines = match self.logs.follow(rpc.replica, query) {
             Ok(lines) => lines,
-            Err(error) => return stream.answer(&failed(&error)).await,
+            Err(error) => return stream.answer(&log_failure(&error)).await,
         };
+
         let mut lines = std::pin::pin!(lines);
         let closed = stream.closed();
         let mut closed = std::pin::pin!(closed);
@@ -110,12 +102,20 @@ impl RpcHandler {
             tokio::select! {
                 () = &mut closed => return Ok(()),
                 read = lines.next() => match read {
-                    Some(Ok(read)) => stream.send(&line(read)).await?,
-                    Some(Err(error)) => return stream.answer(&failed(&error)).await,
+                    Some(Ok(line)) => stream.send(&self.module_log_line(rpc.replica, line)).await?,
+                    Some(Err(error)) => return stream.answer(&log_failure(&error)).await,
                     None => return stream.finish().await,
                 },
             }
         }
+    }
+
+    fn module_log_line(&self, replica: ReplicaId, line: module_log::Line) -> LogRead {
+        let stream = match line.source {
+            module_log::Source::Stdout => LogStream::Stdout,
+            module_log::Source::Stderr | module_log::Source::Orca => LogStream::Stderr,
+        };
+        LogRead::Line(LogLine { at: line.at, replica, node: self.node, stream, text: line.text })
     }
 
     async fn container_logs(&self, rpc: LogsRpc, mut stream: Stream) -> Result<(), StreamError> {
@@ -124,8 +124,9 @@ impl RpcHandler {
             Ok(lines) => lines,
             // The container was removed, and its lines were saved.
             Err(docker::Error::NoReplica(_)) => return self.module_logs(rpc, stream).await,
-            Err(error) => return end(stream, &error).await,
+            Err(error) => return finish_log(stream, &error).await,
         };
+
         let mut lines = std::pin::pin!(lines);
         let closed = stream.closed();
         let mut closed = std::pin::pin!(closed);
@@ -136,9 +137,10 @@ impl RpcHandler {
             };
             let read = match read {
                 Some(Ok(read)) => read,
-                Some(Err(error)) => return end(stream, &error).await,
+                Some(Err(error)) => return finish_log(stream, &error).await,
                 None => return stream.finish().await,
             };
+
             let line = LogLine {
                 at: read.at,
                 replica: rpc.replica,
@@ -155,32 +157,32 @@ impl RpcHandler {
 
     async fn past_logs(&self, service: ServiceName, stream: Stream) -> Result<(), StreamError> {
         let logs = self.logs.clone();
-        let answer = match tokio::task::spawn_blocking(move || logs.past(&service)).await {
+        let response = match tokio::task::spawn_blocking(move || logs.past(&service)).await {
             Ok(Ok(replicas)) => PastLogs::Here(replicas),
             Ok(Err(error)) => PastLogs::Failed { failed: error.to_string() },
             Err(error) => PastLogs::Failed { failed: error.to_string() },
         };
-        stream.answer(&answer).await
+        stream.answer(&response).await
     }
 
     async fn images(&self, names: &BTreeSet<String>, stream: Stream) -> Result<(), StreamError> {
-        let answer = match self.docker.images(names).await {
+        let response = match self.docker.images(names).await {
             Ok(images) => Images::Here(images),
             Err(error) => Images::Failed { failed: chain(&error) },
         };
-        stream.answer(&answer).await
+        stream.answer(&response).await
     }
 
-    async fn turn_dataplane(&self, on: bool, stream: Stream) -> Result<(), StreamError> {
-        let answer = match self.exposed.turn(on).await {
+    async fn switch_dataplane(&self, on: bool, stream: Stream) -> Result<(), StreamError> {
+        let response = match self.exposed_ports.turn(on).await {
             Ok(how) => DataPlaneSwitched::Done { how },
             Err(error) => DataPlaneSwitched::Failed { failed: error.to_string() },
         };
-        stream.answer(&answer).await
+        stream.answer(&response).await
     }
 
     async fn exec(&self, rpc: ExecRpc, mut stream: Stream) -> Result<(), StreamError> {
-        let mut screen = docker::StartErrorFilter::new(rpc.terminal.is_some());
+        let mut filter = docker::StartErrorFilter::new(rpc.terminal.is_some());
         let request = docker::ExecRequest {
             argv: rpc.command,
             terminal: rpc.terminal.map(|size| docker::Size { columns: size.columns, rows: size.rows }),
@@ -194,11 +196,12 @@ impl RpcHandler {
                 return stream.finish().await;
             }
         };
-        let gone = stream.closed();
+
+        let disconnected = stream.closed();
         let Stream { mut sender, mut receiver } = stream;
-        let typing = async {
-            while let Ok(Some(typed)) = receiver.next::<ExecInput>().await {
-                let written = match typed {
+        let forward_input = async {
+            while let Ok(Some(message)) = receiver.next::<ExecInput>().await {
+                let written = match message {
                     ExecInput::Bytes(Opaque(bytes)) => input.write_all(&bytes).await,
                     ExecInput::End => input.shutdown().await,
                     ExecInput::Resize(size) => {
@@ -214,29 +217,32 @@ impl RpcHandler {
             // Input after the command exits is discarded; the request finishes when the output ends.
             std::future::pending::<()>().await;
         };
-        let printing = async {
-            while let Some(Ok(piece)) = output.next().await {
-                if let Some(piece) = screen.show(piece) {
-                    sender.send(&printed(piece)).await?;
+
+        let forward_output = async {
+            while let Some(Ok(chunk)) = output.next().await {
+                if let Some(chunk) = filter.show(chunk) {
+                    sender.send(&exec_output(chunk)).await?;
                 }
             }
+
             let code = control.code().await;
-            let (last, meant) = screen.end(*code.as_ref().unwrap_or(&0));
+            let (last, exit_code) = filter.end(*code.as_ref().unwrap_or(&0));
             if let Some(last) = last {
-                sender.send(&printed(last)).await?;
+                sender.send(&exec_output(last)).await?;
             }
             let end = match code {
-                Ok(_) => ExecOutput::Exit { code: meant },
+                Ok(_) => ExecOutput::Exit { code: exit_code },
                 Err(error) => ExecOutput::Failed { reason: chain(&error) },
             };
             sender.send(&end).await?;
             sender.finish().await
         };
+
         tokio::select! {
-            () = typing => Ok(()),
-            result = printing => result,
+            () = forward_input => Ok(()),
+            result = forward_output => result,
             // A command that neither reads nor writes would never notice the disconnect.
-            () = gone => {
+            () = disconnected => {
                 control.hang_up().await;
                 Ok(())
             }
@@ -245,11 +251,11 @@ impl RpcHandler {
 
     /// Relays a connection to a replica's port until the replica closes it.
     async fn connect(&self, replica: ReplicaId, port: u16, mut stream: Stream) -> Result<(), StreamError> {
-        const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+        const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
         let connected = match self.docker.ip(replica).await {
-            Ok(address) => match timeout(WAIT_TIMEOUT, TcpStream::connect((address, port))).await {
+            Ok(address) => match timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await {
                 Ok(connected) => connected.map_err(|error| format!("port {port} of {replica}: {error}")),
-                Err(_late) => Err(format!("timed out connecting to port {port} of {replica}")),
+                Err(_elapsed) => Err(format!("timed out connecting to port {port} of {replica}")),
             },
             Err(error) => Err(chain(&error)),
         };
@@ -260,11 +266,12 @@ impl RpcHandler {
                 return stream.finish().await;
             }
         };
-        let gone = stream.closed();
+
+        let disconnected = stream.closed();
         let Stream { mut sender, mut receiver } = stream;
-        let asking = async {
-            while let Ok(Some(asked)) = receiver.next::<ExecInput>().await {
-                let written = match asked {
+        let forward_input = async {
+            while let Ok(Some(message)) = receiver.next::<ExecInput>().await {
+                let written = match message {
                     ExecInput::Bytes(Opaque(bytes)) => writer.write_all(&bytes).await,
                     ExecInput::End => writer.shutdown().await,
                     ExecInput::Resize(_) => Ok(()),
@@ -276,38 +283,40 @@ impl RpcHandler {
             // The connection finishes only when the replica closes its side.
             std::future::pending::<()>().await;
         };
-        let answering = async {
-            let mut chunk = vec![0; CHUNK];
+
+        let forward_output = async {
+            let mut chunk = vec![0; CHUNK_SIZE];
             while let Ok(length @ 1..) = reader.read(&mut chunk).await {
                 sender.send(&ExecOutput::Stdout(Opaque(chunk[..length].to_vec()))).await?;
             }
             sender.send(&ExecOutput::Exit { code: 0 }).await?;
             sender.finish().await
         };
+
         tokio::select! {
-            () = asking => Ok(()),
-            result = answering => result,
-            () = gone => Ok(()),
+            () = forward_input => Ok(()),
+            result = forward_output => result,
+            () = disconnected => Ok(()),
         }
     }
 }
 
 /// Finishes a container's log stream. If the container no longer exists, its log is complete.
-async fn end(mut stream: Stream, error: &docker::Error) -> Result<(), StreamError> {
+async fn finish_log(mut stream: Stream, error: &docker::Error) -> Result<(), StreamError> {
     match error {
         docker::Error::NoReplica(_) => stream.finish().await,
         docker::Error::NotRunning(_)
         | docker::Error::NoEngine(_)
         | docker::Error::Refused(_)
-        | docker::Error::LogUnreadable(_) => stream.answer(&failed(error)).await,
+        | docker::Error::LogUnreadable(_) => stream.answer(&log_failure(error)).await,
     }
 }
 
-fn failed(error: &dyn std::error::Error) -> LogRead {
+fn log_failure(error: &dyn std::error::Error) -> LogRead {
     LogRead::Failed { failed: chain(error) }
 }
 
-fn printed(output: docker::Output) -> ExecOutput {
+fn exec_output(output: docker::Output) -> ExecOutput {
     let bytes = Opaque(Bytes::into(output.bytes));
     match output.source {
         docker::Source::Stdout => ExecOutput::Stdout(bytes),
@@ -328,19 +337,19 @@ mod tests {
     use super::*;
     use crate::testing::control_and_agent;
 
-    const SOON: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
     const REPLICA: ReplicaId = ReplicaId(7);
 
-    /// An agent's requests without a Docker engine, and a stream to them from a control node.
-    struct World {
+    /// A request handler without a Docker engine, and both ends of a stream from a control node to the agent.
+    struct Fixture {
         directory: TempDir,
         rpc_handler: RpcHandler,
-        asks: Stream,
-        asked: Stream,
-        _kept: (Connection, Endpoint, Endpoint),
+        control_stream: Stream,
+        agent_stream: Stream,
+        _connection: (Connection, Endpoint, Endpoint),
     }
 
-    async fn world() -> World {
+    async fn start_fixture() -> Fixture {
         let directory = tempfile::tempdir().unwrap();
         let docker = Docker::new(docker::Config {
             socket: directory.path().join("docker.sock"),
@@ -350,66 +359,71 @@ mod tests {
             restore_journal: Default::default(),
         });
         let logs = Logs::open(directory.path().join("logs"));
-        let (server, mut accepted, agent) = control_and_agent();
+
+        let (server, mut listener, agent) = control_and_agent();
         let dialed = agent.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Control).await.unwrap();
-        let mut asks = accepted.accept().await.unwrap().open(&()).await.unwrap();
-        asks.may_rest();
-        let mut asked = dialed.accept().await.unwrap();
-        asked.next_within::<()>(SOON).await.unwrap();
+        let mut control_stream = listener.accept().await.unwrap().open(&()).await.unwrap();
+        control_stream.may_rest();
+        let mut agent_stream = dialed.accept().await.unwrap();
+        agent_stream.next_within::<()>(TIMEOUT).await.unwrap();
+
         let rpc_handler = RpcHandler {
             docker,
             logs,
             node: NodeId(2),
-            exposed: ExposedPorts::default(),
+            exposed_ports: ExposedPorts::default(),
             attachments: Attachments::default(),
             builds: Builds::new(directory.path()),
         };
-        World { directory, rpc_handler, asks, asked, _kept: (dialed, server, agent) }
+        Fixture { directory, rpc_handler, control_stream, agent_stream, _connection: (dialed, server, agent) }
     }
 
-    fn logs(module: bool, follow: bool) -> AgentRpc {
+    fn logs_request(module: bool, follow: bool) -> AgentRpc {
         let service = "shop/web".parse().unwrap();
         AgentRpc::Logs(LogsRpc { replica: REPLICA, service, module, since: None, tail: None, follow })
     }
 
     #[tokio::test]
-    async fn a_reader_that_rests_gets_every_line_afterwards() {
+    async fn a_paused_reader_receives_every_line_when_it_resumes() {
         // More than can be in transit without being read.
         const LINES: usize = 4_000;
-        let World { directory: _directory, rpc_handler, mut asks, mut asked, _kept } = world().await;
+        let Fixture { directory: _directory, rpc_handler, mut control_stream, mut agent_stream, _connection } =
+            start_fixture().await;
         for _ in 0..LINES / 400 {
             // Each writer prints as much as its per-second limit allows.
             let writer = rpc_handler.logs.writer(REPLICA);
             (0..400).for_each(|_| writer.line(module_log::Source::Stdout, &"x".repeat(1_000)));
         }
-        asked.sender.set_stall(Duration::from_millis(1));
-        let mut running = tokio::spawn(rpc_handler.run(logs(true, false), asked));
+
+        agent_stream.sender.set_stall(Duration::from_millis(1));
+        let mut running = tokio::spawn(rpc_handler.run(logs_request(true, false), agent_stream));
         let early = timeout(Duration::from_millis(500), &mut running).await;
-        assert!(early.is_err(), "it gave up on a reader that rests");
+        assert!(early.is_err(), "the handler must wait for a paused reader");
+
         let mut count = 0;
-        while asks.next::<LogRead>().await.unwrap().is_some() {
+        while control_stream.next::<LogRead>().await.unwrap().is_some() {
             count += 1;
         }
         assert_eq!(count, LINES);
         running.await.unwrap();
     }
 
-    async fn all(mut asks: Stream) -> Vec<LogRead> {
-        let mut all = Vec::new();
-        while let Some(read) = timeout(SOON, asks.next()).await.unwrap().unwrap() {
-            all.push(read);
+    async fn read_all(mut control_stream: Stream) -> Vec<LogRead> {
+        let mut lines = Vec::new();
+        while let Some(read) = timeout(TIMEOUT, control_stream.next()).await.unwrap().unwrap() {
+            lines.push(read);
         }
-        all
+        lines
     }
 
     #[tokio::test]
-    async fn a_log_that_cannot_be_read_is_not_an_empty_one() {
+    async fn an_unreadable_log_is_an_error() {
         for (module, follow) in [(true, false), (true, true), (false, false), (false, true)] {
-            let World { directory, rpc_handler, asks, asked, _kept } = world().await;
+            let Fixture { directory, rpc_handler, control_stream, agent_stream, _connection } = start_fixture().await;
             // The log can be opened but not read. Docker's socket does not exist.
             std::fs::create_dir_all(directory.path().join(format!("logs/{REPLICA}.log"))).unwrap();
-            rpc_handler.run(logs(module, follow), asked).await;
-            let read = all(asks).await;
+            rpc_handler.run(logs_request(module, follow), agent_stream).await;
+            let read = read_all(control_stream).await;
             let [LogRead::Failed { failed }] = read.as_slice() else { panic!("{read:?}") };
             assert!(failed.contains(if module { "directory" } else { "docker.sock does not exist" }), "{failed}");
         }
@@ -417,8 +431,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_module_that_never_printed_has_an_empty_log() {
-        let World { directory: _directory, rpc_handler, asks, asked, _kept } = world().await;
-        rpc_handler.run(logs(true, false), asked).await;
-        assert_eq!(all(asks).await, []);
+        let Fixture { directory: _directory, rpc_handler, control_stream, agent_stream, _connection } =
+            start_fixture().await;
+        rpc_handler.run(logs_request(true, false), agent_stream).await;
+        assert_eq!(read_all(control_stream).await, []);
     }
 }

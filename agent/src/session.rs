@@ -34,17 +34,17 @@ use crate::rpc::RpcHandler;
 /// How long to wait for any server before reporting that none is reachable.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a server may take to report whether it has a module, before the next one is queried.
-const HEAD_MAX: Duration = Duration::from_secs(2);
+const MODULE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A module transfer is aborted after stalling for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The initial delay before redialing a server. It doubles up to the maximum while the server does not accept the
 /// agent.
-const PAUSE: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const REDIAL_DELAY: Duration = Duration::from_millis(100);
+const REDIAL_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The interval between heartbeats to a server.
-const HERE_EVERY: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a server may take to confirm a restart notice. One that is unreachable must not delay the restart much.
-const NOTICE_MAX: Duration = Duration::from_secs(1);
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The servers' addresses, received from any server and stored on disk for the next start.
 #[derive(Debug)]
@@ -58,13 +58,13 @@ pub struct Servers {
 impl Servers {
     /// Loads the stored addresses.
     pub fn open(file: PathBuf, own: Option<(NodeId, SocketAddr)>) -> Servers {
-        let kept = std::fs::read(&file).ok();
-        let addresses = kept.and_then(|text| {
+        let content = std::fs::read(&file).ok();
+        let addresses = content.and_then(|text| {
             let parsed = serde_json::from_slice(&text);
             parsed.inspect_err(|error| warn!(%error, file = %file.display(), "the server list file is corrupt")).ok()
         });
         let mut servers = Servers { addresses: addresses.unwrap_or_default(), own, file };
-        servers.put_own();
+        servers.insert_own_address();
         servers
     }
 
@@ -81,22 +81,24 @@ impl Servers {
         std::fs::rename(&temporary, file)
     }
 
-    fn learn(&mut self, learned: ServerAddresses) {
-        let ServerAddresses { servers: mut addresses, by_leader } = learned;
+    /// Applies the list that a server reported, and saves the result if it has changed.
+    fn update(&mut self, reported: ServerAddresses) {
+        let ServerAddresses { servers: mut addresses, by_leader } = reported;
         if !by_leader {
             addresses.extend(self.addresses.iter().map(|(node, address)| (*node, address.clone())));
         }
         if addresses == self.addresses {
             return;
         }
+
         if let Err(error) = Servers::keep(&self.file, &addresses) {
             warn!(%error, file = %self.file.display(), "cannot save the server list; after a restart, this node may not find recently added servers");
         }
         self.addresses = addresses;
-        self.put_own();
+        self.insert_own_address();
     }
 
-    fn put_own(&mut self) {
+    fn insert_own_address(&mut self) {
         if let Some((node, address)) = self.own {
             self.addresses.insert(node, address.to_string());
         }
@@ -107,24 +109,24 @@ impl Servers {
 #[derive(Debug, Clone)]
 struct ServerConnection {
     connection: Connection,
-    leads: bool,
+    is_leader: bool,
 }
 
-type Connected = watch::Sender<BTreeMap<NodeId, ServerConnection>>;
+type ServerConnections = watch::Sender<BTreeMap<NodeId, ServerConnection>>;
 
-/// A handle; cheap to clone.
+/// A handle to the sessions with all servers; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Session {
     endpoint: Endpoint,
     /// Where others reach this node, if it is a server.
     address: Option<String>,
-    connected: Arc<Connected>,
+    connected: Arc<ServerConnections>,
     /// Server addresses that followers have reported since the leader's last list. They may be outdated, so they are tried
     /// only when the stored address fails.
     alternatives: Arc<watch::Sender<BTreeMap<NodeId, BTreeSet<String>>>>,
     /// The restart notice, which has to be repeated in every new session.
     notice: Arc<OnceLock<AgentRequest>>,
-    silence_max: Duration,
+    stall_timeout: Duration,
     fence: Fence,
 }
 
@@ -164,7 +166,7 @@ struct SessionChannels {
     reports: watch::Receiver<Option<Arc<Observed>>>,
     desired_states: mpsc::Sender<DesiredState>,
     rpc_handler: RpcHandler,
-    learned: mpsc::Sender<ServerAddresses>,
+    server_lists: mpsc::Sender<ServerAddresses>,
 }
 
 impl Session {
@@ -175,7 +177,7 @@ impl Session {
             connected: Arc::default(),
             alternatives: Arc::default(),
             notice: Arc::default(),
-            silence_max: SILENCE_MAX,
+            stall_timeout: STALL_TIMEOUT,
             fence: Fence::default(),
         }
     }
@@ -193,47 +195,48 @@ impl Session {
             .connected
             .borrow()
             .values()
-            .map(|held| notify_restart(held.connection.clone(), notice.clone()))
+            .map(|server| notify_restart(server.connection.clone(), notice.clone()))
             .collect();
         notices.join_all().await;
     }
 
     /// Fetches a module; `None` if no reachable server has it.
-    pub async fn module(&self, digest: &str) -> Result<Option<Bytes>, FetchError> {
-        let mut failed = None;
-        for connection in self.servers().await? {
-            match self.module_from(&connection, digest).await {
+    pub async fn fetch_module(&self, digest: &str) -> Result<Option<Bytes>, FetchError> {
+        let mut last_error = None;
+        for connection in self.connected_servers().await? {
+            match self.fetch_module_from(&connection, digest).await {
                 Ok(Some(bytes)) => return Ok(Some(bytes)),
                 Ok(None) => {}
-                Err(error) => failed = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        failed.map_or(Ok(None), Err)
+        last_error.map_or(Ok(None), Err)
     }
 
     /// Opens a stream on which a server relays an image from another node.
-    pub async fn image(&self, content: &str) -> Result<Stream, FetchError> {
-        let mut failed = FetchError::NoServer(CONNECT_DEADLINE);
-        for server in self.servers().await? {
+    pub async fn open_image_stream(&self, content: &str) -> Result<Stream, FetchError> {
+        let mut last_error = FetchError::NoServer(CONNECT_DEADLINE);
+        for server in self.connected_servers().await? {
             match server.open(&AgentRequest::Image { content: content.to_owned() }).await {
                 Ok(stream) => return Ok(stream),
-                Err(error) => failed = error.into(),
+                Err(error) => last_error = error.into(),
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
-    async fn module_from(&self, server: &Connection, digest: &str) -> Result<Option<Bytes>, FetchError> {
+    async fn fetch_module_from(&self, server: &Connection, digest: &str) -> Result<Option<Bytes>, FetchError> {
         let mut stream = server.open(&AgentRequest::Module { digest: digest.to_owned() }).await?;
-        let size = match stream.next_within::<Blob>(HEAD_MAX.min(self.silence_max)).await? {
+        let size = match stream.next_within::<Blob>(MODULE_LOOKUP_TIMEOUT.min(self.stall_timeout)).await? {
             Blob::Missing => return Ok(None),
             Blob::Here { size } if size > MODULE_BYTES_MAX => return Err(FetchError::TooLarge(size)),
             Blob::Here { size } => size,
         };
+
         let mut bytes = BytesMut::new();
         while (bytes.len() as u64) < size {
-            let chunk = timeout(self.silence_max, stream.next_bytes()).await;
-            match chunk.map_err(|_| StreamError::Deadline(self.silence_max))?? {
+            let chunk = timeout(self.stall_timeout, stream.next_bytes()).await;
+            match chunk.map_err(|_| StreamError::Deadline(self.stall_timeout))?? {
                 Some(chunk) => bytes.extend_from_slice(&chunk),
                 None => return Err(FetchError::Short { got: bytes.len() as u64, size }),
             }
@@ -241,27 +244,28 @@ impl Session {
         Ok(Some(bytes.freeze()))
     }
 
-    /// A new key and certificate for this node.
-    pub async fn renewed(&self) -> Result<Identity, RenewalError> {
-        let servers = self.servers().await?;
-        let mut failed = RenewalError::Fetch(FetchError::NoServer(CONNECT_DEADLINE));
+    /// Requests a new key and certificate for this node from each server in turn.
+    pub async fn renew_identity(&self) -> Result<Identity, RenewalError> {
+        let servers = self.connected_servers().await?;
+        let mut last_error = RenewalError::Fetch(FetchError::NoServer(CONNECT_DEADLINE));
         for server in servers {
             match renew(&server).await {
                 Ok(identity) => return Ok(identity),
-                Err(error) => failed = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
     /// The connected servers, leader first. Waits for one if there is none.
-    async fn servers(&self) -> Result<Vec<Connection>, FetchError> {
+    async fn connected_servers(&self) -> Result<Vec<Connection>, FetchError> {
         let mut connected = self.connected.subscribe();
         let found = timeout(CONNECT_DEADLINE, connected.wait_for(|connected| !connected.is_empty())).await;
         let found = found.ok().and_then(Result::ok).ok_or(FetchError::NoServer(CONNECT_DEADLINE))?;
-        let mut held: Vec<ServerConnection> = found.values().cloned().collect();
-        held.sort_by_key(|held| !held.leads);
-        Ok(held.into_iter().map(|held| held.connection).collect())
+
+        let mut servers: Vec<ServerConnection> = found.values().cloned().collect();
+        servers.sort_by_key(|server| !server.is_leader);
+        Ok(servers.into_iter().map(|server| server.connection).collect())
     }
 
     /// Keeps a session with every server until the agent stops.
@@ -272,89 +276,97 @@ impl Session {
         desired_states: mpsc::Sender<DesiredState>,
         rpc_handler: RpcHandler,
     ) {
-        let (learned, mut learn) = mpsc::channel(1);
-        let ends = SessionChannels { reports, desired_states, rpc_handler, learned };
+        let (server_lists, mut server_list_receiver) = mpsc::channel(1);
+        let channels = SessionChannels { reports, desired_states, rpc_handler, server_lists };
+
         let mut sessions = JoinSet::new();
-        let mut kept: BTreeMap<NodeId, (String, AbortHandle)> = BTreeMap::new();
+        let mut tasks: BTreeMap<NodeId, (String, AbortHandle)> = BTreeMap::new();
         loop {
-            kept.retain(|node, (address, session)| {
-                let stays = servers.addresses.get(node) == Some(address);
-                if !stays {
+            tasks.retain(|node, (address, session)| {
+                let is_current = servers.addresses.get(node) == Some(address);
+                if !is_current {
                     session.abort();
                     self.connected.send_modify(|connected| drop(connected.remove(node)));
                 }
-                stays
+                is_current
             });
+
             for (&node, address) in &servers.addresses {
-                kept.entry(node).or_insert_with(|| {
-                    let session = sessions.spawn(self.clone().keep(node, address.clone(), ends.clone()));
+                tasks.entry(node).or_insert_with(|| {
+                    let session =
+                        sessions.spawn(self.clone().maintain_session(node, address.clone(), channels.clone()));
                     (address.clone(), session)
                 });
             }
+
             tokio::select! {
-                // We hold a sender.
-                Some(learned) = learn.recv() => {
-                    self.note_alternatives(&learned);
-                    servers.learn(learned);
+                // The channel never closes, because `channels` holds a sender.
+                Some(reported) = server_list_receiver.recv() => {
+                    self.record_alternatives(&reported);
+                    servers.update(reported);
                 }
-                () = ends.desired_states.closed() => return,
+                () = channels.desired_states.closed() => return,
             }
         }
     }
 
-    fn note_alternatives(&self, learned: &ServerAddresses) {
+    fn record_alternatives(&self, reported: &ServerAddresses) {
         self.alternatives.send_modify(|alternatives| {
-            if learned.by_leader {
+            if reported.by_leader {
                 return alternatives.clear();
             }
-            for (node, address) in &learned.servers {
+            for (node, address) in &reported.servers {
                 alternatives.entry(*node).or_default().insert(address.clone());
             }
         });
     }
 
     /// Keeps a session with one server.
-    async fn keep(self, server: NodeId, address: String, mut ends: SessionChannels) {
-        let mut pause = PAUSE;
+    async fn maintain_session(self, server: NodeId, address: String, mut channels: SessionChannels) {
+        let mut redial_delay = REDIAL_DELAY;
         loop {
-            match self.find(server, &address).await {
+            match self.dial_any_address(server, &address).await {
                 Ok(connection) => {
-                    pause = PAUSE;
+                    redial_delay = REDIAL_DELAY;
                     info!(address, "connected to a server");
-                    let lost = self.attach(server, &connection, &mut ends).await;
+                    let reason = self.attach(server, &connection, &mut channels).await;
+
                     self.connected.send_modify(|connected| drop(connected.remove(&server)));
-                    self.fence.handle_refusal(&lost);
+                    self.fence.handle_refusal(&reason);
                     if connection.is_closed() {
                         self.fence.handle_refusal(&chain(&connection.closed().await));
                     }
                     connection.close("the session was closed");
-                    info!(address, reason = lost, "the connection to a server was lost");
+                    info!(address, reason, "the connection to a server was lost");
                 }
                 Err(error) => {
                     debug!(address, error, "a server is not responding");
                     self.handle_dial_error(&error);
-                    pause = (pause * 2).min(PAUSE_MAX);
+                    redial_delay = (redial_delay * 2).min(REDIAL_DELAY_MAX);
                 }
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(redial_delay).await;
         }
     }
 
-    /// A server that `orca recover` has dropped considers a node that joined later as removed. The leader closes the session of
-    /// a removed node, so an open one disproves such a refusal.
+    /// Passes a refusal to the fence. A server that `orca recover` has dropped considers a node that joined later as
+    /// removed. The leader closes the session of a removed node, so an open session with the leader disproves such a
+    /// refusal.
     fn handle_dial_error(&self, error: &str) {
-        let has_leader = self.connected.borrow().values().any(|server| server.leads);
+        let has_leader = self.connected.borrow().values().any(|server| server.is_leader);
         if !(has_leader && error.contains(REMOVED_PREFIX)) {
             self.fence.handle_refusal(error);
         }
     }
 
-    /// Without the alternatives, a node would never find a leader that moved while the node was off.
-    async fn find(&self, server: NodeId, address: &str) -> Result<Connection, String> {
+    /// Dials the stored address and then the alternatives, without which a node would never find a leader that moved
+    /// while the node was off.
+    async fn dial_any_address(&self, server: NodeId, address: &str) -> Result<Connection, String> {
         let error = match self.dial(server, address).await {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
+
         let alternatives = self.alternatives.borrow().get(&server).cloned().unwrap_or_default();
         for alternative in alternatives {
             if alternative != address
@@ -367,101 +379,110 @@ impl Session {
     }
 
     async fn dial(&self, server: NodeId, address: &str) -> Result<Connection, String> {
-        let found = tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
-        let found = found.ok_or_else(|| format!("the host name in {address} does not resolve"))?;
-        let dialed = self.endpoint.dial(found, Plane::Agent, ExpectedPeer::Raft(server.0)).await;
+        let resolved = tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
+        let resolved = resolved.ok_or_else(|| format!("the host name in {address} does not resolve"))?;
+        let dialed = self.endpoint.dial(resolved, Plane::Agent, ExpectedPeer::Raft(server.0)).await;
         dialed.map_err(|error: DialError| chain(&error))
     }
 
+    /// Records the connection to a server and whether that server is the leader.
+    fn register_connection(&self, server: NodeId, connection: &Connection, is_leader: bool) {
+        let entry = ServerConnection { connection: connection.clone(), is_leader };
+        self.connected.send_modify(|connected| {
+            // There is only one leader, and an unreachable one cannot report that it has stepped down.
+            connected.values_mut().for_each(|other| other.is_leader &= !is_leader);
+            connected.insert(server, entry);
+        });
+
+        // The server discards an earlier notice when a session starts, which is before it reports whether it is the
+        // leader.
+        if let Some(notice) = self.notice.get() {
+            tokio::spawn(notify_restart(connection.clone(), notice.clone()));
+        }
+    }
+
     /// Serves one connection until it closes, and returns the reason.
-    async fn attach(&self, server: NodeId, connection: &Connection, ends: &mut SessionChannels) -> String {
-        let (version, address) = (env!("CARGO_PKG_VERSION").to_owned(), self.address.clone());
-        let (instance, is_clone) = (self.fence.instance(), self.fence.is_clone());
+    async fn attach(&self, server: NodeId, connection: &Connection, channels: &mut SessionChannels) -> String {
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        let address = self.address.clone();
+        let instance = self.fence.instance();
+        let is_clone = self.fence.is_clone();
         let attach = AgentRequest::Attach(Attach { version, address, instance, is_clone });
         let stream = match connection.open(&attach).await {
             Ok(stream) => stream,
             Err(error) => return chain(&error),
         };
-        let hold = |leads| {
-            let held = ServerConnection { connection: connection.clone(), leads };
-            self.connected.send_modify(|connected| {
-                // There is only one leader, and an unreachable one cannot report that it has stepped down.
-                connected.values_mut().for_each(|other| other.leads &= !leads);
-                connected.insert(server, held);
-            });
-            // The server discards an earlier notice when a session starts, which is before it reports whether it is the
-            // leader.
-            if let Some(notice) = self.notice.get() {
-                tokio::spawn(notify_restart(connection.clone(), notice.clone()));
-            }
-        };
-        hold(false);
+        self.register_connection(server, connection, false);
+
         let Stream { mut sender, mut receiver } = stream;
-        let SessionChannels { reports, desired_states, rpc_handler, learned } = ends;
+        let SessionChannels { reports, desired_states, rpc_handler, server_lists } = channels;
+
         // Counts the server's leadership announcements; each requires a full report.
-        let leads = watch::Sender::new(None::<u64>);
-        let mut asked = leads.subscribe();
-        let up = async {
-            let mut signs = interval(HERE_EVERY);
-            signs.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            let mut sent: Option<Arc<Observed>> = None;
+        let leadership = watch::Sender::new(None::<u64>);
+        let mut leadership_changes = leadership.subscribe();
+        let send_reports = async {
+            let mut heartbeats = interval(HEARTBEAT_INTERVAL);
+            heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let mut last_report: Option<Arc<Observed>> = None;
             loop {
-                let is_asked = asked.borrow().is_some();
+                let is_leader = leadership_changes.borrow().is_some();
                 let message = tokio::select! {
-                    Ok(()) = asked.changed() => {
-                        sent = None;
+                    Ok(()) = leadership_changes.changed() => {
+                        last_report = None;
                         reports.mark_changed();
                         continue;
                     }
-                    changed = reports.changed(), if is_asked => {
+                    changed = reports.changed(), if is_leader => {
                         if changed.is_err() {
                             return "the agent is stopping".to_owned();
                         }
                         let Some(report) = reports.borrow_and_update().clone() else { continue };
-                        let message = match &sent {
-                            Some(before) => FromAgent::Changes(Box::new(ReportDelta::between(before, &report))),
+                        let message = match &last_report {
+                            Some(previous) => FromAgent::Changes(Box::new(ReportDelta::between(previous, &report))),
                             None => FromAgent::Report(Box::new(Observed::clone(&report))),
                         };
-                        sent = Some(report);
-                        signs.reset();
+                        last_report = Some(report);
+                        heartbeats.reset();
                         message
                     }
-                    _ = signs.tick() => FromAgent::Here,
+                    _ = heartbeats.tick() => FromAgent::Here,
                 };
                 if let Err(error) = sender.send(&message).await {
                     return chain(&error);
                 }
             }
         };
-        let down = async {
-            let mut last: Option<DesiredState> = None;
-            let mut terms = 0;
+
+        let receive_messages = async {
+            let mut last_desired: Option<DesiredState> = None;
+            let mut announcement_count = 0;
             loop {
                 let desired = match receiver.next::<ToAgent>().await {
                     Ok(Some(ToAgent::Goal(desired))) => *desired,
                     Ok(Some(ToAgent::GoalChanges(changes))) => {
-                        let known =
-                            last.take().and_then(|mut desired| changes.apply_to(&mut desired).then_some(desired));
-                        match known {
+                        let updated = last_desired
+                            .take()
+                            .and_then(|mut desired| changes.apply_to(&mut desired).then_some(desired));
+                        match updated {
                             Some(desired) => desired,
                             // The next session starts with a full desired state.
                             None => return "the server sent changes to an unknown desired state".to_owned(),
                         }
                     }
                     Ok(Some(ToAgent::Leads)) => {
-                        terms += 1;
-                        leads.send_replace(Some(terms));
-                        hold(true);
+                        announcement_count += 1;
+                        leadership.send_replace(Some(announcement_count));
+                        self.register_connection(server, connection, true);
                         continue;
                     }
                     Ok(Some(ToAgent::Follows)) => {
-                        leads.send_replace(None);
-                        hold(false);
+                        leadership.send_replace(None);
+                        self.register_connection(server, connection, false);
                         continue;
                     }
                     Ok(Some(ToAgent::Servers(servers))) => {
-                        let by_leader = leads.borrow().is_some();
-                        if learned.send(ServerAddresses { servers, by_leader }).await.is_err() {
+                        let by_leader = leadership.borrow().is_some();
+                        if server_lists.send(ServerAddresses { servers, by_leader }).await.is_err() {
                             return "the agent is stopping".to_owned();
                         }
                         continue;
@@ -472,15 +493,16 @@ impl Session {
                 if desired_states.send(desired.clone()).await.is_err() {
                     return "the agent is stopping".to_owned();
                 }
-                last = Some(desired);
+                last_desired = Some(desired);
             }
         };
+
         let rpc_handler = rpc_handler.clone();
-        let asked = connection.serve(move |rpc: AgentRpc, stream| rpc_handler.clone().run(rpc, stream));
+        let serve_requests = connection.serve(move |rpc: AgentRpc, stream| rpc_handler.clone().run(rpc, stream));
         tokio::select! {
-            reason = up => reason,
-            reason = down => reason,
-            error = asked => chain(&error),
+            reason = send_reports => reason,
+            reason = receive_messages => reason,
+            error = serve_requests => chain(&error),
         }
     }
 }
@@ -500,7 +522,7 @@ async fn notify_restart(server: Connection, notice: AgentRequest) {
     if !server.agreed().features.contains(RESTART_NOTICE) {
         return;
     }
-    if let Err(error) = server.request::<_, RestartAck>(&notice, NOTICE_MAX).await {
+    if let Err(error) = server.request::<_, RestartAck>(&notice, NOTICE_TIMEOUT).await {
         info!(server = %server.remote_address(), error = chain(&error), "a server did not confirm the restart notice");
     }
 }
@@ -522,30 +544,30 @@ mod tests {
 
     impl Session {
         /// Connected to one server, without a session.
-        pub async fn with(endpoint: Endpoint, server: SocketAddr) -> Session {
+        pub async fn connected_to(endpoint: Endpoint, server: SocketAddr) -> Session {
             let connection = endpoint.dial(server, Plane::Agent, ExpectedPeer::Control).await.unwrap();
             let session = Session::new(endpoint, None);
             session.connected.send_modify(|connected| {
-                drop(connected.insert(NodeId(1), ServerConnection { connection, leads: true }))
+                drop(connected.insert(NodeId(1), ServerConnection { connection, is_leader: true }))
             });
             session
         }
     }
 
     /// A running session of an agent with one server, and what it needs to run.
-    struct Bed {
+    struct Fixture {
         session: Session,
         reports: watch::Sender<Option<Arc<Observed>>>,
         desired_states: mpsc::Receiver<DesiredState>,
-        accepted: Listener,
-        running: tokio::task::JoinHandle<()>,
+        listener: Listener,
+        session_task: tokio::task::JoinHandle<()>,
         directory: tempfile::TempDir,
         _server: Endpoint,
     }
 
-    fn bed() -> Bed {
+    fn start_fixture() -> Fixture {
         let directory = tempfile::tempdir().unwrap();
-        let (server, accepted, agent) = control_and_agent();
+        let (server, listener, agent) = control_and_agent();
         let docker = Docker::new(docker::Config {
             socket: directory.path().join("docker.sock"),
             cluster: "c".to_owned(),
@@ -558,50 +580,60 @@ mod tests {
             docker,
             logs,
             node: NodeId(2),
-            exposed: Default::default(),
+            exposed_ports: Default::default(),
             attachments: Default::default(),
             builds: crate::build::Builds::new(directory.path()),
         };
+
         let (reports, reported) = watch::channel(Some(Arc::new(Observed::default())));
         let (desired_states, desired_receiver) = mpsc::channel(1);
         let session = Session::new(agent, None);
         let own = Some((SERVER, server.local_address().unwrap()));
         let servers = Servers::open(directory.path().join("servers"), own);
-        let running = tokio::spawn(session.clone().run(servers, reported, desired_states, rpc_handler));
-        Bed { session, reports, desired_states: desired_receiver, accepted, running, directory, _server: server }
+        let session_task = tokio::spawn(session.clone().run(servers, reported, desired_states, rpc_handler));
+        Fixture {
+            session,
+            reports,
+            desired_states: desired_receiver,
+            listener,
+            session_task,
+            directory,
+            _server: server,
+        }
     }
 
     #[tokio::test]
     async fn a_server_that_moved_is_found_at_the_address_that_a_follower_reports() {
-        let (server, _accepted, agent) = control_and_agent();
-        let (session, moved) = (Session::new(agent, None), server.local_address().unwrap());
+        let (server, _listener, agent) = control_and_agent();
+        let session = Session::new(agent, None);
+        let moved = server.local_address().unwrap();
         let reported =
             |by_leader| ServerAddresses { servers: BTreeMap::from([(SERVER, moved.to_string())]), by_leader };
         // Without a port, it fails immediately.
         let stored = "127.0.0.1";
-        assert!(session.find(SERVER, stored).await.is_err());
+        assert!(session.dial_any_address(SERVER, stored).await.is_err());
 
-        session.note_alternatives(&reported(false));
-        assert_eq!(session.find(SERVER, stored).await.unwrap().remote_address().port(), moved.port());
+        session.record_alternatives(&reported(false));
+        assert_eq!(session.dial_any_address(SERVER, stored).await.unwrap().remote_address().port(), moved.port());
 
-        session.note_alternatives(&reported(true));
-        assert!(session.find(SERVER, stored).await.is_err(), "the leader's list replaces the alternatives");
+        session.record_alternatives(&reported(true));
+        assert!(session.dial_any_address(SERVER, stored).await.is_err(), "the leader's list replaces the alternatives");
     }
 
     #[tokio::test]
     async fn a_refusal_does_not_fence_a_node_that_has_a_session_with_the_leader() {
-        let (server, _accepted, agent) = control_and_agent();
-        let session = Session::with(agent, server.local_address().unwrap()).await;
+        let (server, _listener, agent) = control_and_agent();
+        let session = Session::connected_to(agent, server.local_address().unwrap()).await;
         session.handle_dial_error(REMOVED_PREFIX);
-        assert!(!session.fence.is_closed());
+        assert!(!session.fence.is_fenced());
 
-        session.connected.send_modify(|connected| connected.values_mut().for_each(|server| server.leads = false));
+        session.connected.send_modify(|connected| connected.values_mut().for_each(|server| server.is_leader = false));
         session.handle_dial_error(REMOVED_PREFIX);
-        assert!(session.fence.is_closed());
+        assert!(session.fence.is_fenced());
     }
 
     /// Acts as a server that sends only half of each module, except for the one named `whole`.
-    async fn give(request: AgentRequest, mut stream: Stream, given_up: mpsc::UnboundedSender<()>) {
+    async fn serve_half_module(request: AgentRequest, mut stream: Stream, cancelled: mpsc::UnboundedSender<()>) {
         let digest = match request {
             AgentRequest::Module { digest } => digest,
             AgentRequest::Attach(_) => return stream.closed().await,
@@ -616,41 +648,51 @@ mod tests {
             stream.finish().await.unwrap();
         } else {
             stream.closed().await;
-            given_up.send(()).unwrap();
+            cancelled.send(()).unwrap();
         }
     }
 
     #[tokio::test]
-    async fn a_module_whose_bytes_stop_coming_is_given_up_and_the_next_one_comes() {
-        let Bed {
-            session, mut accepted, desired_states: _desired_states, reports: _reports, running: _running, ..
-        } = bed();
-        let (tell, mut given_up) = mpsc::unbounded_channel();
+    async fn a_stalled_module_transfer_is_aborted_and_the_next_one_succeeds() {
+        let Fixture {
+            session,
+            mut listener,
+            desired_states: _desired_states,
+            reports: _reports,
+            session_task: _session_task,
+            ..
+        } = start_fixture();
+        let (cancelled_sender, mut cancelled) = mpsc::unbounded_channel();
         tokio::spawn(async move {
-            let connection = accepted.accept().await.unwrap();
-            connection.serve(move |request, stream| give(request, stream, tell.clone())).await
+            let connection = listener.accept().await.unwrap();
+            connection.serve(move |request, stream| serve_half_module(request, stream, cancelled_sender.clone())).await
         });
-        let patience = session.silence_max;
-        let impatient = Session { silence_max: Duration::from_millis(1), ..session.clone() };
+
+        let stall_timeout = session.stall_timeout;
+        let short_timeout_session = Session { stall_timeout: Duration::from_millis(1), ..session.clone() };
         let transfers = async {
             // Connecting has no time limit.
-            session.servers().await.unwrap();
-            let failed = impatient.module("stalled").await;
-            assert!(matches!(failed, Err(FetchError::Stream(StreamError::Deadline(_)))), "{failed:?}");
-            let _ = timeout(patience, given_up.recv()).await;
-            assert_eq!(session.module("whole").await.unwrap().unwrap(), "abcdef");
+            session.connected_servers().await.unwrap();
+            let result = short_timeout_session.fetch_module("stalled").await;
+            assert!(matches!(result, Err(FetchError::Stream(StreamError::Deadline(_)))), "{result:?}");
+            let _ = timeout(stall_timeout, cancelled.recv()).await;
+            assert_eq!(session.fetch_module("whole").await.unwrap().unwrap(), "abcdef");
         };
-        timeout(3 * CONNECT_DEADLINE, transfers).await.expect("it waits for bytes that do not come");
+        timeout(3 * CONNECT_DEADLINE, transfers).await.expect("a stalled transfer is aborted");
     }
 
     /// Returns the desired states received from a server that sends these messages in each session, and the number of
     /// sessions.
-    async fn told(messages: Vec<ToAgent>, expected_desired_states: usize) -> (Vec<DesiredState>, usize) {
-        let Bed { mut accepted, mut desired_states, running, reports: _reports, .. } = bed();
+    async fn receive_desired_states(
+        messages: Vec<ToAgent>,
+        expected_desired_states: usize,
+    ) -> (Vec<DesiredState>, usize) {
+        let Fixture { mut listener, mut desired_states, session_task, reports: _reports, .. } = start_fixture();
         let (attached, mut sessions) = mpsc::unbounded_channel();
         tokio::spawn(async move {
-            let tell = move |request: AgentRequest, mut stream: Stream| {
-                let (messages, attached) = (messages.clone(), attached.clone());
+            let serve_session = move |request: AgentRequest, mut stream: Stream| {
+                let messages = messages.clone();
+                let attached = attached.clone();
                 async move {
                     assert!(matches!(request, AgentRequest::Attach(_)), "{request:?}");
                     let _ = attached.send(());
@@ -661,21 +703,24 @@ mod tests {
                     stream.closed().await;
                 }
             };
-            while let Some(connection) = accepted.accept().await {
-                connection.serve(tell.clone()).await;
+            while let Some(connection) = listener.accept().await {
+                connection.serve(serve_session.clone()).await;
             }
         });
-        let mut came = Vec::new();
-        while came.len() < expected_desired_states {
-            came.push(timeout(CONNECT_DEADLINE, desired_states.recv()).await.expect("a goal does not come").unwrap());
+
+        let mut received = Vec::new();
+        while received.len() < expected_desired_states {
+            received.push(
+                timeout(CONNECT_DEADLINE, desired_states.recv()).await.expect("a desired state arrives").unwrap(),
+            );
         }
-        running.abort();
+        session_task.abort();
         let count = std::iter::from_fn(|| sessions.try_recv().ok()).count();
-        (came, count)
+        (received, count)
     }
 
     #[tokio::test]
-    async fn changes_are_applied_to_the_desired_state_before_them_and_those_of_another_desired_state_end_the_session() {
+    async fn a_delta_applies_to_the_previous_desired_state_and_a_mismatch_closes_the_session() {
         let desired = |count: u64| {
             let mut desired =
                 DesiredState { number: DesiredStateVersion { term: 1, count }, ..DesiredState::default() };
@@ -683,72 +728,83 @@ mod tests {
             desired.tables.routes.insert(RouteKey::try_from(format!("a.test/{count}")).unwrap(), service);
             desired
         };
-        let whole = |count| ToAgent::Goal(Box::new(desired(count)));
+        let full = |count| ToAgent::Goal(Box::new(desired(count)));
         let changes =
             |from, to| ToAgent::GoalChanges(Box::new(DesiredStateDelta::between(&desired(from), &desired(to))));
-        let (came, sessions) = told(vec![whole(1), changes(1, 2), changes(2, 5)], 3).await;
-        assert_eq!((came, sessions), (vec![desired(1), desired(2), desired(5)], 1));
+
+        let (received, sessions) = receive_desired_states(vec![full(1), changes(1, 2), changes(2, 5)], 3).await;
+        assert_eq!((received, sessions), (vec![desired(1), desired(2), desired(5)], 1));
+
         // One update was lost, so the next session starts over.
-        let (came, sessions) = told(vec![whole(1), changes(2, 3), whole(9)], 2).await;
-        assert_eq!((came, sessions), (vec![desired(1), desired(1)], 2));
+        let (received, sessions) = receive_desired_states(vec![full(1), changes(2, 3), full(9)], 2).await;
+        assert_eq!((received, sessions), (vec![desired(1), desired(1)], 2));
+    }
+
+    /// Returns the next message that is not a heartbeat.
+    async fn next_report(messages: &mut mpsc::UnboundedReceiver<FromAgent>) -> FromAgent {
+        loop {
+            match messages.recv().await.unwrap() {
+                FromAgent::Here => {}
+                message => return message,
+            }
+        }
     }
 
     #[tokio::test]
-    async fn only_a_leader_is_sent_reports_and_each_first_one_is_whole() {
-        let Bed { mut accepted, reports, desired_states: _desired_states, running, directory, .. } = bed();
-        let (order, mut orders) = mpsc::unbounded_channel::<ToAgent>();
-        let (tell, mut told) = mpsc::unbounded_channel();
+    async fn only_a_leader_receives_reports_and_the_first_is_a_full_report() {
+        let Fixture { mut listener, reports, desired_states: _desired_states, session_task, directory, .. } =
+            start_fixture();
+        let (to_agent, mut to_agent_receiver) = mpsc::unbounded_channel::<ToAgent>();
+        let (from_agent_sender, mut from_agent) = mpsc::unbounded_channel();
         tokio::spawn(async move {
-            let connection = accepted.accept().await.unwrap();
+            let connection = listener.accept().await.unwrap();
             let mut stream = connection.accept().await.unwrap();
             stream.next_within::<AgentRequest>(CONNECT_DEADLINE).await.unwrap();
             let Stream { mut sender, mut receiver } = stream;
-            let down = async {
-                while let Some(message) = orders.recv().await {
+            let send = async {
+                while let Some(message) = to_agent_receiver.recv().await {
                     sender.send(&message).await.unwrap();
                 }
             };
-            let up = async {
+            let receive = async {
                 while let Ok(Some(message)) = receiver.next::<FromAgent>().await {
-                    tell.send(message).unwrap();
+                    from_agent_sender.send(message).unwrap();
                 }
             };
-            tokio::join!(down, up);
+            tokio::join!(send, receive);
         });
+
         let exchange = async {
-            assert!(matches!(told.recv().await.unwrap(), FromAgent::Here), "nobody leads yet");
+            assert!(matches!(from_agent.recv().await.unwrap(), FromAgent::Here), "there is no leader yet");
             let mut report = Observed::default();
             for (round, at) in [1, 2].into_iter().enumerate() {
-                order.send(ToAgent::Leads).unwrap();
-                let next = async |told: &mut mpsc::UnboundedReceiver<FromAgent>| loop {
-                    match told.recv().await.unwrap() {
-                        FromAgent::Here => {}
-                        message => break message,
-                    }
-                };
-                match next(&mut told).await {
-                    FromAgent::Report(whole) => assert_eq!(*whole, report, "{round}"),
+                to_agent.send(ToAgent::Leads).unwrap();
+
+                match next_report(&mut from_agent).await {
+                    FromAgent::Report(full) => assert_eq!(*full, report, "{round}"),
                     other => panic!("{other:?}"),
                 }
+
                 let newer = Observed { at: Timestamp(at), ..Observed::default() };
                 reports.send_replace(Some(Arc::new(newer.clone())));
-                match next(&mut told).await {
+                match next_report(&mut from_agent).await {
                     FromAgent::Changes(changes) => changes.apply_to(&mut report),
                     other => panic!("{other:?}"),
                 }
                 assert_eq!(report, newer);
             }
+
             let servers = BTreeMap::from([(NodeId(9), "192.0.2.9:6880".to_owned())]);
-            order.send(ToAgent::Servers(servers.clone())).unwrap();
+            to_agent.send(ToAgent::Servers(servers.clone())).unwrap();
             let file = directory.path().join("servers");
             // The agent processes the addresses before any later message.
             while !file.exists() {
                 tokio::task::yield_now().await;
             }
-            let known = Servers::open(file, None);
-            assert_eq!(known.addresses, servers);
+            let stored = Servers::open(file, None);
+            assert_eq!(stored.addresses, servers);
         };
-        timeout(3 * CONNECT_DEADLINE, exchange).await.expect("a report does not come");
-        running.abort();
+        timeout(3 * CONNECT_DEADLINE, exchange).await.expect("each report arrives");
+        session_task.abort();
     }
 }

@@ -46,13 +46,13 @@ use crate::symptoms::Sampler;
 use crate::volumes::backup;
 
 /// The delay before a failed certificate renewal is retried; a third of the lifetime remains at that point.
-const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The retry delay after the certificate has expired: the node has no session until it is renewed.
-const EXPIRED_PAUSE: Duration = Duration::from_secs(3);
+const EXPIRED_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// The longest sleep before a renewal: the certificate may expire when the clock is set or a suspended machine resumes.
-const RENEWAL_CHECK: Duration = Duration::from_secs(10);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The queue capacity for desired states; only the newest is used.
 const DESIRED_STATES_MAX: usize = 4;
@@ -61,17 +61,17 @@ const DESIRED_STATES_MAX: usize = 4;
 pub struct Config {
     /// The agent's own part of the data directory: checkpoint, modules, logs.
     pub directory: PathBuf,
-    /// Where the node's sealing key is.
+    /// The directory that contains the node's sealing key.
     pub keys: PathBuf,
     /// Directories that no container may mount any part of.
     pub state_directories: Vec<PathBuf>,
-    /// Files of secrets go below this, if it is on tmpfs.
+    /// The parent directory for secret files, which is used only if it is on tmpfs.
     pub runtime_directory: PathBuf,
     pub docker_socket: PathBuf,
     pub servers: Servers,
     /// `host:port` at which others reach this server; an agent has none.
     pub address: Option<String>,
-    /// The node's identity, and each new one. A server renews its own; for other nodes, the agent does.
+    /// The node's current identity. A server renews its own; on other nodes, the agent renews it.
     pub identity: watch::Sender<Identity>,
     /// The mesh through which other nodes reach local replicas; `None` if there are no other nodes.
     pub mesh: Option<MeshConfig>,
@@ -123,17 +123,17 @@ pub struct Agent {
     session: Session,
     resolver: Resolver,
     #[expect(dead_code, reason = "it is kept, not used")]
-    resuming: docker::ResumeGuard,
+    resume_guard: docker::ResumeGuard,
 }
 
 /// Serves DNS for service names from the latest routing tables.
 #[derive(Debug)]
 pub struct Resolver {
-    /// Held so that the tables can still be updated.
-    names: Discovery,
-    answering: JoinSet<()>,
+    /// It is held so that the tables can still be updated.
+    discovery: Discovery,
+    network_tasks: JoinSet<()>,
     /// Notifies the tasks that open exposed ports that another process has taken over.
-    left: CancellationToken,
+    handed_over: CancellationToken,
     forwarded: ForwardedConnections,
 }
 
@@ -148,7 +148,7 @@ impl Resolver {
 #[derive(Debug, thiserror::Error)]
 pub enum AgentStopped {
     #[error("the agent stopped unexpectedly")]
-    Untold,
+    Exited,
     #[error("the agent has failed")]
     Panicked(#[source] JoinError),
 }
@@ -168,9 +168,9 @@ impl Agent {
 
     /// Loads the desired state from the checkpoint, without contacting a server.
     pub fn recall(directory: &Path) -> Option<DesiredState> {
-        Checkpoint::in_directory(directory).read().unwrap_or_else(|fault| {
+        Checkpoint::in_directory(directory).read().unwrap_or_else(|error| {
             error!(
-                error = chain(&fault),
+                error = chain(&error),
                 "cannot load the local state file; waiting for a control node to send the desired state"
             );
             None
@@ -195,23 +195,26 @@ impl Agent {
             sockets,
             connections,
         } = config;
-        let mut newest = identity.subscribe();
-        let present = newest.borrow_and_update().clone();
-        let Peer::Node { node, raft } = *present.peer() else {
+
+        let mut identity_updates = identity.subscribe();
+        let current_identity = identity_updates.borrow_and_update().clone();
+        let Peer::Node { node, raft } = *current_identity.peer() else {
             return Err(StartError::NotANode(directory));
         };
-        let cluster = present.cluster();
+        let cluster = current_identity.cluster();
+
         let Modules { engine, replicas, mesh } = modules;
         let sealing_key = SealingKey::load_or_create(&keys)?;
         if let Some(config) = mesh_config
-            && let Err(fault) = mesh.open(config, sealing_key.reset_key(), identity.subscribe(), dataplane.services())
+            && let Err(error) = mesh.open(config, sealing_key.reset_key(), identity.subscribe(), dataplane.services())
         {
             // Local replicas are still served.
             error!(
-                error = chain(&fault),
+                error = chain(&error),
                 "cannot start the mesh; requests cannot be proxied between this node and other nodes"
             );
         }
+
         let logs = Logs::open(directory.join("logs"));
         let docker = Docker::new(docker::Config {
             socket: docker_socket,
@@ -221,85 +224,95 @@ impl Agent {
             restore_journal: directory.join("restore.json"),
         });
         docker.set_resolv_conf_directory(&directory.join("dns"));
-        if let Err(why) = docker::storage::renames::undo(docker.restore_journal()) {
-            error!(why, "containers with volumes cannot start");
+        if let Err(reason) = docker::storage::renames::undo(docker.restore_journal()) {
+            error!(why = reason, "containers with volumes cannot start");
         }
         tokio::spawn(backup::resume_left(docker.clone()));
-        let endpoint = Endpoint::client(Access::Certificate(present))?;
+
+        let endpoint = Endpoint::client(Access::Certificate(current_identity))?;
         let fence = Fence::new(&keys);
         let session = Session::new(endpoint.clone(), address).with_fence(fence.clone());
-        let mut answering = JoinSet::new();
+
+        let mut network_tasks = JoinSet::new();
         let forwarded = ForwardedConnections::start(dataplane.services(), connections, &directory, legacy.is_some());
-        let carriers = (dataplane.services(), forwarded.clone());
+        let forwarders = (dataplane.services(), forwarded.clone());
         let switch = EbpfSwitch::of(directory.clone());
         let kernel = KernelForwarder::new(switch.pins(), docker.clone(), dataplane.services(), mesh.clone());
-        let left = CancellationToken::new();
+        let handed_over = CancellationToken::new();
         let services = dataplane.services();
-        let tunnel = TunnelHandle::start(&directory, switch.clone(), docker.clone(), left.clone(), &mut answering);
+        let tunnel =
+            TunnelHandle::start(&directory, switch.clone(), docker.clone(), handed_over.clone(), &mut network_tasks);
         let direct = Direct::start(
             &directory,
             switch.clone(),
             docker.clone(),
             services,
             tunnel.clone(),
-            left.clone(),
-            &mut answering,
+            handed_over.clone(),
+            &mut network_tasks,
         );
+
         let tables = desired.as_ref().map(|desired| desired.tables.clone()).unwrap_or_default();
         let previous = PreviousProcess { is_serving: legacy.is_some(), sockets, tables };
-        let names = Discovery::start(direct, switch.clone(), docker.clone(), carriers, previous, &mut answering);
+        let discovery =
+            Discovery::start(direct, switch.clone(), docker.clone(), forwarders, previous, &mut network_tasks);
+
         let ports = expose::Config {
             own: dataplane.addresses().iter().map(SocketAddr::port).collect(),
             http_limit: expose::HttpLimit::new(&dataplane),
             is_successor: legacy.is_some(),
-            left: left.clone(),
+            left: handed_over.clone(),
             forwarded: forwarded.clone(),
             switch: Some(switch),
         };
-        let exposed = ExposedPorts::start(dataplane.services(), kernel, ports, &mut answering);
-        let resolver = Resolver { names: names.clone(), answering, left, forwarded };
+        let exposed_ports = ExposedPorts::start(dataplane.services(), kernel, ports, &mut network_tasks);
+        let resolver = Resolver { discovery: discovery.clone(), network_tasks, handed_over, forwarded };
+
         let rpc_handler = RpcHandler {
             docker: docker.clone(),
             logs: logs.clone(),
             node,
-            exposed: exposed.clone(),
+            exposed_ports: exposed_ports.clone(),
             attachments: Attachments::default(),
             builds: Builds::new(&directory.join("builds")),
         };
-        let shipper = LogExporter::default();
-        let (executor, finished) = Executor::new(ExecutorConfig {
+
+        let log_exporter = LogExporter::default();
+        let (executor, results) = Executor::new(ExecutorConfig {
             docker: docker.clone(),
             wasm: engine,
             replicas,
             mesh: mesh.clone(),
             logs: logs.clone(),
             dataplane: dataplane.clone(),
-            names,
-            exposed,
+            discovery,
+            exposed_ports,
             session: session.clone(),
             cluster,
             node,
             sealing_key,
-            modules: directory.join("modules"),
+            module_directory: directory.join("modules"),
             secret_sets: SecretSets::new(&directory.join("secret-sets"), cluster, node),
-            once: RunOnceMarkers::in_directory(&directory.join("once")),
-            leftovers: docker::AnonymousVolumes::in_directory(directory.join("leftovers")),
-            shipper: shipper.clone(),
+            run_once: RunOnceMarkers::in_directory(&directory.join("once")),
+            anonymous_volumes: docker::AnonymousVolumes::in_directory(directory.join("leftovers")),
+            log_exporter: log_exporter.clone(),
         });
-        let resuming = docker::ResumeGuard(docker.clone());
-        let shipping = shipper.run(docker.clone(), logs, directory.join("forwarded.json"));
+        let resume_guard = docker::ResumeGuard(docker.clone());
+        let log_export = log_exporter.run(docker.clone(), logs, directory.join("forwarded.json"));
+
         let (desired_states, desired_receiver) = mpsc::channel(DESIRED_STATES_MAX);
-        let (reports, reports_sent) = watch::channel(None);
-        let (sampled, symptoms) = watch::channel(None);
-        let (discovered, gpus) = watch::channel(HostGpus::default());
+        let (reports, report_receiver) = watch::channel(None);
+        let (symptom_sender, symptoms) = watch::channel(None);
+        let (gpu_sender, gpus) = watch::channel(HostGpus::default());
         let sampler = Sampler {
             dataplane: dataplane.clone(),
             docker: docker.clone(),
-            discovery: resolver.names.clone(),
+            discovery: resolver.discovery.clone(),
             identity: identity.subscribe(),
             reports: reports.subscribe(),
-            symptoms: sampled,
+            symptoms: symptom_sender,
         };
+
         let now = crate::clock::steady();
         let mut state_machine = Reconciler::new(desired, now);
         if let Some(legacy) = &mut legacy {
@@ -308,7 +321,7 @@ impl Agent {
         let driver = Driver {
             state_machine,
             executor,
-            finished,
+            results,
             checkpoint: Checkpoint::in_directory(&directory),
             events: docker.events(),
             usage: docker.measure(USAGE_INTERVAL),
@@ -317,32 +330,33 @@ impl Agent {
             dataplane,
             desired_states: desired_receiver,
             fence,
-            legacy,
+            handover_counters: legacy,
             reports,
-            data: directory,
+            directory,
             mesh,
             tunnel,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             labels,
         };
+
         let mut tasks = JoinSet::new();
-        tasks.spawn(keep_certified(endpoint, newest));
+        tasks.spawn(apply_renewed_certificates(endpoint, identity_updates));
         if raft.is_none() {
-            tasks.spawn(keep_renewed(session.clone(), identity, keys));
+            tasks.spawn(renew_certificate_periodically(session.clone(), identity, keys));
         }
-        let reports_sent = if is_witness {
+        let report_receiver = if is_witness {
             let (filtered, receiver) = watch::channel(None);
-            tasks.spawn(report_as_witness(reports_sent, filtered));
+            tasks.spawn(report_as_witness(report_receiver, filtered));
             receiver
         } else {
-            tasks.spawn(gpu::monitor(discovered));
-            reports_sent
+            tasks.spawn(gpu::monitor(gpu_sender));
+            report_receiver
         };
         tasks.spawn(driver.run());
-        tasks.spawn(shipping);
+        tasks.spawn(log_export);
         tasks.spawn(sampler.run());
-        tasks.spawn(session.clone().run(servers, reports_sent, desired_states, rpc_handler));
-        Ok(Agent { tasks, session, resolver, resuming })
+        tasks.spawn(session.clone().run(servers, report_receiver, desired_states, rpc_handler));
+        Ok(Agent { tasks, session, resolver, resume_guard })
     }
 
     /// Notifies the servers that this process is about to stop on request, so that they wait for the node to return
@@ -353,7 +367,7 @@ impl Agent {
 
     /// Completes when this process listens at the virtual addresses. A predecessor must serve them until then.
     pub fn names_opened(&self) -> impl Future<Output = ()> + use<> {
-        self.resolver.names.opened()
+        self.resolver.discovery.opened()
     }
 
     /// The connections that go through this process.
@@ -363,24 +377,24 @@ impl Agent {
 
     /// Stops the agent, except for service discovery, which continues until the result is dropped.
     pub fn leave(self) -> Resolver {
-        self.resolver.left.cancel();
+        self.resolver.handed_over.cancel();
         self.resolver
     }
 
     /// Waits until any of the agent's tasks exits, which should never happen.
     pub async fn ended(&mut self) -> AgentStopped {
-        let ended = tokio::select! {
-            ended = self.tasks.join_next() => ended,
-            ended = self.resolver.answering.join_next() => ended,
+        let result = tokio::select! {
+            result = self.tasks.join_next() => result,
+            result = self.resolver.network_tasks.join_next() => result,
         };
-        match ended {
-            Some(Err(failed)) if failed.is_panic() => AgentStopped::Panicked(failed),
-            Some(Ok(()) | Err(_)) | None => AgentStopped::Untold,
+        match result {
+            Some(Err(error)) if error.is_panic() => AgentStopped::Panicked(error),
+            Some(Ok(()) | Err(_)) | None => AgentStopped::Exited,
         }
     }
 }
 
-/// Removes the proxy and the Docker engine from the reports, so that no client of any release counts on them.
+/// Removes the proxy and the Docker engine from the reports, so that no client of any release relies on them.
 async fn report_as_witness(
     mut reports: watch::Receiver<Option<Arc<Observed>>>,
     filtered: watch::Sender<Option<Arc<Observed>>>,
@@ -400,11 +414,11 @@ async fn report_as_witness(
 
 /// Certificates last for days, and a connection may be lost at any time. Each new connection uses the newest
 /// certificate.
-async fn keep_certified(endpoint: Endpoint, mut identity: watch::Receiver<Identity>) {
+async fn apply_renewed_certificates(endpoint: Endpoint, mut identity: watch::Receiver<Identity>) {
     while identity.changed().await.is_ok() {
         let newest = identity.borrow_and_update().clone();
-        if let Err(fault) = endpoint.renew(newest) {
-            error!(error = chain(&fault), "the node's new certificate cannot be used");
+        if let Err(error) = endpoint.renew(newest) {
+            error!(error = chain(&error), "the node's new certificate cannot be used");
         }
     }
     // The certificate is no longer being renewed. This task must not stop the rest of the agent.
@@ -412,15 +426,16 @@ async fn keep_certified(endpoint: Endpoint, mut identity: watch::Receiver<Identi
 }
 
 /// Requests a renewal from a server after two thirds of the certificate's lifetime.
-async fn keep_renewed(session: Session, identity: watch::Sender<Identity>, keys: PathBuf) {
+async fn renew_certificate_periodically(session: Session, identity: watch::Sender<Identity>, keys: PathBuf) {
     loop {
         let due = identity.borrow().renew_at();
         let now = crate::clock::now();
         if now < due {
-            tokio::time::sleep(due.since(now).min(RENEWAL_CHECK)).await;
+            tokio::time::sleep(due.since(now).min(RENEWAL_CHECK_INTERVAL)).await;
             continue;
         }
-        let renewed = session.renewed().await.and_then(|renewed| {
+
+        let renewed = session.renew_identity().await.and_then(|renewed| {
             renewed.save(&keys)?;
             Ok(renewed)
         });
@@ -432,7 +447,7 @@ async fn keep_renewed(session: Session, identity: watch::Sender<Identity>, keys:
             Err(error) => {
                 warn!(error = chain(&error), "the node's certificate could not be renewed; retrying");
                 let has_expired = now >= identity.borrow().not_after();
-                tokio::time::sleep(if has_expired { EXPIRED_PAUSE } else { RENEWAL_PAUSE }).await;
+                tokio::time::sleep(if has_expired { EXPIRED_RETRY_DELAY } else { RENEWAL_RETRY_DELAY }).await;
             }
         }
     }
@@ -450,32 +465,34 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_renewed_certificate_is_shown_by_the_next_connection() {
+    async fn the_next_connection_presents_a_renewed_certificate() {
         let now = Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64);
-        let authority = Authority::create(ClusterId(7), now);
+        let ca = Authority::create(ClusterId(7), now);
         let node = |number, raft| {
             let request = KeyRequest::generate();
-            let issued = authority.issue_node(&request.request(), NodeId(number), raft, now).unwrap();
+            let issued = ca.issue_node(&request.request(), NodeId(number), raft, now).unwrap();
             request.into_identity(&issued).unwrap()
         };
-        let (server, mut accepted) =
+
+        let (server, mut listener) =
             Endpoint::server("127.0.0.1:0".parse().unwrap(), node(1, Some(1)), |_: &_| Ok(())).unwrap();
         let (renewed, identity) = watch::channel(node(2, None));
         let endpoint = Endpoint::client(Access::Certificate(node(2, None))).unwrap();
-        tokio::spawn(keep_certified(endpoint.clone(), identity));
+        tokio::spawn(apply_renewed_certificates(endpoint.clone(), identity));
+
         // Uses another node's identity, to distinguish it from the first.
         renewed.send_replace(node(3, None));
-        let shown = async {
+        let presented = async {
             loop {
                 let dialed =
                     endpoint.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Control).await.unwrap();
-                let peer = accepted.accept().await.unwrap().peer().clone();
+                let peer = listener.accept().await.unwrap().peer().clone();
                 drop(dialed);
                 if peer == (Peer::Node { node: NodeId(3), raft: None }) {
                     break;
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(10), shown).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(10), presented).await.unwrap();
     }
 }

@@ -37,17 +37,20 @@ pub struct Sampler {
 impl Sampler {
     /// Runs until it is dropped.
     pub async fn run(self) {
-        let (mut window, mut meter) = (Window::new(steady()), ReplicaMeter::default());
+        let mut window = Window::new(steady());
+        let mut meter = ReplicaMeter::default();
         let mut previous = Totals::new();
         loop {
             let mut observations = self.dataplane.take_observations();
             let current = totals(&self.dataplane.traffic(steady()));
             add_increases(&previous, &current, &mut observations);
             previous = current;
+
             let report = self.reports.borrow().clone();
             if let Some(report) = report {
                 meter.sample(&self.docker, &report, &mut observations).await;
             }
+
             let mut symptoms = window.advance(observations, steady());
             meter.mark_measured(&mut symptoms.replicas);
             symptoms.resolver = self.discovery.resolver_checks();
@@ -100,13 +103,13 @@ mod tests {
     #[test]
     fn a_sample_has_the_requests_since_the_previous_one() {
         let web: ServiceName = "shop/web".parse().unwrap();
-        let counted = |ok, failed| {
+        let totals_of = |ok, failed| {
             let retired = Counters { requests: ok + failed, statuses: [0, ok, 0, 0, failed], ..Counters::default() };
             let service = Arc::new(ServiceTraffic { retired, ..ServiceTraffic::default() });
             totals(&Traffic { services: [(web.clone(), service)].into(), ..Traffic::default() })
         };
         let mut observations = Observations::default();
-        add_increases(&counted(100, 5), &counted(110, 65), &mut observations);
+        add_increases(&totals_of(100, 5), &totals_of(110, 65), &mut observations);
         assert_eq!(observations.count(&Observation::Request(web.clone())), 70);
         assert_eq!(observations.count(&Observation::FailedRequest(web)), 60);
     }

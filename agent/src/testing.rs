@@ -17,15 +17,16 @@ use crate::docker::{self, Docker};
 /// Returns the endpoint of a control node that admits all clients, its listener, and the endpoint of node 2 of its
 /// cluster.
 pub fn control_and_agent() -> (Endpoint, Listener, Endpoint) {
-    let authority = Authority::create(ClusterId(7), now());
+    let ca = Authority::create(ClusterId(7), now());
     let node = |number, raft| {
         let request = KeyRequest::generate();
-        let issued = authority.issue_node(&request.request(), NodeId(number), raft, now()).unwrap();
+        let issued = ca.issue_node(&request.request(), NodeId(number), raft, now()).unwrap();
         request.into_identity(&issued).unwrap()
     };
-    let (server, accepted) =
+
+    let (server, listener) =
         Endpoint::server((Ipv4Addr::LOCALHOST, 0).into(), node(1, Some(1)), |_: &_| Ok(())).unwrap();
-    (server, accepted, Endpoint::client(Access::Certificate(node(2, None))).unwrap())
+    (server, listener, Endpoint::client(Access::Certificate(node(2, None))).unwrap())
 }
 
 /// A Docker client whose engine is unreachable.
@@ -41,8 +42,8 @@ pub fn no_engine() -> Docker {
 
 /// A service with one ready replica for each of `reaches`.
 pub fn upstream(endpoint: route::Endpoint, reaches: &[Reach]) -> Arc<Upstream> {
-    let backend = |(at, reach): (u64, &Reach)| Backend {
-        replica: ReplicaId(at),
+    let backend = |(number, reach): (u64, &Reach)| Backend {
+        replica: ReplicaId(number),
         revision: Revision(1),
         reach: *reach,
         routed: None,

@@ -17,13 +17,14 @@ pub async fn fetch(
     open: Open<'_>,
     mut progress: impl FnMut(Pulling) + Send,
 ) -> ActionResult {
-    let copied = copy(docker, session, container, &mut progress).await;
+    let copied = copy_from_peer(docker, session, container, &mut progress).await;
     // A registry may still have an image under that name.
     let may_pull = container.pull && container.digest.is_none();
     let copied = match copied {
         Err(cause) if !may_pull => return ActionResult::Failed(cause),
         result => result.ok().flatten(),
     };
+
     match docker.fetch(desired, open, progress).await {
         ActionResult::Fetched { image, digest, pulled } => {
             ActionResult::Fetched { image, digest, pulled: pulled.or(copied) }
@@ -32,28 +33,30 @@ pub async fn fetch(
     }
 }
 
-async fn copy(
+/// Copies the image from another node; `None` if no copy is needed.
+async fn copy_from_peer(
     docker: &Docker,
     session: &Session,
     container: &Container,
     progress: &mut (dyn FnMut(Pulling) + Send),
 ) -> Result<Option<Pulled>, Cause> {
     let Some(content) = docker.missing_content(container).await? else { return Ok(None) };
-    let failed = |reason: String| Cause::PullFailed {
+    let pull_failure = |reason: String| Cause::PullFailed {
         image: container.image.clone(),
         reason: format!("cannot copy it from another node: {reason}"),
         present: false,
     };
-    let started = Instant::now();
-    let mut stream = session.image(&content).await.map_err(|error| failed(chain(&error)))?;
+
+    let started_at = Instant::now();
+    let mut stream = session.open_image_stream(&content).await.map_err(|error| pull_failure(chain(&error)))?;
     match docker.receive_image(None, &mut stream, progress).await {
         Ok(bytes) => {
             // The image is loaded, whether or not the server receives the confirmation.
             let _ = stream.finish().await;
-            Ok(Some(Pulled { bytes, millis: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX) }))
+            Ok(Some(Pulled { bytes, millis: u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX) }))
         }
         Err(TransferError::Missing) => Err(Cause::ImageGone { image: container.image.clone(), digest: content }),
         Err(TransferError::Engine(cause)) => Err(cause),
-        Err(error) => Err(failed(chain(&error))),
+        Err(error) => Err(pull_failure(chain(&error))),
     }
 }

@@ -37,15 +37,17 @@ impl ProxySecrets {
         if sealed != self.sealed {
             let mut decrypted = DecryptedSecrets::default();
             for name in &sealed.names {
-                let is_same = self.sealed.secrets.get(name) == sealed.secrets.get(name);
-                let known = self.decrypted.secrets.get(name).filter(|_| is_same).cloned();
-                decrypted.secrets.extend(known.or_else(|| open_secret(name)).map(|value| (name.clone(), value)));
+                let is_unchanged = self.sealed.secrets.get(name) == sealed.secrets.get(name);
+                let cached = self.decrypted.secrets.get(name).filter(|_| is_unchanged).cloned();
+                decrypted.secrets.extend(cached.or_else(|| open_secret(name)).map(|value| (name.clone(), value)));
             }
+
             for (name, key) in sealed.keys.iter() {
-                let is_same = self.sealed.keys.get(name) == Some(key);
-                let known = self.decrypted.keys.get(name).filter(|_| is_same).cloned();
-                decrypted.keys.extend(known.or_else(|| open_key(name, key)).map(|value| (name.clone(), value)));
+                let is_unchanged = self.sealed.keys.get(name) == Some(key);
+                let cached = self.decrypted.keys.get(name).filter(|_| is_unchanged).cloned();
+                decrypted.keys.extend(cached.or_else(|| open_key(name, key)).map(|value| (name.clone(), value)));
             }
+
             *self = ProxySecrets { sealed, decrypted: Arc::new(decrypted) };
         }
         Arc::clone(&self.decrypted)

@@ -33,20 +33,20 @@ impl RunOnceMarkers {
     pub async fn claim(&self, docker: &Docker, replica: ReplicaId) -> Result<bool, Cause> {
         let path = self.path(replica);
         match path.try_exists() {
-            Ok(false) => self.note(&path).map(|()| true),
+            Ok(false) => self.create_marker(&path).map(|()| true),
             Ok(true) if docker.has(replica).await? => Ok(false),
             Ok(true) => Err(Cause::Lost),
-            Err(error) => Err(unwritable(&path, &error)),
+            Err(error) => Err(write_failure(&path, &error)),
         }
     }
 
-    fn note(&self, path: &Path) -> Result<(), Cause> {
-        std::fs::create_dir_all(&self.directory).map_err(|error| unwritable(&self.directory, &error))?;
-        file::replace(path, b"").map_err(|error| unwritable(path, &error))
+    fn create_marker(&self, path: &Path) -> Result<(), Cause> {
+        std::fs::create_dir_all(&self.directory).map_err(|error| write_failure(&self.directory, &error))?;
+        file::replace(path, b"").map_err(|error| write_failure(path, &error))
     }
 
     /// Deletes the marker of a container that was removed because the cluster has recorded its result.
-    pub fn forget(&self, replica: ReplicaId) {
+    pub fn remove(&self, replica: ReplicaId) {
         match std::fs::remove_file(self.path(replica)) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -56,6 +56,6 @@ impl RunOnceMarkers {
     }
 }
 
-fn unwritable(path: &Path, error: &(dyn std::error::Error + 'static)) -> Cause {
+fn write_failure(path: &Path, error: &(dyn std::error::Error + 'static)) -> Cause {
     Cause::DiskFull { reason: format!("{}: {}", path.display(), chain(error)) }
 }

@@ -25,8 +25,8 @@ pub struct SecretSets {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
-    /// A cluster restored from a snapshot reuses replica numbers.
+struct StoredSecretSet {
+    /// The cluster, node, service and revision, because a cluster restored from a snapshot reuses replica numbers.
     owner: String,
     secrets: Secrets,
 }
@@ -36,16 +36,19 @@ impl SecretSets {
         SecretSets { directory: directory.to_owned(), cluster, node }
     }
 
-    /// The replica's stored set. Empty if it has none, or if the file is unusable: the current values then keep it running.
+    /// Returns the replica's stored set. It is empty if none was stored or the file is unusable, and the replica then
+    /// runs with the current values.
     pub fn read(&self, replica: ReplicaId, desired: &DesiredReplica) -> Secrets {
         if desired.secrets.is_empty() {
             return Secrets::new();
         }
+
         let stored = match file::read_within(&self.path(replica), MESSAGE_LENGTH_MAX as u64) {
-            Ok(bytes) => serde_json::from_slice::<Stored>(&bytes).map_err(|error| error.to_string()),
+            Ok(bytes) => serde_json::from_slice::<StoredSecretSet>(&bytes).map_err(|error| error.to_string()),
             Err(PrivateFileError::Missing { .. }) => return Secrets::new(),
             Err(error) => Err(chain(&error)),
         };
+
         match stored {
             Ok(stored) if stored.owner == self.owner(desired) => stored.secrets,
             Ok(_) => Secrets::new(),
@@ -63,7 +66,9 @@ impl SecretSets {
         if secrets.is_empty() {
             return Ok(());
         }
-        let bytes = serde_json::to_vec(&Stored { owner: self.owner(desired), secrets }).expect("secret names are text");
+
+        let bytes = serde_json::to_vec(&StoredSecretSet { owner: self.owner(desired), secrets })
+            .expect("secret names are text");
         file::replace(&self.path(replica), &bytes).map_err(|error| Cause::DiskFull { reason: chain(&error) })
     }
 

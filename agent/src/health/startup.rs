@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{USER_AGENT, connect, tls};
+use super::{USER_AGENT, connect, connect_tls};
 
 /// The connection preface of HTTP/2 and an empty SETTINGS frame.
 const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -37,7 +37,7 @@ async fn send_request(stream: TcpStream, address: SocketAddr, request: &HttpRequ
     let result = match (request.scheme, request.protocol) {
         (Scheme::Http, Protocol::Http1) => exchange(stream, head.as_bytes()).await,
         (Scheme::Http, Protocol::H2c) => exchange(stream, H2_PREFACE).await,
-        (Scheme::Https, _) | (_, Protocol::Https) => match tls(stream, &host, address).await {
+        (Scheme::Https, _) | (_, Protocol::Https) => match connect_tls(stream, &host, address).await {
             Ok(stream) => exchange(stream, head.as_bytes()).await,
             // Rejecting the server name is also a response.
             Err(_) => Ok(()),

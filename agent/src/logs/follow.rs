@@ -17,23 +17,23 @@ use super::{LogExporter, Source};
 use crate::docker::{self, Docker, LogEntry, LogRequest};
 
 /// The delay before reopening a log that was unreadable or has ended.
-const PAUSE: Duration = Duration::from_secs(5);
+const REOPEN_DELAY: Duration = Duration::from_secs(5);
 
 pub struct Follower {
-    pub shipper: LogExporter,
+    pub log_exporter: LogExporter,
     pub docker: Docker,
     pub logs: Logs,
     pub replica: ReplicaId,
     pub source: Source,
     /// The last line that was read.
-    pub read: ExportPosition,
+    pub position: ExportPosition,
 }
 
 /// Why there are no more lines for now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum EndOfLog {
     /// The replica has stopped, or its log cannot be read.
-    Rests,
+    Idle,
     /// The replica does not exist yet, or no longer exists.
     Absent,
 }
@@ -41,45 +41,51 @@ enum End {
 impl Follower {
     /// Runs until the replica is removed, and returns the position of the last line read.
     pub async fn run(mut self) -> (ReplicaId, ExportPosition) {
-        let mut starts = self.shipper.0.starts.subscribe();
-        let mut wanted = self.shipper.0.wanted.subscribe();
+        let mut starts = self.log_exporter.0.starts.subscribe();
+        let mut config_updates = self.log_exporter.0.config.subscribe();
         loop {
             starts.borrow_and_update();
-            let is_wanted =
-                (wanted.borrow_and_update().as_ref()).is_some_and(|wanted| wanted.replicas.contains_key(&self.replica));
+            let is_desired = config_updates
+                .borrow_and_update()
+                .as_ref()
+                .is_some_and(|config| config.replicas.contains_key(&self.replica));
+
             let end = match self.source.is_module {
-                true => self.module(is_wanted).await,
-                false => self.container().await,
+                true => self.follow_module(is_desired).await,
+                false => self.follow_container().await,
             };
-            if end == End::Absent && !is_wanted {
+            if end == EndOfLog::Absent && !is_desired {
                 // A replica's last lines are saved when it is removed.
-                self.kept().await;
-                return (self.replica, self.read);
+                self.export_saved_lines().await;
+                return (self.replica, self.position);
             }
+
             tokio::select! {
                 _ = starts.changed() => {}
-                _ = wanted.changed() => {}
-                () = sleep(PAUSE) => {}
+                _ = config_updates.changed() => {}
+                () = sleep(REOPEN_DELAY) => {}
             }
         }
     }
 
-    async fn container(&mut self) -> End {
-        let request = LogRequest { since: Some(self.read.at), tail: None, follow: true };
+    async fn follow_container(&mut self) -> EndOfLog {
+        let request = LogRequest { since: Some(self.position.at), tail: None, follow: true };
         let lines = match self.docker.log_entries(self.replica, request).await {
             Ok(lines) => lines,
-            Err(docker::Error::NoReplica(_)) => return End::Absent,
+            Err(docker::Error::NoReplica(_)) => return EndOfLog::Absent,
             Err(error) => {
                 debug!(replica = %self.replica, error = chain(&error), "cannot read the replica's log");
-                return End::Rests;
+                return EndOfLog::Idle;
             }
         };
-        let (mut lines, mut place) = (pin!(lines), ResumePosition::after(self.read));
+
+        let mut lines = pin!(lines);
+        let mut resume = ResumePosition::after(self.position);
         while let Some(Ok(entry)) = lines.next().await {
             let line = match entry {
                 LogEntry::Line(line) => line,
                 LogEntry::Lost(loss) => {
-                    self.shipper.put_loss(self.replica, loss);
+                    self.log_exporter.enqueue_loss(self.replica, loss);
                     continue;
                 }
             };
@@ -87,37 +93,41 @@ impl Follower {
                 docker::Source::Stdout => LogStream::Stdout,
                 docker::Source::Stderr => LogStream::Stderr,
             };
-            self.pass(&mut place, line.at, stream, &line.text);
+            self.export_line(&mut resume, line.at, stream, &line.text);
         }
-        End::Rests
+        EndOfLog::Idle
     }
 
-    async fn module(&mut self, is_wanted: bool) -> End {
-        if !is_wanted {
-            return End::Absent;
+    async fn follow_module(&mut self, is_desired: bool) -> EndOfLog {
+        if !is_desired {
+            return EndOfLog::Absent;
         }
-        let lines = match self.logs.follow(self.replica, Query { since: Some(self.read.at), tail: None }) {
+        let lines = match self.logs.follow(self.replica, Query { since: Some(self.position.at), tail: None }) {
             Ok(lines) => lines,
             Err(error) => {
                 debug!(replica = %self.replica, %error, "cannot read the replica's log");
-                return End::Rests;
+                return EndOfLog::Idle;
             }
         };
-        let (mut lines, mut place) = (pin!(lines), ResumePosition::after(self.read));
+
+        let mut lines = pin!(lines);
+        let mut resume = ResumePosition::after(self.position);
         while let Some(Ok(line)) = lines.next().await {
-            self.pass(&mut place, line.at, stream(line.source), &line.text);
+            self.export_line(&mut resume, line.at, log_stream(line.source), &line.text);
         }
-        End::Rests
+        EndOfLog::Idle
     }
 
-    async fn kept(&mut self) {
-        let (logs, replica) = (self.logs.clone(), self.replica);
-        let query = Query { since: Some(self.read.at), tail: None };
+    /// Exports the lines that were saved when the replica was removed.
+    async fn export_saved_lines(&mut self) {
+        let logs = self.logs.clone();
+        let replica = self.replica;
+        let query = Query { since: Some(self.position.at), tail: None };
         match tokio::task::spawn_blocking(move || logs.read(replica, query)).await {
             Ok(Ok(lines)) => {
-                let mut place = ResumePosition::after(self.read);
+                let mut resume = ResumePosition::after(self.position);
                 for line in lines {
-                    self.pass(&mut place, line.at, stream(line.source), &line.text);
+                    self.export_line(&mut resume, line.at, log_stream(line.source), &line.text);
                 }
             }
             Ok(Err(error)) => debug!(%replica, %error, "cannot read the last lines of the replica's log"),
@@ -125,16 +135,17 @@ impl Follower {
         }
     }
 
-    fn pass(&mut self, place: &mut ResumePosition, at: Timestamp, stream: LogStream, text: &str) {
+    /// Queues a line unless it was already read, split into parts if it is too long for one record.
+    fn export_line(&mut self, resume: &mut ResumePosition, at: Timestamp, stream: LogStream, text: &str) {
         let mut rest = text;
         loop {
             // Collectors refuse longer records.
             let text;
             (text, rest) = rest.split_at(rest.floor_char_boundary(BATCH_BYTES));
-            if let Some(mark) = place.next(at) {
-                self.read = self.read.max(mark);
+            if let Some(position) = resume.advance(at) {
+                self.position = self.position.max(position);
                 let Source { service, .. } = &self.source;
-                self.shipper.put(Line { at, service, replica: self.replica, stream, text }, mark);
+                self.log_exporter.enqueue_line(Line { at, service, replica: self.replica, stream, text }, position);
             }
             if rest.is_empty() {
                 return;
@@ -143,7 +154,7 @@ impl Follower {
     }
 }
 
-fn stream(source: module_log::Source) -> LogStream {
+fn log_stream(source: module_log::Source) -> LogStream {
     match source {
         module_log::Source::Stdout => LogStream::Stdout,
         module_log::Source::Stderr | module_log::Source::Orca => LogStream::Stderr,
@@ -152,25 +163,25 @@ fn stream(source: module_log::Source) -> LogStream {
 
 /// The position at which a reopened log resumes. Lines of the same millisecond are read again and must be skipped.
 struct ResumePosition {
-    mark: ExportPosition,
+    current: ExportPosition,
     /// Cleared by the first newer line. All later lines count as new, because a container's two streams may be slightly
     /// out of order.
-    read: Option<ExportPosition>,
+    last_read: Option<ExportPosition>,
 }
 
 impl ResumePosition {
-    fn after(read: ExportPosition) -> ResumePosition {
-        ResumePosition { mark: ExportPosition { at: read.at, lines: 0 }, read: Some(read) }
+    fn after(last_read: ExportPosition) -> ResumePosition {
+        ResumePosition { current: ExportPosition { at: last_read.at, lines: 0 }, last_read: Some(last_read) }
     }
 
     /// The position of the next line, or `None` if it was already read.
-    fn next(&mut self, at: Timestamp) -> Option<ExportPosition> {
-        self.mark.pass(at);
-        if self.read.is_some_and(|read| self.mark <= read) {
+    fn advance(&mut self, at: Timestamp) -> Option<ExportPosition> {
+        self.current.pass(at);
+        if self.last_read.is_some_and(|last_read| self.current <= last_read) {
             return None;
         }
-        self.read = None;
-        Some(self.mark)
+        self.last_read = None;
+        Some(self.current)
     }
 }
 
@@ -178,17 +189,22 @@ impl ResumePosition {
 mod tests {
     use super::*;
 
+    /// Reads lines with these times after `last_read`, and returns the positions of those that count as new.
+    fn new_positions(last_read: ExportPosition, times: &[u64]) -> Vec<(u64, u32)> {
+        let mut resume = ResumePosition::after(last_read);
+        let new = times.iter().filter_map(|at| resume.advance(Timestamp(*at)));
+        new.map(|position| (position.at.0, position.lines)).collect()
+    }
+
+    fn position(at: u64, lines: u32) -> ExportPosition {
+        ExportPosition { at: Timestamp(at), lines }
+    }
+
     #[test]
-    fn a_log_that_is_read_again_goes_on_after_the_last_line() {
-        let read = |from: ExportPosition, times: &[u64]| {
-            let mut place = ResumePosition::after(from);
-            let new = times.iter().filter_map(|at| place.next(Timestamp(*at)));
-            new.map(|mark| (mark.at.0, mark.lines)).collect::<Vec<_>>()
-        };
-        let mark = |at, lines| ExportPosition { at: Timestamp(at), lines };
-        assert_eq!(read(mark(5, 0), &[5, 5, 6]), [(5, 1), (5, 2), (6, 1)]);
-        assert_eq!(read(mark(5, 2), &[5, 5, 5, 6]), [(5, 3), (6, 1)]);
+    fn a_reopened_log_resumes_after_the_last_line() {
+        assert_eq!(new_positions(position(5, 0), &[5, 5, 6]), [(5, 1), (5, 2), (6, 1)]);
+        assert_eq!(new_positions(position(5, 2), &[5, 5, 5, 6]), [(5, 3), (6, 1)]);
         // The other stream was a little late.
-        assert_eq!(read(mark(5, 1), &[5, 7, 6, 7]), [(7, 1), (7, 1), (7, 2)]);
+        assert_eq!(new_positions(position(5, 1), &[5, 7, 6, 7]), [(7, 1), (7, 1), (7, 2)]);
     }
 }

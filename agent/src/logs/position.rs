@@ -15,7 +15,7 @@ use crate::clock::now;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// Earlier lines were never meant to be exported.
+    /// When the export was enabled. Earlier lines are not exported.
     pub since: Timestamp,
     /// Replicas that may have lines which no collector has.
     pub services: BTreeMap<ReplicaId, ServiceName>,
@@ -33,7 +33,14 @@ pub fn key(protocol: Protocol, address: &str) -> String {
 }
 
 impl Progress {
-    pub fn of(&self, (protocol, address): &(Protocol, String)) -> Option<&BTreeMap<ReplicaId, ExportPosition>> {
+    fn starting_now() -> Progress {
+        Progress { since: now(), services: BTreeMap::new(), collectors: BTreeMap::new(), losses: BTreeMap::new() }
+    }
+
+    pub fn positions_of(
+        &self,
+        (protocol, address): &(Protocol, String),
+    ) -> Option<&BTreeMap<ReplicaId, ExportPosition>> {
         self.collectors.get(&key(*protocol, address))
     }
 
@@ -43,9 +50,10 @@ impl Progress {
 
     /// The position in a replica's log that all collectors have passed; `None` if any has received no line of it.
     pub fn earliest(&self, replica: ReplicaId) -> Option<ExportPosition> {
-        let marks: Option<Vec<&ExportPosition>> = self.collectors.values().map(|marks| marks.get(&replica)).collect();
-        // Lines that were already exported are filtered on arrival: see `Inner::before`.
-        marks?.into_iter().min().map(|mark| ExportPosition { at: mark.at, lines: 0 })
+        let positions: Option<Vec<&ExportPosition>> =
+            self.collectors.values().map(|positions| positions.get(&replica)).collect();
+        // Lines that were already exported are filtered on arrival: see `QueueState::resume_positions`.
+        positions?.into_iter().min().map(|position| ExportPosition { at: position.at, lines: 0 })
     }
 }
 
@@ -58,32 +66,28 @@ impl Store {
 
     /// Starts from the current time if no progress is stored.
     pub async fn read(&self) -> Progress {
-        let new = || {
-            let (services, collectors, losses) = Default::default();
-            Progress { since: now(), services, collectors, losses }
-        };
         match tokio::fs::read(&self.0).await {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
                 warn!(%error, file = %self.0.display(), "log export position is unknown; resuming from the current time");
-                new()
+                Progress::starting_now()
             }),
-            Err(_) => new(),
+            Err(_) => Progress::starting_now(),
         }
     }
 
     pub async fn write(&self, progress: &Progress) {
         let text = serde_json::to_vec(progress).expect("maps of numbers can be written");
-        let part = self.0.with_extension("new");
+        let temporary = self.0.with_extension("new");
         let written = async {
-            tokio::fs::write(&part, text).await?;
-            tokio::fs::rename(&part, &self.0).await
+            tokio::fs::write(&temporary, text).await?;
+            tokio::fs::rename(&temporary, &self.0).await
         };
         if let Err(error) = written.await {
             warn!(%error, file = %self.0.display(), "cannot save the log export position; lines may be sent twice after a restart");
         }
     }
 
-    pub async fn forget(&self) {
+    pub async fn remove(&self) {
         match tokio::fs::remove_file(&self.0).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 warn!(%error, file = %self.0.display(), "cannot remove the log export position file");

@@ -26,23 +26,24 @@ use tokio::time::timeout;
 use tracing::debug;
 
 /// The connect timeout for a local replica. It is shorter than the remote proxy's timeout.
-const CONNECT_MAX: Duration = Duration::from_millis(700);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
 /// The maximum size of one read from a replica.
 const READ_BYTES_MAX: usize = 64 << 10;
 /// The size of a datagram's length prefix.
 const LENGTH_BYTES: usize = 2;
 
-pub async fn carry(
+/// Connects a stream from another node to the requested replica, or responds with the reason why it cannot.
+pub async fn serve_stream(
     services: Services,
     Connect { replica, carries, port }: Connect,
     mut stream: Stream,
     active: Active,
 ) {
-    let here = services.here_at(replica, port);
-    let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
-    let refused = match (here, carries) {
+    let target = services.here_at(replica, port);
+    let with_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
+    let refusal = match (target, carries) {
         (None, _) => Connected::Gone,
-        (Some(LocalTarget::Address(address)), _) if at_port(address).port() == 0 => {
+        (Some(LocalTarget::Address(address)), _) if with_port(address).port() == 0 => {
             Connected::Refused { why: "its service declares no port".to_owned() }
         }
         (Some(LocalTarget::Module), _) if port.is_some() => {
@@ -59,9 +60,9 @@ pub async fn carry(
         (Some(LocalTarget::Module), Carries::Datagrams) => {
             Connected::Refused { why: "modules do not accept datagrams".to_owned() }
         }
-        (Some(LocalTarget::Address(address)), Carries::Stream) => match connect(at_port(address)).await {
-            // Another container may have got the address meanwhile.
-            Ok(_) if services.here_at(replica, port) != here => Connected::Gone,
+        (Some(LocalTarget::Address(address)), Carries::Stream) => match connect(with_port(address)).await {
+            // Another container may have been assigned the address meanwhile.
+            Ok(_) if services.here_at(replica, port) != target => Connected::Gone,
             Ok(socket) => {
                 if stream.send(&Connected::Here).await.is_ok() {
                     relay(stream.into_pipe(), socket, &active).await;
@@ -70,11 +71,11 @@ pub async fn carry(
             }
             Err(error) => Connected::Refused { why: error.to_string() },
         },
-        (Some(LocalTarget::Address(address)), Carries::Datagrams) => match face(at_port(address)).await {
+        (Some(LocalTarget::Address(address)), Carries::Datagrams) => match connect_udp(with_port(address)).await {
             Ok(socket) => {
                 if stream.send(&Connected::Here).await.is_ok()
                     && let Err(error) =
-                        relay_datagrams(stream.into_pipe(), &socket, || services.here_at(replica, port) == here).await
+                        relay_datagrams(stream.into_pipe(), &socket, || services.here_at(replica, port) == target).await
                 {
                     debug!(%replica, error = chain(&error), "a datagram stream from another node was interrupted");
                 }
@@ -83,25 +84,26 @@ pub async fn carry(
             Err(error) => Connected::Refused { why: error.to_string() },
         },
     };
-    if let Err(error) = stream.answer(&refused).await {
+
+    if let Err(error) = stream.answer(&refusal).await {
         debug!(%replica, error = chain(&error), "a peer closed the stream before the response was sent");
     }
 }
 
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
-    let connected = timeout(CONNECT_MAX, TcpStream::connect(address)).await;
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     let stream = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
 /// Creates a UDP socket connected to this address.
-async fn face(address: SocketAddr) -> io::Result<UdpSocket> {
-    let any = match address {
+async fn connect_udp(address: SocketAddr) -> io::Result<UdpSocket> {
+    let unspecified = match address {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
     };
-    let socket = UdpSocket::bind(any).await?;
+    let socket = UdpSocket::bind(unspecified).await?;
     socket.connect(address).await?;
     Ok(socket)
 }
@@ -118,79 +120,86 @@ enum End {
 /// Relays both directions, forwarding a clean close as a close and a failure as a reset.
 async fn relay(pipe: Pipe, socket: TcpStream, active: &Active) {
     let (reader, writer) = pipe.into_split();
-    let (from, to) = socket.into_split();
+    let (replica_reader, replica_writer) = socket.into_split();
+
     let end = {
-        let mut up = pin!(up(reader, to));
-        let mut down = pin!(down(from, writer, active));
+        let mut upload = pin!(copy_to_replica(reader, replica_writer));
+        let mut download = pin!(copy_from_replica(replica_reader, writer, active));
         tokio::select! {
             // The returned half is held until the other direction has also finished.
-            (end, _to) = &mut up => if end == End::Broken { end } else { down.await.0 },
-            (end, _from) = &mut down => if end == End::Broken { end } else { up.await.0 },
+            (end, _writer) = &mut upload => if end == End::Broken { end } else { download.await.0 },
+            (end, _reader) = &mut download => if end == End::Broken { end } else { upload.await.0 },
         }
     };
+
     debug!(?end, "a connection from another node closed");
 }
 
-/// From the other node to the replica.
-async fn up(mut reader: PipeReader, mut to: OwnedWriteHalf) -> (End, Option<OwnedWriteHalf>) {
+/// Copies from the other node to the replica. Returns the write half, unless the connection must be reset.
+async fn copy_to_replica(mut reader: PipeReader, mut replica_writer: OwnedWriteHalf) -> (End, Option<OwnedWriteHalf>) {
     loop {
         let written = match reader.chunk().await {
-            Ok(Some(bytes)) => to.write_all(&bytes).await,
+            Ok(Some(bytes)) => replica_writer.write_all(&bytes).await,
             // The replica may already have disconnected, which is equivalent.
             Ok(None) => {
-                let _ = to.shutdown().await;
-                return (End::Whole, Some(to));
+                let _ = replica_writer.shutdown().await;
+                return (End::Whole, Some(replica_writer));
             }
             Err(_) => {
                 // Reset the replica's connection without a preceding EOF, or it might treat a partial request as
                 // complete.
-                let _ = to.as_ref().set_zero_linger();
-                to.forget();
+                let _ = replica_writer.as_ref().set_zero_linger();
+                replica_writer.forget();
                 return (End::Broken, None);
             }
         };
         // The replica accepts no more data, but may still send an error response.
         if written.is_err() {
-            return (End::Whole, Some(to));
+            return (End::Whole, Some(replica_writer));
         }
     }
 }
 
-/// From the replica to the other node.
-async fn down(mut from: OwnedReadHalf, mut writer: PipeWriter, active: &Active) -> (End, OwnedReadHalf) {
-    let mut unwanted = pin!(writer.closed());
+/// Copies from the replica to the other node.
+async fn copy_from_replica(
+    mut replica_reader: OwnedReadHalf,
+    mut writer: PipeWriter,
+    active: &Active,
+) -> (End, OwnedReadHalf) {
+    let mut peer_closed = pin!(writer.closed());
     loop {
         let read = tokio::select! {
             biased;
-            read = read(&mut from) => read,
-            () = &mut unwanted => return (End::Whole, from),
+            read = read_chunk(&mut replica_reader) => read,
+            () = &mut peer_closed => return (End::Whole, replica_reader),
         };
+
         active.responds();
         let sent = match read {
             Ok(bytes) if bytes.is_empty() => {
                 // This fails if the peer has stopped reading, which is equivalent.
                 let _ = writer.finish().await;
-                return (End::Whole, from);
+                return (End::Whole, replica_reader);
             }
             Ok(bytes) => writer.write(bytes).await,
-            Err(_) => return (End::Broken, from),
+            Err(_) => return (End::Broken, replica_reader),
         };
         if sent.is_err() {
-            return (End::Whole, from);
+            return (End::Whole, replica_reader);
         }
     }
 }
 
 /// Reads the next bytes; empty at EOF. All connections share one buffer, so an idle connection holds none. Unlike
 /// `try_read`, this treats a short read as a drained socket, which saves a system call.
-async fn read(from: &mut OwnedReadHalf) -> io::Result<Bytes> {
+async fn read_chunk(replica_reader: &mut OwnedReadHalf) -> io::Result<Bytes> {
     thread_local! {
         static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES_MAX]);
     }
     poll_fn(|context| {
         SCRATCH.with_borrow_mut(|scratch| {
             let mut buffer = ReadBuf::new(scratch);
-            ready!(Pin::new(&mut *from).poll_read(context, &mut buffer))?;
+            ready!(Pin::new(&mut *replica_reader).poll_read(context, &mut buffer))?;
             Poll::Ready(Ok(Bytes::copy_from_slice(buffer.filled())))
         })
     })
@@ -198,14 +207,19 @@ async fn read(from: &mut OwnedReadHalf) -> io::Result<Bytes> {
 }
 
 /// Returns when the replica has moved; the sender then opens a new stream.
-async fn relay_datagrams(pipe: Pipe, socket: &UdpSocket, is_here: impl Fn() -> bool) -> Result<(), StreamError> {
+async fn relay_datagrams(
+    pipe: Pipe,
+    socket: &UdpSocket,
+    is_at_same_address: impl Fn() -> bool,
+) -> Result<(), StreamError> {
     let (mut reader, mut writer) = pipe.into_split();
-    let up = async {
-        let mut read = BytesMut::new();
+
+    let upload = async {
+        let mut received = BytesMut::new();
         while let Some(bytes) = reader.chunk().await? {
-            read.extend_from_slice(&bytes);
-            while let Some(datagram) = next_datagram(&mut read) {
-                if !is_here() {
+            received.extend_from_slice(&bytes);
+            while let Some(datagram) = next_datagram(&mut received) {
+                if !is_at_same_address() {
                     return Ok(());
                 }
                 // The replica may not be listening yet. Senders must tolerate lost datagrams.
@@ -214,7 +228,8 @@ async fn relay_datagrams(pipe: Pipe, socket: &UdpSocket, is_here: impl Fn() -> b
         }
         Ok(())
     };
-    let down = async {
+
+    let download = async {
         loop {
             // An error means that an earlier datagram was not delivered.
             if socket.readable().await.is_err() {
@@ -223,26 +238,27 @@ async fn relay_datagrams(pipe: Pipe, socket: &UdpSocket, is_here: impl Fn() -> b
             let mut buffer = Vec::with_capacity(usize::from(u16::MAX));
             let Ok(length) = socket.try_recv_buf(&mut buffer) else { continue };
             let mut framed = BytesMut::with_capacity(LENGTH_BYTES + length);
-            framed.put_u16(u16::try_from(length).expect("no datagram is longer"));
+            framed.put_u16(u16::try_from(length).expect("a datagram's length fits in 16 bits"));
             framed.extend_from_slice(&buffer);
             writer.write(framed.freeze()).await?;
         }
     };
+
     // Only the other node knows when the flow has finished.
     tokio::select! {
-        ended = up => ended,
-        ended = down => ended,
+        result = upload => result,
+        result = download => result,
     }
 }
 
 /// Removes and returns the first datagram, if it is complete.
-fn next_datagram(read: &mut BytesMut) -> Option<Bytes> {
-    let length = usize::from(u16::from_be_bytes(*read.first_chunk::<LENGTH_BYTES>()?));
-    if read.len() < LENGTH_BYTES + length {
+fn next_datagram(received: &mut BytesMut) -> Option<Bytes> {
+    let length = usize::from(u16::from_be_bytes(*received.first_chunk::<LENGTH_BYTES>()?));
+    if received.len() < LENGTH_BYTES + length {
         return None;
     }
-    read.advance(LENGTH_BYTES);
-    Some(read.split_to(length).freeze())
+    received.advance(LENGTH_BYTES);
+    Some(received.split_to(length).freeze())
 }
 
 #[cfg(test)]
@@ -253,7 +269,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn datagrams_come_out_as_they_went_in_however_the_bytes_were_cut(
+        fn datagrams_are_reassembled_from_chunks_of_any_size(
             datagrams in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..50), 0..10),
             size in 1usize..40,
         ) {
@@ -262,13 +278,16 @@ mod tests {
                 bytes.put_u16(datagram.len() as u16);
                 bytes.extend_from_slice(datagram);
             }
-            let (mut read, mut out) = (BytesMut::new(), Vec::new());
-            for piece in bytes.chunks(size) {
-                read.extend_from_slice(piece);
-                out.extend(std::iter::from_fn(|| next_datagram(&mut read)).map(|datagram| datagram.to_vec()));
+
+            let mut received = BytesMut::new();
+            let mut decoded = Vec::new();
+            for chunk in bytes.chunks(size) {
+                received.extend_from_slice(chunk);
+                decoded.extend(std::iter::from_fn(|| next_datagram(&mut received)).map(|datagram| datagram.to_vec()));
             }
-            prop_assert_eq!(out, datagrams);
-            prop_assert!(read.is_empty());
+
+            prop_assert_eq!(decoded, datagrams);
+            prop_assert!(received.is_empty());
         }
     }
 }

@@ -17,24 +17,25 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
-use super::{NO_MEMBER, Open, RESTARTS};
+use super::{NOT_A_MEMBER_REASON, OpenEndpoint, RESTARTING_REASON};
 
-/// Shorter than the proxy's one-second connect timeout for a replica.
-const DIAL_MAX: Duration = Duration::from_millis(700);
-/// For the attempt after one that timed out. No request waits for it, and between overloaded nodes a handshake may never
-/// fit into [`DIAL_MAX`]. Attempts alternate, since a long one is slow to notice a node that has come back.
-const SLOW_DIAL_MAX: Duration = Duration::from_secs(3);
+/// The dial timeout. It is shorter than the proxy's one-second connect timeout for a replica.
+const DIAL_TIMEOUT: Duration = Duration::from_millis(700);
+/// The timeout of the attempt after one that timed out. No request waits for that attempt, and between overloaded nodes
+/// a handshake may always exceed [`DIAL_TIMEOUT`]. The two timeouts alternate, because a long attempt is slow to notice
+/// that a node has recovered.
+const SLOW_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay before redialing a peer that did not respond.
-const PAUSE: Duration = Duration::from_millis(500);
+const REDIAL_DELAY: Duration = Duration::from_millis(500);
 /// The redial delay while the peer restarts and requests are waiting for it.
-const RESTART_PAUSE: Duration = Duration::from_millis(20);
+const RESTART_REDIAL_DELAY: Duration = Duration::from_millis(20);
 /// The expected time from a peer's drain notice until it is back, covering the drain and the start of the new process.
-const RESTART_MAX: Duration = RESTART_WAIT_MAX.saturating_mul(2);
+const RESTART_TIME_MAX: Duration = RESTART_WAIT_MAX.saturating_mul(2);
 /// The interval between checks that a peer still responds.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A peer is unreachable if this many packets are unacknowledged at two consecutive checks. A packet that was just sent
 /// proves nothing.
-const UNANSWERED_MAX: u64 = 3;
+const UNACKNOWLEDGED_PACKETS_MAX: u64 = 3;
 
 #[derive(Debug)]
 pub struct MeshPeer {
@@ -51,13 +52,13 @@ struct State {
     is_serving: bool,
     connection: Option<Connection>,
     /// The peer does not acknowledge packets.
-    is_silent: bool,
-    /// One dial at a time.
+    is_unresponsive: bool,
+    /// Only one dial runs at a time.
     is_dialing: bool,
-    failed: Option<FailedAttempt>,
-    /// For the streams of the current connection.
+    failed_attempt: Option<FailedAttempt>,
+    /// Allows the proxy to reuse the streams of the current connection until it is revoked.
     lease: Lease,
-    /// When it last announced that it drains.
+    /// When the peer last announced that it is draining.
     draining_since: Option<Instant>,
 }
 
@@ -65,39 +66,48 @@ struct State {
 #[derive(Debug)]
 struct FailedAttempt {
     /// The earliest time for a retry.
-    again: Instant,
-    why: String,
-    /// The next attempt gets [`SLOW_DIAL_MAX`].
-    needs_time: bool,
+    retry_at: Instant,
+    reason: String,
+    /// The next attempt gets [`SLOW_DIAL_TIMEOUT`].
+    needs_slow_dial: bool,
 }
 
 impl MeshPeer {
     pub fn new(node: NodeId, address: SocketAddr) -> MeshPeer {
-        let (connection, is_silent, is_dialing, failed, lease, draining_since) = Default::default();
-        let state =
-            State { address, is_serving: true, connection, is_silent, is_dialing, failed, lease, draining_since };
+        let state = State {
+            address,
+            is_serving: true,
+            connection: None,
+            is_unresponsive: false,
+            is_dialing: false,
+            failed_attempt: None,
+            lease: Lease::default(),
+            draining_since: None,
+        };
         MeshPeer { node, state: Mutex::new(state), dialed: Notify::new() }
     }
 
     /// Updates the peer from the tables.
-    pub fn is_now(&self, address: SocketAddr, is_serving: bool) {
+    pub fn update(&self, address: SocketAddr, is_serving: bool) {
         let mut state = self.state();
         state.is_serving = is_serving;
         if state.address != address {
             // Another process has taken over on the peer. Streams on the old connection continue until they finish.
-            (state.address, state.connection, state.failed) = (address, None, None);
+            state.address = address;
+            state.connection = None;
+            state.failed_attempt = None;
             // An attempt at the previous address is not waited for.
             state.is_dialing = false;
             self.dialed.notify_waiters();
             std::mem::take(&mut state.lease).revoke();
         }
-        state.end_if_gone();
+        state.close_if_unreachable_and_unused();
     }
 
-    /// Called when the node is no longer a peer.
-    pub fn end(&self) {
+    /// Closes the connection because the node is no longer a peer.
+    pub fn disconnect(&self) {
         if let Some(connection) = self.state().connection.take() {
-            connection.close(NO_MEMBER);
+            connection.close(NOT_A_MEMBER_REASON);
         }
     }
 
@@ -112,9 +122,9 @@ impl MeshPeer {
         self.state().lease.clone()
     }
 
-    /// Whether a failure to reach it is explained by a restart that it announced.
+    /// Whether the peer recently announced a restart, which explains a failure to reach it.
     pub fn is_restarting(&self) -> bool {
-        self.state().draining_since.is_some_and(|since| since.elapsed() < RESTART_MAX)
+        self.state().draining_since.is_some_and(|since| since.elapsed() < RESTART_TIME_MAX)
     }
 
     pub fn path(&self) -> Option<Path> {
@@ -123,64 +133,72 @@ impl MeshPeer {
 
     /// Returns the current connection or a new one, or an error message. Callers do not wait for a peer that did not
     /// respond last time; it is redialed in the background.
-    pub async fn connection(self: &Arc<MeshPeer>, open: &Open) -> Result<Connection, String> {
+    pub async fn connection(self: &Arc<MeshPeer>, open: &OpenEndpoint) -> Result<Connection, String> {
         loop {
             // Register before checking the state, so that a dial that finishes afterwards is not missed.
             let dialed = self.dialed.notified();
             {
                 let mut state = self.state();
-                if let Some(connection) = state.usable() {
+                if let Some(connection) = state.usable_connection() {
                     return Ok(connection);
                 }
+
                 let now = Instant::now();
-                if !state.is_dialing && state.failed.as_ref().is_none_or(|failed| now >= failed.again) {
+                if !state.is_dialing && state.failed_attempt.as_ref().is_none_or(|attempt| now >= attempt.retry_at) {
                     state.is_dialing = true;
                     // Dial on the mesh runtime, because a connection's I/O task stays on the runtime where it started.
                     open.runtime.spawn(Arc::clone(self).dial(open.clone(), state.address));
                 }
-                if let Some(failed) = &state.failed {
-                    return Err(failed.why.clone());
+                if let Some(failed_attempt) = &state.failed_attempt {
+                    return Err(failed_attempt.reason.clone());
                 }
             }
             dialed.await;
         }
     }
 
-    async fn dial(self: Arc<MeshPeer>, open: Open, address: SocketAddr) {
-        let pause = if self.is_restarting() { RESTART_PAUSE } else { PAUSE };
-        let is_slow = self.state().failed.as_ref().is_some_and(|failed| failed.needs_time);
+    async fn dial(self: Arc<MeshPeer>, open: OpenEndpoint, address: SocketAddr) {
+        let redial_delay = if self.is_restarting() { RESTART_REDIAL_DELAY } else { REDIAL_DELAY };
+        let is_slow = self.state().failed_attempt.as_ref().is_some_and(|attempt| attempt.needs_slow_dial);
         let dialing = timeout(
-            if is_slow { SLOW_DIAL_MAX } else { DIAL_MAX },
+            if is_slow { SLOW_DIAL_TIMEOUT } else { DIAL_TIMEOUT },
             open.endpoint.dial(address, Plane::Mesh, ExpectedPeer::Node(self.node)),
         );
+
         let dialed = dialing.await;
-        let needs_time = dialed.is_err() && !is_slow;
+        let needs_slow_dial = dialed.is_err() && !is_slow;
         let dialed = match dialed {
             Ok(dialed) => dialed.map_err(|error| chain(&error)),
             Err(_) => Err(format!("{address} is not responding")),
         };
+
         let mut state = self.state();
         // The peer's address changed during the dial.
         if state.address != address {
             return;
         }
+
         state.is_dialing = false;
         match dialed {
             Ok(connection) => {
                 info!(%address, "connected to a peer");
-                (state.connection, state.is_silent, state.failed) = (Some(connection.clone()), false, None);
+                state.connection = Some(connection.clone());
+                state.is_unresponsive = false;
+                state.failed_attempt = None;
                 // A process that still drains repeats its notice on this connection.
                 state.draining_since = None;
                 if state.lease.is_revoked() {
                     state.lease = Lease::default();
                 }
-                open.runtime.spawn(watch(Arc::clone(&self), connection));
+                open.runtime.spawn(monitor_connection(Arc::clone(&self), connection));
             }
-            Err(why) => {
-                debug!(%address, why, "a peer is unreachable");
-                state.failed = Some(FailedAttempt { again: Instant::now() + pause, why, needs_time });
+            Err(reason) => {
+                debug!(%address, why = reason, "a peer is unreachable");
+                state.failed_attempt =
+                    Some(FailedAttempt { retry_at: Instant::now() + redial_delay, reason, needs_slow_dial });
             }
         }
+
         drop(state);
         self.dialed.notify_waiters();
     }
@@ -189,8 +207,8 @@ impl MeshPeer {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The process at the other end of this connection has announced that it drains.
-    fn drains(&self, connection: &Connection) {
+    /// Handles the notice that the process at the other end of this connection is draining.
+    fn handle_drain_notice(&self, connection: &Connection) {
         let mut state = self.state();
         if state.uses(connection) {
             info!(address = %state.address, "a peer is draining");
@@ -199,34 +217,41 @@ impl MeshPeer {
         }
     }
 
-    /// After a drain, requests do not wait for the first dial: another node may have a replica.
-    fn closed(&self, connection: &Connection) {
+    /// Records a close after a drain as a failed attempt, so that requests try another node's replica instead of
+    /// waiting for the next dial.
+    fn handle_close(&self, connection: &Connection) {
         let mut state = self.state();
         if state.uses(connection) && state.lease.is_revoked() {
-            state.failed = Some(FailedAttempt { again: Instant::now(), why: RESTARTS.to_owned(), needs_time: false });
+            state.failed_attempt = Some(FailedAttempt {
+                retry_at: Instant::now(),
+                reason: RESTARTING_REASON.to_owned(),
+                needs_slow_dial: false,
+            });
         }
     }
 
     /// Records whether the peer responds, and returns whether this connection is still in use.
-    fn note(&self, connection: &Connection, is_silent: bool) -> bool {
+    fn record_check(&self, connection: &Connection, is_unresponsive: bool) -> bool {
         let mut state = self.state();
         if !state.uses(connection) {
             return false;
         }
-        match (state.is_silent, is_silent) {
+
+        match (state.is_unresponsive, is_unresponsive) {
             (false, true) => {
                 warn!(address = %state.address, "a peer is not responding; routing requests to other nodes");
-                let why = format!("{} has stopped responding", state.address);
-                state.failed = Some(FailedAttempt { again: Instant::now(), why, needs_time: false });
+                let reason = format!("{} has stopped responding", state.address);
+                state.failed_attempt = Some(FailedAttempt { retry_at: Instant::now(), reason, needs_slow_dial: false });
             }
             (true, false) => {
                 info!(address = %state.address, "a peer is responding again");
-                state.failed = None;
+                state.failed_attempt = None;
             }
             _ => {}
         }
-        state.is_silent = is_silent;
-        state.end_if_gone();
+
+        state.is_unresponsive = is_unresponsive;
+        state.close_if_unreachable_and_unused();
         true
     }
 }
@@ -236,13 +261,14 @@ impl State {
         self.connection.as_ref().is_some_and(|current| current.is(connection))
     }
 
-    fn usable(&self) -> Option<Connection> {
-        self.connection.as_ref().filter(|connection| !self.is_silent && !connection.is_closed()).cloned()
+    fn usable_connection(&self) -> Option<Connection> {
+        self.connection.as_ref().filter(|connection| !self.is_unresponsive && !connection.is_closed()).cloned()
     }
 
-    /// Fails the requests that are waiting for a node that is gone, so that they can be sent to another.
-    fn end_if_gone(&mut self) {
-        if self.is_silent
+    /// Closes the connection to an unresponsive peer that has no replicas in the tables. This fails the requests that
+    /// are waiting for it, so that they can be sent to another node.
+    fn close_if_unreachable_and_unused(&mut self) {
+        if self.is_unresponsive
             && !self.is_serving
             && let Some(connection) = self.connection.take()
         {
@@ -252,31 +278,35 @@ impl State {
 }
 
 /// Monitors a connection for as long as it is the current one.
-async fn watch(neighbour: Arc<MeshPeer>, connection: Connection) {
-    let (mut heard, mut was_unanswered) = (connection.path(), false);
+async fn monitor_connection(peer: Arc<MeshPeer>, connection: Connection) {
+    let mut last_received = connection.path();
+    let mut was_unacknowledged = false;
     loop {
         tokio::select! {
-            why = connection.closed() => {
-                debug!(node = %neighbour.node, why = chain(&why), "the connection to a peer closed");
-                neighbour.closed(&connection);
+            reason = connection.closed() => {
+                debug!(node = %peer.node, why = chain(&reason), "the connection to a peer closed");
+                peer.handle_close(&connection);
                 return;
             }
             Ok(mut stream) = connection.accept() => {
-                if let Ok(Notice::Draining) = stream.next_within(DIAL_MAX).await {
-                    neighbour.drains(&connection);
+                if let Ok(Notice::Draining) = stream.next_within(DIAL_TIMEOUT).await {
+                    peer.handle_drain_notice(&connection);
                 }
                 continue;
             }
-            () = sleep(LOOK_EVERY) => {}
+            () = sleep(CHECK_INTERVAL) => {}
         }
+
         let path = connection.path();
-        let is_unanswered = path.received == heard.received && path.sent >= heard.sent + UNANSWERED_MAX;
-        if path.received != heard.received {
-            heard = path;
+        let is_unacknowledged =
+            path.received == last_received.received && path.sent >= last_received.sent + UNACKNOWLEDGED_PACKETS_MAX;
+        if path.received != last_received.received {
+            last_received = path;
         }
-        if !neighbour.note(&connection, is_unanswered && was_unanswered) {
+
+        if !peer.record_check(&connection, is_unacknowledged && was_unacknowledged) {
             return;
         }
-        was_unanswered = is_unanswered;
+        was_unacknowledged = is_unacknowledged;
     }
 }

@@ -22,8 +22,8 @@ use tracing::info;
 
 use crate::clock::steady;
 
-/// With [`RESPONSE_TIMEOUT`], shorter than the silence after which a node is suspect: by then, the peers of a failed
-/// machine have reported that they cannot reach it.
+/// This interval plus [`RESPONSE_TIMEOUT`] is shorter than the time after which an unresponsive node is suspect. By
+/// then, the peers of a failed machine have reported that they cannot reach it.
 const INTERVAL_MIN_MILLIS: u64 = 1_000;
 /// Limits a node of a large cluster to ten probes a second.
 const INTERVAL_MILLIS_PER_PEER: u64 = 100;
@@ -57,24 +57,27 @@ impl Probes {
         loop {
             let targets = changes.borrow_and_update().clone();
             tasks.retain(|(node, address), task| {
-                let stays = targets.get(node) == Some(address);
-                if !stays {
+                let is_target = targets.get(node) == Some(address);
+                if !is_target {
                     task.abort();
                 }
-                stays
+                is_target
             });
+
             self.links.send_modify(|links| {
                 let link = |(&node, &address): (&NodeId, &SocketAddr)| {
-                    let known = links.iter().find(|link| link.node == node && link.address == address);
-                    known.cloned().unwrap_or(PeerLink { node, address, local_port, status: LinkStatus::Unknown })
+                    let existing = links.iter().find(|link| link.node == node && link.address == address);
+                    existing.cloned().unwrap_or(PeerLink { node, address, local_port, status: LinkStatus::Unknown })
                 };
                 let updated: Vec<PeerLink> = targets.iter().map(link).collect();
                 *links = updated;
             });
+
             for (node, address) in targets {
                 let start = || tokio::spawn(self.clone().monitor(endpoint.clone(), node, address));
                 tasks.entry((node, address)).or_insert_with(start);
             }
+
             if changes.changed().await.is_err() {
                 return;
             }
@@ -84,12 +87,13 @@ impl Probes {
     async fn monitor(self, endpoint: Endpoint, node: NodeId, address: SocketAddr) {
         let mut connection = None;
         loop {
-            let begun = steady();
+            let started_at = steady();
             let result = probe(&endpoint, node, address, connection.take()).await;
             let result = result.map(|open| connection = Some(open));
+
             self.links.send_if_modified(|links| {
                 let Some(link) = links.iter_mut().find(|link| link.node == node) else { return false };
-                let has_changed = link.status.record(result, begun);
+                let has_changed = link.status.record(result, started_at);
                 if has_changed {
                     match &link.status {
                         LinkStatus::Unreachable { failure, .. } => info!(%address, ?failure, "a mesh probe failed"),
@@ -98,6 +102,7 @@ impl Probes {
                 }
                 has_changed
             });
+
             let peer_count = self.targets.borrow().len() as u64;
             let interval = INTERVAL_MIN_MILLIS.max(peer_count * INTERVAL_MILLIS_PER_PEER);
             // All tasks wait for the same instant, so that the thread wakes once for all of them.
@@ -122,6 +127,7 @@ async fn probe(
             Err(error) => return Err(LinkFailure::Error(chain(&error))),
         },
     };
+
     let response = connection.request::<Connect, Connected>(&Connect::PROBE, RESPONSE_TIMEOUT).await;
     match response {
         Ok(_) => Ok(connection),

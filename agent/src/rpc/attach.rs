@@ -4,8 +4,8 @@
 //! offset. Without a client the container is not blocked, because the client may have detached on purpose. Resuming therefore
 //! fails, and the client reports the loss, if the container has meanwhile written more than the history holds.
 //!
-//! A command whose client is gone before the end of its input is killed. Closing its input instead would let it take a part
-//! for the whole, and a shell on a terminal would never exit.
+//! A command whose client is gone before the end of its input is killed. If its input were closed instead, it would
+//! treat partial input as complete, and a shell on a terminal would never exit.
 
 mod history;
 mod input;
@@ -33,7 +33,7 @@ use self::source::{Event, READ_AHEAD, Reader, permits};
 use crate::docker::{Docker, Output, Source};
 
 /// How long a client has to resume. It may need 30 s to notice that its server is gone.
-const RESUME_WITHIN: Duration = Duration::from_secs(60);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The containers whose output is being relayed; cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -51,13 +51,14 @@ struct Client {
 struct Relay<'a> {
     replica: ReplicaId,
     node: NodeId,
-    room: &'a Semaphore,
+    /// The permits that limit how far the [`Reader`] reads ahead of the client.
+    read_ahead: &'a Semaphore,
     input: &'a InputQueue,
     events: mpsc::UnboundedReceiver<Event>,
     is_attached: bool,
     history: History,
     /// The last message, once it is known.
-    last: Option<AttachOutput>,
+    last_message: Option<AttachOutput>,
 }
 
 impl Attachments {
@@ -70,8 +71,8 @@ impl Attachments {
         resume_at: Option<u64>,
         stream: Stream,
     ) -> Result<(), StreamError> {
-        let known = self.relays().get(&replica).cloned();
-        let relay = match (known, resume_at) {
+        let existing = self.relays().get(&replica).cloned();
+        let relay = match (existing, resume_at) {
             (Some(relay), _) => relay,
             (None, None) => self.start(docker, replica, node),
             (None, Some(_)) => {
@@ -94,12 +95,22 @@ impl Attachments {
     }
 
     async fn relay(self, docker: Docker, replica: ReplicaId, node: NodeId, clients: mpsc::Receiver<Client>) {
-        let room = Semaphore::new(READ_AHEAD);
+        let read_ahead = Semaphore::new(READ_AHEAD);
         let (sender, events) = mpsc::unbounded_channel();
-        let (input, history) = (InputQueue::default(), History::default());
-        let reader = Reader { docker: &docker, replica, room: &room, events: sender, input: &input };
-        let relay =
-            Relay { replica, node, room: &room, input: &input, events, is_attached: false, history, last: None };
+        let input = InputQueue::default();
+        let history = History::default();
+        let reader = Reader { docker: &docker, replica, read_ahead: &read_ahead, events: sender, input: &input };
+        let relay = Relay {
+            replica,
+            node,
+            read_ahead: &read_ahead,
+            input: &input,
+            events,
+            is_attached: false,
+            history,
+            last_message: None,
+        };
+
         tokio::select! {
             () = Box::pin(relay.run(&docker, clients)) => {}
             never = Box::pin(reader.run()) => match never {},
@@ -113,18 +124,18 @@ impl Attachments {
 }
 
 impl Relay<'_> {
-    /// Serves each client until the next one replaces it. It also waits for one after the last message, which may be lost
-    /// on a server.
+    /// Serves each client until the next one replaces it. It also waits for a client after the last message, because a
+    /// server may lose that message.
     async fn run(mut self, docker: &Docker, mut clients: mpsc::Receiver<Client>) {
         let mut next = clients.recv().await;
         while let Some(client) = next {
             let serving = async {
-                if let Err(error) = self.deliver(client).await {
+                if let Err(error) = self.serve_client(client).await {
                     debug!(replica = %self.replica, error = chain(&error), "an attached client has disconnected");
                 }
                 tokio::select! {
-                    () = sleep(RESUME_WITHIN) => {}
-                    never = self.record_all() => match never {},
+                    () = sleep(RESUME_TIMEOUT) => {}
+                    never = self.record_events() => match never {},
                 }
             };
             next = tokio::select! {
@@ -132,23 +143,26 @@ impl Relay<'_> {
                 () = serving => None,
             };
         }
+
         drop(clients);
-        if self.last.is_some() || !self.input.is_in_use() {
+        if self.last_message.is_some() || !self.input.is_in_use() {
             return;
         }
+
         if !self.input.is_complete()
             && let Err(error) = docker.kill_attached(self.replica).await
         {
             warn!(replica = %self.replica, error = chain(&error), "cannot kill a command whose input is incomplete");
         }
+
         // Closing the connection to Docker would cut off input that the command has not read yet.
-        while self.last.is_none() {
-            self.record().await;
+        while self.last_message.is_none() {
+            self.record_next_event().await;
         }
     }
 
     /// Serves one stream in both directions.
-    async fn deliver(&mut self, client: Client) -> Result<(), StreamError> {
+    async fn serve_client(&mut self, client: Client) -> Result<(), StreamError> {
         let Client { stream: Stream { mut sender, mut receiver }, offset } = client;
         let input = self.input;
         tokio::select! {
@@ -157,69 +171,71 @@ impl Relay<'_> {
         }
     }
 
-    /// May be cancelled at any point: each piece is in the history before it is sent.
+    /// May be cancelled at any point: each chunk is in the history before it is sent.
     async fn send_output(&mut self, stream: &mut Sender, offset: u64) -> Result<(), StreamError> {
         let Some(missed) = self.history.after(offset) else {
             let reason = "the container wrote too much output while the connection was lost".to_owned();
             stream.send(&AttachOutput::Failed { reason }).await?;
             return stream.finish().await;
         };
+
         let attached = AttachOutput::Attached { replica: self.replica, node: self.node };
         if self.is_attached {
             stream.send(&attached).await?;
         }
-        for piece in missed {
-            send(stream, piece).await?;
+        for chunk in missed {
+            send_chunk(stream, chunk).await?;
         }
+
         let mut input = self.input.subscribe();
-        let mut gone = pin!(stream.closed());
+        let mut disconnected = pin!(stream.closed());
         loop {
-            if let Some(last) = &self.last {
-                stream.send(last).await?;
+            if let Some(last_message) = &self.last_message {
+                stream.send(last_message).await?;
                 return stream.finish().await;
             }
             let event = tokio::select! {
-                event = self.record() => event,
+                event = self.record_next_event() => event,
                 Ok(()) = input.changed() => {
                     let progress = *input.borrow_and_update();
                     stream.send(&AttachOutput::Input(progress)).await?;
                     continue;
                 }
-                () = &mut gone => return Err(StreamError::Cancelled),
+                () = &mut disconnected => return Err(StreamError::Cancelled),
             };
             match event {
                 Event::Attached => stream.send(&attached).await?,
-                Event::Output(piece) => send(stream, piece).await?,
+                Event::Output(chunk) => send_chunk(stream, chunk).await?,
                 Event::Finished(_) => {}
             }
         }
     }
 
-    async fn record_all(&mut self) -> Infallible {
+    async fn record_events(&mut self) -> Infallible {
         loop {
-            self.record().await;
+            self.record_next_event().await;
         }
     }
 
     /// Receives and records the next event.
-    async fn record(&mut self) -> Event {
+    async fn record_next_event(&mut self) -> Event {
         let Some(event) = self.events.recv().await else { return std::future::pending().await };
         match &event {
             Event::Attached => self.is_attached = true,
-            Event::Output(piece) => {
-                self.room.add_permits(permits(piece));
-                self.history.push(piece.clone());
+            Event::Output(chunk) => {
+                self.read_ahead.add_permits(permits(chunk));
+                self.history.push(chunk.clone());
             }
-            Event::Finished(Ok(())) => self.last = Some(AttachOutput::End),
-            Event::Finished(Err(reason)) => self.last = Some(AttachOutput::Failed { reason: reason.clone() }),
+            Event::Finished(Ok(())) => self.last_message = Some(AttachOutput::End),
+            Event::Finished(Err(reason)) => self.last_message = Some(AttachOutput::Failed { reason: reason.clone() }),
         }
         event
     }
 }
 
-async fn send(stream: &mut Sender, piece: Output) -> Result<(), StreamError> {
-    match piece.source {
-        Source::Stdout => stream.send_bytes(&piece.bytes).await,
-        Source::Stderr => stream.send(&AttachOutput::Stderr(Opaque(piece.bytes.to_vec()))).await,
+async fn send_chunk(stream: &mut Sender, chunk: Output) -> Result<(), StreamError> {
+    match chunk.source {
+        Source::Stdout => stream.send_bytes(&chunk.bytes).await,
+        Source::Stderr => stream.send(&AttachOutput::Stderr(Opaque(chunk.bytes.to_vec()))).await,
     }
 }

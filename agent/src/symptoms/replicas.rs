@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::docker::Docker;
 use crate::host::facts::cgroup::{CgroupCounters, Groups};
 
-/// For all requests to Docker in one sample. The remaining replicas are looked up in the next one.
+/// The total time for requests to Docker in one sample. The remaining replicas are looked up in the next one.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(1);
 /// The delay before a failed lookup is retried.
 const LOOKUP_RETRY: Duration = Duration::from_secs(60);
@@ -35,12 +35,12 @@ struct Container {
 
 impl ReplicaMeter {
     pub(super) async fn sample(&mut self, docker: &Docker, report: &Observed, observations: &mut Observations) {
-        let is_running =
-            |replica: &ReplicaReport| matches!(replica.phase, Phase::Starting | Phase::Ready | Phase::Unready);
         self.containers.retain(|id, container| {
             report.replicas.get(id).is_some_and(|replica| is_running(replica) && replica.restarts == container.restarts)
         });
-        let (now, is_new) = (Instant::now(), std::mem::replace(&mut self.has_sampled, true));
+
+        let now = Instant::now();
+        let is_new = std::mem::replace(&mut self.has_sampled, true);
         let deadline = now + LOOKUP_TIME_MAX;
         for (id, replica) in &report.replicas {
             if !is_running(replica) {
@@ -53,10 +53,12 @@ impl ReplicaMeter {
                 is_new,
                 counters: CgroupCounters::default(),
             });
+
             if container.lookup_due.is_some_and(|due| due <= now) && Instant::now() < deadline {
                 match timeout_at(deadline, docker.process(*id)).await {
                     Ok(Ok(Some((pid, _)))) => {
-                        (container.groups, container.lookup_due) = (Groups::of_process(pid), None)
+                        container.groups = Groups::of_process(pid);
+                        container.lookup_due = None;
                     }
                     // It is a module, or it has exited.
                     Ok(Ok(None)) => container.lookup_due = None,
@@ -64,6 +66,7 @@ impl ReplicaMeter {
                     Err(_) => {}
                 }
             }
+
             let counters = container.groups.counters(|path| std::fs::read_to_string(path).ok());
             container.record(*id, counters, observations);
         }
@@ -96,6 +99,10 @@ impl Container {
         }
         self.is_new &= counters == CgroupCounters::default();
     }
+}
+
+fn is_running(replica: &ReplicaReport) -> bool {
+    matches!(replica.phase, Phase::Starting | Phase::Ready | Phase::Unready)
 }
 
 #[cfg(test)]

@@ -4,23 +4,24 @@ use std::collections::VecDeque;
 
 use crate::docker::Output;
 
-/// More than can be in transit: the window of a stream is 1 MiB, and a client is three streams away at most.
+/// This exceeds the output that can be in transit: the window of a stream is 1 MiB, and a client is at
+/// most three streams away.
 const SIZE_MAX: usize = 4 << 20;
 
 #[derive(Debug, Default)]
 pub struct History {
-    pieces: VecDeque<Output>,
-    /// The offset of the first piece, in bytes of both streams together.
+    chunks: VecDeque<Output>,
+    /// The offset of the first chunk, in bytes of both streams together.
     start: u64,
     size: usize,
 }
 
 impl History {
-    pub fn push(&mut self, piece: Output) {
-        self.size += size(&piece);
-        self.pieces.push_back(piece);
+    pub fn push(&mut self, chunk: Output) {
+        self.size += size(&chunk);
+        self.chunks.push_back(chunk);
         while self.size > SIZE_MAX
-            && let Some(oldest) = self.pieces.pop_front()
+            && let Some(oldest) = self.chunks.pop_front()
         {
             self.size -= size(&oldest);
             self.start += oldest.bytes.len() as u64;
@@ -31,7 +32,7 @@ impl History {
     pub fn after(&self, offset: u64) -> Option<Vec<Output>> {
         let mut to_skip = usize::try_from(offset.checked_sub(self.start)?).ok()?;
         let mut rest = Vec::new();
-        for Output { source, bytes } in &self.pieces {
+        for Output { source, bytes } in &self.chunks {
             let skipped = to_skip.min(bytes.len());
             to_skip -= skipped;
             if skipped < bytes.len() {
@@ -42,9 +43,9 @@ impl History {
     }
 }
 
-/// The memory that a piece uses.
-pub fn size(piece: &Output) -> usize {
-    size_of::<Output>() + piece.bytes.len()
+/// The memory that a chunk uses.
+pub fn size(chunk: &Output) -> usize {
+    size_of::<Output>() + chunk.bytes.len()
 }
 
 #[cfg(test)]
@@ -52,21 +53,21 @@ mod tests {
     use super::*;
     use crate::docker::Source;
 
-    fn piece(source: Source, text: &str) -> Output {
+    fn chunk(source: Source, text: &str) -> Output {
         Output { source, bytes: text.to_owned().into() }
     }
 
     #[test]
-    fn a_client_resumes_at_its_offset_unless_that_output_is_gone() {
+    fn a_client_resumes_at_its_offset_unless_that_output_was_evicted() {
         let mut history = History::default();
         assert_eq!(history.after(0), Some(Vec::new()));
-        history.push(piece(Source::Stdout, "abc"));
-        history.push(piece(Source::Stderr, "de"));
-        assert_eq!(history.after(1), Some(vec![piece(Source::Stdout, "bc"), piece(Source::Stderr, "de")]));
+        history.push(chunk(Source::Stdout, "abc"));
+        history.push(chunk(Source::Stderr, "de"));
+        assert_eq!(history.after(1), Some(vec![chunk(Source::Stdout, "bc"), chunk(Source::Stderr, "de")]));
         assert_eq!(history.after(5), Some(Vec::new()));
         assert_eq!(history.after(6), None);
 
-        let large = piece(Source::Stdout, &"x".repeat(SIZE_MAX - size_of::<Output>()));
+        let large = chunk(Source::Stdout, &"x".repeat(SIZE_MAX - size_of::<Output>()));
         history.push(large.clone());
         assert_eq!(history.after(4), None);
         assert!(history.after(5) == Some(vec![large]));

@@ -18,10 +18,11 @@ use tracing::debug;
 
 use crate::docker::{AttachedInput, Docker, RunState, Size};
 
-/// Messages between the client's stream and Docker. A process that does not read blocks the client.
+/// The number of messages queued between the client's stream and Docker. A process that does not read blocks the
+/// client.
 const QUEUE_LENGTH: usize = 8;
-/// Between two checks whether the container has started.
-const START_POLL: Duration = Duration::from_millis(50);
+/// The interval between checks of whether the container has started.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The input of one container. It outlives the client's streams.
 #[derive(Debug)]
@@ -35,7 +36,8 @@ pub struct InputQueue {
 impl Default for InputQueue {
     fn default() -> InputQueue {
         let (sender, receiver) = mpsc::channel(QUEUE_LENGTH);
-        let (progress, is_in_use) = (watch::Sender::default(), AtomicBool::new(false));
+        let progress = watch::Sender::default();
+        let is_in_use = AtomicBool::new(false);
         InputQueue { sender, receiver: Mutex::new(receiver), progress, is_in_use }
     }
 }
@@ -68,6 +70,7 @@ impl InputQueue {
                 Ok(None) => return std::future::pending().await,
                 Err(error) => return error,
             };
+
             let mut progress = *self.progress.borrow();
             match accept(&mut progress, message) {
                 Ok(Some(message)) => permit.send(message),
@@ -82,8 +85,9 @@ impl InputQueue {
     pub async fn write(&self, docker: &Docker, replica: ReplicaId, input: Option<AttachedInput>) -> Infallible {
         let Some(AttachedInput { mut writer, is_terminal }) = input else { return std::future::pending().await };
         while matches!(docker.run_state(replica).await, Ok(RunState::NotStarted) | Err(_)) {
-            sleep(START_POLL).await;
+            sleep(START_POLL_INTERVAL).await;
         }
+
         self.is_in_use.store(true, Ordering::Relaxed);
         let mut queued = self.receiver.lock().await;
         loop {
@@ -117,8 +121,11 @@ fn accept(progress: &mut InputProgress, message: AttachInput) -> Result<Option<A
         }
         AttachInput::Bytes { offset, bytes } => {
             let gap = StreamError::Unexpected { got: "input after a gap", wanted: "the next input" };
-            let known = progress.bytes.checked_sub(offset).ok_or(gap)?;
-            let rest = usize::try_from(known).ok().and_then(|known| bytes.0.get(known..)).unwrap_or_default();
+            let duplicate_length = progress.bytes.checked_sub(offset).ok_or(gap)?;
+            let rest = usize::try_from(duplicate_length)
+                .ok()
+                .and_then(|duplicate_length| bytes.0.get(duplicate_length..))
+                .unwrap_or_default();
             let offset = progress.bytes;
             progress.bytes += rest.len() as u64;
             Ok((!rest.is_empty()).then(|| AttachInput::Bytes { offset, bytes: Opaque(rest.to_vec()) }))
@@ -136,7 +143,8 @@ mod tests {
 
     #[test]
     fn repeated_input_is_written_once_and_a_gap_is_refused() {
-        let (mut progress, mut written) = (InputProgress::default(), Vec::new());
+        let mut progress = InputProgress::default();
+        let mut written = Vec::new();
         assert!(accept(&mut progress, bytes(1, "b")).is_err());
         let first = [bytes(0, "ab"), bytes(2, "c")];
         let repeated = [bytes(0, "a"), bytes(1, "bcde"), AttachInput::End, bytes(3, "de"), AttachInput::End];

@@ -24,10 +24,10 @@ use crate::docker::{Attachment, Docker, Error, Output, RunState};
 pub const READ_AHEAD: usize = 256 << 10;
 /// Further bytes after its exit. Docker buffers about 1 MiB for each stream, and the pipes hold much less.
 const READ_AHEAD_AFTER_EXIT: usize = 4 << 20;
-/// Between two checks for the container, or for its process.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The interval between checks for the container, or for its process.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Docker does not respond to an inspection while it waits for the rest of the output.
-const INSPECTION_TIME_MAX: Duration = Duration::from_millis(500);
+const INSPECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Docker records the exit when it closes the output, or a moment later.
 const EXIT_CHECKS_MAX: u32 = 20;
 
@@ -45,7 +45,7 @@ pub struct Reader<'a> {
     pub docker: &'a Docker,
     pub replica: ReplicaId,
     /// Bounds `events`. It starts with [`READ_AHEAD`] permits.
-    pub room: &'a Semaphore,
+    pub read_ahead: &'a Semaphore,
     pub events: mpsc::UnboundedSender<Event>,
     pub input: &'a InputQueue,
 }
@@ -65,46 +65,50 @@ impl Reader<'_> {
                 Ok(None) => return Err("the container started before the client had connected".to_owned()),
                 // Its image is being pulled. If that fails, the client sees the attempt's result and disconnects.
                 Err(Error::NoReplica(_)) => {
-                    sleep(PAUSE).await;
+                    sleep(POLL_INTERVAL).await;
                     continue;
                 }
                 Err(error) => return Err(chain(&error)),
             };
+
             self.send(Event::Attached);
             self.copy(attachment).await.map_err(|error| format!("the connection to Docker failed: {error}"))?;
             match self.state_after_output().await.map_err(|error| chain(&error))? {
                 RunState::Finished => return Ok(()),
                 RunState::Running => return Err("Docker closed the output of a running container".to_owned()),
                 // A failed start closes the output too, and may be repeated.
-                RunState::NotStarted => sleep(PAUSE).await,
+                RunState::NotStarted => sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    /// Until Docker closes the output.
+    /// Copies the output and the input until Docker closes the output.
     async fn copy(&self, mut attachment: Attachment) -> io::Result<()> {
         let has_started = Notify::new();
         let has_input = attachment.input.is_some();
         let writing = Box::pin(self.input.write(self.docker, self.replica, attachment.input.take()));
+
         let reading = async {
-            while let Some(piece) = attachment.output.next().await {
-                let piece = match piece {
+            while let Some(chunk) = attachment.output.next().await {
+                let chunk = match chunk {
                     // Docker has closed the connection with unread input. All output precedes this error.
                     Err(error) if has_input && error.kind() == io::ErrorKind::ConnectionReset => break,
-                    piece => piece?,
+                    chunk => chunk?,
                 };
                 has_started.notify_one();
-                let count = u32::try_from(permits(&piece)).expect("at most READ_AHEAD");
-                self.room.acquire_many(count).await.expect("the semaphore is never closed").forget();
-                self.send(Event::Output(piece));
+                let count = u32::try_from(permits(&chunk)).expect("at most READ_AHEAD");
+                self.read_ahead.acquire_many(count).await.expect("the semaphore is never closed").forget();
+                self.send(Event::Output(chunk));
             }
             Ok::<(), io::Error>(())
         };
+
         let watching = async {
             has_started.notified().await;
-            self.make_room_at_exit().await;
+            self.extend_read_ahead_at_exit().await;
             std::future::pending::<Infallible>().await
         };
+
         tokio::select! {
             read = reading => read,
             never = watching => match never {},
@@ -112,21 +116,23 @@ impl Reader<'_> {
         }
     }
 
-    async fn make_room_at_exit(&self) {
+    /// Waits for the process to exit, and then allows the rest of its output to be read into memory.
+    async fn extend_read_ahead_at_exit(&self) {
         let mut inspection = Box::pin(self.docker.process(self.replica));
-        let process = match timeout(INSPECTION_TIME_MAX, &mut inspection).await {
+        let process = match timeout(INSPECTION_TIMEOUT, &mut inspection).await {
             Ok(process) => process,
             // It may have exited already.
-            Err(_late) => {
-                self.room.add_permits(READ_AHEAD_AFTER_EXIT);
+            Err(_elapsed) => {
+                self.read_ahead.add_permits(READ_AHEAD_AFTER_EXIT);
                 inspection.await
             }
         };
+
         let pid = process.ok().flatten().and_then(|(pid, _)| Pid::from_raw(i32::try_from(pid).ok()?));
         while pid.is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH)) {
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
-        self.room.add_permits(READ_AHEAD_AFTER_EXIT);
+        self.read_ahead.add_permits(READ_AHEAD_AFTER_EXIT);
     }
 
     async fn state_after_output(&self) -> Result<RunState, Error> {
@@ -135,7 +141,7 @@ impl Reader<'_> {
             if state != RunState::Running {
                 return Ok(state);
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(RunState::Running)
     }
@@ -146,7 +152,7 @@ impl Reader<'_> {
     }
 }
 
-/// The part of the read-ahead that a piece uses.
-pub fn permits(piece: &Output) -> usize {
-    size(piece).min(READ_AHEAD)
+/// The part of the read-ahead that a chunk uses.
+pub fn permits(chunk: &Output) -> usize {
+    size(chunk).min(READ_AHEAD)
 }
