@@ -36,7 +36,7 @@ use crate::raft::{CallError, InitialiseError, Lane, Member, PeerTransport, Propo
 
 /// The first node's ID and Raft ID: the index of the bootstrap entry, after the membership (0) and the first leader's
 /// blank entry (1).
-const FOUNDER: u64 = 2;
+const FIRST_NODE_ID: u64 = 2;
 
 /// A certificate represents a token and is useless without it, so it may last as long as the token, which does not
 /// expire. Ten years is the lifetime of the CA.
@@ -62,7 +62,7 @@ pub struct BootstrapInfo {
     /// Whether the cluster was restored from a saved state.
     pub is_restored: bool,
     /// The file that stores this information until it has been displayed.
-    kept: PathBuf,
+    path: PathBuf,
 }
 
 /// The on-disk form of [`BootstrapInfo`]. The identity is stored next to it.
@@ -83,17 +83,21 @@ impl Drop for PendingBootstrapInfo {
 }
 
 impl BootstrapInfo {
-    fn keep(&self) -> Result<(), BootstrapError> {
+    fn save(&self) -> Result<(), BootstrapError> {
         let BootstrapInfo { name, token, unseal_key, is_restored, .. } = self;
-        let (name, token, unseal_key) = (name.clone(), token.to_string(), unseal_key.clone());
-        let untold = PendingBootstrapInfo { name, token, unseal_key, is_restored: *is_restored };
-        let text = Zeroizing::new(serde_json::to_vec(&untold).expect("a form of our own can be written"));
-        Ok(file::replace(&self.kept, &text)?)
+        let pending = PendingBootstrapInfo {
+            name: name.clone(),
+            token: token.to_string(),
+            unseal_key: unseal_key.clone(),
+            is_restored: *is_restored,
+        };
+        let text = Zeroizing::new(serde_json::to_vec(&pending).expect("the bootstrap information can be serialized"));
+        Ok(file::replace(&self.path, &text)?)
     }
 
     /// Marks the information as displayed, so that it is not shown again.
     pub fn told(&self) -> io::Result<()> {
-        match fs::remove_file(&self.kept) {
+        match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
         }
@@ -102,34 +106,35 @@ impl BootstrapInfo {
 
 /// The bootstrap information that an earlier start saved but did not display.
 pub fn untold(layout: &Layout) -> Option<BootstrapInfo> {
-    let kept = layout.untold();
-    let read = || {
-        let text = file::read(&kept).map_err(|error| chain(&error))?;
-        let untold: PendingBootstrapInfo = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
-        let user = Identity::load(&layout.admin(), None, Timestamp(0)).map_err(|error| chain(&error))?;
-        let (name, unseal_key) = (untold.name.clone(), untold.unseal_key.clone());
-        let token = Zeroizing::new(untold.token.clone());
-        Ok::<_, String>(BootstrapInfo {
-            name,
-            token,
-            user,
-            unseal_key,
-            is_restored: untold.is_restored,
-            kept: kept.clone(),
-        })
-    };
-    if !kept.exists() {
+    let path = layout.untold();
+    if !path.exists() {
         return None;
     }
-    read()
+
+    read_pending_info(&path, layout)
         .inspect_err(|error| {
             warn!(
-                path = %kept.display(), error,
+                path = %path.display(), error,
                 "cannot read the saved bootstrap message; `orca up` and `orca status` on this machine use the \
                  identity stored next to it"
             );
         })
         .ok()
+}
+
+fn read_pending_info(path: &Path, layout: &Layout) -> Result<BootstrapInfo, String> {
+    let text = file::read(path).map_err(|error| chain(&error))?;
+    let pending: PendingBootstrapInfo = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
+    let user = Identity::load(&layout.admin(), None, Timestamp(0)).map_err(|error| chain(&error))?;
+
+    Ok(BootstrapInfo {
+        name: pending.name.clone(),
+        token: Zeroizing::new(pending.token.clone()),
+        user,
+        unseal_key: pending.unseal_key.clone(),
+        is_restored: pending.is_restored,
+        path: path.to_owned(),
+    })
 }
 
 impl std::fmt::Debug for BootstrapInfo {
@@ -201,23 +206,24 @@ pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<B
     if layout.restoring().exists() {
         return Err(BootstrapError::Restoring(config.data_dir.clone()));
     }
+
     let advertise = config.advertise.clone();
     let cluster = ClusterId(rand::random());
-    let (unseal, made) = unseal_key(config, layout)?;
+    let (unseal, new_key_path) = unseal_key(config, layout)?;
     let (vault, root) = Vault::create(cluster, &unseal);
     let data_key = vault.new_data_key(Scope::Cluster, 1, now);
     let authority = Authority::create(cluster, now);
     let ca_key = vault.seal(&data_key, &SealContext::authority(1), &authority.key().into())?;
 
-    let (token, user, first_user) = administrator(FIRST_USER, &authority, layout, now)?;
+    let (token, user, first_user) = create_administrator(FIRST_USER, &authority, layout, now)?;
 
     let request = KeyRequest::generate();
-    let issued = authority.issue_node(&request.request(), NodeId(FOUNDER), Some(FOUNDER), now)?;
+    let issued = authority.issue_node(&request.request(), NodeId(FIRST_NODE_ID), Some(FIRST_NODE_ID), now)?;
     request.into_identity(&issued)?.save(&layout.node())?;
     let sealing = SealingKey::load_or_create(&layout.node())?;
 
     let ca_certificate = pem::encode(&pem::Pem::new("CERTIFICATE", authority.certificate().to_vec()));
-    let founding = BootstrapConfig {
+    let bootstrap_config = BootstrapConfig {
         id: cluster.to_string(),
         name: config.cluster_name.clone(),
         ca_certificate,
@@ -228,23 +234,24 @@ pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<B
         node: NewNode::server(config.node_name.clone(), advertise.clone(), sealing.public().clone()),
         version: ClusterVersion::NEWEST,
     };
-    let member = Member { id: RaftId(FOUNDER), name: config.node_name.clone(), address: advertise };
-    let founded = BootstrapInfo {
+    let member = Member { id: RaftId(FIRST_NODE_ID), name: config.node_name.clone(), address: advertise };
+
+    let info = BootstrapInfo {
         name: config.cluster_name.clone(),
         token: token.reveal(),
         user,
-        unseal_key: made,
+        unseal_key: new_key_path,
         is_restored: false,
-        kept: layout.untold(),
+        path: layout.untold(),
     };
     // Saved before the cluster exists, so that there is never a cluster without admin credentials.
-    founded.keep()?;
-    write(layout, cluster, member, founding, now).await?;
-    Ok(founded)
+    info.save()?;
+    write_store(layout, cluster, member, bootstrap_config, now).await?;
+    Ok(info)
 }
 
 /// Creates a token with full access, and an identity for it in the data directory.
-fn administrator(
+fn create_administrator(
     name: &str,
     authority: &Authority,
     layout: &Layout,
@@ -255,22 +262,25 @@ fn administrator(
     let issued = authority.issue_user(&request.request(), token.id.clone(), FIRST_USER_LIFE, now)?;
     let user = request.into_identity(&issued)?;
     user.save(&layout.admin())?;
-    let (hash, name) = (token.secret.hash(), name.to_owned());
-    let record = TokenRecord { name, hash, role: Role::Admin, project: None, created: now, expires: None };
+
+    let hash = token.secret.hash();
+    let record =
+        TokenRecord { name: name.to_owned(), hash, role: Role::Admin, project: None, created: now, expires: None };
     Ok((token, user, record))
 }
 
 /// Grants access to the user who restores a cluster, whose tokens may have been lost with it. The state and the unseal
 /// key already give full control. The first start displays the credentials, as after a bootstrap.
-pub fn let_in(
+pub fn grant_restorer_access(
     cluster: Label,
     authority: &Authority,
     layout: &Layout,
     now: Timestamp,
 ) -> Result<(TokenId, TokenRecord), BootstrapError> {
-    let (token, user, record) = administrator(RESTORER, authority, layout, now)?;
-    let (id, token) = (token.id.clone(), token.reveal());
-    BootstrapInfo { name: cluster, token, user, unseal_key: None, is_restored: true, kept: layout.untold() }.keep()?;
+    let (token, user, record) = create_administrator(RESTORER, authority, layout, now)?;
+    let id = token.id.clone();
+    let token = token.reveal();
+    BootstrapInfo { name: cluster, token, user, unseal_key: None, is_restored: true, path: layout.untold() }.save()?;
     Ok((id, record))
 }
 
@@ -278,18 +288,20 @@ pub fn let_in(
 /// is elsewhere, perhaps on an unmounted disk, and a new cluster would make the old one appear lost. An existing key
 /// must be supplied in the environment variable.
 fn unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<PathBuf>), BootstrapError> {
-    let begun = layout.founding().exists();
-    if layout.node().exists() && !begun {
+    let is_interrupted = layout.founding().exists();
+    if layout.node().exists() && !is_interrupted {
         return Err(BootstrapError::OlderNode { node: layout.node(), store: layout.raft() });
     }
+
     let path = match &config.unseal {
         UnsealSource::Variable(value) => return Ok((UnsealKey::from_variable(value)?, None)),
         UnsealSource::File(path) => path,
     };
-    if path.exists() && !begun {
+    if path.exists() && !is_interrupted {
         return Err(BootstrapError::OlderKey { data: config.data_dir.clone(), key: path.clone() });
     }
-    begin(&layout.founding())?;
+
+    create_staging_dir(&layout.founding())?;
     match UnsealKey::create(path, &config.data_dir) {
         Ok(key) => Ok((key, Some(path.clone()))),
         // Left by an interrupted bootstrap, which never displayed it.
@@ -300,13 +312,14 @@ fn unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<Pat
 
 /// Marks the start of a bootstrap before the key is created, which distinguishes an interrupted bootstrap from missing
 /// data.
-pub(crate) fn begin(making: &Path) -> Result<(), BootstrapError> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(making);
-    made.and_then(|()| sync_parent(making))
-        .map_err(|source| BootstrapError::Directory { path: making.to_owned(), source })
+pub(crate) fn create_staging_dir(staging: &Path) -> Result<(), BootstrapError> {
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(staging);
+    created
+        .and_then(|()| sync_parent(staging))
+        .map_err(|source| BootstrapError::Directory { path: staging.to_owned(), source })
 }
 
-pub(crate) fn empty(directory: &Path) -> io::Result<()> {
+pub(crate) fn clear_directory(directory: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -319,38 +332,40 @@ pub(crate) fn empty(directory: &Path) -> io::Result<()> {
 }
 
 /// Writes the bootstrap entry to a new store and renames the store into place.
-async fn write(
+async fn write_store(
     layout: &Layout,
     cluster: ClusterId,
     member: Member,
-    founding: BootstrapConfig,
+    bootstrap_config: BootstrapConfig,
     now: Timestamp,
 ) -> Result<(), BootstrapError> {
-    let making = layout.founding();
+    let staging = layout.founding();
     // Remove the leftovers of an interrupted bootstrap. The directory stays as the marker of this one.
-    empty(&making).map_err(|source| BootstrapError::Directory { path: making.clone(), source })?;
-    let raft = Raft::start(RaftConfig::new(member.id, cluster.to_string(), &making), BootstrapTransport).await?;
+    clear_directory(&staging).map_err(|source| BootstrapError::Directory { path: staging.clone(), source })?;
+
+    let raft = Raft::start(RaftConfig::new(member.id, cluster.to_string(), &staging), BootstrapTransport).await?;
     let committed = async {
         raft.initialise(member).await?;
-        let command = Command::Found(Box::new(founding));
+        let command = Command::Found(Box::new(bootstrap_config));
         let entry = Entry { at: now, actor: Actor::Orca, source: None, command };
         Ok::<_, BootstrapError>(raft.propose(entry).await?)
     };
     let committed = committed.await;
     raft.shutdown().await;
+
     let committed = committed?;
     match committed.applied {
-        Applied::Done { detail: Detail::Node(NodeId(FOUNDER)), .. } => {}
+        Applied::Done { detail: Detail::Node(NodeId(FIRST_NODE_ID)), .. } => {}
         other => return Err(BootstrapError::Disturbed(format!("entry {}: {other:?}", committed.index))),
     }
-    put_in_place(&making, layout).map_err(|source| BootstrapError::Directory { path: layout.raft(), source })
+    install_store(&staging, layout).map_err(|source| BootstrapError::Directory { path: layout.raft(), source })
 }
 
 /// Installs the prepared store as this server's store.
-pub fn put_in_place(making: &Path, layout: &Layout) -> io::Result<()> {
-    let place = layout.raft();
-    fs::rename(making, &place)?;
-    sync_parent(&place)
+pub fn install_store(staging: &Path, layout: &Layout) -> io::Result<()> {
+    let destination = layout.raft();
+    fs::rename(staging, &destination)?;
+    sync_parent(&destination)
 }
 
 /// A rename is durable only after its directory is synced.

@@ -80,10 +80,10 @@ impl Overview {
 }
 
 /// The secrets sealed to one node, each with the unique nonce of its source value.
-type SealedTo = BTreeMap<SecretName, (Opaque, Sealed)>;
+type SealedSecrets = BTreeMap<SecretName, (Opaque, Sealed)>;
 
-/// Like [`SealedTo`], for private keys.
-type KeysSealedTo = BTreeMap<KeyName, (Opaque, Sealed)>;
+/// Like [`SealedSecrets`], for private keys.
+type SealedKeys = BTreeMap<KeyName, (Opaque, Sealed)>;
 
 /// The resources that the leader needs to execute the instructions of its state machine.
 #[derive(Debug)]
@@ -107,26 +107,27 @@ impl Driver {
     pub async fn run(self) {
         let mut leadership = self.raft.leadership();
         let mut states = self.raft.watch();
-        let mut before = None;
+        let mut previous_term = None;
         loop {
             let Some(term) = *leadership.borrow_and_update() else {
                 // Another server makes the decisions, but the state is still readable here.
                 self.published.send_replace(Arc::new(Overview::empty(states.borrow_and_update().clone())));
-                let over = tokio::select! {
+                let has_stopped = tokio::select! {
                     changed = leadership.changed() => changed.is_err(),
                     changed = states.changed() => changed.is_err(),
                 };
-                if over {
+                if has_stopped {
                     return;
                 }
                 continue;
             };
+
             info!(term = term.0, "this node is now the leader");
             tokio::select! {
-                () = self.lead(term, before == Some(term)) => return,
+                () = self.lead(term, previous_term == Some(term)) => return,
                 changed = leadership.changed() => {
                     info!(term = term.0, "this node is no longer the leader");
-                    before = Some(term);
+                    previous_term = Some(term);
                     if changed.is_err() {
                         return;
                     }
@@ -136,27 +137,29 @@ impl Driver {
     }
 
     /// Runs for one term, or for its remainder after leadership was in doubt. Stops when dropped or when Raft stops.
-    async fn lead(&self, term: Term, again: bool) {
+    async fn lead(&self, term: Term, is_resumed: bool) {
         let mut states = self.raft.watch();
         // If the clock was set back before this process started, stored timestamps are in the future.
         advance(states.borrow_and_update().newest());
         let mut state_machine = Leader::new(term.0, states.borrow_and_update().clone(), steady(), explain_failure);
         state_machine.set_default_min_healthy(self.default_min_healthy);
-        if again {
+        if is_resumed {
             // Desired states were already sent in this term, and nodes reject older versions. Fewer were sent than
             // milliseconds have elapsed.
             state_machine.number_versions_from(steady().0);
         }
         read_clock(&mut state_machine);
+
         let mut proposals = JoinSet::new();
-        let mut sealed: BTreeMap<NodeId, (SealedTo, KeysSealedTo)> = BTreeMap::new();
+        let mut sealed: BTreeMap<NodeId, (SealedSecrets, SealedKeys)> = BTreeMap::new();
         // Agents may have learned of the term before this loop did.
-        self.take_in(term, &mut state_machine);
+        self.handle_inbox(term, &mut state_machine);
         self.note_voters(&mut state_machine);
         state_machine.handle_timeout(steady());
+
         loop {
-            while let Some(order) = state_machine.poll_order() {
-                match order {
+            while let Some(action) = state_machine.poll_order() {
+                match action {
                     LeaderAction::Propose(command) => {
                         let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
                         proposals.spawn(propose(self.raft.clone(), entry));
@@ -173,27 +176,27 @@ impl Driver {
 
             read_clock(&mut state_machine);
             let timeout =
-                state_machine.poll_timeout(steady()).map(|(at, why)| (Instant::now() + at.since(steady()), why));
+                state_machine.poll_timeout(steady()).map(|(at, reason)| (Instant::now() + at.since(steady()), reason));
             tokio::select! {
                 // The state of a proposal is published just before its result. One decision handles both.
                 changed = states.changed(), if proposals.is_empty() => {
                     if changed.is_err() {
                         return;
                     }
-                    self.take_state(&mut states, &mut state_machine);
+                    self.handle_state_change(&mut states, &mut state_machine);
                 }
                 () = self.inbox.filled() => {
-                    self.take_pending_state(&mut states, &mut state_machine);
-                    self.take_in(term, &mut state_machine);
+                    self.handle_pending_state(&mut states, &mut state_machine);
+                    self.handle_inbox(term, &mut state_machine);
                 }
-                Some(ended) = proposals.join_next() => {
-                    ended.expect("a proposal neither panics nor is cancelled");
+                Some(result) = proposals.join_next() => {
+                    result.expect("a proposal neither panics nor is cancelled");
                     // The state machine must see the applied state before it is notified of the result.
-                    self.take_state(&mut states, &mut state_machine);
+                    self.handle_state_change(&mut states, &mut state_machine);
                     state_machine.handle_proposed(steady());
                 }
-                () = at(timeout) => {
-                    self.take_pending_state(&mut states, &mut state_machine);
+                () = wait_for_timeout(timeout) => {
+                    self.handle_pending_state(&mut states, &mut state_machine);
                     read_clock(&mut state_machine);
                     // A node that has nothing to report is not unreachable.
                     self.note_contacts(&mut state_machine);
@@ -204,13 +207,13 @@ impl Driver {
     }
 
     /// Other inputs must not be handled with an older state than is known: a new node's report would be ignored.
-    fn take_pending_state(&self, states: &mut watch::Receiver<Arc<State>>, state_machine: &mut Leader) {
+    fn handle_pending_state(&self, states: &mut watch::Receiver<Arc<State>>, state_machine: &mut Leader) {
         if states.has_changed().unwrap_or(false) {
-            self.take_state(states, state_machine);
+            self.handle_state_change(states, state_machine);
         }
     }
 
-    fn take_state(&self, states: &mut watch::Receiver<Arc<State>>, state_machine: &mut Leader) {
+    fn handle_state_change(&self, states: &mut watch::Receiver<Arc<State>>, state_machine: &mut Leader) {
         read_clock(state_machine);
         let state = Arc::clone(&states.borrow_and_update());
         self.note_voters(state_machine);
@@ -231,10 +234,11 @@ impl Driver {
         }
     }
 
-    fn take_in(&self, term: Term, state_machine: &mut Leader) {
+    fn handle_inbox(&self, term: Term, state_machine: &mut Leader) {
         let PendingInput { reports, connected } = self.inbox.take(term);
         read_clock(state_machine);
         self.note_contacts(state_machine);
+
         for node in connected {
             state_machine.handle_connected(node);
         }
@@ -250,22 +254,22 @@ impl Driver {
         state: &State,
         node: NodeId,
         mut desired: DesiredState,
-        before: &mut SealedTo,
+        cache: &mut SealedSecrets,
     ) -> DesiredState {
-        let node_name = || state.node_name(node);
-        let mut known = std::mem::take(before);
+        let mut previous = std::mem::take(cache);
         for name in desired.secret_names() {
             let nonce = state.secrets.get(name).map(|record| &record.value.value.nonce);
-            let same = known.remove(name).filter(|(of, _)| Some(of) == nonce);
-            match same.map_or_else(|| self.sealed(state, node, name), Ok) {
-                Ok(sealed) => drop(before.insert(name.clone(), sealed)),
+            let reusable = previous.remove(name).filter(|(cached_nonce, _)| Some(cached_nonce) == nonce);
+            match reusable.map_or_else(|| self.seal_secret(state, node, name), Ok) {
+                Ok(sealed) => drop(cache.insert(name.clone(), sealed)),
                 // Left out, so that the node reports it missing and `orca why` names it.
-                Err(why) => {
-                    error!(node = %node_name(), secret = %name, why, "a secret cannot be sent to its replicas")
+                Err(reason) => {
+                    error!(node = %state.node_name(node), secret = %name, why = reason, "a secret cannot be sent to its replicas")
                 }
             }
         }
-        desired.secrets = before.iter().map(|(name, (_, sealed))| (name.clone(), sealed.clone())).collect();
+
+        desired.secrets = cache.iter().map(|(name, (_, sealed))| (name.clone(), sealed.clone())).collect();
         desired
     }
 
@@ -275,24 +279,24 @@ impl Driver {
         state: &State,
         node: NodeId,
         mut desired: DesiredState,
-        before: &mut KeysSealedTo,
+        cache: &mut SealedKeys,
     ) -> DesiredState {
-        let node_name = || state.node_name(node);
-        let mut known = std::mem::take(before);
+        let mut previous = std::mem::take(cache);
         for (name, value) in state.certificates.keys() {
-            let same = known.remove(&name).filter(|(of, _)| *of == value.value.nonce);
-            match same.map_or_else(|| self.sealed_key(state, node, &name, value), Ok) {
-                Ok(sealed) => drop(before.insert(name, sealed)),
-                Err(why) => {
-                    error!(node = %node_name(), key = %name, why, "cannot send a private key to a proxy")
+            let reusable = previous.remove(&name).filter(|(cached_nonce, _)| *cached_nonce == value.value.nonce);
+            match reusable.map_or_else(|| self.seal_key(state, node, &name, value), Ok) {
+                Ok(sealed) => drop(cache.insert(name, sealed)),
+                Err(reason) => {
+                    error!(node = %state.node_name(node), key = %name, why = reason, "cannot send a private key to a proxy")
                 }
             }
         }
-        desired.keys = before.iter().map(|(name, (_, sealed))| (name.clone(), sealed.clone())).collect();
+
+        desired.keys = cache.iter().map(|(name, (_, sealed))| (name.clone(), sealed.clone())).collect();
         desired
     }
 
-    fn sealed_key(
+    fn seal_key(
         &self,
         state: &State,
         node: NodeId,
@@ -300,25 +304,31 @@ impl Driver {
         value: &SealedValue,
     ) -> Result<(Opaque, Sealed), String> {
         let key = state.data_keys.get(&value.key).ok_or("its data key no longer exists")?;
-        let to = state.nodes.get(&node).ok_or("the node no longer exists")?;
+        let recipient = state.nodes.get(&node).ok_or("the node no longer exists")?;
+
         let text = name.to_string();
         let opened = self
             .vault
             .open_value(&key.key, &SealContext::key(&text, value.version), value)
             .map_err(|error| chain(&error))?;
+
         let context = key_context(self.cluster, node, name);
-        let sealed = seal(&to.sealing_key, context.as_bytes(), opened.expose()).map_err(|error| chain(&error))?;
+        let sealed =
+            seal(&recipient.sealing_key, context.as_bytes(), opened.expose()).map_err(|error| chain(&error))?;
         Ok((value.value.nonce.clone(), sealed))
     }
 
-    fn sealed(&self, state: &State, node: NodeId, name: &SecretName) -> Result<(Opaque, Sealed), String> {
+    fn seal_secret(&self, state: &State, node: NodeId, name: &SecretName) -> Result<(Opaque, Sealed), String> {
         let record = state.secrets.get(name).ok_or("it no longer exists")?;
         let key = state.data_keys.get(&record.value.key).ok_or("its data key no longer exists")?;
-        let to = state.nodes.get(&node).ok_or("the node no longer exists")?;
-        let place = SealContext::secret(name, record.version);
-        let secret = self.vault.open_value(&key.key, &place, &record.value).map_err(|error| chain(&error))?;
+        let recipient = state.nodes.get(&node).ok_or("the node no longer exists")?;
+
+        let vault_context = SealContext::secret(name, record.version);
+        let secret = self.vault.open_value(&key.key, &vault_context, &record.value).map_err(|error| chain(&error))?;
+
         let context = secret_context(self.cluster, node, name);
-        let sealed = seal(&to.sealing_key, context.as_bytes(), secret.expose()).map_err(|error| chain(&error))?;
+        let sealed =
+            seal(&recipient.sealing_key, context.as_bytes(), secret.expose()).map_err(|error| chain(&error))?;
         Ok((record.value.value.nonce.clone(), sealed))
     }
 }
@@ -328,11 +338,11 @@ fn read_clock(state_machine: &mut Leader) {
     state_machine.handle_clock(now(), steady());
 }
 
-async fn at(timeout: Option<(Instant, &'static str)>) {
+async fn wait_for_timeout(timeout: Option<(Instant, &'static str)>) {
     match timeout {
-        Some((at, why)) => {
+        Some((at, reason)) => {
             sleep_until(at).await;
-            debug!(why, "a deadline was reached");
+            debug!(why = reason, "a deadline was reached");
         }
         None => std::future::pending().await,
     }

@@ -58,7 +58,8 @@ pub use self::network::{CallError, Lane, PeerTransport};
 use crate::store::{OpenError, Slot, Store, StoreError, StoredSnapshot};
 
 /// A follower starts an election after the leader's lease (`ELECTION_MAX`) plus a random election timeout: 1.05 to 1.4 s
-/// of silence. A heartbeat may therefore be 800 ms late, which covers the occasional store write that takes 200 ms.
+/// without a message. A heartbeat may therefore be 800 ms late, which covers the occasional store write that takes
+/// 200 ms.
 const HEARTBEAT: Duration = Duration::from_millis(250);
 const ELECTION_MIN: Duration = Duration::from_millis(350);
 const ELECTION_MAX: Duration = Duration::from_millis(700);
@@ -68,7 +69,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// A leader that no majority has confirmed for this long stops acting as leader. Longer than an election, so that a
 /// brief network outage does not end a term.
-const LEADERSHIP_DOUBT: Duration = Duration::from_millis(1_500);
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The number of entries after which a snapshot is taken and the log is purged. Startup replays at most about twice as
 /// many.
@@ -92,7 +93,7 @@ const SCRUB_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long a new member may take to catch up: two snapshot transfers.
 const JOIN_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Threads of the runtime. One would let a long snapshot delay a heartbeat; more is waste.
+/// The number of runtime threads. With one, a long snapshot would delay heartbeats, and more than two are not needed.
 const THREADS: usize = 2;
 
 /// How long tasks may take to exit at shutdown. They wait only for the store.
@@ -122,10 +123,10 @@ type RaftSnapshot = openraft::Snapshot<LeaderId, RaftId, Peer, Arc<State>>;
 type RaftAppend = openraft::raft::AppendEntriesRequest<Types>;
 type RaftAppended = openraft::raft::AppendEntriesResponse<Types>;
 type RaftVoteRequest = openraft::raft::VoteRequest<Types>;
-type RaftVoteAnswer = openraft::raft::VoteResponse<Types>;
-type RaftSnapshotAnswer = openraft::raft::SnapshotResponse<Types>;
+type RaftVoteResponse = openraft::raft::VoteResponse<Types>;
+type RaftSnapshotResponse = openraft::raft::SnapshotResponse<Types>;
 type RaftTransfer = openraft::raft::TransferLeaderRequest<Types>;
-type RaftTransferAnswer = openraft::raft::TransferLeaderResponse<Types>;
+type RaftTransferResponse = openraft::raft::TransferLeaderResponse<Types>;
 type RaftMetrics = openraft::RaftMetrics<Types>;
 
 /// A Raft term. A later leader has a larger term, and no two leaders share one.
@@ -146,7 +147,7 @@ pub struct Member {
     pub address: String,
 }
 
-/// Where the leader is.
+/// The location of the current leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaderLocation {
     Here,
@@ -286,8 +287,8 @@ pub enum MembershipError {
 pub enum InitialiseError {
     #[error("this control node already has a log; create a cluster only once, in an empty data directory")]
     NotEmpty,
-    #[error("the first member is {asked}, but this is {id}")]
-    NotMe { id: RaftId, asked: RaftId },
+    #[error("the first member is {requested}, but this is {id}")]
+    WrongNode { id: RaftId, requested: RaftId },
     #[error(transparent)]
     Fatal(#[from] Fatal),
 }
@@ -350,13 +351,13 @@ struct Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         // A runtime must not be dropped in an async context, where handles are usually dropped.
-        if let Some(runtime) = take(&self.runtime) {
+        if let Some(runtime) = take_runtime(&self.runtime) {
             runtime.shutdown_background();
         }
     }
 }
 
-fn take(runtime: &Mutex<Option<Runtime>>) -> Option<Runtime> {
+fn take_runtime(runtime: &Mutex<Option<Runtime>>) -> Option<Runtime> {
     runtime.lock().unwrap_or_else(PoisonError::into_inner).take()
 }
 
@@ -365,9 +366,10 @@ impl Raft {
     /// [initialised](Raft::initialise) or added by a leader.
     pub async fn start(config: RaftConfig, transport: impl PeerTransport) -> Result<Raft, StartError> {
         let dir = config.dir.clone();
-        if let Ok(why) = std::fs::read(dir.join(RETIRED_FILE)) {
-            return Err(StartError::Retired { dir, why: String::from_utf8_lossy(&why).into_owned() });
+        if let Ok(reason) = std::fs::read(dir.join(RETIRED_FILE)) {
+            return Err(StartError::Retired { dir, why: String::from_utf8_lossy(&reason).into_owned() });
         }
+
         // Opening reads the whole store, which can be slow.
         let opened = tokio::task::spawn_blocking(move || Store::open(&dir)).await;
         let store = opened.expect("opening a store does not panic")?;
@@ -382,26 +384,30 @@ impl Raft {
             .enable_all()
             .build()
             .map_err(StartError::Threads)?;
+
         let failures = store.failures();
         let fence = Arc::new(Fence::new(&config.dir));
-        let started = runtime.spawn(start(config, store, transport, fence.clone())).await;
+        let started = runtime.spawn(start_node(config, store, transport, fence.clone())).await;
         // The task cannot be cancelled, and its panics are propagated.
         let Started { id, node, store_failure, state, applied } = match started.expect("starting raft does not panic") {
             Ok(started) => started,
             Err(error) => {
                 runtime.shutdown_background();
                 // Release the file before the next attempt. If that times out, the next attempt reports the error.
-                let _ = tokio::time::timeout(SHUTDOWN_DEADLINE, released(failures)).await;
+                let _ = tokio::time::timeout(SHUTDOWN_DEADLINE, wait_until_released(failures)).await;
                 return Err(error);
             }
         };
+
         let (confirmed, leadership) = watch::channel(None);
         runtime.spawn(confirm_leadership(node.clone(), confirmed));
         runtime.spawn(timer::run(node.clone()));
+
         let handle = runtime.handle().clone();
         let runtime = Mutex::new(Some(runtime));
         let mismatches = Mutex::default();
         let inner = Inner { id, node, state, leadership, store_failure, applied, fence, mismatches, runtime, handle };
+
         Ok(Raft { inner: Arc::new(inner) })
     }
 
@@ -417,14 +423,16 @@ impl Raft {
     /// Bootstraps a single-node cluster. Returns when this node is the leader.
     pub async fn initialise(&self, first: Member) -> Result<(), InitialiseError> {
         if first.id != self.inner.id {
-            return Err(InitialiseError::NotMe { id: self.inner.id, asked: first.id });
+            return Err(InitialiseError::WrongNode { id: self.inner.id, requested: first.id });
         }
+
         let peer = Peer { name: first.name, address: first.address };
         match self.inner.node.initialize(BTreeMap::from([(first.id, peer)])).await {
             Ok(()) => {}
             Err(RaftError::APIError(_)) => return Err(InitialiseError::NotEmpty),
-            Err(RaftError::Fatal(fatal)) => return Err(self.reason(&fatal).into()),
+            Err(RaftError::Fatal(fatal)) => return Err(self.convert_fatal(&fatal).into()),
         }
+
         let mut leadership = self.leadership();
         tokio::select! {
             // The sender lives as long as the runtime. If that stops, `fatal` reports it.
@@ -436,14 +444,16 @@ impl Raft {
     /// Proposes an entry, and returns when it is committed, applied here, and found in [`Raft::state`]. Every proposal
     /// passes through here, so this is where the cluster version is enforced.
     pub async fn propose(&self, entry: Entry) -> Result<Committed, ProposeError> {
-        // The version never falls, so a state that is behind errs on the safe side.
+        // The cluster version never decreases, so a stale state can only cause a rejection.
         requirement::command(&entry.command).check(self.state().version)?;
+
         let change = Change::from(entry);
         let bytes = change.bytes();
         if bytes > ENTRY_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes });
         }
-        match within(DEADLINE, self.inner.node.client_write(change)).await {
+
+        match with_timeout(DEADLINE, self.inner.node.client_write(change)).await {
             Some(Ok(written)) => Ok(Committed {
                 index: written.log_id.index,
                 applied: written.data.expect("applying a change gives an answer"),
@@ -452,14 +462,14 @@ impl Raft {
                 ClientWriteError::ForwardToLeader(ForwardToLeader { reason: ForwardReason::LeaseExpired, .. }) => {
                     ProposeError::NoQuorum
                 }
-                ClientWriteError::ForwardToLeader(leader) => ProposeError::NotLeader { leader: member(leader) },
+                ClientWriteError::ForwardToLeader(leader) => ProposeError::NotLeader { leader: leader_member(leader) },
                 ClientWriteError::LogEntryDiscarded(_) => ProposeError::Unknown(UnknownOutcome::LeaderChanged),
                 // The request had neither a membership change nor a precondition.
                 ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => {
                     ProposeError::Unknown(UnknownOutcome::LeaderChanged)
                 }
             }),
-            Some(Err(RaftError::Fatal(fatal))) => Err(self.reason(&fatal).into()),
+            Some(Err(RaftError::Fatal(fatal))) => Err(self.convert_fatal(&fatal).into()),
             None => Err(ProposeError::Unknown(UnknownOutcome::TimedOut)),
         }
     }
@@ -467,7 +477,7 @@ impl Raft {
     /// A linearizable read: the state includes every write that was acknowledged on any server before this call.
     /// Requires the leader.
     pub async fn read(&self) -> Result<Arc<State>, ReadError> {
-        let confirmed = within(DEADLINE, async {
+        let confirmed = with_timeout(DEADLINE, async {
             loop {
                 match self.inner.node.ensure_linearizable(ReadPolicy::ReadIndex).await {
                     Ok(_) => return Ok(()),
@@ -475,7 +485,7 @@ impl Raft {
                         return Err(match leader.reason {
                             ForwardReason::LeaseExpired => ReadError::NoQuorum,
                             ForwardReason::NotLeader | ForwardReason::LeadershipTransfer => {
-                                ReadError::NotLeader { leader: member(leader) }
+                                ReadError::NotLeader { leader: leader_member(leader) }
                             }
                         });
                     }
@@ -483,7 +493,7 @@ impl Raft {
                     Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
                         tokio::time::sleep(RETRY_PAUSE).await;
                     }
-                    Err(RaftError::Fatal(fatal)) => return Err(self.reason(&fatal).into()),
+                    Err(RaftError::Fatal(fatal)) => return Err(self.convert_fatal(&fatal).into()),
                 }
             }
         });
@@ -504,11 +514,12 @@ impl Raft {
         let mut metrics = node.metrics();
         while metrics.borrow_watched().snapshot.as_ref().map(|last| last.index) < applied {
             // The trigger is ignored if a snapshot is already being built.
-            node.trigger().snapshot().await.map_err(|fatal| self.reason(&fatal))?;
-            if let Some(Err(_)) = within(RETRY_PAUSE, metrics.changed()).await {
+            node.trigger().snapshot().await.map_err(|fatal| self.convert_fatal(&fatal))?;
+            if let Some(Err(_)) = with_timeout(RETRY_PAUSE, metrics.changed()).await {
                 return Err(Fatal::Shutdown);
             }
         }
+
         match node.get_snapshot().await.map_err(|error| Fatal::Failed(error.to_string().into()))? {
             Some(snapshot) => Ok(codec::encode(&codec::Snapshot::new(&snapshot.meta, &*snapshot.snapshot))),
             None => Err(Fatal::Failed("the snapshot is missing after it was created".into())),
@@ -531,19 +542,20 @@ impl Raft {
     pub async fn while_leading<Work: Future<Output = ()>>(&self, work: impl Fn() -> Work) -> Infallible {
         let mut leadership = self.leadership();
         loop {
-            let leads = leadership.borrow_and_update().is_some();
-            let term = async {
+            let is_leader = leadership.borrow_and_update().is_some();
+            let term_work = async {
                 while let Err(error) = self.read().await {
                     debug!(error = chain(&error), "the state cannot be read yet");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 work().await;
             };
-            let is_over = tokio::select! {
-                () = Box::pin(term), if leads => true,
+
+            let is_finished = tokio::select! {
+                () = Box::pin(term_work), if is_leader => true,
                 changed = leadership.changed() => changed.is_err(),
             };
-            if is_over {
+            if is_finished {
                 std::future::pending::<()>().await;
             }
         }
@@ -558,16 +570,19 @@ impl Raft {
             if leadership.borrow_and_update().is_some() {
                 return Some(LeaderLocation::Here);
             }
-            let (leader, is_cut_off) = {
+
+            let (leader, is_partitioned) = {
                 let metrics = metrics.borrow_watched();
-                (metrics.current_leader.filter(|id| *id != self.inner.id), is_cut_off(&metrics))
+                (metrics.current_leader.filter(|id| *id != self.inner.id), is_partitioned(&metrics))
             };
-            if is_cut_off {
+            if is_partitioned {
                 return None;
             }
+
             if let Some(leader) = self.members().into_iter().find(|member| Some(member.id) == leader) {
                 return Some(LeaderLocation::At(leader));
             }
+
             tokio::select! {
                 changed = leadership.changed() => changed.ok()?,
                 changed = metrics.changed() => changed.ok()?,
@@ -593,17 +608,18 @@ impl Raft {
         // changes, and it closes after openraft has published the reason for its exit.
         let mut server_metrics = self.inner.node.server_metrics();
         let mut fenced = self.inner.fence.watch();
+
         async move {
             let mut has_exited = false;
             loop {
-                if let Some(why) = *fenced.borrow_and_update() {
-                    return Fatal::Failed(why.into());
+                if let Some(reason) = *fenced.borrow_and_update() {
+                    return Fatal::Failed(reason.into());
                 }
                 if let Some(error) = store.borrow_and_update().clone() {
                     return Fatal::Store(error);
                 }
                 if let Err(fatal) = &metrics.borrow_watched().running_state {
-                    return reason(fatal, None);
+                    return convert_fatal(fatal, None);
                 }
                 if has_exited {
                     return Fatal::Shutdown;
@@ -633,8 +649,8 @@ impl Raft {
     /// connection's runtime; the work runs on Raft's own.
     pub async fn handle(&self, from: RaftId, request: Bytes) -> Bytes {
         let raft = self.clone();
-        let answered = self.inner.handle.spawn(async move { network::serve(&raft, from, &request).await });
-        answered.await.unwrap_or_else(|_stopped| network::refuse("raft has stopped")).into()
+        let response = self.inner.handle.spawn(async move { network::serve(&raft, from, &request).await });
+        response.await.unwrap_or_else(|_stopped| network::refuse("raft has stopped")).into()
     }
 
     pub fn members(&self) -> Vec<Member> {
@@ -650,7 +666,7 @@ impl Raft {
     pub fn metrics(&self) -> Metrics {
         let metrics = self.inner.node.metrics();
         let metrics = metrics.borrow_watched();
-        let index = |id: &Option<RaftLogId>| id.as_ref().map(|id| id.index);
+
         let voters: BTreeSet<RaftId> = metrics.membership_config.voter_ids().collect();
         let nodes = metrics.membership_config.nodes().map(|(id, _)| *id);
         Metrics {
@@ -658,36 +674,36 @@ impl Raft {
             term: Term(metrics.current_term),
             leader: metrics.current_leader,
             last_index: metrics.last_log_index,
-            committed_index: index(&metrics.local_committed),
-            applied_index: index(&metrics.last_applied),
-            snapshot_index: index(&metrics.snapshot),
-            purged_index: index(&metrics.purged),
+            committed_index: log_index(&metrics.local_committed),
+            applied_index: log_index(&metrics.last_applied),
+            snapshot_index: log_index(&metrics.snapshot),
+            purged_index: log_index(&metrics.purged),
             learners: nodes.filter(|id| !voters.contains(id)).collect(),
             voters,
-            matched: matched(&metrics),
-            silent: silent(&metrics),
+            matched: matched_indexes(&metrics),
+            silent: time_since_response(&metrics),
         }
     }
 
     /// Adds a node that receives the log and does not vote. Returns when it has caught up.
     pub async fn add_learner(&self, member: Member) -> Result<(), MembershipError> {
         let peer = Peer { name: member.name, address: member.address };
-        self.changed(within(JOIN_DEADLINE, self.inner.node.add_learner(member.id, peer, true)).await)
+        self.membership_result(with_timeout(JOIN_DEADLINE, self.inner.node.add_learner(member.id, peer, true)).await)
     }
 
     /// Updates a member's address and nothing else.
     pub async fn readdress(&self, member: Member) -> Result<(), MembershipError> {
         let peer = Peer { name: member.name, address: member.address };
-        self.change(ChangeMembers::SetNodes(BTreeMap::from([(member.id, peer)]))).await
+        self.change_members(ChangeMembers::SetNodes(BTreeMap::from([(member.id, peer)]))).await
     }
 
     /// Removes a non-voting member and stops replicating to it.
     pub async fn remove(&self, id: RaftId) -> Result<(), MembershipError> {
-        self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await
+        self.change_members(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await
     }
 
-    async fn change(&self, change: ChangeMembers<RaftId, Peer>) -> Result<(), MembershipError> {
-        self.changed(within(DEADLINE, self.inner.node.change_membership(change, true)).await)
+    async fn change_members(&self, change: ChangeMembers<RaftId, Peer>) -> Result<(), MembershipError> {
+        self.membership_result(with_timeout(DEADLINE, self.inner.node.change_membership(change, true)).await)
     }
 
     /// Sets the voters, which must already be members. Former voters remain as learners.
@@ -701,23 +717,24 @@ impl Raft {
                 return Err(MembershipError::Lagging { id: *id, behind });
             }
         }
-        self.change(ChangeMembers::ReplaceAllVoters(voters)).await
+
+        self.change_members(ChangeMembers::ReplaceAllVoters(voters)).await
     }
 
-    fn changed<T>(
+    fn membership_result<T>(
         &self,
         result: Option<Result<T, RaftError<Types, ClientWriteError<Types>>>>,
     ) -> Result<(), MembershipError> {
         match result {
             Some(Ok(_)) => Ok(()),
             Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader)))) => {
-                Err(MembershipError::NotLeader { leader: member(leader) })
+                Err(MembershipError::NotLeader { leader: leader_member(leader) })
             }
             Some(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => {
                 Err(MembershipError::Unknown(UnknownOutcome::LeaderChanged))
             }
             Some(Err(RaftError::APIError(error))) => Err(MembershipError::Refused(error.to_string())),
-            Some(Err(RaftError::Fatal(fatal))) => Err(self.reason(&fatal).into()),
+            Some(Err(RaftError::Fatal(fatal))) => Err(self.convert_fatal(&fatal).into()),
             None => Err(MembershipError::Unknown(UnknownOutcome::TimedOut)),
         }
     }
@@ -730,6 +747,7 @@ impl Raft {
         if metrics.leader != Some(id) {
             return Ok(metrics.leader.is_some());
         }
+
         let others = metrics.voters.iter().filter(|voter| **voter != id);
         match others.max_by_key(|voter| metrics.matched.get(voter).copied().flatten()) {
             Some(next) => self.hand_over(*next).await,
@@ -740,14 +758,15 @@ impl Raft {
     /// If this node leads, transfers leadership to this voter. Returns whether another node leads now.
     pub async fn hand_over(&self, to: RaftId) -> Result<bool, Fatal> {
         let id = self.inner.id;
-        self.inner.node.trigger().transfer_leader(to).await.map_err(|fatal| self.reason(&fatal))?;
-        let mut watched = self.inner.node.metrics();
+        self.inner.node.trigger().transfer_leader(to).await.map_err(|fatal| self.convert_fatal(&fatal))?;
+
+        let mut metrics = self.inner.node.metrics();
         let deadline = Instant::now() + TRANSFER_DEADLINE;
         loop {
-            if watched.borrow_watched().current_leader.is_some_and(|leader| leader != id) {
+            if metrics.borrow_watched().current_leader.is_some_and(|leader| leader != id) {
                 return Ok(true);
             }
-            match timeout_at(deadline, watched.changed()).await {
+            match timeout_at(deadline, metrics.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(Fatal::Shutdown),
                 Err(_) => return Ok(false),
@@ -760,17 +779,19 @@ impl Raft {
         if let Err(fatal) = self.transfer_leader().await {
             tracing::warn!(%fatal, "raft stopped before shutdown was requested");
         }
+
         // The only possible error is a task panic, which `fatal` has reported.
         let _ = self.inner.node.shutdown().await;
-        if let Some(runtime) = take(&self.inner.runtime) {
-            let ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_DEADLINE));
-            ended.await.expect("shutting a runtime down does not panic");
+        if let Some(runtime) = take_runtime(&self.inner.runtime) {
+            let stopped = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_DEADLINE));
+            stopped.await.expect("shutting a runtime down does not panic");
         }
-        released(self.inner.store_failure.clone()).await;
+
+        wait_until_released(self.inner.store_failure.clone()).await;
     }
 
-    fn reason(&self, fatal: &openraft::errors::Fatal<Types>) -> Fatal {
-        reason(fatal, self.inner.store_failure.borrow().clone())
+    fn convert_fatal(&self, fatal: &openraft::errors::Fatal<Types>) -> Fatal {
+        convert_fatal(fatal, self.inner.store_failure.borrow().clone())
     }
 }
 
@@ -796,20 +817,23 @@ impl RestoredStore {
     }
 
     /// Creates a store with this state and a single member. Log indexes continue from the old log.
-    pub async fn write(self, dir: &Path, only: Member) -> Result<(), RestoreStoreError> {
+    pub async fn write(self, dir: &Path, member: Member) -> Result<(), RestoreStoreError> {
         let RestoredStore { state, last } = self;
-        let peer = Peer { name: only.name, address: only.address };
+        let peer = Peer { name: member.name, address: member.address };
         let membership =
-            codec::Membership { voters: vec![BTreeSet::from([only.id])], nodes: BTreeMap::from([(only.id, peer)]) };
+            codec::Membership { voters: vec![BTreeSet::from([member.id])], nodes: BTreeMap::from([(member.id, peer)]) };
         let snapshot = codec::Snapshot { last: Some(last), membership_at: Some(last), membership, state };
+
         let store = Store::open(dir)?;
         let failures = store.failures();
-        let vote = codec::Vote { term: last.term, node: only.id, committed: false };
+
+        let vote = codec::Vote { term: last.term, node: member.id, committed: false };
         store.save(Slot::Vote, codec::encode(&vote)).await?;
         store.keep(StoredSnapshot { upto: Some(last.index), frame: codec::encode(&snapshot) }).await?;
         store.purge(last.index, codec::encode(&codec::Purged(last))).await?;
+
         drop(store);
-        released(failures).await;
+        wait_until_released(failures).await;
         Ok(())
     }
 }
@@ -830,60 +854,67 @@ struct Started {
     applied: watch::Receiver<AppliedState>,
 }
 
-async fn start(
+async fn start_node(
     config: RaftConfig,
     store: Store,
     transport: impl PeerTransport,
     fence: Arc<Fence>,
 ) -> Result<Started, StartError> {
     let failures = store.failures();
-    let id = match identify(&store, &config).await {
+    let id = match check_identity(&store, &config).await {
         Ok(id) => id,
         Err(error) => {
             drop(store);
-            released(failures).await;
+            wait_until_released(failures).await;
             return Err(error);
         }
     };
+
     fence.load_floors();
     let (published, state) = watch::channel(Arc::default());
     let machine = Machine::new(store.clone(), published);
     let applied = machine.watch_applied();
+
     let network = network::Network::new(id, transport, fence);
     let addresses = network.addresses();
     tokio::spawn(scrub_daily(store.clone()));
-    let node = openraft::Raft::new(id, options(&config), network, Log::new(store), machine)
+
+    let node = openraft::Raft::new(id, openraft_config(&config), network, Log::new(store), machine)
         .await
-        .map_err(|fatal| reason(&fatal, failures.borrow().clone()))?;
+        .map_err(|fatal| convert_fatal(&fatal, failures.borrow().clone()))?;
+
     let metrics = node.metrics();
-    addresses.follow(move |id| {
+    addresses.set_lookup(move |id| {
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().get_node(&id).map(|peer| peer.address.clone())
     });
+
     // This also waits until openraft is running, after which its metrics are accurate.
-    let alone = node.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([id])).await;
-    if alone.map_err(|fatal| reason(&fatal, failures.borrow().clone()))? {
-        // There is no leader to wait for.
-        node.trigger().elect(false).await.map_err(|fatal| reason(&fatal, failures.borrow().clone()))?;
+    let is_only_voter =
+        node.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([id])).await;
+    if is_only_voter.map_err(|fatal| convert_fatal(&fatal, failures.borrow().clone()))? {
+        // There is no other leader to wait for, so the election starts immediately.
+        node.trigger().elect(false).await.map_err(|fatal| convert_fatal(&fatal, failures.borrow().clone()))?;
     }
+
     Ok(Started { id, node, store_failure: failures, state, applied })
 }
 
 /// Corruption in unread pages can go unnoticed for years, until they are needed after the loss of another node.
 async fn scrub_daily(store: Store) {
-    let mut days = tokio::time::interval(SCRUB_EVERY);
+    let mut interval = tokio::time::interval(SCRUB_EVERY);
     // The first tick is now, and opening the store has just read all of it.
-    days.tick().await;
+    interval.tick().await;
+
     loop {
-        days.tick().await;
+        interval.tick().await;
         let store = store.clone();
         // Errors are reported as a store failure. The scrub does not panic, and this task stops with the runtime.
         let _ = tokio::task::spawn_blocking(move || store.scrub()).await;
     }
 }
 
-fn options(config: &RaftConfig) -> Arc<Config> {
-    let millis = |span: Duration| u64::try_from(span.as_millis()).expect("our constants are small");
+fn openraft_config(config: &RaftConfig) -> Arc<Config> {
     let options = Config {
         cluster_name: config.cluster.clone(),
         heartbeat_interval: millis(HEARTBEAT),
@@ -903,13 +934,17 @@ fn options(config: &RaftConfig) -> Arc<Config> {
     Arc::new(options.validate().expect("heartbeat < least < most election time"))
 }
 
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).expect("our constants are small")
+}
+
 /// Waits until the store's writer has released the file, which is when the failure channel closes.
-async fn released(mut failures: watch::Receiver<Option<StoreError>>) {
+async fn wait_until_released(mut failures: watch::Receiver<Option<StoreError>>) {
     while failures.changed().await.is_ok() {}
 }
 
 /// Records or verifies the store's identity. Returns the store's ID.
-async fn identify(store: &Store, config: &RaftConfig) -> Result<RaftId, StartError> {
+async fn check_identity(store: &Store, config: &RaftConfig) -> Result<RaftId, StartError> {
     let identity = Identity { cluster: config.cluster.clone(), id: config.id };
     match store.record(Slot::Identity).map_err(Fatal::from)? {
         None => {
@@ -933,14 +968,16 @@ async fn identify(store: &Store, config: &RaftConfig) -> Result<RaftId, StartErr
 async fn confirm_leadership(node: openraft::Raft<Types, Machine>, confirmed: watch::Sender<Option<Term>>) {
     let mut metrics = node.metrics();
     loop {
-        let (claimed, alone) = {
+        let (claimed, is_only_member) = {
             let metrics = metrics.borrow_watched();
             (claimed_term(&metrics), is_alone(&metrics))
         };
+
         let current = *confirmed.borrow();
         if current.is_some() && current != claimed {
             confirmed.send_replace(None);
         }
+
         if let Some(term) = claimed
             && current != Some(term)
             && node.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok()
@@ -948,11 +985,12 @@ async fn confirm_leadership(node: openraft::Raft<Types, Machine>, confirmed: wat
         {
             confirmed.send_replace(Some(term));
         }
+
         let is_confirmed = claimed.is_some() && *confirmed.borrow() == claimed;
-        let silence = metrics.borrow_watched().last_quorum_acked.as_ref().map(|at| at.elapsed());
-        let until_doubt = silence.and_then(|silence| LEADERSHIP_DOUBT.checked_sub(silence));
-        let pause = until_doubt.filter(|_| is_confirmed).unwrap_or(RETRY_PAUSE);
-        let changed = match claimed.is_none() || (is_confirmed && alone) {
+        let since_quorum = metrics.borrow_watched().last_quorum_acked.as_ref().map(|at| at.elapsed());
+        let until_timeout = since_quorum.and_then(|since_quorum| QUORUM_TIMEOUT.checked_sub(since_quorum));
+        let pause = until_timeout.filter(|_| is_confirmed).unwrap_or(RETRY_PAUSE);
+        let changed = match claimed.is_none() || (is_confirmed && is_only_member) {
             true => metrics.changed().await,
             // The metrics do not change when a majority stops responding, so also wait for that deadline.
             false => tokio::time::timeout(pause, metrics.changed()).await.unwrap_or(Ok(())),
@@ -961,20 +999,22 @@ async fn confirm_leadership(node: openraft::Raft<Types, Machine>, confirmed: wat
             break;
         }
     }
+
     confirmed.send_replace(None);
 }
 
+/// The term in which openraft reports this node as leader, if it is the only voter or a majority responded recently.
 fn claimed_term(metrics: &RaftMetrics) -> Option<Term> {
-    let leads = metrics.running_state.is_ok() && metrics.state == ServerState::Leader;
-    let alone = metrics.membership_config.voter_ids().eq([metrics.id]);
-    let heard = metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < LEADERSHIP_DOUBT);
-    (leads && (alone || heard)).then_some(Term(metrics.current_term))
+    let is_leader = metrics.running_state.is_ok() && metrics.state == ServerState::Leader;
+    let is_only_voter = metrics.membership_config.voter_ids().eq([metrics.id]);
+    let has_quorum = metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < QUORUM_TIMEOUT);
+    (is_leader && (is_only_voter || has_quorum)).then_some(Term(metrics.current_term))
 }
 
 /// Whether this node was the leader and no majority has responded for too long.
-fn is_cut_off(metrics: &RaftMetrics) -> bool {
-    let silent = metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() >= LEADERSHIP_DOUBT);
-    metrics.state == ServerState::Leader && silent && !metrics.membership_config.voter_ids().eq([metrics.id])
+fn is_partitioned(metrics: &RaftMetrics) -> bool {
+    let has_lost_quorum = metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() >= QUORUM_TIMEOUT);
+    metrics.state == ServerState::Leader && has_lost_quorum && !metrics.membership_config.voter_ids().eq([metrics.id])
 }
 
 /// Whether there is no other member, voter or not.
@@ -982,30 +1022,34 @@ fn is_alone(metrics: &RaftMetrics) -> bool {
     metrics.membership_config.nodes().all(|(id, _)| *id == metrics.id)
 }
 
-fn matched(metrics: &RaftMetrics) -> BTreeMap<RaftId, Option<u64>> {
+fn log_index(id: &Option<RaftLogId>) -> Option<u64> {
+    id.as_ref().map(|id| id.index)
+}
+
+fn matched_indexes(metrics: &RaftMetrics) -> BTreeMap<RaftId, Option<u64>> {
     let replication = metrics.replication.iter().flatten();
     replication.map(|(id, matched)| (*id, matched.as_ref().map(|id| id.index))).collect()
 }
 
-fn silent(metrics: &RaftMetrics) -> BTreeMap<RaftId, Duration> {
-    let heard = metrics.heartbeat.iter().flatten();
-    heard.filter_map(|(id, at)| Some((*id, at.as_ref()?.elapsed()))).collect()
+fn time_since_response(metrics: &RaftMetrics) -> BTreeMap<RaftId, Duration> {
+    let heartbeats = metrics.heartbeat.iter().flatten();
+    heartbeats.filter_map(|(id, at)| Some((*id, at.as_ref()?.elapsed()))).collect()
 }
 
-fn member(leader: ForwardToLeader<Types>) -> Option<Member> {
+fn leader_member(leader: ForwardToLeader<Types>) -> Option<Member> {
     let (id, peer) = leader.leader_id.zip(leader.leader_node)?;
     Some(Member { id, name: peer.name, address: peer.address })
 }
 
-/// Openraft reports only that the store failed. The store has the cause.
-fn reason(fatal: &openraft::errors::Fatal<Types>, store: Option<StoreError>) -> Fatal {
-    match (store, fatal) {
+/// Prefers the store's error, which has the cause. Openraft reports only that the store failed.
+fn convert_fatal(fatal: &openraft::errors::Fatal<Types>, store_error: Option<StoreError>) -> Fatal {
+    match (store_error, fatal) {
         (Some(error), _) => Fatal::Store(error),
         (None, openraft::errors::Fatal::Stopped) => Fatal::Shutdown,
         (None, other) => Fatal::Failed(other.to_string().into()),
     }
 }
 
-async fn within<T>(deadline: Duration, work: impl Future<Output = T>) -> Option<T> {
-    tokio::time::timeout(deadline, work).await.ok()
+async fn with_timeout<T>(timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
+    tokio::time::timeout(timeout, work).await.ok()
 }

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
 
 use self::accept::accept;
-use self::renewal::keep_certified;
+use self::renewal::renew_periodically;
 use crate::api::{self, Core};
 use crate::auth::Refusal;
 use crate::bootstrap::BootstrapInfo;
@@ -44,25 +44,25 @@ use crate::{clock, http};
 
 /// How long in-flight requests may take to finish when the control plane stops. A request whose write has failed gets
 /// its response immediately.
-const LAST_ANSWERS_MAX: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long notifying connections of the shutdown may take.
-const GOODBYES_MAX: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A control node that listens and is ready to [`run`](Control::run).
 #[derive(Debug)]
 pub struct Control {
     core: Arc<Core>,
     driver: Driver,
-    certifier: AcmeIssuer,
+    acme_issuer: AcmeIssuer,
     notifier: Notifier,
     plane: AgentPlane,
-    front: ApiListener,
+    api_listener: ApiListener,
     listener: OwnedMutexGuard<Listener>,
     refused: mpsc::Receiver<Refusal>,
     layout: Layout,
     names: Vec<String>,
-    founded: Option<BootstrapInfo>,
+    bootstrap_info: Option<BootstrapInfo>,
     stop: CancellationToken,
 }
 
@@ -70,14 +70,14 @@ pub struct Control {
 #[derive(Debug, Clone)]
 pub struct Handle {
     core: Arc<Core>,
-    front: ApiListener,
+    api_listener: ApiListener,
     stop: CancellationToken,
 }
 
 impl Control {
     /// The information to display once, if this start bootstrapped the cluster or an earlier start did not display it.
     pub fn founded(&mut self) -> Option<BootstrapInfo> {
-        self.founded.take()
+        self.bootstrap_info.take()
     }
 
     /// Runs until [`Handle::shutdown`], then transfers leadership and closes. If Raft fails first, the ports stay open
@@ -86,45 +86,48 @@ impl Control {
         let Control {
             core,
             driver,
-            certifier,
+            acme_issuer,
             notifier,
             plane,
-            front,
+            api_listener,
             mut listener,
             refused,
             layout,
             names,
-            founded: _,
+            bootstrap_info: _,
             stop,
         } = self;
+
         let raft = core.raft.clone();
-        let (end, ending) = watch::channel(None);
-        let mut connections = std::pin::pin!(accept(core.clone(), plane, &mut listener, ending.clone()).fuse());
-        let mut http = std::pin::pin!(http::serve(http::router(core.clone()), front.http(), ending).fuse());
-        let ended = tokio::select! {
+        let (stop_sender, stop_reason) = watch::channel(None);
+        let mut connections = std::pin::pin!(accept(core.clone(), plane, &mut listener, stop_reason.clone()).fuse());
+        let mut http = std::pin::pin!(http::serve(http::router(core.clone()), api_listener.http(), stop_reason).fuse());
+
+        let result = tokio::select! {
             () = stop.cancelled() => Ok(()),
             fatal = raft.fatal() => Err(fatal.into()),
             // The driver exits when Raft has stopped, and Raft has the cause.
             () = driver.run() => Err(raft.fatal().await.into()),
             // No shutdown was requested, so these can exit only if their ports have failed.
-            () = &mut connections => Err(RunError::Endpoint(front.quic_address())),
-            () = &mut http => Err(RunError::Endpoint(front.http_address())),
-            never = certifier.run() => match never {},
+            () = &mut connections => Err(RunError::Endpoint(api_listener.quic_address())),
+            () = &mut http => Err(RunError::Endpoint(api_listener.http_address())),
+            never = acme_issuer.run() => match never {},
             never = backup::keep(core.clone()) => match never {},
             never = api::volume::recover(core.clone()) => match never {},
-            () = marked_as_clone(layout.node().join(CLONE_MARKER)) => Err(RunError::Cloned),
+            () = wait_for_clone_marker(layout.node().join(CLONE_MARKER)) => Err(RunError::Cloned),
             never = notifier.run() => match never {},
             never = monitor::run(core.clone()) => match never {},
             never = Box::pin(metrics::run(core.clone())) => match never {},
-            never = announce(core.clone(), refused) => match never {},
+            never = record_refusals(core.clone(), refused) => match never {},
             never = membership::look_after(raft.clone()) => match never {},
             never = health::compare_periodically(raft.clone(), core.peers.clone()) => match never {},
             never = api::deploy::replication::complete(core.clone()) => match never {},
             never = Box::pin(images::run(core.clone())) => match never {},
             never = gitops::carry_out(core.clone()) => match never {},
-            never = keep_certified(core.clone(), front.clone(), layout, names) => match never {},
+            never = renew_periodically(core.clone(), api_listener.clone(), layout, names) => match never {},
         };
-        let why = match &ended {
+
+        let reason = match &result {
             Ok(()) => "the control node is stopping".to_owned(),
             Err(error) => {
                 let error = chain(error);
@@ -132,36 +135,41 @@ impl Control {
                 error
             }
         };
-        front.say(why.clone());
-        if !matches!(ended, Err(RunError::Endpoint(_))) {
+        api_listener.say(reason.clone());
+
+        if !matches!(result, Err(RunError::Endpoint(_))) {
             // Every accepted request gets a result or an error.
             core.under_way.close();
-            let answered = async {
+            let drained = async {
                 tokio::select! {
                     () = core.under_way.wait() => {}
                     ((), ()) = async { tokio::join!(&mut connections, &mut http) } => {}
                 }
             };
-            if timeout(LAST_ANSWERS_MAX, answered).await.is_err() {
+            if timeout(DRAIN_TIMEOUT, drained).await.is_err() {
                 debug!("some requests were aborted at shutdown");
             }
-            if ended.is_ok() {
-                // While the connections to the other servers are open; otherwise they wait for an election timeout.
+
+            if result.is_ok() {
+                // Leadership is transferred while the connections to the other servers are open. Otherwise they would
+                // wait for an election timeout.
                 tokio::select! {
                     transferred = raft.transfer_leader() => debug!(?transferred, "leadership transfer requested"),
                     ((), ()) = async { tokio::join!(&mut connections, &mut http) } => {}
                 }
             }
-            end.send_replace(Some(why));
-            if timeout(GOODBYES_MAX, async { tokio::join!(connections, http) }).await.is_err() {
+
+            stop_sender.send_replace(Some(reason));
+            if timeout(CLOSE_TIMEOUT, async { tokio::join!(connections, http) }).await.is_err() {
                 debug!("some connections were not closed cleanly");
             }
         }
-        if ended.is_ok() {
-            front.close().await;
+
+        if result.is_ok() {
+            api_listener.close().await;
         }
         raft.shutdown().await;
-        ended
+        result
     }
 }
 
@@ -182,15 +190,15 @@ impl Handle {
 
     /// The ports, which stay open when the control plane fails.
     pub fn front(&self) -> &ApiListener {
-        &self.front
+        &self.api_listener
     }
 
     pub fn quic_address(&self) -> SocketAddr {
-        self.front.quic_address()
+        self.api_listener.quic_address()
     }
 
     pub fn http_address(&self) -> SocketAddr {
-        self.front.http_address()
+        self.api_listener.http_address()
     }
 
     /// Resolves when Raft has stopped permanently.
@@ -205,14 +213,14 @@ impl Handle {
 }
 
 /// Completes when the agent of this process has learned that the machine is a clone, which must not vote or lead.
-async fn marked_as_clone(marker: PathBuf) {
+async fn wait_for_clone_marker(marker: PathBuf) {
     while !tokio::fs::try_exists(&marker).await.unwrap_or(false) {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
 /// Writes refusals into the audit trail.
-async fn announce(core: Arc<Core>, mut refused: mpsc::Receiver<Refusal>) -> Infallible {
+async fn record_refusals(core: Arc<Core>, mut refused: mpsc::Receiver<Refusal>) -> Infallible {
     while let Some(Refusal { actor, source, announcement }) = refused.recv().await {
         warn!(%source, actor = %actor, what = announcement.text, "refused");
         let command = Command::Announce(vec![announcement]);
@@ -224,6 +232,6 @@ async fn announce(core: Arc<Core>, mut refused: mpsc::Receiver<Refusal>) -> Infa
             debug!(error = chain(&error), "a refusal could not be logged as an event");
         }
     }
-    // Its sender lives as long as the node.
+    // The sender lives as long as the node.
     std::future::pending().await
 }

@@ -49,7 +49,7 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(3);
 /// The connected agents. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Sessions {
-    held: Arc<Mutex<SessionTable>>,
+    table: Arc<Mutex<SessionTable>>,
     expected: ExpectedAgents,
 }
 
@@ -86,14 +86,14 @@ impl Sessions {
     /// For a server that starts with this state. Requests wait up to `wait` from now for the agents to connect.
     pub fn new(state: &State, wait: Duration) -> Sessions {
         let nodes = state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id).collect();
-        Sessions { held: Arc::default(), expected: ExpectedAgents::new(nodes, wait) }
+        Sessions { table: Arc::default(), expected: ExpectedAgents::new(nodes, wait) }
     }
 
     /// Sends a node its desired state. A disconnected node receives it on reconnecting, because the state machine is
     /// notified then.
     pub fn send_desired_state(&self, node: NodeId, desired: DesiredState) {
-        self.with(|held| {
-            if let Some(session) = held.sessions.get(&node) {
+        self.with_table(|table| {
+            if let Some(session) = table.sessions.get(&node) {
                 session.desired.send_replace(Some(Arc::new(desired)));
             }
         });
@@ -101,23 +101,24 @@ impl Sessions {
 
     /// The nodes whose agents are connected right now.
     pub fn connected(&self) -> Vec<NodeId> {
-        self.with(|held| held.sessions.keys().copied().collect())
+        self.with_table(|table| table.sessions.keys().copied().collect())
     }
 
     /// The connected nodes that can have replicas, images and volumes: all except witnesses. Just after the server's
     /// start, it waits for the agents to connect, as [`rpc`](Sessions::rpc) does.
     pub async fn workers(&self) -> Vec<NodeId> {
         self.expected.wait_for_all().await;
-        self.with(|held| {
-            held.sessions.iter().filter(|(_, session)| !session.is_witness).map(|(node, _)| *node).collect()
+        self.with_table(|table| {
+            table.sessions.iter().filter(|(_, session)| !session.is_witness).map(|(node, _)| *node).collect()
         })
     }
 
     /// Opens an RPC stream to the agent of a node. `name` identifies the node in errors.
     pub async fn rpc(&self, node: NodeId, name: &str, rpc: &AgentRpc) -> Result<Stream, AgentRpcError> {
         self.expected.wait_for(node).await;
-        let connection = self.with(|held| held.sessions.get(&node).map(|session| session.connection.clone()));
+        let connection = self.with_table(|table| table.sessions.get(&node).map(|session| session.connection.clone()));
         let connection = connection.ok_or_else(|| AgentRpcError::NotConnected(name.to_owned()))?;
+
         let opened =
             connection.open(rpc).await.map_err(|source| AgentRpcError::Stream { node: name.to_owned(), source });
         opened.map(|mut stream| {
@@ -134,11 +135,12 @@ impl Sessions {
         is_witness: bool,
     ) -> (u64, watch::Receiver<Option<Arc<DesiredState>>>) {
         let (desired, desired_states) = watch::channel(None);
-        let (serial, older) = self.with(|held| {
-            held.opened += 1;
-            let session = Session { serial: held.opened, connection, desired, instance: None, is_witness };
-            (held.opened, held.sessions.insert(node, session))
+        let (serial, older) = self.with_table(|table| {
+            table.opened += 1;
+            let session = Session { serial: table.opened, connection, desired, instance: None, is_witness };
+            (table.opened, table.sessions.insert(node, session))
         });
+
         self.expected.note_connected(node);
         if let Some(older) = older {
             older.connection.close("this node has a newer session");
@@ -146,20 +148,20 @@ impl Sessions {
         (serial, desired_states)
     }
 
-    /// Whether that was the node's newest session.
+    /// Removes the session if it is still the node's newest, and returns whether it was.
     fn close(&self, node: NodeId, serial: u64) -> bool {
-        self.with(|held| {
-            let newest = held.sessions.get(&node).is_some_and(|session| session.serial == serial);
-            if newest {
-                held.sessions.remove(&node);
+        self.with_table(|table| {
+            let is_newest = table.sessions.get(&node).is_some_and(|session| session.serial == serial);
+            if is_newest {
+                table.sessions.remove(&node);
             }
-            newest
+            is_newest
         })
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut SessionTable) -> T) -> T {
+    fn with_table<T>(&self, action: impl FnOnce(&mut SessionTable) -> T) -> T {
         // Values are only inserted and removed whole, so poisoning is harmless.
-        act(&mut self.held.lock().unwrap_or_else(PoisonError::into_inner))
+        action(&mut self.table.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -181,6 +183,7 @@ impl AgentPlane {
             connection.close("the agent plane accepts only nodes");
             return;
         };
+
         let mut states = self.raft.watch();
         let supported = connection.agreed().cluster_version();
         let current = states.borrow().version;
@@ -192,13 +195,17 @@ impl AgentPlane {
             connection.close(&format!("{}; install the current orca", too_old(supported, current)));
             return;
         }
+
         if connection.has_expired() {
             return self.serve_expired(node, connection).await;
         }
+
         let mut versions = states.clone();
-        let (plane, ours) = (self, connection.clone());
+        let plane = self;
+        let shared_connection = connection.clone();
         let serving = connection.serve(move |request: AgentRequest, stream| {
-            let (plane, connection) = (plane.clone(), ours.clone());
+            let plane = plane.clone();
+            let connection = shared_connection.clone();
             async move {
                 let name = plane.raft.state().node_name(node);
                 let served = match request {
@@ -218,7 +225,7 @@ impl AgentPlane {
                     AgentRequest::Renew { request } => stream.answer(&plane.renew(node, None, &request)).await,
                     AgentRequest::Restarting { is_handover } => {
                         info!(node = %name, is_handover, "node is restarting");
-                        plane.inbox.notice(node, Restart { announced: steady(), is_handover });
+                        plane.inbox.record_restart(node, Restart { announced: steady(), is_handover });
                         stream.answer(&RestartAck).await
                     }
                 };
@@ -227,6 +234,7 @@ impl AgentPlane {
                 }
             }
         });
+
         tokio::select! {
             end = serving => debug!(node = %name, %end, "agent connection closed"),
             // A dropped sender means that Raft has stopped, not that the node was removed.
@@ -248,11 +256,12 @@ impl AgentPlane {
         let source = connection.remote_address().ip().to_canonical();
         let is_witness = self.raft.state().is_witness(node);
         let (serial, mut desired_states) = self.sessions.open(node, connection, is_witness);
-        self.sessions.with(|held| {
-            if let Some(session) = held.sessions.get_mut(&node).filter(|session| session.serial == serial) {
+        self.sessions.with_table(|table| {
+            if let Some(session) = table.sessions.get_mut(&node).filter(|session| session.serial == serial) {
                 session.instance = instance;
             }
         });
+
         self.inbox.attached(node, steady());
         let name = self.raft.state().node_name(node);
         let _session = SessionGuard {
@@ -262,11 +271,14 @@ impl AgentPlane {
             name: name.clone(),
             serial,
         };
+
         let Stream { mut sender, mut receiver } = stream;
-        let (mut leadership, mut states) = (self.raft.leadership(), self.raft.watch());
+        let mut leadership = self.raft.leadership();
+        let mut states = self.raft.watch();
         // The term in which reports were last requested.
-        let asked = watch::Sender::new(None);
-        let down = async {
+        let requested_term = watch::Sender::new(None);
+
+        let sending = async {
             leadership.mark_changed();
             states.mark_changed();
             let mut last: Option<Arc<DesiredState>> = None;
@@ -279,7 +291,7 @@ impl AgentPlane {
                             break;
                         }
                         let term = *leadership.borrow_and_update();
-                        asked.send_replace(term);
+                        requested_term.send_replace(term);
                         match term {
                             Some(term) => {
                                 self.inbox.connected(term, node);
@@ -293,11 +305,11 @@ impl AgentPlane {
                         if changed.is_err() {
                             break;
                         }
-                        let found = servers_of(&states.borrow_and_update());
-                        if found.is_empty() || found == servers {
+                        let current = servers_of(&states.borrow_and_update());
+                        if current.is_empty() || current == servers {
                             continue;
                         }
-                        servers = found;
+                        servers = current;
                         ToAgent::Servers(servers.clone())
                     }
                     changed = desired_states.changed() => {
@@ -313,8 +325,8 @@ impl AgentPlane {
                         match sender.send(&message).await {
                             // Closing the session would make the agent reconnect immediately for the same desired
                             // state, in an endless loop.
-                            Err(StreamError::Encode(fault)) => {
-                                error!(node = %name, number = ?desired.number, fault = chain(&fault), "the desired state is too large to send");
+                            Err(StreamError::Encode(error)) => {
+                                error!(node = %name, number = ?desired.number, fault = chain(&error), "the desired state is too large to send");
                             }
                             sent => {
                                 sent?;
@@ -328,13 +340,14 @@ impl AgentPlane {
             }
             sender.finish().await
         };
-        let up = async {
+
+        let receiving = async {
             let mut last: Option<Observed> = None;
             while let Some(message) = receiver.next().await? {
                 self.inbox.contact(node, steady());
                 let report = match (message, last.take()) {
-                    (FromAgent::Here, before) => {
-                        last = before;
+                    (FromAgent::Here, previous) => {
+                        last = previous;
                         continue;
                     }
                     (FromAgent::Report(observed), _) => *observed,
@@ -344,7 +357,7 @@ impl AgentPlane {
                     }
                     (FromAgent::Changes(_), None) => return Err(StreamError::NotUnderstood),
                 };
-                let term = *asked.borrow();
+                let term = *requested_term.borrow();
                 if let Some(term) = term {
                     self.inbox.report(term, node, report.clone());
                 }
@@ -352,9 +365,10 @@ impl AgentPlane {
             }
             Ok(())
         };
+
         tokio::select! {
-            ended = down => ended,
-            ended = up => ended,
+            result = sending => result,
+            result = receiving => result,
         }
     }
 
@@ -362,12 +376,14 @@ impl AgentPlane {
     fn note_address(&self, node: NodeId, advertised: Option<&str>, source: IpAddr) {
         let state = self.raft.state();
         let Some(record) = state.nodes.get(&node) else { return };
+
         let source = source.to_string();
         let address = match record.role {
             NodeRole::Server => advertised,
             NodeRole::Agent => Some(source.as_str()),
         };
         let Some(address) = address.filter(|address| *address != record.address) else { return };
+
         let name = record.name.clone();
         info!(node = %name, from = record.address, to = address, "node address changed");
         let command = Command::MoveNode { node, address: address.to_owned() };
@@ -411,7 +427,7 @@ pub fn servers_of(state: &State) -> BTreeMap<NodeId, String> {
     servers.map(|(id, node)| (*id, node.address.clone())).collect()
 }
 
-/// The bytes of a module, for a node that lacks it.
+/// Sends a module to a node that lacks it.
 pub async fn send_module(blobs: &Blobs, digest: &str, mut stream: Stream) -> Result<(), StreamError> {
     let (mut file, size) = match blobs.read(digest).await {
         Ok(Some(found)) => found,
@@ -421,6 +437,7 @@ pub async fn send_module(blobs: &Blobs, digest: &str, mut stream: Stream) -> Res
             return stream.answer(&Blob::Missing).await;
         }
     };
+
     stream.send(&Blob::Here { size }).await?;
     let mut chunk = vec![0; CHUNK_LENGTH];
     loop {
@@ -448,7 +465,7 @@ struct SessionGuard {
 impl Drop for SessionGuard {
     fn drop(&mut self) {
         if self.sessions.close(self.node, self.serial) {
-            self.inbox.gone(self.node);
+            self.inbox.disconnected(self.node);
             info!(node = %self.name, "agent disconnected");
         }
     }
@@ -459,7 +476,7 @@ pub mod tests {
     use std::net::Ipv4Addr;
 
     use orca_model::id::{ClusterId, ServiceName};
-    use orca_wire::identity::{Authority, KeyRequest};
+    use orca_wire::identity::{Authority, Identity, KeyRequest};
     use orca_wire::message::agent::LogsRpc;
     use orca_wire::{Access, Endpoint, ExpectedPeer, Plane};
     use tokio::sync::mpsc;
@@ -470,55 +487,61 @@ pub mod tests {
     pub const SOON: Duration = Duration::from_secs(10);
     const NODE: NodeId = NodeId(2);
 
+    fn node_identity(authority: &Authority, node: NodeId, raft: Option<u64>) -> Identity {
+        let request = KeyRequest::generate();
+        let issued = authority.issue_node(&request.request(), node, raft, now()).unwrap();
+        request.into_identity(&issued).unwrap()
+    }
+
     /// The agent's and the server's ends of a connection, and the endpoints that keep them open.
     pub async fn connections() -> (Connection, Connection, (Endpoint, Endpoint)) {
         let authority = Authority::create(ClusterId(7), now());
-        let node = |node, raft| {
-            let request = KeyRequest::generate();
-            let issued = authority.issue_node(&request.request(), node, raft, now()).unwrap();
-            request.into_identity(&issued).unwrap()
-        };
         let address = (Ipv4Addr::LOCALHOST, 0).into();
-        let (server, mut accepted) = Endpoint::server(address, node(NodeId(1), Some(1)), |_: &_| Ok(())).unwrap();
-        let agent = Endpoint::client(Access::Certificate(node(NODE, None))).unwrap();
+        let server_identity = node_identity(&authority, NodeId(1), Some(1));
+        let (server, mut accepted) = Endpoint::server(address, server_identity, |_: &_| Ok(())).unwrap();
+        let agent = Endpoint::client(Access::Certificate(node_identity(&authority, NODE, None))).unwrap();
         let dialed = agent.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Control).await.unwrap();
         (dialed, accepted.accept().await.unwrap(), (server, agent))
     }
 
     #[tokio::test]
-    async fn logs_that_nobody_reads_on_hold_up_nothing_else_of_their_node() {
-        // In total, more than a connection buffers unread.
-        const RESTING: usize = 20;
-        const ALMOST_FULL: usize = 15;
-        let (agent, ours, _endpoints) = connections().await;
-        let (tell, mut told) = mpsc::unbounded_channel();
+    async fn unread_log_streams_do_not_block_other_streams_of_their_node() {
+        // Together, the streams carry more unread data than a connection buffers.
+        const UNREAD_STREAMS: usize = 20;
+        const CHUNKS_PER_STREAM: usize = 15;
+        let (agent, server, _endpoints) = connections().await;
+        let (sent_tx, mut sent_rx) = mpsc::unbounded_channel();
         let serving = agent.serve(move |_: AgentRpc, mut stream| {
-            let tell = tell.clone();
+            let sent_tx = sent_tx.clone();
             async move {
-                for _ in 0..ALMOST_FULL {
+                for _ in 0..CHUNKS_PER_STREAM {
                     stream.send_bytes(&[0; 64 << 10]).await.unwrap();
                 }
-                tell.send(()).unwrap();
+                sent_tx.send(()).unwrap();
                 stream.closed().await;
             }
         });
+
         let sessions = Sessions::new(&State::default(), Duration::ZERO);
-        sessions.open(NODE, ours, false);
-        let asking = async {
+        sessions.open(NODE, server, false);
+
+        let requesting = async {
             let service: ServiceName = "shop/web".parse().unwrap();
-            let (replica, module, since, tail, follow) = (orca_model::id::ReplicaId(1), false, None, None, true);
-            let rpc = AgentRpc::Logs(LogsRpc { replica, service, module, since, tail, follow });
-            let mut resting = Vec::new();
-            for _ in 0..RESTING {
-                resting.push(sessions.rpc(NODE, "worker", &rpc).await.unwrap());
+            let replica = orca_model::id::ReplicaId(1);
+            let rpc =
+                AgentRpc::Logs(LogsRpc { replica, service, module: false, since: None, tail: None, follow: true });
+            let mut unread = Vec::new();
+            for _ in 0..UNREAD_STREAMS {
+                unread.push(sessions.rpc(NODE, "worker", &rpc).await.unwrap());
             }
-            for _ in 0..RESTING {
-                timeout(SOON, told.recv()).await.expect("they hold each other up").unwrap();
+            for _ in 0..UNREAD_STREAMS {
+                timeout(SOON, sent_rx.recv()).await.expect("the streams block each other").unwrap();
             }
         };
+
         tokio::select! {
             _ = serving => panic!("the connection ended"),
-            () = asking => {}
+            () = requesting => {}
         }
     }
 }

@@ -51,7 +51,7 @@ const RECORDS: TableDefinition<'static, u8, &'static [u8]> = TableDefinition::ne
 const SNAPSHOT: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("snapshot");
 
 /// The key of [`SNAPSHOT`] when nothing had been applied yet. Otherwise the key is the last applied index plus 1.
-const SNAPSHOT_OF_NOTHING: u64 = 0;
+const EMPTY_SNAPSHOT_KEY: u64 = 0;
 
 /// The single values beside the log. The numbers are on disk: never reuse one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,7 +100,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    fn of_file(path: &Path, source: io::Error) -> OpenError {
+    fn from_io(path: &Path, source: io::Error) -> OpenError {
         let path = path.to_owned();
         match source.kind() {
             io::ErrorKind::StorageFull => OpenError::Full { path },
@@ -138,7 +138,7 @@ impl From<StoreError> for io::Error {
 impl From<redb::Error> for StoreError {
     fn from(error: redb::Error) -> StoreError {
         match error {
-            redb::Error::Corrupted(why) => StoreError::Corrupt(why.into()),
+            redb::Error::Corrupted(reason) => StoreError::Corrupt(reason.into()),
             redb::Error::Io(source) if source.kind() == io::ErrorKind::StorageFull => StoreError::Full,
             other => StoreError::Io(other.to_string().into()),
         }
@@ -186,34 +186,37 @@ impl Store {
     /// reinitialized.
     pub fn open(dir: &Path) -> Result<Store, OpenError> {
         let path = dir.join(FILE_NAME);
-        let failed = |source: io::Error| OpenError::of_file(&path, source);
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
-        if !path.try_exists().map_err(failed)? {
-            let fresh = dir.join(format!("{FILE_NAME}.new"));
+        let io_error = |source: io::Error| OpenError::from_io(&path, source);
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_error)?;
+
+        if !path.try_exists().map_err(io_error)? {
+            let new_path = dir.join(format!("{FILE_NAME}.new"));
             // An interrupted start may have left a partial file, which was never used.
-            fs::remove_file(&fresh).or_else(|error| match error.kind() {
+            fs::remove_file(&new_path).or_else(|error| match error.kind() {
                 io::ErrorKind::NotFound => Ok(()),
-                _ => Err(failed(error)),
+                _ => Err(io_error(error)),
             })?;
-            drop(check(&fresh, file_backend(&fresh)?, Fresh::Yes)?);
-            fs::rename(&fresh, &path).map_err(failed)?;
-            File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+            drop(open_verified(&new_path, file_backend(&new_path)?, Fresh::Yes)?);
+            fs::rename(&new_path, &path).map_err(io_error)?;
+            File::open(dir).and_then(|dir| dir.sync_all()).map_err(io_error)?;
         }
-        let mut db = check(&path, file_backend(&path)?, Fresh::No)?;
-        let length = path.metadata().map_err(failed)?.len();
-        if bloated(&db, length).map_err(|fault| fault.at(&path))? {
+
+        let mut db = open_verified(&path, file_backend(&path)?, Fresh::No)?;
+        let length = path.metadata().map_err(io_error)?.len();
+        if is_bloated(&db, length).map_err(|failure| failure.into_open_error(&path))? {
             tracing::info!(path = %path.display(), bytes = length, "compacting the store, which is mostly empty");
-            db.compact().map_err(|error| OpenFailure::from(redb::Error::from(error)).at(&path))?;
+            db.compact().map_err(|error| OpenFailure::from(redb::Error::from(error)).into_open_error(&path))?;
         }
-        Ok(Store::run(db))
+
+        Ok(Store::start(db))
     }
 
     /// Opens a store on a custom backend, or creates one if `fresh`. `name` identifies it in messages.
     pub fn open_on(backend: impl StorageBackend, name: &str, fresh: Fresh) -> Result<Store, OpenError> {
-        check(Path::new(name), backend, fresh).map(Store::run)
+        open_verified(Path::new(name), backend, fresh).map(Store::start)
     }
 
-    fn run(db: Database) -> Store {
+    fn start(db: Database) -> Store {
         let (queue, jobs) = mpsc::channel(QUEUE_MAX);
         let db = Arc::new(db);
         let pending = Arc::new(Mutex::default());
@@ -235,7 +238,7 @@ impl Store {
         self.shared.failure.subscribe()
     }
 
-    /// Appends entries behind the last one. They can be read when this returns; `done` is called, on the
+    /// Appends entries after the last one. They can be read when this returns; `done` is called, on the
     /// writer's thread, when they are on disk.
     pub async fn append(
         &self,
@@ -243,10 +246,11 @@ impl Store {
         done: impl FnOnce(Result<(), StoreError>) + Send + 'static,
     ) -> Result<(), StoreError> {
         let entries: Entries = entries.into_iter().map(|(index, frame)| (index, frame.into())).collect();
+
         // Reserve the queue slot first: entries that are visible must also be queued for writing.
-        let slot = self.slot().await?;
+        let permit = self.reserve_queue_slot().await?;
         lock(&self.shared.pending).entries.extend(entries.iter().cloned());
-        slot.send(Job { write: Write::Append(entries), done: Box::new(done) });
+        permit.send(Job { write: Write::Append(entries), done: Box::new(done) });
         Ok(())
     }
 
@@ -285,11 +289,11 @@ impl Store {
         let (done, finished) = oneshot::channel();
         // The receiver is gone only if the caller was dropped and no longer needs the result.
         let done = Box::new(move |result| drop(done.send(result)));
-        self.slot().await?.send(Job { write, done });
+        self.reserve_queue_slot().await?.send(Job { write, done });
         finished.await.unwrap_or(Err(StoreError::Closed))
     }
 
-    async fn slot(&self) -> Result<mpsc::Permit<'_, Job>, StoreError> {
+    async fn reserve_queue_slot(&self) -> Result<mpsc::Permit<'_, Job>, StoreError> {
         if let Some(error) = &*self.shared.failure.borrow() {
             return Err(error.clone());
         }
@@ -302,6 +306,7 @@ impl Store {
         {
             return Ok(Some(record.to_vec()));
         }
+
         self.read(|db| {
             let records = db.begin_read()?.open_table(RECORDS)?;
             Ok(records.get(slot as u8)?.map(|record| record.value().to_vec()))
@@ -316,14 +321,16 @@ impl Store {
             let pending = lock(&self.shared.pending);
             pending.entries.keys().next().copied().zip(pending.entries.keys().next_back().copied())
         };
-        let kept = self.read(|db| {
+
+        let stored = self.read(|db| {
             let log = db.begin_read()?.open_table(LOG)?;
             let first = log.first()?.map(|(index, _)| index.value());
             Ok(first.zip(log.last()?.map(|(index, _)| index.value())))
         })?;
-        Ok(match (kept, pending) {
+
+        Ok(match (stored, pending) {
             (Some((first, _)), Some((_, last))) => Some((first, last)),
-            (one, None) | (None, one) => one,
+            (bounds, None) | (None, bounds) => bounds,
         })
     }
 
@@ -333,51 +340,54 @@ impl Store {
         if range.is_empty() {
             return Ok(Vec::new());
         }
+
         let pending: Entries = lock(&self.shared.pending)
             .entries
             .range(range.clone())
             .map(|(index, frame)| (*index, frame.clone()))
             .collect();
-        let kept_end = pending.first().map_or(range.end, |(index, _)| *index);
-        let mut taken = Entries::new();
+
+        let stored_end = pending.first().map_or(range.end, |(index, _)| *index);
+        let mut entries = Entries::new();
         let mut bytes = 0;
-        let fits = |taken: &Entries, bytes: usize| taken.is_empty() || bytes <= bytes_max;
+
         self.read(|db| {
             let log = db.begin_read()?.open_table(LOG)?;
-            for row in log.range(range.start..kept_end.max(range.start))? {
+            for row in log.range(range.start..stored_end.max(range.start))? {
                 let (index, frame) = row?;
                 bytes += frame.value().len();
-                if !fits(&taken, bytes) {
+                if !fits_in_batch(&entries, bytes, bytes_max) {
                     return Ok(());
                 }
-                taken.push((index.value(), Arc::from(frame.value())));
+                entries.push((index.value(), Arc::from(frame.value())));
             }
             Ok(())
         })?;
+
         for (index, frame) in pending {
             bytes += frame.len();
-            if !fits(&taken, bytes) {
+            if !fits_in_batch(&entries, bytes, bytes_max) {
                 break;
             }
-            taken.push((index, frame));
+            entries.push((index, frame));
         }
-        Ok(taken)
+        Ok(entries)
     }
 
     pub fn snapshot(&self) -> Result<Option<StoredSnapshot>, StoreError> {
         self.read(|db| {
             let snapshots = db.begin_read()?.open_table(SNAPSHOT)?;
-            Ok(snapshots.last()?.map(|(key, frame)| kept(key.value(), frame.value())))
+            Ok(snapshots.last()?.map(|(key, frame)| stored_snapshot(key.value(), frame.value())))
         })
     }
 
     /// Reads everything and verifies every checksum, as opening does. Intended to run periodically.
     pub fn scrub(&self) -> Result<(), StoreError> {
         self.read(|db| {
-            scrub(db).map_err(|fault| match fault {
+            scrub(db).map_err(|failure| match failure {
                 OpenFailure::Database(error) => error,
-                OpenFailure::Value { what, error } => redb::Error::Corrupted(format!("{what}: {error}")),
-                OpenFailure::Order(why) => redb::Error::Corrupted(why),
+                OpenFailure::Value { description, error } => redb::Error::Corrupted(format!("{description}: {error}")),
+                OpenFailure::Order(reason) => redb::Error::Corrupted(reason),
             })
         })
     }
@@ -388,11 +398,17 @@ impl Store {
             Ok(result) => result.map_err(StoreError::from),
             Err(_panic) => Err(StoreError::Corrupt("a page cannot be read".into())),
         };
+
         if let Err(error) = &result {
-            fail(&self.shared.failure, error);
+            record_failure(&self.shared.failure, error);
         }
         result
     }
+}
+
+/// Whether a batch may grow to `bytes`. The first entry always fits.
+fn fits_in_batch(batch: &Entries, bytes: usize, bytes_max: usize) -> bool {
+    batch.is_empty() || bytes <= bytes_max
 }
 
 /// Whether to create a store or require an existing one.
@@ -405,17 +421,19 @@ pub enum Fresh {
 /// An error found while opening or scrubbing a store.
 enum OpenFailure {
     Database(redb::Error),
-    Value { what: String, error: FrameError },
+    Value { description: String, error: FrameError },
     Order(String),
 }
 
 impl OpenFailure {
-    fn at(self, path: &Path) -> OpenError {
+    fn into_open_error(self, path: &Path) -> OpenError {
         let path = path.to_owned();
         match self {
             OpenFailure::Value { error: FrameError::Newer { found }, .. } => OpenError::NewerFormat { path, found },
-            OpenFailure::Value { what, error } => OpenError::Corrupt { path, why: format!("{what}: {error}") },
-            OpenFailure::Order(why) => OpenError::Corrupt { path, why },
+            OpenFailure::Value { description, error } => {
+                OpenError::Corrupt { path, why: format!("{description}: {error}") }
+            }
+            OpenFailure::Order(reason) => OpenError::Corrupt { path, why: reason },
             OpenFailure::Database(redb::Error::DatabaseAlreadyOpen | redb::Error::LockProtocolMismatch) => {
                 OpenError::InUse { path }
             }
@@ -433,7 +451,7 @@ impl OpenFailure {
     }
 }
 
-macro_rules! fault_from {
+macro_rules! impl_from_redb_error {
     ($($error:ty),*) => {$(
         impl From<$error> for OpenFailure {
             fn from(error: $error) -> OpenFailure {
@@ -443,7 +461,7 @@ macro_rules! fault_from {
     )*};
 }
 
-fault_from!(
+impl_from_redb_error!(
     redb::Error,
     redb::DatabaseError,
     redb::TransactionError,
@@ -460,12 +478,12 @@ fn file_backend(path: &Path) -> Result<FileBackend, OpenError> {
         .truncate(false)
         .mode(0o600)
         .open(path)
-        .map_err(|source| OpenError::of_file(path, source))?;
-    FileBackend::new(file).map_err(|error| OpenFailure::from(error).at(path))
+        .map_err(|source| OpenError::from_io(path, source))?;
+    FileBackend::new(file).map_err(|error| OpenFailure::from(error).into_open_error(path))
 }
 
 /// Opens the database after reading and verifying all of it.
-fn check(path: &Path, backend: impl StorageBackend, fresh: Fresh) -> Result<Database, OpenError> {
+fn open_verified(path: &Path, backend: impl StorageBackend, fresh: Fresh) -> Result<Database, OpenError> {
     // redb documents that opening an externally corrupted file may panic.
     let checked = catch_unwind(AssertUnwindSafe(|| {
         let db = redb::Builder::new()
@@ -473,21 +491,23 @@ fn check(path: &Path, backend: impl StorageBackend, fresh: Fresh) -> Result<Data
             .set_check_integrity_on_open(true)
             .create_with_backend(backend)?;
         if fresh == Fresh::Yes {
-            make_tables(&db)?;
+            create_tables(&db)?;
         }
         scrub(&db).map(|()| db)
     }));
+
     match checked {
-        Ok(result) => result.map_err(|fault| fault.at(path)),
+        Ok(result) => result.map_err(|failure| failure.into_open_error(path)),
         Err(_panic) => Err(OpenError::Corrupt { path: path.into(), why: "the file is unreadable".into() }),
     }
 }
 
 /// Whether most of the file is empty space, which redb does not release automatically.
-fn bloated(db: &Database, length: u64) -> Result<bool, OpenFailure> {
+fn is_bloated(db: &Database, length: u64) -> Result<bool, OpenFailure> {
     if length < COMPACT_BYTES_MIN {
         return Ok(false);
     }
+
     let txn = db.begin_write()?;
     let stats = txn.stats()?;
     txn.abort()?;
@@ -495,7 +515,7 @@ fn bloated(db: &Database, length: u64) -> Result<bool, OpenFailure> {
     Ok(used < length / 2)
 }
 
-fn make_tables(db: &Database) -> Result<(), OpenFailure> {
+fn create_tables(db: &Database) -> Result<(), OpenFailure> {
     let mut txn = db.begin_write()?;
     txn.set_two_phase_commit(true);
     txn.open_table(LOG)?;
@@ -508,22 +528,18 @@ fn make_tables(db: &Database) -> Result<(), OpenFailure> {
 /// Checks every value, that the log has no holes, and that log and snapshot together cover everything.
 fn scrub(db: &Database) -> Result<(), OpenFailure> {
     let txn = db.begin_read()?;
-    let check = |what: &dyn Fn() -> String, kind, frame: &[u8]| match frame::open(kind, frame) {
-        Ok(_) => Ok(()),
-        Err(error) => Err(OpenFailure::Value { what: what(), error }),
-    };
 
     let records: ReadOnlyTable<u8, &[u8]> = txn.open_table(RECORDS)?;
     for slot in Slot::ALL {
         if let Some(record) = records.get(slot as u8)? {
-            check(&|| format!("the record of {slot:?}"), slot.kind(), record.value())?;
+            check_frame(|| format!("the record of {slot:?}"), slot.kind(), record.value())?;
         }
     }
 
     let mut covered = None;
     for row in txn.open_table(SNAPSHOT)?.range::<u64>(..)? {
         let (key, frame) = row?;
-        check(&|| "the snapshot".into(), Kind::Snapshot, frame.value())?;
+        check_frame(|| "the snapshot".into(), Kind::Snapshot, frame.value())?;
         covered = Some(key.value());
     }
 
@@ -531,11 +547,13 @@ fn scrub(db: &Database) -> Result<(), OpenFailure> {
     if purged && covered.is_none() {
         return Err(OpenFailure::Order("the log was purged, but there is no snapshot".into()));
     }
+
     let mut next = None;
     for row in txn.open_table(LOG)?.range::<u64>(..)? {
         let (index, frame) = row?;
         let index = index.value();
-        check(&|| format!("log entry {index}"), Kind::Entry, frame.value())?;
+        check_frame(|| format!("log entry {index}"), Kind::Entry, frame.value())?;
+
         if next.is_none() && purged && covered.is_some_and(|covered| index > covered) {
             return Err(OpenFailure::Order(format!(
                 "the log starts at {index}, but no snapshot covers the earlier entries"
@@ -549,24 +567,31 @@ fn scrub(db: &Database) -> Result<(), OpenFailure> {
     Ok(())
 }
 
-fn kept(key: u64, frame: &[u8]) -> StoredSnapshot {
-    let upto = (key != SNAPSHOT_OF_NOTHING).then(|| key - 1);
+fn check_frame(describe: impl FnOnce() -> String, kind: Kind, frame: &[u8]) -> Result<(), OpenFailure> {
+    match frame::open(kind, frame) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(OpenFailure::Value { description: describe(), error }),
+    }
+}
+
+fn stored_snapshot(key: u64, frame: &[u8]) -> StoredSnapshot {
+    let upto = (key != EMPTY_SNAPSHOT_KEY).then(|| key - 1);
     StoredSnapshot { upto, frame: frame.to_vec() }
 }
 
 fn snapshot_key(upto: Option<u64>) -> u64 {
-    upto.map_or(SNAPSHOT_OF_NOTHING, |index| index + 1)
+    upto.map_or(EMPTY_SNAPSHOT_KEY, |index| index + 1)
 }
 
 /// Remembers the first failure; later ones are its consequences.
-fn fail(failure: &watch::Sender<Option<StoreError>>, error: &StoreError) {
+fn record_failure(failure: &watch::Sender<Option<StoreError>>, error: &StoreError) {
     failure.send_if_modified(|current| {
-        let first = current.is_none();
-        if first {
+        let is_first = current.is_none();
+        if is_first {
             tracing::error!(%error, "the store failed");
             *current = Some(error.clone());
         }
-        first
+        is_first
     });
 }
 

@@ -14,18 +14,23 @@ use crate::config::Layout;
 
 /// Writes the admin identity, unless there is one whose token exists.
 pub fn ensure(authority: &Authority, state: &State, layout: &Layout, now: Timestamp) -> Result<(), Box<dyn Error>> {
-    let is_valid =
-        |identity: Identity| matches!(identity.peer(), Peer::User { token } if state.tokens.contains_key(token));
-    if Identity::load(&layout.admin(), None, now).is_ok_and(is_valid) {
+    if Identity::load(&layout.admin(), None, now).is_ok_and(|identity| has_token(state, &identity)) {
         return Ok(());
     }
-    let first = state.tokens.iter().filter(|(_, token)| {
+
+    let initial_tokens = state.tokens.iter().filter(|(_, token)| {
         let is_unlimited = token.role == Role::Admin && token.project.is_none() && token.expires.is_none();
         is_unlimited && [FIRST_USER, RESTORER].contains(&token.name.as_str())
     });
-    // The newest: after a restore, the token of the lost cluster is likely to be revoked.
-    let Some((token, _)) = first.max_by_key(|(_, token)| token.created) else { return Ok(()) };
+    // The newest token is chosen, because after a restore the token of the lost cluster is likely to be revoked.
+    let Some((token, _)) = initial_tokens.max_by_key(|(_, token)| token.created) else { return Ok(()) };
+
     let request = KeyRequest::generate();
     let issued = authority.issue_user(&request.request(), token.clone(), FIRST_USER_LIFE, now)?;
     Ok(request.into_identity(&issued)?.save(&layout.admin())?)
+}
+
+/// Whether the identity represents a token that still exists.
+fn has_token(state: &State, identity: &Identity) -> bool {
+    matches!(identity.peer(), Peer::User { token } if state.tokens.contains_key(token))
 }

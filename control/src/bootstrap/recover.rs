@@ -82,30 +82,32 @@ impl Survivor {
 
     /// Queries all servers, and changes nothing.
     pub async fn plan(&self) -> Result<RecoveryPlan, RecoverError> {
-        let own = self.status(self.node, &self.address).await.map_err(RecoverError::Unavailable)?;
+        let local = self.status(self.node, &self.address).await.map_err(RecoverError::Unavailable)?;
         let mut requests = Vec::new();
-        for (id, peer) in own.membership.nodes.iter().filter(|(id, _)| id.node() != self.node) {
+        for (id, peer) in local.membership.nodes.iter().filter(|(id, _)| id.node() != self.node) {
             requests.push(self.status(id.node(), &peer.address));
         }
         let others: Vec<Status> = join_all(requests).await.into_iter().flatten().collect();
-        plan(&own, &others)
+        plan(&local, &others)
     }
 
     /// Repeats the checks, because the operator may have taken long to confirm, and returns when this server leads.
     pub async fn recover(&self, operator: String) -> Result<RecoveryPlan, RecoverError> {
         let plan = self.plan().await?;
+
         let request = AdminRequest::Recover { operator };
         match admin::call(&self.peers, self.node, &self.address, request, REQUEST_TIMEOUT).await {
-            Err(AdminError::Refused(why)) => return Err(RecoverError::Refused(why)),
+            Err(AdminError::Refused(reason)) => return Err(RecoverError::Refused(reason)),
             // The control plane may close the connection before its response arrives.
             Ok(_) | Err(AdminError::NoResponse(_)) => {}
         }
-        let leads = async {
+
+        let elected = async {
             while !self.status(self.node, &self.address).await.is_ok_and(|status| status.is_leader) {
                 tokio::time::sleep(POLL_EVERY).await;
             }
         };
-        tokio::time::timeout(REBUILD_TIMEOUT, leads).await.map_err(|_| RecoverError::TimedOut)?;
+        tokio::time::timeout(REBUILD_TIMEOUT, elected).await.map_err(|_| RecoverError::TimedOut)?;
         Ok(plan)
     }
 
@@ -118,25 +120,38 @@ impl Survivor {
 }
 
 /// `others` are the servers that responded.
-fn plan(own: &Status, others: &[Status]) -> Result<RecoveryPlan, RecoverError> {
-    let all = || others.iter().chain([own]);
-    let responding: BTreeSet<RaftId> = all().map(|status| status.id).collect();
-    let is_majority = |voters: &BTreeSet<RaftId>| voters.intersection(&responding).count() * 2 > voters.len();
-    let voters = &own.membership.voters;
-    if all().any(|status| status.is_leader) || (!voters.is_empty() && voters.iter().all(is_majority)) {
+fn plan(local: &Status, others: &[Status]) -> Result<RecoveryPlan, RecoverError> {
+    let statuses = others.iter().chain([local]);
+    let responding: BTreeSet<RaftId> = statuses.clone().map(|status| status.id).collect();
+    let has_leader = statuses.clone().any(|status| status.is_leader);
+    let voters = &local.membership.voters;
+    if has_leader || (!voters.is_empty() && voters.iter().all(|voters| is_majority(&responding, voters))) {
         return Err(RecoverError::HasQuorum);
     }
-    let position = |status: &Status| status.last.map(|last| (last.term, last.index));
-    let newest = others.iter().max_by_key(|status| position(status)).filter(|status| position(status) > position(own));
-    let nodes = &own.membership.nodes;
+
+    let newest = others
+        .iter()
+        .max_by_key(|status| log_position(status))
+        .filter(|status| log_position(status) > log_position(local));
+    let nodes = &local.membership.nodes;
     if let Some(newest) = newest {
         let peer = nodes.iter().find(|(id, _)| id.node() == newest.id.node());
         return Err(RecoverError::Behind { server: peer.map(|(_, peer)| peer.name.clone()).unwrap_or_default() });
     }
-    admin::RECOVER.check(own.version).map_err(RecoverError::Unsupported)?;
-    let dropped = nodes.iter().filter(|(id, _)| id.node() != own.id.node()).map(|(_, peer)| peer.name.clone());
+
+    admin::RECOVER.check(local.version).map_err(RecoverError::Unsupported)?;
+    let dropped = nodes.iter().filter(|(id, _)| id.node() != local.id.node()).map(|(_, peer)| peer.name.clone());
     let dropped: BTreeSet<String> = dropped.collect();
-    Ok(RecoveryPlan { index: own.last.map_or(0, |last| last.index), dropped: dropped.into_iter().collect() })
+    Ok(RecoveryPlan { index: local.last.map_or(0, |last| last.index), dropped: dropped.into_iter().collect() })
+}
+
+fn is_majority(responding: &BTreeSet<RaftId>, voters: &BTreeSet<RaftId>) -> bool {
+    voters.intersection(responding).count() * 2 > voters.len()
+}
+
+/// The term and index of a server's last entry, which order logs by recency.
+fn log_position(status: &Status) -> Option<(u64, u64)> {
+    status.last.map(|last| (last.term, last.index))
 }
 
 #[cfg(test)]
@@ -147,9 +162,12 @@ mod tests {
     use crate::raft;
     use crate::raft::codec::{LogId, Membership};
 
+    fn peer(id: u64) -> (RaftId, raft::Peer) {
+        (RaftId(id), raft::Peer { name: format!("n{id}"), address: String::new() })
+    }
+
     /// A follower among five voters.
     fn status(id: u64, term: u64, index: u64) -> Status {
-        let peer = |id: u64| (RaftId(id), raft::Peer { name: format!("n{id}"), address: String::new() });
         let membership = Membership { voters: vec![(1..=5).map(RaftId).collect()], nodes: (1..=5).map(peer).collect() };
         let last = Some(LogId { term, index });
         Status { id: RaftId(id), is_leader: false, last, version: ClusterVersion::V2, membership }
@@ -157,15 +175,16 @@ mod tests {
 
     #[test]
     fn a_recovery_needs_a_lost_majority_and_the_most_recent_log() {
-        let own = status(1, 3, 40);
-        let refusal = |others: &[Status]| plan(&own, others).unwrap_err().to_string();
+        let local = status(1, 3, 40);
+        let refusal = |others: &[Status]| plan(&local, others).unwrap_err().to_string();
         assert!(refusal(&[status(2, 3, 40), status(3, 3, 40)]).contains("has a quorum"));
         assert!(refusal(&[Status { is_leader: true, ..status(2, 3, 40) }]).contains("has a quorum"));
         assert!(refusal(&[status(2, 3, 41)]).starts_with("n2 has a more recent log"));
         assert!(refusal(&[status(2, 4, 39)]).starts_with("n2 has a more recent log"));
+
         let old = Status { version: ClusterVersion::V1, ..status(1, 3, 40) };
         assert!(matches!(plan(&old, &[]), Err(RecoverError::Unsupported(_))));
         let dropped = ["n2", "n3", "n4", "n5"].map(str::to_owned).to_vec();
-        assert_eq!(plan(&own, &[status(2, 2, 50)]).unwrap(), RecoveryPlan { index: 40, dropped });
+        assert_eq!(plan(&local, &[status(2, 2, 50)]).unwrap(), RecoveryPlan { index: 40, dropped });
     }
 }

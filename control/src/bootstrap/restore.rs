@@ -15,7 +15,7 @@ use orca_model::time::Timestamp;
 use orca_wire::identity::file::{self, PrivateFileError};
 use orca_wire::identity::{IdentityError, KeyRequest, SealError, SealingKey};
 
-use crate::bootstrap::{BootstrapError, begin, empty, let_in, put_in_place};
+use crate::bootstrap::{BootstrapError, clear_directory, create_staging_dir, grant_restorer_access, install_store};
 use crate::config::{Config, Layout};
 use crate::pki::cluster_ca::{CaError, open_authority};
 use crate::pki::vault::{UnsealKey, Vault, VaultError};
@@ -75,56 +75,63 @@ pub struct Restored {
 
 pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result<Restored, RestoreError> {
     let layout = Layout::new(&config.data_dir);
-    let (making, checksum) = (layout.restoring(), checksum(config, snapshot));
+    let staging = layout.restoring();
+    let checksum = input_checksum(config, snapshot);
+
     // The same command has written everything, and no server has started since.
     let is_complete = layout.raft().exists()
         && layout.untold().exists()
         && file::read(&layout.restored_from()).is_ok_and(|known| known[..] == checksum[..]);
-    if !is_complete && (layout.raft().exists() || (layout.node().exists() && !making.exists())) {
+    if !is_complete && (layout.raft().exists() || (layout.node().exists() && !staging.exists())) {
         return Err(RestoreError::NotEmpty(config.data_dir.clone()));
     }
+
     let archive = Archive::read(snapshot)?;
-    let saved = &archive.store;
-    let record = saved.state.cluster.clone().ok_or(RestoreError::NoCluster)?;
+    let store = &archive.store;
+    let record = store.state.cluster.clone().ok_or(RestoreError::NoCluster)?;
     let cluster: ClusterId = record.id.parse().map_err(|_| RestoreError::NoCluster)?;
     let vault = Vault::open(cluster, &UnsealKey::of(&config.unseal)?, &record.root)?;
-    let authority = open_authority(&saved.state, &vault).map_err(|error| RestoreError::Authority(Box::new(error)))?;
+    let authority = open_authority(&store.state, &vault).map_err(|error| RestoreError::Authority(Box::new(error)))?;
 
     if !is_complete {
-        begin(&making)?;
-        empty(&making).map_err(|source| RestoreError::Directory { path: making.clone(), source })?;
+        create_staging_dir(&staging)?;
+        clear_directory(&staging).map_err(|source| RestoreError::Directory { path: staging.clone(), source })?;
         archive.unpack(&Blobs::open(layout.modules())?).await?;
     }
-    let (without_module, local_images) = (archive.without_module(), saved.state.local_images());
-    let mut saved = archive.store;
-    let id = NodeId(saved.fresh_id());
+
+    let without_module = archive.without_module();
+    let local_images = store.state.local_images();
+    let mut store = archive.store;
+    let id = NodeId(store.fresh_id());
     let sealing = SealingKey::load_or_create(&layout.node())?;
     let node = NewNode::server(config.node_name.clone(), config.advertise.clone(), sealing.public().clone());
     let nodes =
-        saved.state.nodes.values().map(|node| node.name.clone()).filter(|name| *name != config.node_name).collect();
-    orca_cluster::apply::node::bootstrap_again(&mut saved.state, id, node, now);
-    let without_data = orca_cluster::plan::backup::without_data(&saved.state);
-    let services = saved.state.services.len();
+        store.state.nodes.values().map(|node| node.name.clone()).filter(|name| *name != config.node_name).collect();
+    orca_cluster::apply::node::bootstrap_again(&mut store.state, id, node, now);
+
+    let without_data = orca_cluster::plan::backup::without_data(&store.state);
+    let services = store.state.services.len();
     let restored =
         Restored { cluster: record.name.clone(), services, nodes, without_data, without_module, local_images };
     if is_complete {
         return Ok(restored);
     }
-    let (token, access) = let_in(record.name, &authority, &layout, now)?;
-    saved.state.tokens.insert(token, access);
+
+    let (token, access) = grant_restorer_access(record.name, &authority, &layout, now)?;
+    store.state.tokens.insert(token, access);
     file::replace(&layout.restored_from(), &checksum)?;
     let member = Member { id: RaftId(id.0), name: config.node_name.clone(), address: config.advertise.clone() };
-    saved.write(&making, member).await?;
+    store.write(&staging, member).await?;
 
     let request = KeyRequest::generate();
     let issued = authority.issue_node(&request.request(), id, Some(id.0), now)?;
     request.into_identity(&issued)?.save(&layout.node())?;
     // The commit point: the server exists only after this rename.
-    put_in_place(&making, &layout).map_err(|source| RestoreError::Directory { path: layout.raft(), source })?;
+    install_store(&staging, &layout).map_err(|source| RestoreError::Directory { path: layout.raft(), source })?;
     Ok(restored)
 }
 
-fn checksum(config: &Config, snapshot: &[u8]) -> Vec<u8> {
+fn input_checksum(config: &Config, snapshot: &[u8]) -> Vec<u8> {
     let mut context = Context::new(&SHA256);
     context.update(format!("{}\n{}\n", config.node_name, config.advertise).as_bytes());
     context.update(snapshot);

@@ -11,6 +11,7 @@ use rustls::{Error as TlsError, InconsistentKeys};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
 /// Maximum certificates in one chain. Public chains have two to four.
@@ -49,15 +50,16 @@ impl Chain {
     pub fn parse(pem: &str) -> Result<Chain, ChainError> {
         let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).take(CERTIFICATES_MAX);
         let certificates: Vec<_> = certificates.collect::<Result<_, _>>().map_err(|_| ChainError::Form)?;
-        let own = certificates.first().ok_or(ChainError::Form)?;
+        let leaf = certificates.first().ok_or(ChainError::Form)?;
         for certificate in &certificates {
             parse_x509_certificate(certificate).map_err(|_| ChainError::Damaged)?;
         }
-        let (_, parsed) = parse_x509_certificate(own).map_err(|_| ChainError::Damaged)?;
-        let time = |seconds: i64| Timestamp(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000));
-        let (issuer, names) = (issuer(&parsed), names(&parsed));
-        let not_before = time(parsed.validity().not_before.timestamp());
-        let not_after = time(parsed.validity().not_after.timestamp());
+        let (_, parsed) = parse_x509_certificate(leaf).map_err(|_| ChainError::Damaged)?;
+
+        let issuer = issuer_name(&parsed);
+        let names = subject_names(&parsed);
+        let not_before = timestamp_from_secs(parsed.validity().not_before.timestamp());
+        let not_after = timestamp_from_secs(parsed.validity().not_after.timestamp());
         Ok(Chain { issuer, names, not_before, not_after, certificates })
     }
 
@@ -71,6 +73,7 @@ impl Chain {
     pub fn check(&self, host: &str, now: Timestamp) -> Result<(), ChainError> {
         let parsed = ParsedCertificate::try_from(self.own()).map_err(|_| ChainError::Damaged)?;
         let name = ServerName::try_from(host).map_err(|_| ChainError::Damaged)?;
+
         if verify_server_name(&parsed, &name).is_err() {
             return Err(ChainError::OtherHost { host: host.to_owned(), names: self.names.clone() });
         }
@@ -96,8 +99,12 @@ impl Chain {
     }
 }
 
+fn timestamp_from_secs(seconds: i64) -> Timestamp {
+    Timestamp(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
+}
+
 /// The issuer's display name, such as `Let's Encrypt R11`.
-fn issuer(certificate: &X509Certificate<'_>) -> String {
+fn issuer_name(certificate: &X509Certificate<'_>) -> String {
     let issuer = certificate.issuer();
     let name = issuer.iter_common_name().next().and_then(|name| name.as_str().ok());
     let organisation = issuer.iter_organization().next().and_then(|name| name.as_str().ok());
@@ -109,18 +116,21 @@ fn issuer(certificate: &X509Certificate<'_>) -> String {
     }
 }
 
-fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
-    use x509_parser::extensions::GeneralName;
+/// The DNS names and IP addresses among the subject alternative names.
+fn subject_names(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else { return Vec::new() };
-    let name = |name: &GeneralName<'_>| match name {
+    names.value.general_names.iter().filter_map(host_name).collect()
+}
+
+fn host_name(name: &GeneralName<'_>) -> Option<String> {
+    match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => {
             let address = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
             address.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok().map(|address| address.to_string())
         }
         _ => None,
-    };
-    names.value.general_names.iter().filter_map(name).collect()
+    }
 }
 
 #[cfg(test)]
@@ -134,10 +144,11 @@ mod tests {
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
     #[test]
-    fn what_is_wrong_with_a_certificate_or_its_key_is_named() {
+    fn errors_identify_the_problem_with_a_certificate_or_its_key() {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec!["shop.test".to_owned(), "*.shop.test".to_owned()]).unwrap();
-        (params.not_before, params.not_after) = (rcgen::date_time_ymd(2026, 1, 1), rcgen::date_time_ymd(2026, 3, 1));
+        params.not_before = rcgen::date_time_ymd(2026, 1, 1);
+        params.not_after = rcgen::date_time_ymd(2026, 3, 1);
         let chain = Chain::parse(&params.self_signed(&key).unwrap().pem()).unwrap();
         let now = chain.not_before + DAY;
 
@@ -150,12 +161,12 @@ mod tests {
         assert!(matches!(chain.check("shop.test", Timestamp(0)), Err(ChainError::TooEarly(_))));
 
         assert_eq!(chain.check_key(key.serialize_pem().as_bytes()), Ok(()));
-        let another = KeyPair::generate().unwrap().serialize_pem();
-        assert_eq!(chain.check_key(another.as_bytes()), Err(ChainError::OtherKey));
+        let other_key = KeyPair::generate().unwrap().serialize_pem();
+        assert_eq!(chain.check_key(other_key.as_bytes()), Err(ChainError::OtherKey));
         assert_eq!(chain.check_key(b"-----BEGIN"), Err(ChainError::KeyForm));
         assert_eq!(Chain::parse("").unwrap_err(), ChainError::Form);
         assert_eq!(Chain::parse(&key.serialize_pem()).unwrap_err(), ChainError::Form);
-        let cut = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-        assert_eq!(Chain::parse(cut).unwrap_err(), ChainError::Damaged);
+        let truncated = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+        assert_eq!(Chain::parse(truncated).unwrap_err(), ChainError::Damaged);
     }
 }

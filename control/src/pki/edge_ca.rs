@@ -13,7 +13,7 @@ use rcgen::{
 use zeroize::Zeroizing;
 
 /// Long, so that users need to trust the CA only once.
-const LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// The certificate is backdated by this much, for clients whose clock is behind.
 const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -25,9 +25,11 @@ pub fn create(cluster: &str, domain: Option<&str>, now: Timestamp) -> (String, Z
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "Orca");
     params.distinguished_name.push(DnType::CommonName, format!("Orca local certificates of {cluster}"));
+
     // No intermediate CAs.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+
     let names = std::iter::once("localhost").chain(domain).map(|name| GeneralSubtree::DnsName(name.to_owned()));
     let loopback = [
         CidrSubnet::from_addr_prefix(Ipv4Addr::new(127, 0, 0, 0).into(), 8),
@@ -35,8 +37,9 @@ pub fn create(cluster: &str, domain: Option<&str>, now: Timestamp) -> (String, Z
     ];
     let permitted_subtrees = names.chain(loopback.map(GeneralSubtree::IpAddress)).collect();
     params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+
     params.not_before = date_time_ymd(1970, 1, 1) + Duration::from_millis((now - CLOCK_BEHIND_MAX).0);
-    params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_millis((now + LIFE).0);
+    params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_millis((now + LIFETIME).0);
     let certificate = params.self_signed(&key).expect("a certificate of fixed form can be written");
     (certificate.pem(), Zeroizing::new(key.serialize_der()))
 }
@@ -56,13 +59,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_trusts_it_trusts_it_for_local_names_and_the_clusters_domain_only() {
+    fn the_ca_is_valid_only_for_local_names_and_the_cluster_domain() {
         let now = Timestamp(1_800_000_000_000);
         let (authority, key) = create("shop", Some("orca.example.com"), now);
         let certificate = CertificateDer::from_pem_slice(authority.as_bytes()).unwrap();
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(&key[..]), &PKCS_ECDSA_P256_SHA256);
         let issuer = Issuer::from_ca_cert_der(&certificate, key.unwrap()).unwrap();
         assert_eq!(issuer.key().algorithm(), &PKCS_ECDSA_P256_SHA256);
+
         let mut roots = RootCertStore::empty();
         roots.add(certificate).unwrap();
         let provider = Arc::new(aws_lc_rs::default_provider());
@@ -84,6 +88,7 @@ mod tests {
             params.distinguished_name = DistinguishedName::new();
             params.not_after = date_time_ymd(2036, 1, 1);
             let signed = params.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
+
             let name = ServerName::try_from(host).unwrap();
             let at = UnixTime::since_unix_epoch(Duration::from_millis(now.0));
             let verified = verifier.verify_server_cert(signed.der(), &[], &name, &[], at);

@@ -125,17 +125,17 @@ pub struct UnsealKey {
 impl UnsealKey {
     /// Generates a key in a new file when the cluster is created. The file must be outside `data`.
     pub fn create(path: &Path, data: &Path) -> Result<UnsealKey, VaultError> {
-        let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         if absolute(path).starts_with(absolute(data)) {
             return Err(VaultError::UnsealKeyInData { path: path.to_owned(), data: data.to_owned() });
         }
+
         let key = Key::random();
         let text = Zeroizing::new(STANDARD.encode(*key.0) + "\n");
         file::create(path, text.as_bytes()).map_err(VaultError::File)?;
         Ok(UnsealKey { key, origin: Origin::File(path.to_owned()) })
     }
 
-    /// The key of a cluster that exists.
+    /// Loads the key of an existing cluster.
     pub fn of(source: &UnsealSource) -> Result<UnsealKey, VaultError> {
         match source {
             UnsealSource::File(path) => UnsealKey::load(path),
@@ -151,7 +151,7 @@ impl UnsealKey {
         UnsealKey::parse(&text, Origin::File(path.to_owned()))
     }
 
-    /// From the value of [`UNSEAL_KEY_VARIABLE`].
+    /// Parses the value of [`UNSEAL_KEY_VARIABLE`].
     pub fn from_variable(value: &str) -> Result<UnsealKey, VaultError> {
         UnsealKey::parse(value.as_bytes(), Origin::Variable)
     }
@@ -163,7 +163,7 @@ impl UnsealKey {
     fn parse(text: &[u8], origin: Origin) -> Result<UnsealKey, VaultError> {
         let text = text.trim_ascii();
         let decoded = match text.len() {
-            64 => hexadecimal(text),
+            64 => decode_hex(text),
             _ => STANDARD.decode(text).or_else(|_| URL_SAFE_NO_PAD.decode(text)).ok().map(Zeroizing::new),
         };
         match decoded.and_then(|bytes| Key::from_bytes(&bytes)) {
@@ -171,6 +171,10 @@ impl UnsealKey {
             None => Err(VaultError::UnsealKeyForm { origin }),
         }
     }
+}
+
+fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
 impl fmt::Debug for UnsealKey {
@@ -226,8 +230,8 @@ impl Vault {
     }
 
     pub fn open(cluster: ClusterId, unseal: &UnsealKey, sealed: &SealedRoot) -> Result<Vault, VaultError> {
-        let place = root_place(cluster, sealed.version);
-        let root = unseal.key.open(&place, &sealed.key).and_then(|bytes| Key::from_bytes(&bytes));
+        let associated_data = root_associated_data(cluster, sealed.version);
+        let root = unseal.key.open(&associated_data, &sealed.key).and_then(|bytes| Key::from_bytes(&bytes));
         match root {
             Some(root) => Ok(Vault { cluster, root, root_version: sealed.version }),
             None => Err(VaultError::WrongUnsealKey { origin: unseal.origin.clone() }),
@@ -236,7 +240,7 @@ impl Vault {
 
     /// Opens the vault on a server that joined, with the root key that was [sealed to it](Vault::root_for).
     pub fn open_with(cluster: ClusterId, key: &SealingKey, version: u32, sealed: &Sealed) -> Result<Vault, VaultError> {
-        let root = key.open(server_place(cluster, version).as_bytes(), sealed).ok();
+        let root = key.open(server_associated_data(cluster, version).as_bytes(), sealed).ok();
         match root.and_then(|bytes| Key::from_bytes(&bytes)) {
             Some(root) => Ok(Vault { cluster, root, root_version: version }),
             None => Err(VaultError::WrongUnsealKey { origin: Origin::Server }),
@@ -245,12 +249,12 @@ impl Vault {
 
     /// The root key, sealed to another server of the cluster.
     pub fn root_for(&self, server: &SealingPublicKey) -> Result<Sealed, SealError> {
-        seal(server, server_place(self.cluster, self.root_version).as_bytes(), &*self.root.0)
+        seal(server, server_associated_data(self.cluster, self.root_version).as_bytes(), &*self.root.0)
     }
 
     /// The root key, sealed with another unseal key for the same cluster.
     pub fn sealed_root(&self, unseal: &UnsealKey) -> SealedRoot {
-        let key = unseal.key.seal(&root_place(self.cluster, self.root_version), &*self.root.0);
+        let key = unseal.key.seal(&root_associated_data(self.cluster, self.root_version), &*self.root.0);
         SealedRoot { version: self.root_version, key }
     }
 
@@ -258,37 +262,39 @@ impl Vault {
     /// [`State`](orca_cluster) refuses it.
     pub fn new_data_key(&self, scope: Scope, version: u32, now: Timestamp) -> SealedDataKey {
         let id = DataKeyId { scope, version };
-        let key = self.root.seal(&self.data_key_place(&id, self.root_version), &*Key::random().0);
+        let key = self.root.seal(&self.data_key_associated_data(&id, self.root_version), &*Key::random().0);
         SealedDataKey { id, root: self.root_version, created: now, key }
     }
 
     pub fn seal(
         &self,
         key: &SealedDataKey,
-        place: &SealContext<'_>,
+        context: &SealContext<'_>,
         secret: &Secret,
     ) -> Result<SealedValue, VaultError> {
         if secret.0.len() > SECRET_LENGTH_MAX {
             return Err(VaultError::TooLong(secret.0.len()));
         }
-        if key.id.scope != place.scope {
-            return Err(VaultError::OtherKey { key: key.id.clone(), place: place.to_string() });
+        if key.id.scope != context.scope {
+            return Err(VaultError::OtherKey { key: key.id.clone(), place: context.to_string() });
         }
-        let value = self.data_key(key)?.seal(&self.value_place(place, &key.id), secret.expose());
-        Ok(SealedValue { key: key.id.clone(), version: place.version, value })
+
+        let value = self.data_key(key)?.seal(&self.value_associated_data(context, &key.id), secret.expose());
+        Ok(SealedValue { key: key.id.clone(), version: context.version, value })
     }
 
     pub fn open_value(
         &self,
         key: &SealedDataKey,
-        place: &SealContext<'_>,
+        context: &SealContext<'_>,
         sealed: &SealedValue,
     ) -> Result<Secret, VaultError> {
         if key.id != sealed.key {
-            return Err(VaultError::OtherKey { key: key.id.clone(), place: place.to_string() });
+            return Err(VaultError::OtherKey { key: key.id.clone(), place: context.to_string() });
         }
-        let opened = self.data_key(key)?.open(&self.value_place(place, &key.id), &sealed.value);
-        opened.map(Secret).ok_or_else(|| VaultError::Value { place: place.to_string() })
+
+        let opened = self.data_key(key)?.open(&self.value_associated_data(context, &key.id), &sealed.value);
+        opened.map(Secret).ok_or_else(|| VaultError::Value { place: context.to_string() })
     }
 
     /// Re-encrypts one secret's value from its old data key to a new one.
@@ -296,25 +302,25 @@ impl Vault {
         &self,
         old: &SealedDataKey,
         new: &SealedDataKey,
-        place: &SealContext<'_>,
+        context: &SealContext<'_>,
         sealed: &SealedValue,
     ) -> Result<SealedValue, VaultError> {
-        self.seal(new, place, &self.open_value(old, place, sealed)?)
+        self.seal(new, context, &self.open_value(old, context, sealed)?)
     }
 
     fn data_key(&self, sealed: &SealedDataKey) -> Result<Key, VaultError> {
-        let place = self.data_key_place(&sealed.id, sealed.root);
-        let key = self.root.open(&place, &sealed.key).and_then(|bytes| Key::from_bytes(&bytes));
+        let associated_data = self.data_key_associated_data(&sealed.id, sealed.root);
+        let key = self.root.open(&associated_data, &sealed.key).and_then(|bytes| Key::from_bytes(&bytes));
         key.ok_or_else(|| VaultError::DataKey { key: sealed.id.clone() })
     }
 
-    fn data_key_place(&self, id: &DataKeyId, root: u32) -> String {
+    fn data_key_associated_data(&self, id: &DataKeyId, root: u32) -> String {
         format!("orca.v1|{}|data-key|{id}|{root}", self.cluster)
     }
 
     /// No part can contain a `|`, so distinct contexts have distinct texts.
-    fn value_place(&self, place: &SealContext<'_>, key: &DataKeyId) -> String {
-        let SealContext { scope, name, version } = place;
+    fn value_associated_data(&self, context: &SealContext<'_>, key: &DataKeyId) -> String {
+        let SealContext { scope, name, version } = context;
         format!("orca.v1|{}|{scope}|{name}|{version}|{key}", self.cluster)
     }
 }
@@ -328,11 +334,11 @@ impl fmt::Debug for Vault {
     }
 }
 
-fn root_place(cluster: ClusterId, version: u32) -> String {
+fn root_associated_data(cluster: ClusterId, version: u32) -> String {
     format!("orca.v1|{cluster}|root-key|{version}")
 }
 
-fn server_place(cluster: ClusterId, version: u32) -> String {
+fn server_associated_data(cluster: ClusterId, version: u32) -> String {
     format!("orca.root.v1|{cluster}|{version}")
 }
 
@@ -354,38 +360,42 @@ impl Key {
         Aes256Gcm::new_from_slice(&*self.0).expect("the length of an AES-256 key")
     }
 
-    fn seal(&self, place: &str, plaintext: &[u8]) -> Ciphertext {
+    fn seal(&self, associated_data: &str, plaintext: &[u8]) -> Ciphertext {
         let mut nonce = [0; NONCE_LENGTH];
         aws_lc_rs::rand::fill(&mut nonce).expect("the operating system gives random bytes");
+
         // Encrypted in place, so no copy of the plaintext is left behind.
         let mut bytes = Zeroizing::new(Vec::with_capacity(plaintext.len() + TAG_LENGTH));
         bytes.extend_from_slice(plaintext);
         let tag = self
             .cipher()
-            .encrypt_in_place_detached(&nonce.into(), place.as_bytes(), bytes.as_mut_slice())
+            .encrypt_in_place_detached(&nonce.into(), associated_data.as_bytes(), bytes.as_mut_slice())
             .expect("a secret is shorter than AES-GCM's limit of 64 GiB");
         bytes.extend(tag);
         Ciphertext { nonce: Opaque(nonce.to_vec()), bytes: Opaque(std::mem::take(&mut *bytes)) }
     }
 
-    fn open(&self, place: &str, sealed: &Ciphertext) -> Option<Zeroizing<Vec<u8>>> {
+    fn open(&self, associated_data: &str, sealed: &Ciphertext) -> Option<Zeroizing<Vec<u8>>> {
         let nonce: [u8; NONCE_LENGTH] = sealed.nonce.0.as_slice().try_into().ok()?;
         let (ciphertext, &tag) = sealed.bytes.0.split_last_chunk::<TAG_LENGTH>()?;
         let mut bytes = Zeroizing::new(ciphertext.to_vec());
         self.cipher()
-            .decrypt_in_place_detached(&nonce.into(), place.as_bytes(), bytes.as_mut_slice(), &tag.into())
+            .decrypt_in_place_detached(&nonce.into(), associated_data.as_bytes(), bytes.as_mut_slice(), &tag.into())
             .ok()?;
         Some(bytes)
     }
 }
 
-fn hexadecimal(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
+fn decode_hex(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     let (pairs, []) = text.as_chunks::<2>() else {
         return None;
     };
-    let bytes = pairs.iter().map(|&[high, low]| u8::try_from(digit(high)? << 4 | digit(low)?).ok());
+    let bytes = pairs.iter().map(|&[high, low]| u8::try_from(hex_digit(high)? << 4 | hex_digit(low)?).ok());
     bytes.collect::<Option<Vec<u8>>>().map(Zeroizing::new)
+}
+
+fn hex_digit(byte: u8) -> Option<u32> {
+    char::from(byte).to_digit(16)
 }
 
 #[cfg(test)]
@@ -407,18 +417,18 @@ mod tests {
         Scope::Project(Label::new(name).unwrap())
     }
 
+    fn ciphertext(nonce: u8, base64: &str) -> Ciphertext {
+        Ciphertext { nonce: Opaque(vec![nonce; 12]), bytes: Opaque(STANDARD.decode(base64).unwrap()) }
+    }
+
     /// The ciphertexts come from an independent AES-256-GCM implementation. They pin the nonce length, the position of
     /// the tag and the associated data of all three layers.
     #[test]
     fn a_fixed_stored_value_opens() {
-        let stored = |nonce: u8, bytes: &str| Ciphertext {
-            nonce: Opaque(vec![nonce; 12]),
-            bytes: Opaque(STANDARD.decode(bytes).unwrap()),
-        };
         let id = DataKeyId { scope: project("web"), version: 1 };
-        let root = stored(4, "7aNZQpu6uUulTpy+kleugHca66UuLuc2yYH/v8E6uRdL3kdBAK/iTW8zTPP+AaIS");
-        let key = stored(5, "K1NtDqN+NUhjUdr7TKI11aiIdt0Ivbd2CsIuLnW/Cw6RbczZxl/pLH/Qq1UskNz7");
-        let value = stored(6, "21mAL56xbzP60d5lz68DvRsJLN2ww5+rl2hfhTYv6IwFPw==");
+        let root = ciphertext(4, "7aNZQpu6uUulTpy+kleugHca66UuLuc2yYH/v8E6uRdL3kdBAK/iTW8zTPP+AaIS");
+        let key = ciphertext(5, "K1NtDqN+NUhjUdr7TKI11aiIdt0Ivbd2CsIuLnW/Cw6RbczZxl/pLH/Qq1UskNz7");
+        let value = ciphertext(6, "21mAL56xbzP60d5lz68DvRsJLN2ww5+rl2hfhTYv6IwFPw==");
 
         let vault = Vault::open(CLUSTER, &unseal(1), &SealedRoot { version: 1, key: root }).unwrap();
         let key = SealedDataKey { id: id.clone(), root: 1, created: NOW, key };
@@ -429,88 +439,91 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_opens_after_a_restart_and_the_stored_form_does_not_hold_it() {
+    fn a_secret_opens_after_a_restart_and_is_not_stored_in_plaintext() {
         let (vault, root) = Vault::create(CLUSTER, &unseal(1));
         let key = vault.new_data_key(project("web"), 1, NOW);
         let name: SecretName = "web/DB_URL".parse().unwrap();
-        let place = SealContext::secret(&name, 1);
-        let sealed = vault.seal(&key, &place, &Secret::new(b"ORCA-CANARY".to_vec())).unwrap();
+        let context = SealContext::secret(&name, 1);
+        let sealed = vault.seal(&key, &context, &Secret::new(b"ORCA-CANARY".to_vec())).unwrap();
 
         let stored = serde_json::to_string(&(&root, &key, &sealed)).unwrap();
         assert!(!stored.contains("CANARY") && !stored.contains(&STANDARD.encode("ORCA-CANARY")));
         let (root, key, sealed): (SealedRoot, SealedDataKey, SealedValue) = serde_json::from_str(&stored).unwrap();
         let vault = Vault::open(CLUSTER, &unseal(1), &root).unwrap();
-        assert_eq!(vault.open_value(&key, &place, &sealed).unwrap().expose(), b"ORCA-CANARY");
+        assert_eq!(vault.open_value(&key, &context, &sealed).unwrap().expose(), b"ORCA-CANARY");
 
-        let again = vault.seal(&key, &place, &Secret::new(b"ORCA-CANARY".to_vec())).unwrap();
-        assert_ne!(again.value.bytes, sealed.value.bytes, "the same value twice is two ciphertexts");
+        let again = vault.seal(&key, &context, &Secret::new(b"ORCA-CANARY".to_vec())).unwrap();
+        assert_ne!(again.value.bytes, sealed.value.bytes, "sealing a value twice gives different ciphertexts");
     }
 
     #[test]
-    fn a_sealed_value_opens_in_its_own_place_only() {
+    fn a_sealed_value_opens_only_in_its_own_context() {
         let (vault, _) = Vault::create(CLUSTER, &unseal(1));
         let (other_vault, _) = Vault::create(CLUSTER, &unseal(1));
-        let same_keys_elsewhere = Vault { cluster: ClusterId(8), root: Key(vault.root.0.clone()), root_version: 1 };
+        let other_cluster = Vault { cluster: ClusterId(8), root: Key(vault.root.0.clone()), root_version: 1 };
 
-        // Every pair that differs in one part, or in more.
-        let mut places = Vec::new();
+        // The cases include every pair of contexts that differs in one or more parts.
+        let mut cases = Vec::new();
         for scope in [Scope::Cluster, Scope::Global, project("web"), project("api")] {
             for key_version in [1, 2] {
                 let key = vault.new_data_key(scope.clone(), key_version, NOW);
                 for name in ["A", "B", AUTHORITY] {
                     for version in [1, 2] {
-                        let place = SealContext { scope: scope.clone(), name, version };
-                        let secret = Secret::new(format!("{place} {key_version}").into_bytes());
-                        let sealed = vault.seal(&key, &place, &secret).unwrap();
-                        assert_eq!(vault.open_value(&key, &place, &sealed).unwrap().expose(), secret.expose());
-                        assert!(other_vault.open_value(&key, &place, &sealed).is_err());
-                        assert!(same_keys_elsewhere.open_value(&key, &place, &sealed).is_err());
-                        places.push((key.clone(), place, sealed));
+                        let context = SealContext { scope: scope.clone(), name, version };
+                        let secret = Secret::new(format!("{context} {key_version}").into_bytes());
+                        let sealed = vault.seal(&key, &context, &secret).unwrap();
+                        assert_eq!(vault.open_value(&key, &context, &sealed).unwrap().expose(), secret.expose());
+                        assert!(other_vault.open_value(&key, &context, &sealed).is_err());
+                        assert!(other_cluster.open_value(&key, &context, &sealed).is_err());
+                        cases.push((key.clone(), context, sealed));
                     }
                 }
             }
         }
-        for (here, (key, place, _)) in places.iter().enumerate() {
-            for (there, (_, _, sealed)) in places.iter().enumerate() {
-                if here == there {
+
+        for (context_index, (key, context, _)) in cases.iter().enumerate() {
+            for (value_index, (_, _, sealed)) in cases.iter().enumerate() {
+                if context_index == value_index {
                     continue;
                 }
-                assert!(vault.open_value(key, place, sealed).is_err(), "{sealed:?} opened as {place}");
+                assert!(vault.open_value(key, context, sealed).is_err(), "{sealed:?} opened as {context}");
                 // The same with a forged, matching ID.
-                let forged = SealedValue { key: key.id.clone(), version: place.version, value: sealed.value.clone() };
-                assert!(vault.open_value(key, place, &forged).is_err(), "{sealed:?} opened as {place}");
+                let forged = SealedValue { key: key.id.clone(), version: context.version, value: sealed.value.clone() };
+                assert!(vault.open_value(key, context, &forged).is_err(), "{sealed:?} opened as {context}");
             }
         }
     }
 
     #[test]
-    fn a_damaged_or_relabelled_key_or_value_does_not_open() {
+    fn a_corrupt_or_relabelled_key_or_value_does_not_open() {
         let (vault, root) = Vault::create(CLUSTER, &unseal(1));
         let key = vault.new_data_key(project("web"), 1, NOW);
         let name: SecretName = "web/A".parse().unwrap();
-        let place = SealContext::secret(&name, 1);
-        let sealed = vault.seal(&key, &place, &Secret::new(b"value".to_vec())).unwrap();
+        let context = SealContext::secret(&name, 1);
+        let sealed = vault.seal(&key, &context, &Secret::new(b"value".to_vec())).unwrap();
         for at in 0..sealed.value.bytes.0.len() {
-            let mut damaged = sealed.clone();
-            damaged.value.bytes.0[at] ^= 1;
-            assert!(vault.open_value(&key, &place, &damaged).is_err());
-            damaged.value.bytes.0.truncate(at);
-            assert!(vault.open_value(&key, &place, &damaged).is_err());
+            let mut corrupt = sealed.clone();
+            corrupt.value.bytes.0[at] ^= 1;
+            assert!(vault.open_value(&key, &context, &corrupt).is_err());
+            corrupt.value.bytes.0.truncate(at);
+            assert!(vault.open_value(&key, &context, &corrupt).is_err());
         }
+
         let relabelled = SealedDataKey { id: DataKeyId { scope: project("api"), version: 1 }, ..key.clone() };
-        let theirs: SecretName = "api/A".parse().unwrap();
+        let other_name: SecretName = "api/A".parse().unwrap();
         assert!(matches!(
-            vault.seal(&relabelled, &SealContext::secret(&theirs, 1), &Secret::new(vec![])),
+            vault.seal(&relabelled, &SealContext::secret(&other_name, 1), &Secret::new(vec![])),
             Err(VaultError::DataKey { .. })
         ));
         assert!(matches!(
-            vault.seal(&key, &SealContext::secret(&theirs, 1), &Secret::new(vec![])),
+            vault.seal(&key, &SealContext::secret(&other_name, 1), &Secret::new(vec![])),
             Err(VaultError::OtherKey { .. })
         ));
+
         assert!(Vault::open(CLUSTER, &unseal(1), &SealedRoot { version: 2, ..root.clone() }).is_err());
         assert!(Vault::open(ClusterId(8), &unseal(1), &root).is_err());
         let long = Secret::new(vec![0; SECRET_LENGTH_MAX + 1]);
-        assert!(matches!(vault.seal(&key, &place, &long), Err(VaultError::TooLong(_))));
+        assert!(matches!(vault.seal(&key, &context, &long), Err(VaultError::TooLong(_))));
     }
 
     #[test]
@@ -518,16 +531,16 @@ mod tests {
         let (vault, _) = Vault::create(CLUSTER, &unseal(1));
         let [old, new] = [1, 2].map(|version| vault.new_data_key(Scope::Global, version, NOW));
         let name: SecretName = "A".parse().unwrap();
-        let place = SealContext::secret(&name, 3);
-        let value = vault.seal(&old, &place, &Secret::new(b"value".into())).unwrap();
-        let resealed = vault.reseal(&old, &new, &place, &value).unwrap();
+        let context = SealContext::secret(&name, 3);
+        let value = vault.seal(&old, &context, &Secret::new(b"value".into())).unwrap();
+        let resealed = vault.reseal(&old, &new, &context, &value).unwrap();
         assert_eq!((&resealed.key, resealed.version), (&new.id, 3));
-        assert_eq!(vault.open_value(&new, &place, &resealed).unwrap().expose(), b"value");
-        assert!(vault.open_value(&old, &place, &resealed).is_err());
+        assert_eq!(vault.open_value(&new, &context, &resealed).unwrap().expose(), b"value");
+        assert!(vault.open_value(&old, &context, &resealed).is_err());
     }
 
     #[test]
-    fn the_authoritys_key_is_sealed_like_a_secret() {
+    fn the_ca_key_is_sealed_like_a_secret() {
         let (vault, _) = Vault::create(CLUSTER, &unseal(1));
         let key = vault.new_data_key(Scope::Cluster, 1, NOW);
         let authority = orca_wire::identity::Authority::create(CLUSTER, NOW);
@@ -538,13 +551,13 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_unseal_key_is_told_with_the_place_it_came_from() {
+    fn a_wrong_unseal_key_is_reported_with_its_origin() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path().join("data");
         let path = directory.path().join("unseal.key");
-        let made = UnsealKey::create(&path, &data).unwrap();
+        let created = UnsealKey::create(&path, &data).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        let (_, root) = Vault::create(CLUSTER, &made);
+        let (_, root) = Vault::create(CLUSTER, &created);
         Vault::open(CLUSTER, &UnsealKey::load(&path).unwrap(), &root).unwrap();
 
         assert!(matches!(UnsealKey::create(&path, &data), Err(VaultError::File(PrivateFileError::Exists { .. }))));
@@ -573,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn another_unseal_key_can_be_given_to_the_same_root() {
+    fn the_root_key_can_be_sealed_with_another_unseal_key() {
         let (vault, _) = Vault::create(CLUSTER, &unseal(1));
         let key = vault.new_data_key(Scope::Global, 1, NOW);
         let name: SecretName = "A".parse().unwrap();

@@ -14,7 +14,7 @@ use tracing::{debug, warn};
 
 use super::codec::{self, AdminRequest, AdminResponse, Ask, Request, Response, Status};
 use super::replace::{RECOVER_FILE, RecoveryOrder, boot_id};
-use super::{DEADLINE, Lane, Peer, PeerTransport, Raft, RaftId, claimed_term, within};
+use super::{DEADLINE, Lane, Peer, PeerTransport, Raft, RaftId, claimed_term, with_timeout};
 use crate::clock::steady;
 
 const REJOIN: Requirement = Requirement::new(ClusterVersion::V2, "rejoining with a new store");
@@ -40,9 +40,10 @@ pub async fn call(
     let request: Request = Request { to, ask: Ask::Admin(request) };
     let response = transport.call(to, address, Lane::Log, codec::encode(&request).into(), deadline).await;
     let response = response.map_err(|error| AdminError::NoResponse(error.to_string()))?;
+
     match codec::decode(&response) {
         Ok(Response::Admin(response)) => Ok(response),
-        Ok(Response::Refused(why)) => Err(AdminError::Refused(why)),
+        Ok(Response::Refused(reason)) => Err(AdminError::Refused(reason)),
         Ok(_) => Err(AdminError::NoResponse("the response does not match the request".to_owned())),
         Err(error) => Err(AdminError::NoResponse(chain(&error))),
     }
@@ -89,19 +90,21 @@ impl Raft {
         REJOIN.check(state.version).map_err(|error| error.to_string())?;
         let record = state.nodes.get(&node).filter(|record| record.role == NodeRole::Server);
         let record = record.ok_or("this node is not a server of the cluster")?;
+
         let ids = self.members().into_iter().map(|member| member.id);
         let id = ids.filter(|id| id.node() == node).max().unwrap_or(RaftId::first(node)).next();
         let peer = Peer { name: record.name.clone(), address: record.address.clone() };
-        let added = within(DEADLINE, self.inner.node.add_learner(id, peer, false)).await;
-        self.changed(added).map_err(|error| chain(&error))?;
+        let added = with_timeout(DEADLINE, self.inner.node.add_learner(id, peer, false)).await;
+        self.membership_result(added).map_err(|error| chain(&error))?;
+
         let text = format!("server {} set its store aside and rejoins as a learner", record.name);
-        if let Err(error) = self.propose(event(EventKind::NodeAdmitted, text)).await {
+        if let Err(error) = self.propose(event_entry(EventKind::NodeAdmitted, text)).await {
             debug!(error = chain(&error), "cannot record the rejoin as an event");
         }
         Ok(id)
     }
 
-    /// Stops Raft, and has the next start rebuild the store. Returns the ID that this server will have.
+    /// Stops Raft and orders the next start to rebuild the store. Returns the ID that this server will have.
     fn order_recovery(&self, from: NodeId, operator: &str) -> Result<RaftId, String> {
         let Status { id: old, is_leader, last, version, membership } = self.peer_status();
         if from != old.node() {
@@ -111,29 +114,34 @@ impl Raft {
             return Err("the cluster has a quorum".to_owned());
         }
         RECOVER.check(version).map_err(|error| error.to_string())?;
-        let (id, mut nodes) = (old.next(), membership.nodes);
-        let (Some(own), Some(last)) = (nodes.remove(&old), last) else {
+
+        let id = old.next();
+        let mut nodes = membership.nodes;
+        let (Some(local), Some(last)) = (nodes.remove(&old), last) else {
             return Err("this server has not received the cluster's log yet".to_owned());
         };
         nodes.retain(|other, _| other.node() != from);
+
         let dropped: Vec<&str> = nodes.values().map(|peer| peer.name.as_str()).collect();
         let text = format!(
             "{operator} recovered the cluster from the store of {} at log index {}; dropped servers: {}",
-            own.name,
+            local.name,
             last.index,
             dropped.join(", ")
         );
         warn!(text, "recovery requested");
-        nodes.insert(id, own);
-        let order = RecoveryOrder { id, nodes, event: event(EventKind::ClusterRecovered, text), boot: boot_id() };
+
+        nodes.insert(id, local);
+        let order = RecoveryOrder { id, nodes, event: event_entry(EventKind::ClusterRecovered, text), boot: boot_id() };
         let order = serde_json::to_vec(&order).expect("our types have string keys and no fallible serialisers");
         file::replace(&self.inner.fence.dir().join(RECOVER_FILE), &order).map_err(|error| chain(&error))?;
+
         self.inner.fence.close("`orca recover` is rebuilding the store");
         Ok(id)
     }
 }
 
-fn event(kind: EventKind, text: String) -> Entry {
+fn event_entry(kind: EventKind, text: String) -> Entry {
     let command = Command::Announce(vec![Announcement { kind, service: None, replica: None, text }]);
     Entry { at: steady(), actor: Actor::Orca, source: None, command }
 }

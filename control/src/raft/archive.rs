@@ -24,7 +24,7 @@ const ROLLBACK_BYTES_MAX: u64 = 64 << 20;
 #[derive(Debug)]
 pub struct Archive<'a> {
     pub store: RestoredStore,
-    /// By digest.
+    /// The content of each module, by digest.
     modules: BTreeMap<&'a str, &'a [u8]>,
 }
 
@@ -41,22 +41,23 @@ impl<'a> Archive<'a> {
         let Ok(payload) = frame::open(Kind::Archive, file) else {
             return Ok(Archive { store: RestoredStore::read(file)?, modules: BTreeMap::new() });
         };
-        let malformed = || CodecError::Contradiction { what: "snapshot", why: "its list of modules is malformed" };
-        let parts = split(payload).ok_or_else(malformed)?;
-        let (snapshot, pairs) = parts.split_first().ok_or_else(malformed)?;
+
+        let parts = split_parts(payload).ok_or_else(malformed_error)?;
+        let (snapshot, pairs) = parts.split_first().ok_or_else(malformed_error)?;
         let modules = pairs.chunks(2).map(|pair| Some((str::from_utf8(pair.first()?).ok()?, *pair.get(1)?)));
-        let modules = modules.collect::<Option<_>>().ok_or_else(malformed)?;
+        let modules = modules.collect::<Option<_>>().ok_or_else(malformed_error)?;
         Ok(Archive { store: RestoredStore::read(snapshot)?, modules })
     }
 
     /// Services whose module is not in the file.
     pub fn without_module(&self) -> Vec<ServiceName> {
-        without_module(&self.store.state, |digest| self.modules.contains_key(digest))
+        services_without_module(&self.store.state, |digest| self.modules.contains_key(digest))
     }
 
     /// Stores the modules, each checked against its digest.
     pub async fn unpack(&self, blobs: &Blobs) -> Result<(), BlobError> {
         let referenced = self.modules.keys().copied().collect();
+
         for (digest, content) in &self.modules {
             let mut upload = blobs.receive(digest, content.len() as u64, &referenced).await?;
             upload.push(&Bytes::copy_from_slice(content)).await?;
@@ -66,46 +67,58 @@ impl<'a> Archive<'a> {
     }
 }
 
+fn malformed_error() -> CodecError {
+    CodecError::Contradiction { what: "snapshot", why: "its list of modules is malformed" }
+}
+
 pub async fn export(raft: &Raft, blobs: &Blobs) -> Result<Exported, String> {
     let snapshot = raft.snapshot().await.map_err(|error| chain(&error))?;
     let state = RestoredStore::read(&snapshot).map_err(|error| chain(&error))?.state;
+
     let revisions = state.services.values().flat_map(|deployed| deployed.revisions.values().rev());
-    let all: Vec<&str> = revisions.filter_map(|record| record.spec.source.module_digest()).collect();
-    if state.version < ClusterVersion::V2 || all.is_empty() {
+    let all_digests: Vec<&str> = revisions.filter_map(|record| record.spec.source.module_digest()).collect();
+    if state.version < ClusterVersion::V2 || all_digests.is_empty() {
         return Ok(Exported { file: snapshot, without_module: Vec::new() });
     }
+
     let records = state.services.values().flat_map(|deployed| deployed.records_at_stake());
-    let current: BTreeSet<&str> = records.filter_map(|record| record.spec.source.module_digest()).collect();
-    let (mut payload, mut included, mut budget) = (Vec::new(), BTreeSet::new(), ROLLBACK_BYTES_MAX);
-    push(&mut payload, &snapshot);
-    for digest in all {
+    let current_digests: BTreeSet<&str> = records.filter_map(|record| record.spec.source.module_digest()).collect();
+    let mut payload = Vec::new();
+    let mut included = BTreeSet::new();
+    let mut budget = ROLLBACK_BYTES_MAX;
+    push_part(&mut payload, &snapshot);
+
+    for digest in all_digests {
         let Some((mut file, size)) = blobs.read(digest).await.map_err(|error| chain(&error))? else { continue };
-        let cost = if current.contains(digest) { 0 } else { size };
+        let cost = if current_digests.contains(digest) { 0 } else { size };
         if cost > budget || !included.insert(digest) {
             continue;
         }
+
         budget -= cost;
         let mut content = Vec::new();
         file.read_to_end(&mut content).await.map_err(|error| format!("cannot read module {digest}: {error}"))?;
-        push(&mut payload, digest.as_bytes());
-        push(&mut payload, &content);
+        push_part(&mut payload, digest.as_bytes());
+        push_part(&mut payload, &content);
     }
-    let without_module = without_module(&state, |digest| included.contains(digest));
+
+    let without_module = services_without_module(&state, |digest| included.contains(digest));
     Ok(Exported { file: frame::seal_for(state.version, Kind::Archive, &payload), without_module })
 }
 
-fn without_module(state: &State, has: impl Fn(&str) -> bool) -> Vec<ServiceName> {
+fn services_without_module(state: &State, has_module: impl Fn(&str) -> bool) -> Vec<ServiceName> {
     let services = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let lacking = services.filter(|(_, deployed)| deployed.spec().source.module_digest().is_some_and(|one| !has(one)));
+    let lacking = services
+        .filter(|(_, deployed)| deployed.spec().source.module_digest().is_some_and(|digest| !has_module(digest)));
     lacking.map(|(name, _)| name.clone()).collect()
 }
 
-fn push(payload: &mut Vec<u8>, part: &[u8]) {
+fn push_part(payload: &mut Vec<u8>, part: &[u8]) {
     payload.extend_from_slice(&(part.len() as u64).to_le_bytes());
     payload.extend_from_slice(part);
 }
 
-fn split(mut payload: &[u8]) -> Option<Vec<&[u8]>> {
+fn split_parts(mut payload: &[u8]) -> Option<Vec<&[u8]>> {
     let mut parts = Vec::new();
     while !payload.is_empty() {
         let (length, rest) = payload.split_first_chunk::<8>()?;
@@ -128,10 +141,10 @@ mod tests {
         fn parts_are_read_as_written_and_a_truncated_list_is_refused(parts in vec(vec(any::<u8>(), 0..20), 1..6)) {
             let mut payload = Vec::new();
             for part in &parts {
-                push(&mut payload, part);
+                push_part(&mut payload, part);
             }
-            prop_assert_eq!(split(&payload).unwrap(), parts);
-            prop_assert_eq!(split(&payload[..payload.len() - 1]), None);
+            prop_assert_eq!(split_parts(&payload).unwrap(), parts);
+            prop_assert_eq!(split_parts(&payload[..payload.len() - 1]), None);
             prop_assert!(Archive::read(&frame::seal(Kind::Archive, &payload)).is_err());
         }
     }

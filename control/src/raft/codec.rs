@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Change, Peer, RaftAppend, RaftAppended, RaftEntry, RaftId, RaftLogId, RaftMembership, RaftPayload,
-    RaftSnapshotMeta, RaftStoredMembership, RaftTransfer, RaftTransferAnswer, RaftVote, RaftVoteAnswer,
-    RaftVoteRequest, Types,
+    RaftSnapshotMeta, RaftStoredMembership, RaftTransfer, RaftTransferResponse, RaftVote, RaftVoteRequest,
+    RaftVoteResponse, Types,
 };
 use crate::store::frame::{self, FrameError, Kind};
 
@@ -31,7 +31,7 @@ pub enum CodecError {
     #[error("the {what} was written by a newer orca (cluster version {found}); install that version or a later one")]
     Newer { what: &'static str, found: u8 },
     #[error("cannot decode the {what}: its checksum is valid, so a newer Orca may have written it")]
-    Meaningless {
+    Undecodable {
         what: &'static str,
         #[source]
         source: serde_json::Error,
@@ -98,6 +98,7 @@ pub struct Request<S = State> {
     pub ask: Ask<S>,
 }
 
+/// The content of a [`Request`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ask<S = State> {
@@ -125,6 +126,7 @@ pub enum Ask<S = State> {
     Admin(AdminRequest),
 }
 
+/// A request that is not part of consensus. See [`admin`](super::admin).
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AdminRequest {
@@ -175,6 +177,7 @@ pub struct StateHash {
     pub hash: Vec<u8>,
 }
 
+/// A request for a vote or a pre-vote.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Ballot {
     pub vote: Vote,
@@ -193,6 +196,7 @@ pub enum Response {
     Admin(AdminResponse),
 }
 
+/// The result of an append request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Appended {
@@ -205,7 +209,7 @@ pub enum Appended {
 /// A value with a frame of its own.
 pub trait Framed {
     const KIND: Kind;
-    const WHAT: &'static str;
+    const DESCRIPTION: &'static str;
 
     /// The oldest cluster version that can read this value without loss.
     fn version(&self) -> ClusterVersion {
@@ -214,10 +218,10 @@ pub trait Framed {
 }
 
 macro_rules! framed {
-    ($($type:ty: $kind:ident, $what:literal;)*) => {$(
+    ($($type:ty: $kind:ident, $description:literal;)*) => {$(
         impl Framed for $type {
             const KIND: Kind = Kind::$kind;
-            const WHAT: &'static str = $what;
+            const DESCRIPTION: &'static str = $description;
         }
     )*};
 }
@@ -233,7 +237,7 @@ framed! {
 
 impl Framed for Entry {
     const KIND: Kind = Kind::Entry;
-    const WHAT: &'static str = "log entry";
+    const DESCRIPTION: &'static str = "log entry";
 
     fn version(&self) -> ClusterVersion {
         match &self.payload {
@@ -245,7 +249,7 @@ impl Framed for Entry {
 
 impl<S: Borrow<State>> Framed for Snapshot<S> {
     const KIND: Kind = Kind::Snapshot;
-    const WHAT: &'static str = "snapshot";
+    const DESCRIPTION: &'static str = "snapshot";
 
     fn version(&self) -> ClusterVersion {
         let state: &State = self.state.borrow();
@@ -255,7 +259,7 @@ impl<S: Borrow<State>> Framed for Snapshot<S> {
 
 impl<S: Borrow<State>> Framed for Request<S> {
     const KIND: Kind = Kind::Request;
-    const WHAT: &'static str = "peer request";
+    const DESCRIPTION: &'static str = "peer request";
 
     fn version(&self) -> ClusterVersion {
         match &self.ask {
@@ -280,12 +284,12 @@ pub fn encode<T: Framed + Serialize>(value: &T) -> Vec<u8> {
 
 pub fn decode<T: Framed + DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     let payload = frame::open(T::KIND, bytes).map_err(|error| match error {
-        FrameError::Newer { found } => CodecError::Newer { what: T::WHAT, found },
+        FrameError::Newer { found } => CodecError::Newer { what: T::DESCRIPTION, found },
         FrameError::Short(_) | FrameError::Checksum | FrameError::Kind { .. } => {
-            CodecError::Damaged { what: T::WHAT, error }
+            CodecError::Damaged { what: T::DESCRIPTION, error }
         }
     })?;
-    serde_json::from_slice(payload).map_err(|source| CodecError::Meaningless { what: T::WHAT, source })
+    serde_json::from_slice(payload).map_err(|source| CodecError::Undecodable { what: T::DESCRIPTION, source })
 }
 
 impl From<RaftLogId> for LogId {
@@ -370,10 +374,10 @@ impl<S> Snapshot<S> {
     }
 
     pub fn open(self) -> Result<(RaftSnapshotMeta, S), CodecError> {
-        let at = self.membership_at.map(RaftLogId::from);
+        let log_id = self.membership_at.map(RaftLogId::from);
         let meta = RaftSnapshotMeta {
             last_log_id: self.last.map(RaftLogId::from),
-            last_membership: RaftStoredMembership::new(at, self.membership.try_into()?),
+            last_membership: RaftStoredMembership::new(log_id, self.membership.try_into()?),
         };
         Ok((meta, self.state))
     }
@@ -397,19 +401,19 @@ impl From<Ballot> for RaftVoteRequest {
     }
 }
 
-impl From<RaftVoteAnswer> for Response {
-    fn from(answer: RaftVoteAnswer) -> Response {
+impl From<RaftVoteResponse> for Response {
+    fn from(response: RaftVoteResponse) -> Response {
         Response::Vote {
-            vote: (&answer.vote).into(),
-            granted: answer.vote_granted,
-            last: answer.last_log_id.map(LogId::from),
+            vote: (&response.vote).into(),
+            granted: response.vote_granted,
+            last: response.last_log_id.map(LogId::from),
         }
     }
 }
 
 impl From<RaftAppended> for Appended {
-    fn from(answer: RaftAppended) -> Appended {
-        match answer {
+    fn from(response: RaftAppended) -> Appended {
+        match response {
             RaftAppended::Success => Appended::All,
             RaftAppended::PartialSuccess(upto) => Appended::Upto(upto.map(LogId::from)),
             RaftAppended::Conflict => Appended::Conflict,
@@ -419,8 +423,8 @@ impl From<RaftAppended> for Appended {
 }
 
 impl From<Appended> for RaftAppended {
-    fn from(answer: Appended) -> RaftAppended {
-        match answer {
+    fn from(response: Appended) -> RaftAppended {
+        match response {
             Appended::All => RaftAppended::Success,
             Appended::Upto(upto) => RaftAppended::PartialSuccess(upto.map(RaftLogId::from)),
             Appended::Conflict => RaftAppended::Conflict,
@@ -439,9 +443,9 @@ impl From<&RaftTransfer> for Ask {
     }
 }
 
-impl From<RaftTransferAnswer> for Response {
-    fn from(answer: RaftTransferAnswer) -> Response {
-        Response::Transferred { accepted: answer.is_ok() }
+impl From<RaftTransferResponse> for Response {
+    fn from(response: RaftTransferResponse) -> Response {
+        Response::Transferred { accepted: response.is_ok() }
     }
 }
 

@@ -25,10 +25,10 @@ use tracing::warn;
 use super::RaftId;
 use super::codec::{self, Floors, LogId};
 
-/// Beside a retired store. It contains the reason.
+/// The file that marks a retired store. It is beside the store and contains the reason.
 pub const RETIRED_FILE: &str = "retired";
 
-/// Beside the store. It contains [`Floors`], and is deleted when the store is replaced.
+/// The file beside the store that contains the [`Floors`]. It is deleted when the store is replaced.
 pub const FLOORS_FILE: &str = "floors";
 
 /// Servers that a recovery dropped would need decades of continuous elections to reach the next epoch.
@@ -46,7 +46,7 @@ pub fn next_epoch(term: u64) -> u64 {
 #[derive(Debug)]
 pub struct Fence {
     dir: PathBuf,
-    /// Why this server sends and accepts no more Raft messages.
+    /// The reason why this server no longer sends or accepts Raft messages.
     closed: watch::Sender<Option<&'static str>>,
     followers: Mutex<Followers>,
 }
@@ -78,14 +78,14 @@ impl Fence {
     }
 
     /// Stops this server's Raft instance. Returns whether it was running.
-    pub fn close(&self, why: &'static str) -> bool {
-        self.closed.send_replace(Some(why)).is_none()
+    pub fn close(&self, reason: &'static str) -> bool {
+        self.closed.send_replace(Some(reason)).is_none()
     }
 
     /// Stops this server's Raft instance, and prevents later starts on the same store.
-    pub fn retire(&self, why: &'static str) {
-        if self.close(why)
-            && let Err(error) = file::replace(&self.dir.join(RETIRED_FILE), why.as_bytes())
+    pub fn retire(&self, reason: &'static str) {
+        if self.close(reason)
+            && let Err(error) = file::replace(&self.dir.join(RETIRED_FILE), reason.as_bytes())
         {
             // The leader repeats its notice after the next start.
             warn!(error = chain(&error), "cannot mark the store as retired");
@@ -93,7 +93,11 @@ impl Fence {
     }
 
     pub fn acknowledged(&self, follower: RaftId, term: u64) -> Option<u64> {
-        self.followers().acknowledged.get(&follower).filter(|(of, _)| *of == term).map(|(_, index)| *index)
+        self.followers()
+            .acknowledged
+            .get(&follower)
+            .filter(|(known_term, _)| *known_term == term)
+            .map(|(_, index)| *index)
     }
 
     pub fn note_acknowledged(&self, follower: RaftId, term: u64, index: u64) {
@@ -118,17 +122,16 @@ impl Fence {
     pub async fn raise_floors(&self, new: Floors, members: BTreeSet<RaftId>) -> Floors {
         let (floors, has_changed) = {
             let mut followers = self.followers();
-            let highest = |id: RaftId| {
-                let known = [&followers.floors, &new].into_iter().filter_map(|floors| floors.0.get(&id));
-                Some((id, *known.max_by_key(|floor| (floor.term, floor.index))?))
-            };
-            let floors = Floors(members.into_iter().filter_map(highest).collect());
+            let highest = members.into_iter().filter_map(|id| Some((id, highest_floor(id, &followers.floors, &new)?)));
+            let floors = Floors(highest.collect());
             let has_changed = floors != followers.floors;
             followers.floors = floors.clone();
             (floors, has_changed)
         };
+
         if has_changed {
-            let (path, bytes) = (self.dir.join(FLOORS_FILE), codec::encode(&floors));
+            let path = self.dir.join(FLOORS_FILE);
+            let bytes = codec::encode(&floors);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file::replace(&path, &bytes)).await {
                 warn!(error = chain(&error), "cannot save the log positions of the servers");
             }
@@ -150,6 +153,11 @@ impl Fence {
     }
 }
 
+fn highest_floor(member: RaftId, old: &Floors, new: &Floors) -> Option<LogId> {
+    let known = [old, new].into_iter().filter_map(|floors| floors.0.get(&member));
+    known.max_by_key(|floor| (floor.term, floor.index)).copied()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -157,11 +165,13 @@ mod tests {
     #[tokio::test]
     async fn a_floor_never_falls_and_applies_to_one_incarnation_in_later_terms_of_its_epoch() {
         let dir = tempfile::tempdir().unwrap();
-        let (id, floor) = (RaftId(2), LogId { term: 3, index: 40 });
+        let id = RaftId(2);
+        let floor = LogId { term: 3, index: 40 };
         let fence = Fence::new(dir.path());
         for floor in [floor, LogId { term: 3, index: 39 }] {
             fence.raise_floors(Floors(BTreeMap::from([(id, floor)])), BTreeSet::from([id])).await;
         }
+
         let fence = Fence::new(dir.path());
         fence.load_floors();
         assert_eq!([2, 3, 4, next_epoch(3)].map(|term| fence.floor(id, term)), [None, Some(floor), Some(floor), None]);

@@ -12,7 +12,7 @@ use orca_model::version::ClusterVersion;
 use tracing::error;
 
 use super::codec::{AdminRequest, AdminResponse, Floors, LogId, StateHash};
-use super::{Member, PeerTransport, Raft, RaftId, admin};
+use super::{Member, Metrics, PeerTransport, Raft, RaftId, admin};
 
 /// An unchanged state is compared only once, so an idle cluster hashes nothing.
 const COMPARE_EVERY: Duration = Duration::from_secs(15);
@@ -23,28 +23,35 @@ impl Raft {
     /// `None` unless this server is the leader.
     pub(super) fn replication_as_leader(&self) -> Option<ReplicationReport> {
         let term = (*self.inner.leadership.borrow())?;
-        let (metrics, members) = (self.metrics(), self.members());
-        let server = |member: &Member| {
-            let (id, is_own) = (member.id, member.id == metrics.id);
-            let matched = metrics.matched.get(&id).copied().flatten();
-            let silent = if is_own { Some(Duration::ZERO) } else { metrics.silent.get(&id).copied() };
-            let votes = metrics.voters.contains(&id);
-            let mut server = ServerReplication {
-                node: id.node(),
-                name: member.name.clone(),
-                votes,
-                lag: if is_own { 0 } else { metrics.last_index.unwrap_or(0).saturating_sub(matched.unwrap_or(0)) },
-                silent,
-                is_rejoining: self.inner.fence.is_reverted(id),
-                state_mismatch: self.mismatches().get(&id).copied(),
-            };
-            server.is_rejoining |= !id.is_first() && !votes && !server.replicates();
-            server
-        };
-        let is_current = |member: &&Member| !members.iter().any(|other| other.id.supersedes(member.id));
-        let mut servers: Vec<ServerReplication> = members.iter().filter(is_current).map(server).collect();
+        let metrics = self.metrics();
+        let members = self.members();
+
+        let current = members.iter().filter(|member| !members.iter().any(|other| other.id.supersedes(member.id)));
+        let mut servers: Vec<ServerReplication> =
+            current.map(|member| self.server_replication(member, &metrics)).collect();
         servers.sort_by_key(|server| server.node);
+
         Some(ReplicationReport { leader: metrics.id.node(), term: term.0, voters: metrics.voters.len(), servers })
+    }
+
+    fn server_replication(&self, member: &Member, metrics: &Metrics) -> ServerReplication {
+        let id = member.id;
+        let is_local = id == metrics.id;
+        let matched = metrics.matched.get(&id).copied().flatten();
+        let since_response = if is_local { Some(Duration::ZERO) } else { metrics.silent.get(&id).copied() };
+        let is_voter = metrics.voters.contains(&id);
+
+        let mut server = ServerReplication {
+            node: id.node(),
+            name: member.name.clone(),
+            votes: is_voter,
+            lag: if is_local { 0 } else { metrics.last_index.unwrap_or(0).saturating_sub(matched.unwrap_or(0)) },
+            silent: since_response,
+            is_rejoining: self.inner.fence.is_reverted(id),
+            state_mismatch: self.mismatches().get(&id).copied(),
+        };
+        server.is_rejoining |= !id.is_first() && !is_voter && !server.replicates();
+        server
     }
 
     /// The hash of the state that is applied here. It serializes the whole state, so do not call it for each entry.
@@ -54,6 +61,7 @@ impl Raft {
             let json = serde_json::to_vec(&*state).expect("our types have string keys and no fallible serialisers");
             digest(&SHA256, &json).as_ref().to_vec()
         });
+
         let build = format!("{}/{}", env!("CARGO_PKG_VERSION"), ClusterVersion::NEWEST);
         Some(StateHash { build, index, hash: hashed.await.ok()? })
     }
@@ -64,6 +72,7 @@ impl Raft {
         if self.state().version < ClusterVersion::V2 {
             return None;
         }
+
         let metrics = self.inner.node.metrics();
         let metrics = metrics.borrow_watched();
         let progress = metrics.replication.as_ref()?.iter();
@@ -88,6 +97,7 @@ pub async fn report(raft: &Raft, peers: &impl PeerTransport) -> Option<Replicati
     if let Some(report) = raft.replication_as_leader() {
         return Some(report);
     }
+
     let leader = raft.metrics().leader.filter(|leader| *leader != raft.id())?;
     let leader = raft.members().into_iter().find(|member| member.id == leader)?;
     match admin::call(peers, leader.id.node(), &leader.address, AdminRequest::Replication, REQUEST_TIMEOUT).await {
@@ -114,6 +124,7 @@ pub async fn compare(raft: &Raft, peers: &impl PeerTransport, compared: &mut BTr
     // Measured first, so that no floor is above the applied index below.
     let floors = raft.measure_floors();
     let metrics = raft.metrics();
+
     let mut members = raft.members();
     members.retain(|member| {
         let has_entries = metrics.matched.get(&member.id).copied().flatten() >= metrics.applied_index;
@@ -122,6 +133,7 @@ pub async fn compare(raft: &Raft, peers: &impl PeerTransport, compared: &mut BTr
     if members.is_empty() {
         return;
     }
+
     if let Some(floors) = floors {
         let floors = raft.raise_floors(floors).await;
         for member in &members {
@@ -130,19 +142,21 @@ pub async fn compare(raft: &Raft, peers: &impl PeerTransport, compared: &mut BTr
             let _ = admin::call(peers, member.id.node(), &member.address, request, REQUEST_TIMEOUT).await;
         }
     }
-    let Some(ours) = raft.state_hash().await else { return };
+
+    let Some(local) = raft.state_hash().await else { return };
     for member in members {
         let response = admin::call(peers, member.id.node(), &member.address, AdminRequest::StateHash, REQUEST_TIMEOUT);
-        let Ok(AdminResponse::StateHash(Some(theirs))) = response.await else { continue };
-        if theirs.index != ours.index {
+        let Ok(AdminResponse::StateHash(Some(remote))) = response.await else { continue };
+        if remote.index != local.index {
             continue;
         }
-        compared.insert(member.id, ours.index);
+
+        compared.insert(member.id, local.index);
         // Another build may serialize the same state differently.
-        if theirs.build != ours.build || theirs.hash == ours.hash {
+        if remote.build != local.build || remote.hash == local.hash {
             raft.mismatches().remove(&member.id);
-        } else if raft.mismatches().insert(member.id, ours.index).is_none() {
-            error!(server = member.name, index = ours.index, "the state of a server differs from the leader's");
+        } else if raft.mismatches().insert(member.id, local.index).is_none() {
+            error!(server = member.name, index = local.index, "the state of a server differs from the leader's");
         }
     }
 }

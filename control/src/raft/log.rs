@@ -28,7 +28,7 @@ impl Log {
 
     fn purged(&self) -> io::Result<Option<LogId>> {
         let record = self.store.record(Slot::Purged)?;
-        record.map(|record| codec::decode(&record).map(|Purged(id)| id)).transpose().map_err(damaged)
+        record.map(|record| codec::decode(&record).map(|Purged(id)| id)).transpose().map_err(invalid_data)
     }
 
     fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<RaftEntry>> {
@@ -38,17 +38,17 @@ impl Log {
 }
 
 fn decode_entry(index: u64, frame: &[u8]) -> io::Result<RaftEntry> {
-    let entry: codec::Entry = codec::decode(frame).map_err(damaged)?;
+    let entry: codec::Entry = codec::decode(frame).map_err(invalid_data)?;
     if entry.index != index {
-        return Err(damaged(codec::CodecError::Contradiction {
+        return Err(invalid_data(codec::CodecError::Contradiction {
             what: "log entry",
             why: "it is stored at the wrong index",
         }));
     }
-    RaftEntry::try_from(entry).map_err(damaged)
+    RaftEntry::try_from(entry).map_err(invalid_data)
 }
 
-pub fn damaged(error: codec::CodecError) -> io::Error {
+pub fn invalid_data(error: codec::CodecError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
@@ -67,6 +67,7 @@ impl RaftLogReader<Types> for Log {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
+
         self.read(start, end, usize::MAX)
     }
 
@@ -76,7 +77,7 @@ impl RaftLogReader<Types> for Log {
 
     async fn read_vote(&mut self) -> io::Result<Option<RaftVote>> {
         let record = self.store.record(Slot::Vote)?;
-        let vote: Option<Vote> = record.map(|record| codec::decode(&record)).transpose().map_err(damaged)?;
+        let vote: Option<Vote> = record.map(|record| codec::decode(&record)).transpose().map_err(invalid_data)?;
         Ok(vote.map(RaftVote::from))
     }
 }
@@ -108,7 +109,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn read_committed(&mut self) -> io::Result<Option<RaftLogId>> {
         let record = self.store.record(Slot::Committed)?;
-        let committed = record.map(|record| codec::decode(&record)).transpose().map_err(damaged)?;
+        let committed = record.map(|record| codec::decode(&record)).transpose().map_err(invalid_data)?;
         // Unlike the log, the committed index is written lazily. After a power cut it may be behind the log, but never
         // ahead.
         Ok(committed.and_then(|Committed(id)| id).map(RaftLogId::from))
@@ -121,8 +122,8 @@ impl RaftLogStorage<Types> for Log {
     {
         let entries =
             entries.into_iter().map(|entry| (entry.log_id.index, codec::encode(&codec::Entry::from(entry)))).collect();
-        let done = move |result: Result<(), _>| callback.io_completed(result.map_err(io::Error::from));
-        Ok(self.store.append(entries, done).await?)
+        let on_flushed = move |result: Result<(), _>| callback.io_completed(result.map_err(io::Error::from));
+        Ok(self.store.append(entries, on_flushed).await?)
     }
 
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> io::Result<()> {

@@ -17,7 +17,7 @@ use orca_model::state::State;
 use tokio::sync::watch;
 
 use super::codec::{self, Snapshot};
-use super::log::damaged;
+use super::log::invalid_data;
 use super::{RaftId, RaftLogId, RaftPayload, RaftSnapshot, RaftSnapshotMeta, RaftStoredMembership, Types};
 use crate::store::{Store, StoredSnapshot};
 
@@ -69,34 +69,36 @@ impl RaftStateMachine<Types> for Machine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            let at = entry.log_id();
+            let log_id = entry.log_id();
             let applied = match entry.payload {
                 RaftPayload::Blank => None,
                 RaftPayload::Normal(change) => {
                     let state = Arc::make_mut(&mut self.state);
                     // A panic would stop openraft's worker unnoticed and leave every proposer waiting. An error stops
                     // the process visibly.
-                    let applied = catch_unwind(AssertUnwindSafe(|| state.apply(at.index, change.into_entry())));
+                    let applied = catch_unwind(AssertUnwindSafe(|| state.apply(log_id.index, change.into_entry())));
                     Some(applied.map_err(|_| {
-                        io::Error::other(format!("applying entry {} panicked; this is a bug in Orca", at.index))
+                        io::Error::other(format!("applying entry {} panicked; this is a bug in Orca", log_id.index))
                     })?)
                 }
                 RaftPayload::Membership(membership) => {
-                    self.membership = RaftStoredMembership::new(Some(at), membership);
+                    self.membership = RaftStoredMembership::new(Some(log_id), membership);
                     None
                 }
             };
-            self.last = Some(at);
+
+            self.last = Some(log_id);
             if let Some(responder) = responder {
-                answers.push((responder, applied));
+                responses.push((responder, applied));
             }
         }
+
         // Publish the state before responding, so that a proposer always sees the effect of its entry.
         self.publish();
-        for (responder, applied) in answers {
+        for (responder, applied) in responses {
             responder.send(applied);
         }
         Ok(())
@@ -107,7 +109,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &RaftSnapshotMeta, state: Arc<State>) -> io::Result<()> {
-        keep(&self.store, meta, &state).await?;
+        save_snapshot(&self.store, meta, &state).await?;
         self.last = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.state = state;
@@ -116,13 +118,14 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
-        let Some(kept) = self.store.snapshot()? else { return Ok(None) };
-        let snapshot: Snapshot = codec::decode(&kept.frame).map_err(damaged)?;
-        if snapshot.last.map(|last| last.index) != kept.upto {
-            let why = "its last index differs from the index it is stored under";
-            return Err(damaged(codec::CodecError::Contradiction { what: "snapshot", why }));
+        let Some(stored) = self.store.snapshot()? else { return Ok(None) };
+        let snapshot: Snapshot = codec::decode(&stored.frame).map_err(invalid_data)?;
+        if snapshot.last.map(|last| last.index) != stored.upto {
+            let reason = "its last index differs from the index it is stored under";
+            return Err(invalid_data(codec::CodecError::Contradiction { what: "snapshot", why: reason }));
         }
-        let (meta, state) = snapshot.open().map_err(damaged)?;
+
+        let (meta, state) = snapshot.open().map_err(invalid_data)?;
         Ok(Some(RaftSnapshot { meta, snapshot: Arc::new(state) }))
     }
 }
@@ -139,12 +142,12 @@ impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = Arc<State>;
 
     async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
-        keep(&self.store, &self.meta, &self.state).await?;
+        save_snapshot(&self.store, &self.meta, &self.state).await?;
         Ok(RaftSnapshot { meta: self.meta.clone(), snapshot: self.state.clone() })
     }
 }
 
-async fn keep(store: &Store, meta: &RaftSnapshotMeta, state: &State) -> io::Result<()> {
+async fn save_snapshot(store: &Store, meta: &RaftSnapshotMeta, state: &State) -> io::Result<()> {
     let frame = codec::encode(&Snapshot::new(meta, state));
     let upto = meta.last_log_id.map(|last| last.index);
     Ok(store.keep(StoredSnapshot { upto, frame }).await?)

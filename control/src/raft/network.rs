@@ -22,8 +22,8 @@ use super::codec::{self, Appended, Ask, Ballot, CodecError, Request, Response, S
 use super::fence::{Fence, epoch};
 use super::log::ENTRIES_BYTES_MAX;
 use super::{
-    Peer, Raft, RaftAppend, RaftAppended, RaftId, RaftSnapshot, RaftSnapshotAnswer, RaftTransferAnswer, RaftVote,
-    RaftVoteAnswer, RaftVoteRequest, Types,
+    Peer, Raft, RaftAppend, RaftAppended, RaftId, RaftSnapshot, RaftSnapshotResponse, RaftTransferResponse, RaftVote,
+    RaftVoteRequest, RaftVoteResponse, Types,
 };
 
 /// The maximum size of a message between peers. A transport may abort larger ones. A snapshot is the whole [`State`].
@@ -34,7 +34,7 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Small and urgent: heartbeats and votes.
-    Pulse,
+    Heartbeat,
     /// The log, in order.
     Log,
     /// Large and rare.
@@ -71,12 +71,12 @@ type AddressLookup = Box<dyn Fn(RaftId) -> Option<String> + Send + Sync>;
 pub(super) struct Addresses(Arc<OnceLock<AddressLookup>>);
 
 impl Addresses {
-    pub(super) fn follow(&self, lookup: impl Fn(RaftId) -> Option<String> + Send + Sync + 'static) {
-        // It is set once, at the start.
+    pub(super) fn set_lookup(&self, lookup: impl Fn(RaftId) -> Option<String> + Send + Sync + 'static) {
+        // The lookup is set only once, at startup, so this cannot fail.
         let _ = self.0.set(Box::new(lookup));
     }
 
-    fn of(&self, id: RaftId) -> Option<String> {
+    fn get(&self, id: RaftId) -> Option<String> {
         self.0.get().and_then(|lookup| lookup(id))
     }
 }
@@ -119,7 +119,7 @@ impl<T: PeerTransport> RaftNetworkFactory<Types> for Network<T> {
     }
 
     async fn new_heartbeat_client(&mut self, target: RaftId, peer: &Peer) -> Client<T> {
-        self.client(target, peer, Lane::Pulse)
+        self.client(target, peer, Lane::Heartbeat)
     }
 
     async fn new_snapshot_client(&mut self, target: RaftId, peer: &Peer) -> Client<T> {
@@ -140,68 +140,72 @@ pub struct Client<T> {
 }
 
 impl<T: PeerTransport> Client<T> {
-    async fn ask<S: serde::Serialize + Borrow<State>>(
+    async fn send<S: serde::Serialize + Borrow<State>>(
         &self,
         kind: RPCTypes,
         lane: Lane,
-        ask: Ask<S>,
+        body: Ask<S>,
         option: &RPCOption,
     ) -> Result<Response, RPCError<Types>> {
         let deadline = option.soft_ttl();
-        let timed_out = || Timeout { action: kind, id: self.from, target: self.to, timeout: deadline };
-        if let Some(why) = self.fence.closed() {
-            return Err(Unreachable::from_string(why).into());
+        if let Some(reason) = self.fence.closed() {
+            return Err(Unreachable::from_string(reason).into());
         }
+
         // The peer refuses this notice, so its acknowledgements and votes no longer count.
-        let ask = match sender(&ask) {
+        let body = match sender_vote(&body) {
             Some(vote) if self.fence.is_reverted(self.to) => Ask::Retire { vote },
-            Some(_) | None => ask,
+            Some(_) | None => body,
         };
-        let request = codec::encode(&Request { to: self.to, ask }).into();
-        let address = self.addresses.of(self.to).unwrap_or_else(|| self.address.clone());
+
+        let request = codec::encode(&Request { to: self.to, ask: body }).into();
+        let address = self.addresses.get(self.to).unwrap_or_else(|| self.address.clone());
         let call = self.transport.call(self.to, &address, lane, request, deadline);
         // The transport also enforces the deadline. It is enforced again here, because a lost response without a
         // timeout would stop replication permanently.
-        let answer = match tokio::time::timeout(deadline, call).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(CallError::Unreachable(why))) => return Err(Unreachable::from_string(why).into()),
-            Ok(Err(CallError::TimedOut)) | Err(_) => return Err(timed_out().into()),
+        let response = match tokio::time::timeout(deadline, call).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(CallError::Unreachable(reason))) => return Err(Unreachable::from_string(reason).into()),
+            Ok(Err(CallError::TimedOut)) | Err(_) => {
+                return Err(Timeout { action: kind, id: self.from, target: self.to, timeout: deadline }.into());
+            }
         };
-        match codec::decode(&answer) {
+
+        match codec::decode(&response) {
             // An immediate retry would be refused again, so back off as for an unreachable node.
-            Ok(Response::Refused(why)) => Err(Unreachable::from_string(why).into()),
-            Ok(answer) => Ok(answer),
+            Ok(Response::Refused(reason)) => Err(Unreachable::from_string(reason).into()),
+            Ok(response) => Ok(response),
             Err(error) => Err(NetworkError::new(&error).into()),
         }
     }
 
-    /// Asks for the peer's floor before the first entries of a term. Openraft's own search for the end of the peer's
-    /// log may skip the floor, and would then refill an older store.
+    /// Checks that the peer has its floor before the first entries of a term. Openraft's own search for the end of the
+    /// peer's log may skip the floor, and would then refill an older store.
     async fn check_floor(&self, vote: Vote, option: &RPCOption) -> Result<(), RPCError<Types>> {
-        let (None, Some(floor)) = (self.fence.acknowledged(self.to, vote.term), self.fence.floor(self.to, vote.term))
-        else {
-            return Ok(());
-        };
-        let ask: Ask = Ask::Append { vote, previous: Some(floor), committed: None, entries: Vec::new() };
-        match self.ask(RPCTypes::AppendEntries, self.lane, ask, option).await? {
+        let acknowledged = self.fence.acknowledged(self.to, vote.term);
+        let floor = self.fence.floor(self.to, vote.term);
+        let (None, Some(floor)) = (acknowledged, floor) else { return Ok(()) };
+
+        let body: Ask = Ask::Append { vote, previous: Some(floor), committed: None, entries: Vec::new() };
+        match self.send(RPCTypes::AppendEntries, self.lane, body, option).await? {
             Response::Append(Appended::All) => self.fence.note_acknowledged(self.to, vote.term, floor.index),
-            Response::Append(Appended::Conflict) => return Err(self.reverted()),
+            Response::Append(Appended::Conflict) => return Err(self.mark_reverted()),
             // The request that follows gets the same response.
             Response::Append(Appended::HigherVote(_)) => {}
-            _ => return Err(unexpected()),
+            _ => return Err(unexpected_response()),
         }
         Ok(())
     }
 
-    fn reverted(&self) -> RPCError<Types> {
+    fn mark_reverted(&self) -> RPCError<Types> {
         self.fence.note_reverted(self.to);
         Unreachable::from_string("the peer has lost entries that it had acknowledged").into()
     }
 }
 
 /// The sender's vote, which every consensus message carries.
-fn sender<S>(ask: &Ask<S>) -> Option<Vote> {
-    match ask {
+fn sender_vote<S>(body: &Ask<S>) -> Option<Vote> {
+    match body {
         Ask::Append { vote, .. }
         | Ask::Snapshot { vote, .. }
         | Ask::Transfer { from: vote, .. }
@@ -212,7 +216,7 @@ fn sender<S>(ask: &Ask<S>) -> Option<Vote> {
     }
 }
 
-fn unexpected() -> RPCError<Types> {
+fn unexpected_response() -> RPCError<Types> {
     NetworkError::from_string("the peer's response does not match the request").into()
 }
 
@@ -237,44 +241,49 @@ impl<T: PeerTransport> RaftNetworkV2<Types> for Client<T> {
             last = Some(codec::LogId { term: entry.term, index: entry.index });
             entries.push(entry);
         }
-        let cut = entries.len() < total;
-        let (vote, previous) = (Vote::from(&request.vote), request.prev_log_id.map(codec::LogId::from));
-        let ask: Ask = Ask::Append { vote, previous, committed: request.leader_commit.map(Into::into), entries };
+
+        let is_truncated = entries.len() < total;
+        let vote = Vote::from(&request.vote);
+        let previous = request.prev_log_id.map(codec::LogId::from);
+        let body: Ask = Ask::Append { vote, previous, committed: request.leader_commit.map(Into::into), entries };
+
         self.check_floor(vote, &option).await?;
         // Read before the call: an acknowledgement on another lane may overtake the response.
         let acknowledged = self.fence.acknowledged(self.to, vote.term);
-        let Response::Append(response) = self.ask(RPCTypes::AppendEntries, self.lane, ask, &option).await? else {
-            return Err(unexpected());
+        let Response::Append(response) = self.send(RPCTypes::AppendEntries, self.lane, body, &option).await? else {
+            return Err(unexpected_response());
         };
+
         let matched = match &response {
             Appended::All => last.or(previous),
             Appended::Upto(upto) => *upto,
             Appended::Conflict if previous.is_some_and(|previous| Some(previous.index) <= acknowledged) => {
-                return Err(self.reverted());
+                return Err(self.mark_reverted());
             }
             Appended::Conflict | Appended::HigherVote(_) => None,
         };
         if let Some(matched) = matched {
             self.fence.note_acknowledged(self.to, vote.term, matched.index);
         }
+
         match response {
-            Appended::All if cut => Ok(Appended::Upto(last).into()),
+            Appended::All if is_truncated => Ok(Appended::Upto(last).into()),
             response => Ok(response.into()),
         }
     }
 
-    async fn vote(&mut self, request: RaftVoteRequest, option: RPCOption) -> Result<RaftVoteAnswer, RPCError<Types>> {
-        let ask: Ask = Ask::Vote(request.into());
-        vote_answer(self.ask(RPCTypes::Vote, Lane::Pulse, ask, &option).await?)
+    async fn vote(&mut self, request: RaftVoteRequest, option: RPCOption) -> Result<RaftVoteResponse, RPCError<Types>> {
+        let body: Ask = Ask::Vote(request.into());
+        vote_response(self.send(RPCTypes::Vote, Lane::Heartbeat, body, &option).await?)
     }
 
     async fn pre_vote(
         &mut self,
         request: RaftVoteRequest,
         option: RPCOption,
-    ) -> Result<RaftVoteAnswer, RPCError<Types>> {
-        let ask: Ask = Ask::PreVote(request.into());
-        vote_answer(self.ask(RPCTypes::Vote, Lane::Pulse, ask, &option).await?)
+    ) -> Result<RaftVoteResponse, RPCError<Types>> {
+        let body: Ask = Ask::PreVote(request.into());
+        vote_response(self.send(RPCTypes::Vote, Lane::Heartbeat, body, &option).await?)
     }
 
     async fn full_snapshot(
@@ -283,15 +292,15 @@ impl<T: PeerTransport> RaftNetworkV2<Types> for Client<T> {
         snapshot: RaftSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
-    ) -> Result<RaftSnapshotAnswer, StreamingError<Types>> {
-        let whole = Snapshot::new(&snapshot.meta, &*snapshot.snapshot);
-        let ask = Ask::Snapshot { vote: (&vote).into(), snapshot: Box::new(whole) };
-        let sent = self.ask(RPCTypes::InstallSnapshot, Lane::Snapshot, ask, &option);
+    ) -> Result<RaftSnapshotResponse, StreamingError<Types>> {
+        let encodable = Snapshot::new(&snapshot.meta, &*snapshot.snapshot);
+        let body = Ask::Snapshot { vote: (&vote).into(), snapshot: Box::new(encodable) };
+        let sent = self.send(RPCTypes::InstallSnapshot, Lane::Snapshot, body, &option);
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            answer = sent => match answer? {
-                Response::Snapshot { vote } => Ok(RaftSnapshotAnswer::new(vote.into())),
-                _ => Err(unexpected().into()),
+            response = sent => match response? {
+                Response::Snapshot { vote } => Ok(RaftSnapshotResponse::new(vote.into())),
+                _ => Err(unexpected_response().into()),
             },
         }
     }
@@ -300,25 +309,25 @@ impl<T: PeerTransport> RaftNetworkV2<Types> for Client<T> {
         &mut self,
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
-    ) -> Result<RaftTransferAnswer, RPCError<Types>> {
-        let ask = Ask::from(&request);
-        match self.ask(RPCTypes::TransferLeader, Lane::Pulse, ask, &option).await? {
+    ) -> Result<RaftTransferResponse, RPCError<Types>> {
+        let body = Ask::from(&request);
+        match self.send(RPCTypes::TransferLeader, Lane::Heartbeat, body, &option).await? {
             Response::Transferred { accepted: true } => Ok(Ok(())),
             Response::Transferred { accepted: false } => {
                 Err(NetworkError::from_string("the peer is not ready to become the leader").into())
             }
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 }
 
-fn vote_answer(answer: Response) -> Result<RaftVoteAnswer, RPCError<Types>> {
-    match answer {
+fn vote_response(response: Response) -> Result<RaftVoteResponse, RPCError<Types>> {
+    match response {
         Response::Vote { vote, granted, last } => {
             let vote = RaftVote::from(vote);
-            Ok(RaftVoteAnswer::new(vote, last.map(Into::into), granted))
+            Ok(RaftVoteResponse::new(vote, last.map(Into::into), granted))
         }
-        _ => Err(unexpected()),
+        _ => Err(unexpected_response()),
     }
 }
 
@@ -327,18 +336,19 @@ pub async fn serve(raft: &Raft, from: RaftId, request: &[u8]) -> Vec<u8> {
     if request.len() > MESSAGE_BYTES_MAX {
         return refuse("the request is too large");
     }
-    let answer = match codec::decode::<Request>(request) {
-        Ok(request) => answer(raft, from, request).await,
+
+    let response = match codec::decode::<Request>(request) {
+        Ok(request) => dispatch(raft, from, request).await,
         Err(error) => Err(error.into()),
     };
-    match answer {
-        Ok(answer) => codec::encode(&answer),
+    match response {
+        Ok(response) => codec::encode(&response),
         Err(refusal) => refuse(&refusal.to_string()),
     }
 }
 
-pub fn refuse(why: &str) -> Vec<u8> {
-    codec::encode(&Response::Refused(why.to_owned()))
+pub fn refuse(reason: &str) -> Vec<u8> {
+    codec::encode(&Response::Refused(reason.to_owned()))
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -346,9 +356,9 @@ enum ServeError {
     #[error(transparent)]
     Codec(#[from] CodecError),
     #[error("this is {id}, not {to}")]
-    NotMe { id: RaftId, to: RaftId },
+    WrongNode { id: RaftId, to: RaftId },
     #[error("{from} claimed to be {claimed}")]
-    NotYou { from: RaftId, claimed: RaftId },
+    WrongSender { from: RaftId, claimed: RaftId },
     #[error("raft has stopped: {0}")]
     Stopped(io::Error),
     #[error("{0}")]
@@ -370,6 +380,7 @@ fn check_fence(local: &Raft, to: RaftId, vote: Vote) -> Result<(), ServeError> {
         let metrics = metrics.borrow_watched();
         (metrics.current_term, metrics.last_log_index.is_some())
     };
+
     if epoch(vote.term) < epoch(term) {
         return Err(ServeError::Fenced(RECOVERED));
     }
@@ -380,29 +391,31 @@ fn check_fence(local: &Raft, to: RaftId, vote: Vote) -> Result<(), ServeError> {
         return Err(retire(local, SUPERSEDED));
     }
     if to != local.id() {
-        return Err(ServeError::NotMe { id: local.id(), to });
+        return Err(ServeError::WrongNode { id: local.id(), to });
     }
     Ok(())
 }
 
-fn retire(local: &Raft, why: &'static str) -> ServeError {
-    local.inner.fence.retire(why);
-    ServeError::Fenced(why)
+fn retire(local: &Raft, reason: &'static str) -> ServeError {
+    local.inner.fence.retire(reason);
+    ServeError::Fenced(reason)
 }
 
-async fn answer(local: &Raft, from: RaftId, request: Request) -> Result<Response, ServeError> {
+async fn dispatch(local: &Raft, from: RaftId, request: Request) -> Result<Response, ServeError> {
     if request.to.node() != local.id().node() {
-        return Err(ServeError::NotMe { id: local.id(), to: request.to });
+        return Err(ServeError::WrongNode { id: local.id(), to: request.to });
     }
-    if let Some(why) = local.inner.fence.closed() {
-        return Err(ServeError::Fenced(why));
+    if let Some(reason) = local.inner.fence.closed() {
+        return Err(ServeError::Fenced(reason));
     }
-    if let Some(vote) = sender(&request.ask) {
+
+    if let Some(vote) = sender_vote(&request.ask) {
         if vote.node.node() != from.node() {
-            return Err(ServeError::NotYou { from, claimed: vote.node });
+            return Err(ServeError::WrongSender { from, claimed: vote.node });
         }
         check_fence(local, request.to, vote)?;
     }
+
     let raft = &local.inner.node;
     Ok(match request.ask {
         Ask::Retire { .. } => return Err(retire(local, REVERTED)),
@@ -418,8 +431,8 @@ async fn answer(local: &Raft, from: RaftId, request: Request) -> Result<Response
         Ask::Snapshot { vote, snapshot } => {
             let (meta, state) = snapshot.open()?;
             let snapshot = RaftSnapshot { meta, snapshot: Arc::new(state) };
-            let answer = raft.install_full_snapshot(vote.into(), snapshot).await.map_err(stopped)?;
-            Response::Snapshot { vote: (&answer.vote).into() }
+            let response = raft.install_full_snapshot(vote.into(), snapshot).await.map_err(stopped)?;
+            Response::Snapshot { vote: (&response.vote).into() }
         }
         Ask::Transfer { from, to, last } => {
             let request = TransferLeaderRequest::new(from.into(), to, last.map(Into::into));

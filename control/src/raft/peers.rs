@@ -38,7 +38,7 @@ enum ConnectionPurpose {
     /// Client requests and modules.
     Requests,
     /// Long-lived client streams, kept separate so that they take no capacity from other requests.
-    Lasting,
+    LongLived,
 }
 
 /// Calls other servers. Cheap to clone.
@@ -55,52 +55,59 @@ impl Peers {
     }
 
     async fn connection(&self, to: RaftId, address: &str, purpose: ConnectionPurpose) -> Result<Connection, CallError> {
-        let known = self.with(|connections| connections.get(&(to, purpose)).cloned());
+        let known = self.with_connections(|connections| connections.get(&(to, purpose)).cloned());
         if let Some((_, connection)) = known.filter(|(dialed, connection)| dialed == address && !connection.is_closed())
         {
             return Ok(connection);
         }
+
         let mut outcome = self.dial(to, address, purpose);
         let outcome = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
         let outcome = outcome.unwrap_or_else(|| Err("this server is stopping".to_owned()));
-        outcome.map_err(|why| CallError::Unreachable(format!("server at {address}: {why}")))
+        outcome.map_err(|reason| CallError::Unreachable(format!("server at {address}: {reason}")))
     }
 
     /// Joins a recent dial or starts one. It runs in its own task: a Raft call may allow less time than a handshake
     /// takes on a slow machine or link, and would otherwise cancel every attempt.
     fn dial(&self, to: RaftId, address: &str, purpose: ConnectionPurpose) -> DialOutcome {
         let mut dials = self.dials.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((began, outcome)) = dials.get(&(to, purpose))
-            && began.elapsed() < REDIAL_AFTER
+        if let Some((started, outcome)) = dials.get(&(to, purpose))
+            && started.elapsed() < REDIAL_AFTER
             && outcome.borrow().is_none()
         {
             return outcome.clone();
         }
-        let (tell, outcome) = watch::channel(None);
+
+        let (sender, outcome) = watch::channel(None);
         dials.insert((to, purpose), (Instant::now(), outcome.clone()));
-        let (peers, address) = (self.clone(), address.to_owned());
+        let peers = self.clone();
+        let address = address.to_owned();
         tokio::spawn(async move {
-            tell.send_replace(Some(peers.connect(to, &address, purpose).await));
+            sender.send_replace(Some(peers.connect(to, &address, purpose).await));
         });
         outcome
     }
 
     async fn connect(&self, to: RaftId, address: &str, purpose: ConnectionPurpose) -> Result<Connection, String> {
-        let found: Option<SocketAddr> =
+        let resolved: Option<SocketAddr> =
             tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
-        let found = found.ok_or("the name does not resolve to an address")?;
-        let dialed = self.endpoint.dial(found, Plane::Peer, ExpectedPeer::Raft(to.node().0)).await;
+        let resolved = resolved.ok_or("the name does not resolve to an address")?;
+
+        let dialed = self.endpoint.dial(resolved, Plane::Peer, ExpectedPeer::Raft(to.node().0)).await;
         let connection = dialed.map_err(|error| chain(&error))?;
-        self.with(|connections| connections.insert((to, purpose), (address.to_owned(), connection.clone())));
+        self.with_connections(|connections| {
+            connections.insert((to, purpose), (address.to_owned(), connection.clone()))
+        });
         Ok(connection)
     }
 
     /// Sends a request to another server and returns the stream for the rest of the exchange.
     pub async fn ask(&self, server: &Member, request: &PeerRequest) -> Result<Stream, CallError> {
         let purpose = match request {
-            PeerRequest::Forward(forward) if forward.request.is_lasting() => ConnectionPurpose::Lasting,
+            PeerRequest::Forward(forward) if forward.request.is_lasting() => ConnectionPurpose::LongLived,
             _ => ConnectionPurpose::Requests,
         };
+
         let connection = self.connection(server.id, &server.address, purpose).await?;
         let opened = connection.open(request).await;
         opened.map_err(|error| CallError::Unreachable(format!("{}: {}", server.name, chain(&error))))
@@ -111,9 +118,9 @@ impl Peers {
         Ok(self.connection(server.id, &server.address, ConnectionPurpose::Requests).await?.agreed().cluster_version())
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut Connections) -> T) -> T {
+    fn with_connections<T>(&self, action: impl FnOnce(&mut Connections) -> T) -> T {
         // Values are only inserted and removed whole, so poisoning is harmless.
-        act(&mut self.connections.lock().unwrap_or_else(PoisonError::into_inner))
+        action(&mut self.connections.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -128,14 +135,14 @@ impl PeerTransport for Peers {
     ) -> Result<Bytes, CallError> {
         let call = async {
             let connection = self.connection(to, address, ConnectionPurpose::Raft(lane)).await?;
-            let answered = async {
+            let exchange = async {
                 let mut stream = connection.open(&PeerRequest::Raft { length: request.len() }).await?;
                 stream.send_bytes(&request).await?;
                 stream.finish().await?;
                 let length = stream.next().await?.ok_or(StreamError::Ended)?;
                 receive(&mut stream, length).await
             };
-            answered.await.map_err(|error: StreamError| CallError::Unreachable(format!("server at {address}: {error}")))
+            exchange.await.map_err(|error: StreamError| CallError::Unreachable(format!("server at {address}: {error}")))
         };
         timeout(deadline, call).await.unwrap_or(Err(CallError::TimedOut))
     }
@@ -164,22 +171,26 @@ mod tests {
     use super::*;
     use crate::clock::now;
 
-    const SOON: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    fn listen(authority: &Authority, id: u64) -> (Endpoint, orca_wire::Listener) {
+        let request = KeyRequest::generate();
+        let issued = authority.issue_node(&request.request(), NodeId(id), Some(id), now()).unwrap();
+        let identity = request.into_identity(&issued).unwrap();
+        Endpoint::server((Ipv4Addr::LOCALHOST, 0).into(), identity, |_: &_| Ok(())).unwrap()
+    }
 
     #[tokio::test]
-    async fn a_handshake_outlives_the_call_that_began_it() {
+    async fn a_handshake_outlives_the_call_that_started_it() {
         let authority = Authority::create(ClusterId(7), now());
-        let server = |id| {
-            let request = KeyRequest::generate();
-            let issued = authority.issue_node(&request.request(), NodeId(id), Some(id), now()).unwrap();
-            let identity = request.into_identity(&issued).unwrap();
-            Endpoint::server((Ipv4Addr::LOCALHOST, 0).into(), identity, |_: &_| Ok(())).unwrap()
-        };
-        let ((ours, _listener), (theirs, mut accepted)) = (server(1), server(2));
-        let (peers, address) = (Peers::new(ours), theirs.local_address().unwrap().to_string());
-        let called = peers.call(RaftId(2), &address, Lane::Pulse, Bytes::new(), Duration::ZERO).await;
-        assert!(matches!(called, Err(CallError::TimedOut)), "{called:?}");
-        let connection = timeout(SOON, accepted.accept()).await.expect("the dial was cancelled").unwrap();
+        let (local, _listener) = listen(&authority, 1);
+        let (remote, mut accepted) = listen(&authority, 2);
+        let peers = Peers::new(local);
+        let address = remote.local_address().unwrap().to_string();
+
+        let result = peers.call(RaftId(2), &address, Lane::Heartbeat, Bytes::new(), Duration::ZERO).await;
+        assert!(matches!(result, Err(CallError::TimedOut)), "{result:?}");
+        let connection = timeout(TIMEOUT, accepted.accept()).await.expect("the dial was cancelled").unwrap();
         assert_eq!(connection.plane(), Plane::Peer);
     }
 }

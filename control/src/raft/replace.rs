@@ -18,10 +18,11 @@ use tracing::warn;
 use super::codec::{self, Identity, LogId, Payload};
 use super::fence::{FLOORS_FILE, RETIRED_FILE, next_epoch};
 use super::log::Log;
-use super::{Change, Peer, RaftId, released};
+use super::{Change, Peer, RaftId, wait_until_released};
 use crate::store::{FILE_NAME, OpenError, Slot, Store, StoreError};
 
-/// Beside the store, from a confirmed `orca recover` until the store is rebuilt. It contains a [`RecoveryOrder`].
+/// The file that exists beside the store from a confirmed `orca recover` until the store is rebuilt. It contains a
+/// [`RecoveryOrder`].
 pub(super) const RECOVER_FILE: &str = "recover";
 
 /// How long `orca recover` waits, and its order is valid. It covers the longest pause before the control plane is
@@ -36,7 +37,7 @@ pub(super) struct RecoveryOrder {
     pub id: RaftId,
     /// The dropped servers stay as learners, so that the leader contacts them and they retire their stores.
     pub nodes: BTreeMap<RaftId, Peer>,
-    /// Its time is that of the order.
+    /// The event that records the recovery. Its timestamp is the time of the order.
     pub event: Entry,
     /// After a reboot, the clock does not prove the age of the order.
     #[serde(default)]
@@ -59,7 +60,7 @@ pub enum ReplaceError {
 
 /// Installs an empty store with this identity. Returns the new path of the old store, if there was one.
 pub async fn with_empty(dir: &Path, identity: &Identity, now: Timestamp) -> Result<Option<PathBuf>, ReplaceError> {
-    let store = Store::open(&staging(dir)?)?;
+    let store = Store::open(&create_staging_dir(dir)?)?;
     let saved = store.save(Slot::Identity, codec::encode(identity)).await;
     close(store).await;
     saved?;
@@ -74,17 +75,22 @@ pub async fn recover_if_ordered(dir: &Path, cluster: &str, now: Timestamp) -> Re
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error.into()),
     };
-    let (started, ordered, is_same_boot) = (Instant::now(), order.event.at, order.boot == boot_id());
-    let is_valid = || is_same_boot && ordered <= now && now.since(ordered) + started.elapsed() < REBUILD_TIMEOUT;
+
+    let started = Instant::now();
+    let ordered_at = order.event.at;
+    let is_same_boot = order.boot == boot_id();
+    let is_valid = || is_same_boot && ordered_at <= now && now.since(ordered_at) + started.elapsed() < REBUILD_TIMEOUT;
     if !is_valid() {
         return discard_order(dir);
     }
-    let staging = staging(dir)?;
+
+    let staging = create_staging_dir(dir)?;
     fs::copy(dir.join(FILE_NAME), staging.join(FILE_NAME))?;
     let store = Store::open(&staging)?;
     let rebuilt = rebuild(&store, cluster, order).await;
     close(store).await;
     rebuilt?;
+
     if !is_valid() {
         return discard_order(dir);
     }
@@ -106,27 +112,33 @@ async fn rebuild(store: &Store, cluster: &str, order: RecoveryOrder) -> Result<(
     let mut log = Log::new(store.clone());
     let last = log.get_log_state().await?.last_log_id.map(LogId::from);
     let last = last.ok_or_else(|| io::Error::other("the log is empty"))?;
-    let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-    let term = next_epoch(voted.max(last.term));
+    let vote_term = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+    let term = next_epoch(vote_term.max(last.term));
+
     store.save(Slot::Identity, codec::encode(&Identity { cluster: cluster.to_owned(), id })).await?;
     store.save(Slot::Vote, codec::encode(&codec::Vote { term, node: id, committed: false })).await?;
 
     let membership = codec::Membership { voters: vec![BTreeSet::from([id])], nodes };
-    let encode = |index: u64, payload: Payload| (index, codec::encode(&codec::Entry { term, index, payload }));
     let end = LogId { term, index: last.index + 2 };
     let entries = vec![
-        encode(last.index + 1, Payload::Membership(membership)),
-        encode(end.index, Payload::Change(Change::from(event))),
+        encode_entry(term, last.index + 1, Payload::Membership(membership)),
+        encode_entry(term, end.index, Payload::Change(Change::from(event))),
     ];
+
     let (done, flushed) = oneshot::channel();
     store.append(entries, move |result| drop(done.send(result))).await?;
     flushed.await.unwrap_or(Err(StoreError::Closed))?;
     Ok(store.save(Slot::Committed, codec::encode(&codec::Committed(Some(end)))).await?)
 }
 
-/// An empty directory for the new store.
-fn staging(dir: &Path) -> io::Result<PathBuf> {
+fn encode_entry(term: u64, index: u64, payload: Payload) -> (u64, Vec<u8>) {
+    (index, codec::encode(&codec::Entry { term, index, payload }))
+}
+
+/// Creates an empty directory for the new store.
+fn create_staging_dir(dir: &Path) -> io::Result<PathBuf> {
     use std::os::unix::fs::DirBuilderExt as _;
+
     let staging = dir.join(STAGING_DIR);
     allow_missing(fs::remove_dir_all(&staging))?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&staging)?;
@@ -136,24 +148,28 @@ fn staging(dir: &Path) -> io::Result<PathBuf> {
 async fn close(store: Store) {
     let failures = store.failures();
     drop(store);
-    released(failures).await;
+    wait_until_released(failures).await;
 }
 
+/// Moves the staged store into place. Returns the new path of the old store, if there was one.
 fn install(dir: &Path, now: Timestamp) -> io::Result<Option<PathBuf>> {
-    let (current, staging) = (dir.join(FILE_NAME), dir.join(STAGING_DIR));
-    let kept = current.try_exists()?.then(|| dir.join(format!("{FILE_NAME}.old-{}", now.0)));
-    if let Some(kept) = &kept {
-        fs::hard_link(&current, kept)?;
+    let current = dir.join(FILE_NAME);
+    let staging = dir.join(STAGING_DIR);
+    let old_store = current.try_exists()?.then(|| dir.join(format!("{FILE_NAME}.old-{}", now.0)));
+    if let Some(old_store) = &old_store {
+        fs::hard_link(&current, old_store)?;
     }
+
     remove_floors(dir)?;
     fs::rename(staging.join(FILE_NAME), &current)?;
     // The old store must not return after a power cut without its markers.
     fs::File::open(dir)?.sync_all()?;
+
     allow_missing(fs::remove_file(dir.join(RETIRED_FILE)))?;
     allow_missing(fs::remove_file(dir.join(RECOVER_FILE)))?;
     fs::remove_dir_all(staging)?;
     fs::File::open(dir)?.sync_all()?;
-    Ok(kept)
+    Ok(old_store)
 }
 
 pub(super) fn remove_floors(dir: &Path) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! Openraft's own suite, on the real store in real files.
+//! Runs openraft's storage test suite against the real store, in real files.
 
 use std::fmt::Debug;
 use std::io;
@@ -18,26 +18,26 @@ use super::machine::Machine;
 use super::{RaftEntry, RaftLogId, RaftSnapshotMeta, RaftStoredMembership, RaftVote, Types};
 use crate::store::{Store, StoredSnapshot};
 
-struct Files;
+struct FileStoreBuilder;
 
-impl StoreBuilder<Types, Covered, Machine, TempDir> for Files {
-    async fn build(&self) -> Result<(TempDir, Covered, Machine), StorageError<Types>> {
+impl StoreBuilder<Types, SnapshottingLog, Machine, TempDir> for FileStoreBuilder {
+    async fn build(&self) -> Result<(TempDir, SnapshottingLog, Machine), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         let (published, _) = watch::channel(Arc::default());
         let machine = Machine::new(store.clone(), published);
-        Ok((dir, Covered { store: store.clone(), log: Log::new(store) }, machine))
+        Ok((dir, SnapshottingLog { store: store.clone(), log: Log::new(store) }, machine))
     }
 }
 
 /// The suite purges without a snapshot, which openraft never does and the store refuses. This wrapper saves a snapshot
 /// first, as openraft would. Everything else uses the real log.
-struct Covered {
+struct SnapshottingLog {
     store: Store,
     log: Log,
 }
 
-impl RaftLogStorage<Types> for Covered {
+impl RaftLogStorage<Types> for SnapshottingLog {
     type LogReader = Log;
 
     async fn get_log_reader(&mut self) -> Log {
@@ -80,7 +80,7 @@ impl RaftLogStorage<Types> for Covered {
     }
 }
 
-impl RaftLogReader<Types> for Covered {
+impl RaftLogReader<Types> for SnapshottingLog {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
@@ -95,17 +95,18 @@ impl RaftLogReader<Types> for Covered {
 
 #[tokio::test]
 async fn openraft_accepts_our_store() {
-    Suite::<Types, Covered, Machine, Files, TempDir>::test_all(Files).await.unwrap();
+    Suite::<Types, SnapshottingLog, Machine, FileStoreBuilder, TempDir>::test_all(FileStoreBuilder).await.unwrap();
 }
 
 #[tokio::test]
-async fn entries_can_be_read_before_they_are_on_disk_and_at_least_one_always() {
+async fn entries_are_readable_before_the_flush_and_a_limited_read_returns_at_least_one() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let mut log = Log::new(store);
-    let entry = |index| RaftEntry { log_id: LogId { term: 1, index }.into(), payload: openraft::EntryPayload::Blank };
+
     for index in 0..64 {
-        log.append([entry(index)], IOFlushed::noop()).await.unwrap();
+        let entry = RaftEntry { log_id: LogId { term: 1, index }.into(), payload: openraft::EntryPayload::Blank };
+        log.append([entry], IOFlushed::noop()).await.unwrap();
         let read = log.try_get_log_entries(0..).await.unwrap();
         assert_eq!(read.len() as u64, index + 1);
         assert_eq!(log.limited_get_log_entries(index, index + 100).await.unwrap().len(), 1);

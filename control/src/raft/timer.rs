@@ -8,7 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, ServerState};
 
 use super::machine::Machine;
-use super::{ELECTION_MAX, HEARTBEAT, RaftMetrics, Types, is_alone, within};
+use super::{ELECTION_MAX, HEARTBEAT, RaftMetrics, Types, is_alone, with_timeout};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
@@ -39,14 +39,16 @@ struct Schedule {
     duration: Option<Duration>,
 }
 
-/// `silence` is the time since the last message from the leader.
-fn schedule(role: Role, silence: Option<Duration>) -> Schedule {
+/// `since_contact` is the time since the last message from the leader.
+fn schedule(role: Role, since_contact: Option<Duration>) -> Schedule {
     // The leader's lease lasts `ELECTION_MAX`, and a follower's election timeout starts only after it.
-    let lease = silence.map(|silence| ELECTION_MAX.saturating_sub(silence)).filter(|rest| !rest.is_zero());
+    let lease = since_contact
+        .map(|since_contact| ELECTION_MAX.saturating_sub(since_contact))
+        .filter(|remaining| !remaining.is_zero());
     match (role, lease) {
         (Role::Alone, _) => Schedule { runs_ticker: false, duration: None },
         (Role::Leader, _) => Schedule { runs_ticker: false, duration: Some(HEARTBEAT) },
-        (Role::Follower, Some(rest)) => Schedule { runs_ticker: false, duration: Some(rest) },
+        (Role::Follower, Some(remaining)) => Schedule { runs_ticker: false, duration: Some(remaining) },
         (Role::Follower, None) => Schedule { runs_ticker: true, duration: Some(HEARTBEAT) },
         (Role::Leaderless, _) => Schedule { runs_ticker: true, duration: None },
     }
@@ -57,14 +59,16 @@ pub(super) async fn run(node: openraft::Raft<Types, Machine>) {
     let mut metrics = node.metrics();
     loop {
         let role = Role::of(&metrics.borrow_watched());
-        let silence = match role {
+        let since_contact = match role {
             Role::Leader => node.trigger().heartbeat().await.map(|()| None),
             Role::Follower => node.with_raft_state(|state| state.vote_last_modified().map(|at| at.elapsed())).await,
             Role::Alone | Role::Leaderless => Ok(None),
         };
-        let Ok(silence) = silence else { return };
-        let Schedule { runs_ticker, duration } = schedule(role, silence);
+        let Ok(since_contact) = since_contact else { return };
+
+        let Schedule { runs_ticker, duration } = schedule(role, since_contact);
         node.runtime_config().tick(runs_ticker);
+
         let role_change = async {
             loop {
                 let current = Role::of(&metrics.borrow_watched());
@@ -76,8 +80,9 @@ pub(super) async fn run(node: openraft::Raft<Types, Machine>) {
                 }
             }
         };
+
         let is_running = match duration {
-            Some(duration) => within(duration, role_change).await.unwrap_or(true),
+            Some(duration) => with_timeout(duration, role_change).await.unwrap_or(true),
             None => role_change.await,
         };
         if !is_running {
@@ -94,8 +99,11 @@ mod tests {
     fn a_follower_runs_the_ticker_only_after_the_lease_expires() {
         let paused = Schedule { runs_ticker: false, duration: Some(ELECTION_MAX.saturating_sub(HEARTBEAT)) };
         assert_eq!(schedule(Role::Follower, Some(HEARTBEAT)), paused);
-        for silence in [Some(ELECTION_MAX), Some(Duration::MAX), None] {
-            assert_eq!(schedule(Role::Follower, silence), Schedule { runs_ticker: true, duration: Some(HEARTBEAT) });
+        for since_contact in [Some(ELECTION_MAX), Some(Duration::MAX), None] {
+            assert_eq!(
+                schedule(Role::Follower, since_contact),
+                Schedule { runs_ticker: true, duration: Some(HEARTBEAT) }
+            );
         }
     }
 

@@ -25,12 +25,14 @@ pub(super) async fn accept(
     core: Arc<Core>,
     plane: AgentPlane,
     listener: &mut Listener,
-    mut ending: watch::Receiver<Option<String>>,
+    mut stop_reason: watch::Receiver<Option<String>>,
 ) {
-    let (mut clients, mut nodes) = (JoinSet::new(), JoinSet::new());
-    let told = ending.clone();
+    let mut clients = JoinSet::new();
+    let mut nodes = JoinSet::new();
+    let task_stop_reason = stop_reason.clone();
     let slots = Slots::new(CLIENTS);
     let forwarded = http::Forwarded::new(core.clone());
+
     loop {
         tokio::select! {
             connection = listener.accept() => {
@@ -43,51 +45,55 @@ pub(super) async fn accept(
                     connection.close("too many connections; try again");
                     continue;
                 }
+
                 debug!(source = %connection.remote_address(), peer = %connection.peer(), plane = %connection.plane(), "connected");
-                let told = told.clone();
+                let stop = task_stop_reason.clone();
                 match connection.plane() {
                     Plane::Peer => {
                         let serving = peer_plane::serve(core.raft.clone(), Some(forwarded.clone()), connection.clone());
-                        nodes.spawn(until(told, connection, serving))
+                        nodes.spawn(serve_until_stopped(stop, connection, serving))
                     }
-                    Plane::Agent => nodes.spawn(until(told, connection.clone(), plane.clone().serve(connection))),
+                    Plane::Agent => nodes.spawn(serve_until_stopped(stop, connection.clone(), plane.clone().serve(connection))),
                     Plane::Client => {
-                        let serving = client(core.clone(), slots.clone(), connection.clone());
-                        clients.spawn(until(told, connection, serving))
+                        let serving = serve_client(core.clone(), slots.clone(), connection.clone());
+                        clients.spawn(serve_until_stopped(stop, connection, serving))
                     }
                     // The mesh has its own endpoint.
                     Plane::Mesh => continue,
                 };
             }
-            Some(ended) = clients.join_next() => served(&ended),
-            Some(ended) = nodes.join_next() => served(&ended),
-            _ = ending.wait_for(Option::is_some) => break,
+            Some(result) = clients.join_next() => log_panic(&result),
+            Some(result) = nodes.join_next() => log_panic(&result),
+            _ = stop_reason.wait_for(Option::is_some) => break,
         }
     }
+
     listener.turn_away("the control plane has stopped; try again");
-    while let Some(ended) = clients.join_next().await {
-        served(&ended);
+    while let Some(result) = clients.join_next().await {
+        log_panic(&result);
     }
-    while let Some(ended) = nodes.join_next().await {
-        served(&ended);
+    while let Some(result) = nodes.join_next().await {
+        log_panic(&result);
     }
 }
 
 /// Serves a connection authenticated by a token or a token's certificate, for as long as it has a slot.
-async fn client(core: Arc<Core>, slots: Slots, connection: Connection) {
+async fn serve_client(core: Arc<Core>, slots: Slots, connection: Connection) {
     let Some(token) = api::shown(&connection).cloned() else {
         // The endpoint admits no other callers to this plane.
         connection.close("a user certificate or a token is required");
         return;
     };
+
     let slot = match slots.enter_as(connection.remote_address(), &token) {
         Ok(slot) => slot,
-        Err(crowded) => {
-            warn!(source = %connection.remote_address(), %token, %crowded, "connection refused");
-            connection.close(&format!("{crowded}; close some connections, or give each client its own token"));
+        Err(error) => {
+            warn!(source = %connection.remote_address(), %token, crowded = %error, "connection refused");
+            connection.close(&format!("{error}; close some connections, or give each client its own token"));
             return;
         }
     };
+
     tokio::select! {
         () = api::serve(core, token, connection.clone()) => {}
         () = slot.evicted() => {
@@ -98,21 +104,25 @@ async fn client(core: Arc<Core>, slots: Slots, connection: Connection) {
 }
 
 /// Serves a connection until it closes or the control plane stops.
-async fn until(mut ending: watch::Receiver<Option<String>>, connection: Connection, serving: impl Future<Output = ()>) {
+async fn serve_until_stopped(
+    mut stop_reason: watch::Receiver<Option<String>>,
+    connection: Connection,
+    serving: impl Future<Output = ()>,
+) {
     tokio::select! {
         () = serving => {}
-        why = ending.wait_for(Option::is_some) => {
+        reason = stop_reason.wait_for(Option::is_some) => {
             // A sender that was dropped without a reason has panicked.
-            let why = why.ok().and_then(|why| why.clone()).unwrap_or_default();
-            connection.close(&why);
+            let reason = reason.ok().and_then(|reason| reason.clone()).unwrap_or_default();
+            connection.close(&reason);
         }
     }
 }
 
-fn served(ended: &Result<(), JoinError>) {
-    if let Err(failed) = ended
-        && failed.is_panic()
+fn log_panic(result: &Result<(), JoinError>) {
+    if let Err(error) = result
+        && error.is_panic()
     {
-        error!(%failed, "serving a connection panicked");
+        error!(failed = %error, "serving a connection panicked");
     }
 }

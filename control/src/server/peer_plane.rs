@@ -22,23 +22,28 @@ pub async fn serve(raft: Raft, api: Option<http::Forwarded>, connection: Connect
         connection.close("the peer plane accepts only servers");
         return;
     };
+
     let from = RaftId(from);
     let name = raft.state().node_name(NodeId(from.0));
-    let ours = connection.clone();
+    let shared_connection = connection.clone();
     let mut states = raft.watch();
+
     // A server that has just joined may not be known here yet.
     let removed = async {
         let node = NodeId(from.0);
-        let known = states.wait_for(|state| state.nodes.contains_key(&node)).await.is_ok();
-        if !known || states.wait_for(|state| !state.nodes.contains_key(&node)).await.is_err() {
+        let is_known = states.wait_for(|state| state.nodes.contains_key(&node)).await.is_ok();
+        if !is_known || states.wait_for(|state| !state.nodes.contains_key(&node)).await.is_err() {
             std::future::pending::<()>().await;
         }
     };
+
     let serving = connection.serve(move |request: PeerRequest, stream: Stream| {
-        let (raft, api, connection) = (raft.clone(), api.clone(), ours.clone());
+        let raft = raft.clone();
+        let api = api.clone();
+        let connection = shared_connection.clone();
         async move {
-            let answered = match (request, api) {
-                (PeerRequest::Raft { length }, _) => call(&raft, from, length, stream).await,
+            let result = match (request, api) {
+                (PeerRequest::Raft { length }, _) => serve_raft_call(&raft, from, length, stream).await,
                 // The peer will reconnect.
                 (_, None) => return connection.close("this server is starting; try again"),
                 (PeerRequest::Forward(forward), Some(api)) => {
@@ -53,21 +58,22 @@ pub async fn serve(raft: Raft, api: Option<http::Forwarded>, connection: Connect
                     stream.answer(&replication::keep(&api.core, from, &digest).await).await
                 }
             };
-            if let Err(error) = answered {
+            if let Err(error) = result {
                 debug!(from = %raft.state().node_name(NodeId(from.0)), error = chain(&error), "peer request aborted");
             }
         }
     });
+
     tokio::select! {
         end = serving => debug!(from = %name, %end, "peer connection closed"),
         () = removed => connection.close(REMOVED),
     }
 }
 
-async fn call(raft: &Raft, from: RaftId, length: usize, mut stream: Stream) -> Result<(), StreamError> {
+async fn serve_raft_call(raft: &Raft, from: RaftId, length: usize, mut stream: Stream) -> Result<(), StreamError> {
     let request = receive(&mut stream, length).await?;
-    let answer = raft.handle(from, request).await;
-    stream.send(&answer.len()).await?;
-    stream.send_bytes(&answer).await?;
+    let response = raft.handle(from, request).await;
+    stream.send(&response.len()).await?;
+    stream.send_bytes(&response).await?;
     stream.finish().await
 }

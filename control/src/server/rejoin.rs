@@ -39,13 +39,14 @@ pub fn has_peers(data_dir: &Path) -> bool {
 
 pub(super) async fn open_raft(data_dir: &Path, config: RaftConfig, peers: &Peers) -> Result<Raft, StartError> {
     let recovered = replace::recover_if_ordered(&config.dir, &config.cluster, steady()).await;
-    if let Some(kept) = recovered.map_err(raft::StartError::Replace)? {
-        warn!(old_store = %kept.display(), "the store was rebuilt; this server is the only voter");
+    if let Some(old_store) = recovered.map_err(raft::StartError::Replace)? {
+        warn!(old_store = %old_store.display(), "the store was rebuilt; this server is the only voter");
     }
+
     // Opening would create an empty store under an ID that has voted. Only a server that has just joined may do so.
     let exists = config.dir.join(store::FILE_NAME).try_exists();
     let exists = exists.map_err(|source| StartError::Store { path: config.dir.clone(), source })?;
-    let fault = if exists || Layout::new(data_dir).joining().exists() {
+    let store_error = if exists || Layout::new(data_dir).joining().exists() {
         match Raft::start(config.clone(), peers.clone()).await {
             Err(error) if error.needs_new_store() => StartError::Raft(error),
             started => return Ok(started?),
@@ -53,37 +54,42 @@ pub(super) async fn open_raft(data_dir: &Path, config: RaftConfig, peers: &Peers
     } else {
         StartError::NoStore { path: config.dir.clone() }
     };
+
     let mut servers = known_servers(data_dir);
     servers.remove(&config.id.node());
     if servers.is_empty() {
-        return Err(fault);
+        return Err(store_error);
     }
-    let cause = chain(&fault);
+
+    let cause = chain(&store_error);
     let Some(id) = request_id(peers, &servers).await else { return Err(raft::StartError::Rejoin { cause }.into()) };
+
     let identity = Identity { cluster: config.cluster.clone(), id };
-    let kept = replace::with_empty(&config.dir, &identity, now()).await.map_err(raft::StartError::Replace)?;
-    warn!(cause, old_store = ?kept, "rejoining the cluster with an empty store");
+    let old_store = replace::with_empty(&config.dir, &identity, now()).await.map_err(raft::StartError::Replace)?;
+    warn!(cause, old_store = ?old_store, "rejoining the cluster with an empty store");
     Ok(Raft::start(config, peers.clone()).await?)
 }
 
 /// A failure is not final: a server with a usable store renews its own certificate, and any other tries again.
-pub(super) async fn renew_if_expired(data_dir: &Path, front: &ApiListener) {
-    let current = front.identity().borrow().clone();
-    let &Peer::Node { node: own, .. } = current.peer() else { return };
+pub(super) async fn renew_if_expired(data_dir: &Path, api_listener: &ApiListener) {
+    let current = api_listener.identity().borrow().clone();
+    let &Peer::Node { node: local_node, .. } = current.peer() else { return };
     if now() < current.not_after() {
         return;
     }
+
     let mut servers = known_servers(data_dir);
-    servers.remove(&own);
+    servers.remove(&local_node);
     let mut requests = FuturesUnordered::new();
     for (node, address) in &servers {
-        requests.push(request_certificate(front.endpoint(), *node, address, current.peer()));
+        requests.push(request_certificate(api_listener.endpoint(), *node, address, current.peer()));
     }
+
     while let Some(response) = requests.next().await {
         let installed = response.and_then(|renewed| {
             renewed.save(&Layout::new(data_dir).node()).map_err(|error| chain(&error))?;
-            front.endpoint().renew(renewed.clone()).map_err(|error| chain(&error))?;
-            front.renewed(renewed);
+            api_listener.endpoint().renew(renewed.clone()).map_err(|error| chain(&error))?;
+            api_listener.renewed(renewed);
             Ok(())
         });
         match installed {
@@ -100,12 +106,13 @@ async fn request_certificate(
     endpoint: &Endpoint,
     server: NodeId,
     address: &str,
-    own: &Peer,
+    expected_peer: &Peer,
 ) -> Result<identity::Identity, String> {
-    let found = tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
-    let found = found.ok_or_else(|| format!("the host name in {address} does not resolve"))?;
-    let dialed = endpoint.dial(found, Plane::Agent, ExpectedPeer::Raft(server.0)).await;
+    let resolved = tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
+    let resolved = resolved.ok_or_else(|| format!("the host name in {address} does not resolve"))?;
+    let dialed = endpoint.dial(resolved, Plane::Agent, ExpectedPeer::Raft(server.0)).await;
     let connection = dialed.map_err(|error| chain(&error))?;
+
     let key = KeyRequest::generate();
     let request = AgentRequest::Renew { request: Opaque(key.request()) };
     let response: Renewed = connection.request(&request, REJOIN_TIMEOUT).await.map_err(|error| chain(&error))?;
@@ -113,8 +120,10 @@ async fn request_certificate(
         Renewed::Certificate(issued) => key.into_identity(&issued).map_err(|error| chain(&error))?,
         Renewed::Failed { failed } => return Err(failed),
     };
-    // A server that considers the old certificate valid issues that of an agent, which would end this node's role as a server.
-    if renewed.peer() != own {
+
+    // A server that considers the old certificate valid issues an agent's certificate, which would end this node's
+    // role as a server.
+    if renewed.peer() != expected_peer {
         return Err(format!("the certificate is still valid for the server at {address}; check both clocks"));
     }
     Ok(renewed)
@@ -126,6 +135,7 @@ async fn request_id(peers: &Peers, servers: &BTreeMap<NodeId, String>) -> Option
     for (node, address) in servers {
         requests.push(admin::call(peers, *node, address, AdminRequest::Rejoin, REJOIN_TIMEOUT));
     }
+
     let mut errors = Vec::new();
     while let Some(response) = requests.next().await {
         match response {

@@ -23,29 +23,30 @@ const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
 const RENEWAL_CHECK: Duration = Duration::from_secs(10);
 
 /// Renews the node's certificate after two thirds of its lifetime.
-pub(super) async fn keep_certified(
+pub(super) async fn renew_periodically(
     core: Arc<Core>,
-    front: ApiListener,
+    api_listener: ApiListener,
     layout: Layout,
     names: Vec<String>,
 ) -> Infallible {
     loop {
-        let current = front.identity().borrow().clone();
+        let current = api_listener.identity().borrow().clone();
         let now = now();
         if now < current.renew_at() {
             tokio::time::sleep(current.renew_at().since(now).min(RENEWAL_CHECK)).await;
             continue;
         }
+
         let renewal = open_authority(&core.raft.state(), &core.vault).map_err(StartError::Ca).and_then(|authority| {
-            let identity = renewed(&authority, &current, &layout, front.endpoint())?;
+            let identity = renew_identity(&authority, &current, &layout, api_listener.endpoint())?;
             Ok((identity, authority.issue_server(&names, now)))
         });
         match renewal {
-            Ok((new, server)) => {
+            Ok((identity, server_certificate)) => {
                 // The HTTP API certificate has the same lifetime.
-                front.certified(server);
-                info!(not_after = ?new.not_after(), "the node's certificate was renewed");
-                front.renewed(new);
+                api_listener.certified(server_certificate);
+                info!(not_after = ?identity.not_after(), "the node's certificate was renewed");
+                api_listener.renewed(identity);
             }
             Err(error) => {
                 warn!(error = chain(&error), "cannot renew the node's certificate; retrying");
@@ -56,7 +57,7 @@ pub(super) async fn keep_certified(
 }
 
 /// Issues, saves and activates a new key and certificate for the same node.
-pub(super) fn renewed(
+pub(super) fn renew_identity(
     authority: &Authority,
     identity: &Identity,
     layout: &Layout,
@@ -65,9 +66,11 @@ pub(super) fn renewed(
     let &Peer::Node { node, raft } = identity.peer() else {
         return Err(StartError::NoVoter { path: layout.node(), peer: identity.peer().clone() });
     };
+
     let request = KeyRequest::generate();
     let issued = authority.issue_node(&request.request(), node, raft, now()).map_err(CaError::Unusable)?;
     let identity = request.into_identity(&issued).map_err(StartError::Renewal)?;
+
     identity.save(&layout.node()).map_err(StartError::Renewal)?;
     endpoint.renew(identity.clone()).map_err(StartError::Local)?;
     Ok(identity)

@@ -15,7 +15,7 @@ use tokio_util::task::TaskTracker;
 use tracing::info;
 
 use super::rejoin::{open_raft, renew_if_expired};
-use super::unseal::{Unsealed, unsealed};
+use super::unseal::{Unsealed, unseal_resources};
 use super::{Control, Handle};
 use crate::api::Core;
 use crate::auth::Refusals;
@@ -43,75 +43,88 @@ impl Control {
     pub async fn start(config: Config) -> Result<(Control, Handle), StartError> {
         let http = HttpPorts::bind(&config).await?;
         let layout = Layout::new(&config.data_dir);
+
         // An inaccessible store is not an absent one: bootstrapping again would overwrite the node's identity.
         let exists = layout.raft().try_exists().map(|exists| exists || layout.joining().exists());
-        let founded = match exists.map_err(|source| StartError::Store { path: layout.raft(), source })? {
+        let bootstrap_info = match exists.map_err(|source| StartError::Store { path: layout.raft(), source })? {
             true => bootstrap::untold(&layout),
             false => {
                 // Detect a port conflict before the cluster is created. The real listeners need its identity.
-                let taken = |source| StartError::Quic { address: config.listen_quic, source: LocalError::Bind(source) };
-                std::net::UdpSocket::bind(config.listen_quic).map_err(taken)?;
+                std::net::UdpSocket::bind(config.listen_quic).map_err(|source| StartError::Quic {
+                    address: config.listen_quic,
+                    source: LocalError::Bind(source),
+                })?;
                 Some(bootstrap::found(&config, &layout, now()).await?)
             }
         };
-        let front = ApiListener::with(&config, http)?;
-        let (mut control, handle) = Control::open(&config, &front).await?;
-        control.founded = founded;
+
+        let api_listener = ApiListener::with(&config, http)?;
+        let (mut control, handle) = Control::open(&config, &api_listener).await?;
+        control.bootstrap_info = bootstrap_info;
         Ok((control, handle))
     }
 
     /// Opens the control plane of a bootstrapped cluster on ports that are already open.
-    pub async fn open(config: &Config, front: &ApiListener) -> Result<(Control, Handle), StartError> {
+    pub async fn open(config: &Config, api_listener: &ApiListener) -> Result<(Control, Handle), StartError> {
         let layout = Layout::new(&config.data_dir);
         if layout.node().join(CLONE_MARKER).exists() {
             return Err(StartError::Cloned);
         }
-        Box::pin(renew_if_expired(&config.data_dir, front)).await;
-        let identity = front.identity().borrow().clone();
+
+        Box::pin(renew_if_expired(&config.data_dir, api_listener)).await;
+        let identity = api_listener.identity().borrow().clone();
         let &Peer::Node { raft: Some(raft_id), .. } = identity.peer() else {
             return Err(StartError::NoVoter { path: layout.node(), peer: identity.peer().clone() });
         };
+
         // No peer, including this node's own agent, would accept a certificate that is not valid yet.
-        let (clock, from) = (now(), identity.not_before());
+        let clock = now();
+        let from = identity.not_before();
         if clock < from {
             return Err(StartError::TooEarly { clock, from });
         }
+
         let cluster = identity.cluster();
-        let mut listener = front.listener().await;
+        let mut listener = api_listener.listener().await;
         let raft_config = RaftConfig::new(RaftId(raft_id), cluster.to_string(), layout.raft());
-        let peers = Peers::new(front.endpoint().clone());
+        let peers = Peers::new(api_listener.endpoint().clone());
         let raft = Box::pin(open_raft(&config.data_dir, raft_config, &peers)).await?;
+
         let (refusals, refused) = Refusals::new();
         let refusals = Arc::new(refusals);
-        front.let_in(&raft, refusals.clone());
+        api_listener.let_in(&raft, refusals.clone());
+
         let opened = async {
-            let joins = layout.joining().exists().then_some(NodeId(raft_id));
-            let record = cluster_record(&raft, joins, &mut listener).await?;
-            joined(&layout)?;
-            unsealed(config, &layout, &raft, &record, identity, front.endpoint())
+            let joining_node = layout.joining().exists().then_some(NodeId(raft_id));
+            let record = wait_for_cluster(&raft, joining_node, &mut listener).await?;
+            finish_join(&layout)?;
+            unseal_resources(config, &layout, &raft, &record, identity, api_listener.endpoint())
         };
         let Unsealed { vault, unseal, authority, identity, blobs } = match opened.await {
             Ok(opened) => opened,
             Err(error) => {
-                let why = chain(&error);
-                listener.turn_away(&why);
-                front.say(why);
+                let reason = chain(&error);
+                listener.turn_away(&reason);
+                api_listener.say(reason);
                 // Close the store before returning the error.
                 raft.shutdown().await;
                 return Err(error);
             }
         };
-        front.renewed(identity);
-        front.certified(authority.issue_server(&config.names, now()));
+
+        api_listener.renewed(identity);
+        api_listener.certified(authority.issue_server(&config.names, now()));
         // The state may date from when the clock was ahead, and a machine without a battery-backed clock learns the
         // time only after this process has started.
         clock::advance(raft.state().newest().max(now()));
 
         let published = Driver::overview(&raft);
-        let (vault, inbox) = (Arc::new(vault), Arc::new(Inbox::default()));
+        let vault = Arc::new(vault);
+        let inbox = Arc::new(Inbox::default());
         let sessions = Sessions::new(&raft.state(), config.reconnect_wait);
         // This server has missed any restart notice, and nodes need a moment to notice that it is back.
         raft.state().nodes.keys().for_each(|node| inbox.restarting(*node, clock::steady()));
+
         let core = Arc::new(Core {
             raft: raft.clone(),
             peers,
@@ -135,6 +148,7 @@ impl Control {
             mount_changes: tokio::sync::Mutex::default(),
             under_way: TaskTracker::new(),
         });
+
         let plane = AgentPlane {
             raft: raft.clone(),
             vault: vault.clone(),
@@ -143,7 +157,7 @@ impl Control {
             blobs,
         };
         let overview = published.subscribe();
-        let certifier = AcmeIssuer {
+        let acme_issuer = AcmeIssuer {
             raft: raft.clone(),
             vault: vault.clone(),
             overview,
@@ -153,24 +167,25 @@ impl Control {
         let notifier = Notifier { raft: raft.clone(), vault: vault.clone(), overview: published.subscribe() };
         let default_min_healthy = config.default_min_healthy;
         let driver = Driver { raft, vault, cluster, inbox, sessions, published, default_min_healthy };
+
         let stop = CancellationToken::new();
-        let handle = Handle { core: core.clone(), front: front.clone(), stop: stop.clone() };
-        info!(quic = %front.quic_address(), http = %front.http_address(), %cluster, "control node started");
-        let front = front.clone();
+        let handle = Handle { core: core.clone(), api_listener: api_listener.clone(), stop: stop.clone() };
+        info!(quic = %api_listener.quic_address(), http = %api_listener.http_address(), %cluster, "control node started");
+        let api_listener = api_listener.clone();
         let names = config.names.clone();
-        let founded = None;
+        let bootstrap_info = None;
         let control = Control {
             core,
             driver,
-            certifier,
+            acme_issuer,
             notifier,
             plane,
-            front,
+            api_listener,
             listener,
             refused,
             layout,
             names,
-            founded,
+            bootstrap_info,
             stop,
         };
         Ok((control, handle))
@@ -178,36 +193,43 @@ impl Control {
 }
 
 /// Waits until the state contains the cluster, and serves peers meanwhile, because several control nodes first need
-/// each other's votes. A server that `joins` also needs the newer records that the others wrote for it. A server that
+/// each other's votes. A `joining_node` also needs the newer records that the others wrote for it. A server that
 /// replaced its store waits for its new ID: with an earlier state, it would accept revoked tokens and delete modules
 /// that are in use.
-async fn cluster_record(raft: &Raft, joins: Option<NodeId>, listener: &mut Listener) -> Result<Cluster, StartError> {
+async fn wait_for_cluster(
+    raft: &Raft,
+    joining_node: Option<NodeId>,
+    listener: &mut Listener,
+) -> Result<Cluster, StartError> {
     let mut states = raft.watch();
     let fatal = raft.fatal();
     let mut fatal = std::pin::pin!(fatal);
     let deadline = tokio::time::sleep(STATE_DEADLINE);
     let mut deadline = std::pin::pin!(deadline);
+
     loop {
         {
             let state = states.borrow_and_update();
             if let Some(cluster) = &state.cluster
-                && joins.is_none_or(|node| state.nodes.contains_key(&node))
+                && joining_node.is_none_or(|node| state.nodes.contains_key(&node))
                 && (raft.id().is_first() || raft.is_admitted())
             {
                 return Ok(cluster.clone());
             }
         }
+
         tokio::select! {
             _ = states.changed() => {}
             fatal = &mut fatal => return Err(fatal.into()),
             () = &mut deadline => return Err(StartError::NoState(STATE_DEADLINE)),
             Some(connection) = listener.accept() => match connection.plane() {
                 Plane::Peer => {
-                    let (raft, over) = (raft.clone(), raft.fatal());
+                    let stopped = raft.fatal();
+                    let raft = raft.clone();
                     tokio::spawn(async move {
                         tokio::select! {
                             () = peer_plane::serve(raft, None, connection.clone()) => {}
-                            _ = over => connection.close("the control plane has stopped; try again"),
+                            _ = stopped => connection.close("the control plane has stopped; try again"),
                         }
                     });
                 }
@@ -220,7 +242,7 @@ async fn cluster_record(raft: &Raft, joins: Option<NodeId>, listener: &mut Liste
 }
 
 /// Marks the join as complete. From then on, this server's store must exist.
-fn joined(layout: &Layout) -> Result<(), StartError> {
+fn finish_join(layout: &Layout) -> Result<(), StartError> {
     match std::fs::remove_file(layout.joining()) {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
             Err(StartError::Store { path: layout.joining(), source })

@@ -6,7 +6,7 @@ use orca_wire::identity::{Authority, Identity, SealingKey};
 use orca_wire::{Endpoint, Peer};
 use tracing::warn;
 
-use super::renewal::renewed;
+use super::renewal::renew_identity;
 use crate::bootstrap::local_admin;
 use crate::clock::now;
 use crate::config::{Config, Layout};
@@ -25,7 +25,7 @@ pub(super) struct Unsealed {
     pub blobs: Blobs,
 }
 
-pub(super) fn unsealed(
+pub(super) fn unseal_resources(
     config: &Config,
     layout: &Layout,
     raft: &Raft,
@@ -35,13 +35,16 @@ pub(super) fn unsealed(
 ) -> Result<Unsealed, StartError> {
     let (vault, unseal) = open_vault(config, layout, &raft.state(), record, &identity)?;
     let authority = open_authority(&raft.state(), &vault)?;
+
     let identity = match now() >= identity.renew_at() {
-        true => renewed(&authority, &identity, layout, endpoint)?,
+        true => renew_identity(&authority, &identity, layout, endpoint)?,
         false => identity,
     };
+
     if let Err(error) = local_admin::ensure(&authority, &raft.state(), layout, now()) {
         warn!(error = chain(&*error), "cannot save the local admin identity; `orca` needs a context on this server");
     }
+
     let blobs = Blobs::open(layout.modules())?;
     blobs.sweep(&referenced_modules(&raft.state()))?;
     Ok(Unsealed { vault, unseal, authority, identity, blobs })
@@ -65,5 +68,6 @@ fn open_vault(
         }
         loaded => loaded?,
     };
+
     Ok((Vault::open(cluster, &unseal, &record.root)?, unseal.origin().clone()))
 }

@@ -12,7 +12,7 @@ use orca_wire::message::image::{NodeCleanup, SILENCE_MAX};
 
 use super::Sessions;
 
-/// How long a node may take to find its `docker` program.
+/// How long a node may take to find its `docker` binary.
 const READY_WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Sessions {
@@ -33,6 +33,7 @@ impl Sessions {
             Ok(mut stream) => stream.next_within::<BuildsCleaned>(SILENCE_MAX).await.map_err(|error| chain(&error)),
             Err(error) => Err(chain(&error)),
         };
+
         match cleaned {
             Ok(BuildsCleaned { bytes, errors }) => {
                 report.build_bytes = bytes;

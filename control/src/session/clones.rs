@@ -25,8 +25,8 @@ impl AgentPlane {
         if attach.is_clone {
             return true;
         }
-        let other = self.sessions.with(|held| {
-            let session = held.sessions.get(&node)?;
+        let other = self.sessions.with_table(|table| {
+            let session = table.sessions.get(&node)?;
             (session.instance.as_ref()? != attach.instance.as_ref()?).then(|| session.connection.clone())
         });
         responds(other).await
@@ -34,7 +34,8 @@ impl AgentPlane {
 
     /// Whether the node has a session with this server that still responds.
     pub(super) async fn is_online(&self, node: NodeId) -> bool {
-        let session = self.sessions.with(|held| held.sessions.get(&node).map(|session| session.connection.clone()));
+        let session =
+            self.sessions.with_table(|table| table.sessions.get(&node).map(|session| session.connection.clone()));
         responds(session).await
     }
 
@@ -43,14 +44,18 @@ impl AgentPlane {
             // The agent already knows that it is a clone, and reconnects immediately.
             tokio::time::sleep(REFUSAL_PAUSE).await;
         }
-        let (state, address) = (self.raft.state(), connection.remote_address().ip().to_canonical());
+
+        let state = self.raft.state();
+        let address = connection.remote_address().ip().to_canonical();
         let name = state.node_name(node);
         connection.close(CLONED);
+
         let is_leader = self.raft.leadership().borrow().is_some();
-        if !is_leader || !self.sessions.with(|held| held.reported_clones.insert((node, address))) {
+        if !is_leader || !self.sessions.with_table(|table| table.reported_clones.insert((node, address))) {
             debug!(node = %name, %address, "rejected a clone of a node");
             return;
         }
+
         warn!(node = name, %address, "rejected a second machine that uses the identity of a node");
         let text = format!(
             "the machine at {address} is a clone of node {name} and was refused; stop Orca there, delete its data \
@@ -58,11 +63,13 @@ impl AgentPlane {
         );
         let kind = if state.version >= ClusterVersion::V2 { EventKind::NodeCloned } else { EventKind::Refused };
         let command = Command::Announce(vec![Announcement { kind, service: None, replica: None, text }]);
-        let (raft, sessions) = (self.raft.clone(), self.sessions.clone());
+
+        let raft = self.raft.clone();
+        let sessions = self.sessions.clone();
         // Closing the connection stops the calling task.
         tokio::spawn(async move {
             if raft.propose(Entry { at: steady(), actor: Actor::Orca, source: None, command }).await.is_err() {
-                sessions.with(|held| held.reported_clones.remove(&(node, address)));
+                sessions.with_table(|table| table.reported_clones.remove(&(node, address)));
             }
         });
     }

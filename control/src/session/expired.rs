@@ -23,9 +23,10 @@ const EXPIRED: &str = "the certificate of this connection has expired and is val
 
 impl AgentPlane {
     pub(super) async fn serve_expired(self, node: NodeId, connection: Connection) {
-        let ours = connection.clone();
+        let shared_connection = connection.clone();
         let serving = connection.serve(move |request: AgentRequest, stream: Stream| {
-            let (plane, connection) = (self.clone(), ours.clone());
+            let plane = self.clone();
+            let connection = shared_connection.clone();
             async move {
                 match request {
                     AgentRequest::Renew { request } => {
@@ -43,6 +44,7 @@ impl AgentPlane {
                 }
             }
         });
+
         if timeout(CONNECTION_MAX, serving).await.is_err() {
             connection.close(EXPIRED);
         }
@@ -53,6 +55,7 @@ impl AgentPlane {
         if self.is_online(node).await {
             return Renewed::Failed { failed: "this node is already connected with another certificate".to_owned() };
         }
+
         match peer {
             Peer::Node { raft, .. } if self.raft.state().nodes.contains_key(&node) => self.renew(node, *raft, request),
             Peer::Node { .. } | Peer::User { .. } | Peer::Anonymous => Renewed::Failed { failed: REMOVED.to_owned() },

@@ -1,5 +1,5 @@
-//! Relays [image transfers](orca_wire::message::image), one chunk at a time. The sender is found by asking the nodes, so an
-//! image is available wherever its content is.
+//! Relays [image transfers](orca_wire::message::image), one chunk at a time. The sender is found by querying the nodes,
+//! so an image is available as long as any node has its content.
 
 use std::time::Duration;
 
@@ -36,7 +36,9 @@ impl Sessions {
         for (node, _) in state.nodes.iter().filter(|(_, node)| !node.witness) {
             offers.push(self.offer(*node, state.node_name(*node), content));
         }
-        let (mut holders, mut error) = (Vec::new(), None);
+
+        let mut holders = Vec::new();
+        let mut error = None;
         while holders.len() < count {
             match offers.next().await {
                 Some(Ok(holder)) => holders.extend(holder),
@@ -44,6 +46,7 @@ impl Sessions {
                 None => break,
             }
         }
+
         match error {
             Some(reason) if holders.is_empty() => Err(format!("no reachable node has the image ({reason})")),
             Some(_) | None => Ok(holders),
@@ -57,7 +60,7 @@ impl Sessions {
         match stream.next_within(OFFER_WAIT_MAX).await.map_err(|error| format!("{name}: {}", chain(&error)))? {
             ImageMessage::Offer(offer) => Ok(Some(Holder { node, offer, stream })),
             ImageMessage::Missing => Ok(None),
-            other => Err(format!("{name}: {}", reason(other))),
+            other => Err(format!("{name}: {}", failure_reason(other))),
         }
     }
 }
@@ -68,6 +71,7 @@ pub async fn serve(sessions: &Sessions, state: &State, content: &str, mut stream
         // This server may not have applied the revision yet, so the node retries.
         return stream.answer(&ImageMessage::Failed { reason: "no revision uses the image".to_owned() }).await;
     }
+
     let result = match sessions.holders(state, content, 1).await.map(|mut holders| holders.pop()) {
         Ok(Some(mut holder)) => relay(holder.offer, &mut holder.stream, &mut stream).await,
         Ok(None) => return stream.answer(&ImageMessage::Missing).await,
@@ -81,36 +85,42 @@ pub async fn serve(sessions: &Sessions, state: &State, content: &str, mut stream
 
 /// Runs a transfer from the sender's offer until the receiver has loaded the image.
 pub async fn relay(offer: Offer, sender: &mut Stream, receiver: &mut Stream) -> Result<(), String> {
-    let interrupted = |error: StreamError| format!("the transfer was interrupted: {}", chain(&error));
     sender.may_rest();
     receiver.may_rest();
-    receiver.send(&ImageMessage::Offer(offer)).await.map_err(interrupted)?;
+    receiver.send(&ImageMessage::Offer(offer)).await.map_err(interruption_message)?;
+
     loop {
-        match receiver.next_within(SILENCE_MAX).await.map_err(interrupted)? {
-            request @ ImageMessage::Request { .. } => sender.send(&request).await.map_err(interrupted)?,
-            ImageMessage::Loaded => return sender.send(&ImageMessage::Loaded).await.map_err(interrupted),
-            other => return Err(reason(other)),
+        match receiver.next_within(SILENCE_MAX).await.map_err(interruption_message)? {
+            request @ ImageMessage::Request { .. } => sender.send(&request).await.map_err(interruption_message)?,
+            ImageMessage::Loaded => return sender.send(&ImageMessage::Loaded).await.map_err(interruption_message),
+            other => return Err(failure_reason(other)),
         }
+
         let mut is_complete = false;
         while !is_complete {
             let item = timeout(SILENCE_MAX, sender.next_item::<ImageMessage>()).await;
             let item = item.unwrap_or(Err(StreamError::Deadline(SILENCE_MAX)));
-            let forwarded = match item.and_then(|item| item.ok_or(StreamError::Ended)).map_err(interrupted)? {
+            let forwarded = match item.and_then(|item| item.ok_or(StreamError::Ended)).map_err(interruption_message)? {
                 Item::Bytes(bytes) => receiver.send_bytes(&bytes).await,
                 Item::Message(message @ (ImageMessage::Archive { .. } | ImageMessage::End)) => {
                     is_complete = matches!(message, ImageMessage::End);
                     receiver.send(&message).await
                 }
-                Item::Message(other) => return Err(reason(other)),
+                Item::Message(other) => return Err(failure_reason(other)),
             };
             if let Err(error) = forwarded {
-                return Err(receiver.next_within(REASON_WAIT_MAX).await.map_or_else(|_| interrupted(error), reason));
+                let message = receiver.next_within(REASON_WAIT_MAX).await;
+                return Err(message.map_or_else(|_| interruption_message(error), failure_reason));
             }
         }
     }
 }
 
-fn reason(message: ImageMessage) -> String {
+fn interruption_message(error: StreamError) -> String {
+    format!("the transfer was interrupted: {}", chain(&error))
+}
+
+fn failure_reason(message: ImageMessage) -> String {
     match message {
         ImageMessage::Failed { reason } => reason,
         other => format!("unexpected message in an image transfer: {other:?}"),

@@ -19,9 +19,9 @@ pub struct Inbox {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// The term that `held` is for.
+    /// The term that `pending` belongs to.
     term: Option<Term>,
-    held: PendingInput,
+    pending: PendingInput,
     /// The last contact with each node, whether or not this server was the leader.
     contacts: BTreeMap<NodeId, Timestamp>,
     /// Each node's restart notice, until its next session starts.
@@ -35,53 +35,53 @@ pub struct PendingInput {
 }
 
 impl Inbox {
-    /// A report to the leader of this term.
+    /// Records a node's report to the leader of this term.
     pub fn report(&self, term: Term, node: NodeId, observed: Observed) {
-        self.put(term, |held| {
-            held.reports.insert(node, observed);
+        self.update_pending(term, |pending| {
+            pending.reports.insert(node, observed);
         });
     }
 
     /// Records a node's session with the leader of this term. Earlier messages to the node may have been lost.
     pub fn connected(&self, term: Term, node: NodeId) {
-        self.put(term, |held| {
-            // A report from the session before may come from another binary.
-            held.reports.remove(&node);
-            held.connected.insert(node);
+        self.update_pending(term, |pending| {
+            // A report from the previous session may come from another binary.
+            pending.reports.remove(&node);
+            pending.connected.insert(node);
         });
     }
 
     /// Records contact with a node at this time of the steady clock.
     pub fn contact(&self, node: NodeId, at: Timestamp) {
-        self.with(|shared| shared.contacts.insert(node, at));
+        self.with_shared(|shared| shared.contacts.insert(node, at));
     }
 
     /// The last contact with each node.
     pub fn contacts(&self) -> BTreeMap<NodeId, Timestamp> {
-        self.with(|shared| shared.contacts.clone())
+        self.with_shared(|shared| shared.contacts.clone())
     }
 
     /// The node has announced a restart, at this time of the steady clock.
     pub fn restarting(&self, node: NodeId, at: Timestamp) {
-        self.notice(node, Restart { announced: at, is_handover: false });
+        self.record_restart(node, Restart { announced: at, is_handover: false });
     }
 
-    pub fn notice(&self, node: NodeId, restart: Restart) {
-        self.with(|shared| shared.restarts.insert(node, restart));
+    pub fn record_restart(&self, node: NodeId, restart: Restart) {
+        self.with_shared(|shared| shared.restarts.insert(node, restart));
         self.filled.notify_one();
     }
 
     /// A node has joined. Its service has yet to start, so it gets the same time as for a restart.
     pub fn admitted(&self, node: NodeId, at: Timestamp) {
         // A running node may repeat its request to join.
-        if !self.with(|shared| shared.contacts.contains_key(&node)) {
+        if !self.with_shared(|shared| shared.contacts.contains_key(&node)) {
             self.restarting(node, at);
         }
     }
 
     /// Records the start of a node's session, which completes a restart.
     pub fn attached(&self, node: NodeId, at: Timestamp) {
-        self.with(|shared| {
+        self.with_shared(|shared| {
             shared.restarts.remove(&node);
             shared.contacts.insert(node, at)
         });
@@ -89,12 +89,12 @@ impl Inbox {
 
     /// The nodes that are restarting.
     pub fn restarts(&self) -> BTreeMap<NodeId, Restart> {
-        self.with(|shared| shared.restarts.clone())
+        self.with_shared(|shared| shared.restarts.clone())
     }
 
     /// Records that a node's last session has closed, which makes its last report stale.
-    pub fn gone(&self, node: NodeId) {
-        self.with(|shared| shared.held.reports.remove(&node));
+    pub fn disconnected(&self, node: NodeId) {
+        self.with_shared(|shared| shared.pending.reports.remove(&node));
     }
 
     /// Waits for pending input.
@@ -104,28 +104,29 @@ impl Inbox {
 
     /// Takes the pending input for the leader of this term.
     pub fn take(&self, term: Term) -> PendingInput {
-        self.with(|shared| match shared.term == Some(term) {
-            true => std::mem::take(&mut shared.held),
+        self.with_shared(|shared| match shared.term == Some(term) {
+            true => std::mem::take(&mut shared.pending),
             false => PendingInput::default(),
         })
     }
 
-    fn put(&self, term: Term, put: impl FnOnce(&mut PendingInput)) {
-        self.with(|shared| {
+    /// Updates the input of this term. Input of an earlier term is discarded.
+    fn update_pending(&self, term: Term, update: impl FnOnce(&mut PendingInput)) {
+        self.with_shared(|shared| {
             if shared.term < Some(term) {
                 shared.term = Some(term);
-                shared.held = PendingInput::default();
+                shared.pending = PendingInput::default();
             }
             if shared.term == Some(term) {
-                put(&mut shared.held);
+                update(&mut shared.pending);
             }
         });
         self.filled.notify_one();
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut Shared) -> T) -> T {
+    fn with_shared<T>(&self, action: impl FnOnce(&mut Shared) -> T) -> T {
         // Values are only inserted and removed whole, so poisoning is harmless.
-        act(&mut self.shared.lock().unwrap_or_else(PoisonError::into_inner))
+        action(&mut self.shared.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -135,24 +136,29 @@ mod tests {
 
     #[test]
     fn a_node_that_has_joined_is_waited_for_until_its_first_session() {
-        let (inbox, node) = (Inbox::default(), NodeId(2));
+        let inbox = Inbox::default();
+        let node = NodeId(2);
         inbox.admitted(node, Timestamp(1));
         assert_eq!(inbox.restarts(), BTreeMap::from([(node, Restart { announced: Timestamp(1), is_handover: false })]));
+
         inbox.attached(node, Timestamp(2));
         inbox.admitted(node, Timestamp(3));
         assert_eq!(inbox.restarts(), BTreeMap::new());
     }
 
     #[test]
-    fn what_came_for_one_term_is_not_taken_in_another() {
-        let (inbox, node) = (Inbox::default(), NodeId(2));
+    fn input_for_one_term_is_not_taken_in_another() {
+        let inbox = Inbox::default();
+        let node = NodeId(2);
         inbox.report(Term(3), node, Observed::default());
         inbox.connected(Term(4), node);
         inbox.report(Term(3), NodeId(5), Observed::default());
+
         assert!(inbox.take(Term(3)).reports.is_empty());
-        let held = inbox.take(Term(4));
-        assert!(held.reports.is_empty() && held.connected.contains(&node), "{held:?}");
+        let pending = inbox.take(Term(4));
+        assert!(pending.reports.is_empty() && pending.connected.contains(&node), "{pending:?}");
+
         inbox.contact(node, Timestamp(7));
-        assert_eq!(inbox.contacts().get(&node), Some(&Timestamp(7)), "contacts are of all terms");
+        assert_eq!(inbox.contacts().get(&node), Some(&Timestamp(7)), "contacts do not depend on the term");
     }
 }

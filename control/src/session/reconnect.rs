@@ -54,6 +54,7 @@ mod tests {
         let expected = ExpectedAgents::new(NODES.into(), RECONNECT_WAIT);
         assert!(expected.wait_for(NODES[0]).now_or_never().is_none());
         assert!(expected.wait_for(NodeId(3)).now_or_never().is_some());
+
         expected.note_connected(NODES[0]);
         assert!(expected.wait_for(NODES[0]).now_or_never().is_some());
         assert!(expected.wait_for_all().now_or_never().is_none());
@@ -63,7 +64,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_is_down_delays_requests_only_once() {
-        let (started, expected) = (Instant::now(), ExpectedAgents::new(NODES.into(), RECONNECT_WAIT));
+        let started = Instant::now();
+        let expected = ExpectedAgents::new(NODES.into(), RECONNECT_WAIT);
         expected.wait_for_all().await;
         assert_eq!(started.elapsed(), RECONNECT_WAIT);
         expected.wait_for(NODES[0]).await;

@@ -21,7 +21,7 @@ use tokio::io::AsyncWriteExt as _;
 const UNUSED_BYTES_MAX: u64 = 1 << 30;
 
 /// How long an unreferenced module is kept, since it was uploaded for an upcoming deploy.
-const UNUSED_KEPT: Duration = Duration::from_secs(60 * 60);
+const UNUSED_RETENTION: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
@@ -63,20 +63,20 @@ pub struct Blobs {
 
 impl Blobs {
     pub fn open(directory: PathBuf) -> Result<Blobs, BlobError> {
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
-        made.map_err(|source| BlobError::Write { path: directory.clone(), source })?;
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+        created.map_err(|source| BlobError::Write { path: directory.clone(), source })?;
         let blobs = Blobs { directory, uploads: Arc::default(), incoming: Arc::default() };
-        blobs.remove(|name| name.ends_with(PARTIAL))?;
+        blobs.remove_matching(|name| name.ends_with(PARTIAL))?;
         Ok(blobs)
     }
 
-    /// Whether a module of this digest is here.
+    /// Whether this server has the module with this digest.
     pub fn has(&self, digest: &str) -> Result<bool, BlobError> {
         let path = self.path(digest)?;
         path.try_exists().map_err(|source| BlobError::Read { path, source })
     }
 
-    /// The module, if it is here, with its size.
+    /// Opens the module and returns it with its size, or `None` if this server does not have it.
     pub async fn read(&self, digest: &str) -> Result<Option<(File, u64)>, BlobError> {
         let path = self.path(digest)?;
         let opened = async {
@@ -93,19 +93,20 @@ impl Blobs {
 
     /// Starts an upload, if it fits within the limit for unreferenced modules.
     pub async fn receive(&self, digest: &str, size: u64, referenced: &BTreeSet<&str>) -> Result<Upload, BlobError> {
-        let place = self.path(digest)?;
+        let destination = self.path(digest)?;
         if size > MODULE_BYTES_MAX {
             return Err(BlobError::TooLarge(size));
         }
+
         let incoming = Incoming::new(self.incoming.clone(), size);
-        let waiting = || Ok(self.unused(referenced)?.saturating_add(self.incoming.load(Ordering::Relaxed)));
-        if waiting()? > UNUSED_BYTES_MAX {
+        if self.pending_bytes(referenced)? > UNUSED_BYTES_MAX {
             self.sweep(referenced)?;
-            let waiting = waiting()?;
-            if waiting > UNUSED_BYTES_MAX {
-                return Err(BlobError::Full(waiting));
+            let pending = self.pending_bytes(referenced)?;
+            if pending > UNUSED_BYTES_MAX {
+                return Err(BlobError::Full(pending));
             }
         }
+
         // Two clients may upload the same module concurrently.
         let serial = self.uploads.fetch_add(1, Ordering::Relaxed);
         let temporary = self.directory.join(format!("{digest}.{serial}{PARTIAL}"));
@@ -113,26 +114,31 @@ impl Blobs {
         options.write(true).create_new(true).mode(0o600);
         let file = tokio::fs::OpenOptions::from(options).open(&temporary).await;
         let file = file.map_err(|source| BlobError::Write { path: temporary.clone(), source })?;
+
         let hash = Context::new(&SHA256);
         Ok(Upload {
             file,
             temporary,
-            place,
+            destination,
             digest: digest.to_owned(),
             size,
-            got: 0,
+            received: 0,
             hash,
-            done: false,
+            is_finished: false,
             _incoming: incoming,
         })
     }
 
+    /// The total size of unreferenced modules and of uploads in progress.
+    fn pending_bytes(&self, referenced: &BTreeSet<&str>) -> Result<u64, BlobError> {
+        Ok(self.unused_bytes(referenced)?.saturating_add(self.incoming.load(Ordering::Relaxed)))
+    }
+
     /// The total size of complete, unreferenced modules.
-    fn unused(&self, referenced: &BTreeSet<&str>) -> Result<u64, BlobError> {
-        let failed = |source| BlobError::Read { path: self.directory.clone(), source };
+    fn unused_bytes(&self, referenced: &BTreeSet<&str>) -> Result<u64, BlobError> {
         let mut bytes = 0u64;
-        for entry in fs::read_dir(&self.directory).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
+        for entry in fs::read_dir(&self.directory).map_err(|source| self.read_error(source))? {
+            let entry = entry.map_err(|source| self.read_error(source))?;
             let name = entry.file_name();
             let is_used = name.to_str().is_some_and(|name| referenced.contains(name) || name.ends_with(PARTIAL));
             // A file that was deleted meanwhile takes no space.
@@ -144,46 +150,50 @@ impl Blobs {
 
     /// Removes unreferenced modules.
     pub fn sweep(&self, referenced: &BTreeSet<&str>) -> Result<(), BlobError> {
-        self.remove(|name| {
-            let old = || {
-                let modified = fs::metadata(self.directory.join(name)).and_then(|data| data.modified());
-                modified.is_ok_and(|at| SystemTime::now().duration_since(at).is_ok_and(|age| age >= UNUSED_KEPT))
-            };
-            !referenced.contains(name) && !name.ends_with(PARTIAL) && old()
-        })
+        self.remove_matching(|name| !referenced.contains(name) && !name.ends_with(PARTIAL) && self.is_expired(name))
     }
 
-    fn remove(&self, unwanted: impl Fn(&str) -> bool) -> Result<(), BlobError> {
-        let failed = |source| BlobError::Read { path: self.directory.clone(), source };
-        for entry in fs::read_dir(&self.directory).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
+    /// Whether the file is older than [`UNUSED_RETENTION`].
+    fn is_expired(&self, name: &str) -> bool {
+        let modified = fs::metadata(self.directory.join(name)).and_then(|data| data.modified());
+        modified.is_ok_and(|at| SystemTime::now().duration_since(at).is_ok_and(|age| age >= UNUSED_RETENTION))
+    }
+
+    fn remove_matching(&self, matches: impl Fn(&str) -> bool) -> Result<(), BlobError> {
+        for entry in fs::read_dir(&self.directory).map_err(|source| self.read_error(source))? {
+            let entry = entry.map_err(|source| self.read_error(source))?;
             let name = entry.file_name();
-            if name.to_str().is_some_and(&unwanted) {
+            if name.to_str().is_some_and(&matches) {
                 fs::remove_file(entry.path()).map_err(|source| BlobError::Write { path: entry.path(), source })?;
             }
         }
         Ok(())
     }
 
+    fn read_error(&self, source: io::Error) -> BlobError {
+        BlobError::Read { path: self.directory.clone(), source }
+    }
+
     /// A digest becomes a file's name, so its form is checked first.
     fn path(&self, digest: &str) -> Result<PathBuf, BlobError> {
-        let form = digest.len() == 64 && digest.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-        if form { Ok(self.directory.join(digest)) } else { Err(BlobError::Digest(digest.to_owned())) }
+        let is_valid = digest.len() == 64 && digest.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+        if is_valid { Ok(self.directory.join(digest)) } else { Err(BlobError::Digest(digest.to_owned())) }
     }
 }
 
+/// The suffix of a file whose upload is not complete.
 const PARTIAL: &str = ".part";
 
 /// A module upload in progress. It is discarded if dropped before [`finish`](Upload::finish).
 pub struct Upload {
     file: File,
     temporary: PathBuf,
-    place: PathBuf,
+    destination: PathBuf,
     digest: String,
     size: u64,
-    got: u64,
+    received: u64,
     hash: Context,
-    done: bool,
+    is_finished: bool,
     _incoming: Incoming,
 }
 
@@ -208,49 +218,51 @@ impl Drop for Incoming {
 
 impl std::fmt::Debug for Upload {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Upload").field("digest", &self.digest).field("got", &self.got).finish_non_exhaustive()
+        f.debug_struct("Upload").field("digest", &self.digest).field("got", &self.received).finish_non_exhaustive()
     }
 }
 
 impl Upload {
     pub fn is_complete(&self) -> bool {
-        self.got >= self.size
+        self.received >= self.size
     }
 
     pub async fn push(&mut self, bytes: &Bytes) -> Result<(), BlobError> {
-        self.got += bytes.len() as u64;
-        if self.got > self.size {
-            return Err(BlobError::TooLarge(self.got));
+        self.received += bytes.len() as u64;
+        if self.received > self.size {
+            return Err(BlobError::TooLarge(self.received));
         }
+
         self.hash.update(bytes);
         let written = self.file.write_all(bytes).await;
         written.map_err(|source| BlobError::Write { path: self.temporary.clone(), source })
     }
 
     pub async fn finish(mut self) -> Result<(), BlobError> {
-        if self.got < self.size {
-            return Err(BlobError::Short { got: self.got, size: self.size });
+        if self.received < self.size {
+            return Err(BlobError::Short { got: self.received, size: self.size });
         }
         let found = hexadecimal(self.hash.clone().finish().as_ref());
         if found != self.digest {
             return Err(BlobError::Other { wanted: self.digest.clone(), found });
         }
+
         let published = async {
             self.file.sync_all().await?;
-            tokio::fs::rename(&self.temporary, &self.place).await?;
+            tokio::fs::rename(&self.temporary, &self.destination).await?;
             // The rename is durable only after the directory is synced.
-            let directory = self.place.parent().unwrap_or(Path::new("."));
+            let directory = self.destination.parent().unwrap_or(Path::new("."));
             File::open(directory).await?.sync_all().await
         };
-        published.await.map_err(|source| BlobError::Write { path: self.place.clone(), source })?;
-        self.done = true;
+        published.await.map_err(|source| BlobError::Write { path: self.destination.clone(), source })?;
+        self.is_finished = true;
         Ok(())
     }
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        if !self.done {
+        if !self.is_finished {
             // A file that cannot be removed now is removed at the next start.
             let _ = fs::remove_file(&self.temporary);
         }
@@ -277,24 +289,26 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn modules_that_nothing_refers_to_cannot_fill_the_disk() {
+    async fn unreferenced_modules_cannot_fill_the_disk() {
         let directory = tempfile::tempdir().unwrap();
         let blobs = Blobs::open(directory.path().join("modules")).unwrap();
-        let (none, wanted) = (BTreeSet::new(), "a".repeat(64));
-        let mut under_way = Vec::new();
+        let no_references = BTreeSet::new();
+        let digest = "a".repeat(64);
+        let mut uploads = Vec::new();
         for _ in 0..UNUSED_BYTES_MAX / MODULE_BYTES_MAX {
-            under_way.push(blobs.receive(&wanted, MODULE_BYTES_MAX, &none).await.unwrap());
+            uploads.push(blobs.receive(&digest, MODULE_BYTES_MAX, &no_references).await.unwrap());
         }
-        assert!(matches!(blobs.receive(&wanted, 1, &none).await, Err(BlobError::Full(_))));
-        drop(under_way);
+        assert!(matches!(blobs.receive(&digest, 1, &no_references).await, Err(BlobError::Full(_))));
+        drop(uploads);
 
-        let left = fs::File::create(directory.path().join("modules").join("b".repeat(64))).unwrap();
-        left.set_len(UNUSED_BYTES_MAX).unwrap();
-        assert!(matches!(blobs.receive(&wanted, 1, &none).await, Err(BlobError::Full(_))));
+        let leftover = fs::File::create(directory.path().join("modules").join("b".repeat(64))).unwrap();
+        leftover.set_len(UNUSED_BYTES_MAX).unwrap();
+        assert!(matches!(blobs.receive(&digest, 1, &no_references).await, Err(BlobError::Full(_))));
+
         let used = "b".repeat(64);
-        blobs.receive(&wanted, 1, &BTreeSet::from([used.as_str()])).await.unwrap();
-        left.set_modified(SystemTime::now() - UNUSED_KEPT).unwrap();
-        blobs.receive(&wanted, 1, &none).await.unwrap();
-        assert!(!blobs.has(&used).unwrap(), "what has waited for too long makes room");
+        blobs.receive(&digest, 1, &BTreeSet::from([used.as_str()])).await.unwrap();
+        leftover.set_modified(SystemTime::now() - UNUSED_RETENTION).unwrap();
+        blobs.receive(&digest, 1, &no_references).await.unwrap();
+        assert!(!blobs.has(&used).unwrap(), "an expired module is deleted to free space");
     }
 }

@@ -15,11 +15,11 @@ use tokio::time::{Instant, timeout};
 
 /// The file that is written, inside the data directory.
 pub const FILE_NAME: &str = "disk-check";
-/// A disk that takes longer than this to write a few bytes counts as hung. With [`FRESH`], a hang is detected within
-/// five seconds.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// A disk that takes longer than this to write a few bytes counts as hung. With [`PROBE_REUSE_MAX`], a hang is detected
+/// within five seconds.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a probe result is reused.
-const FRESH: Duration = Duration::from_secs(2);
+const PROBE_REUSE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub struct Disk {
@@ -30,9 +30,9 @@ pub struct Disk {
 /// One test write. It has its own thread, because it may never return. Only one runs at a time.
 #[derive(Debug, Clone)]
 struct DiskProbe {
-    begun: Instant,
+    started: Instant,
     /// When the write returned. Write errors are left to the store, which then fails too.
-    ended: watch::Receiver<Option<Instant>>,
+    finished: watch::Receiver<Option<Instant>>,
 }
 
 impl Disk {
@@ -46,42 +46,53 @@ impl Disk {
 
     /// How long the disk has been unresponsive, if it is hung. Returns within two seconds.
     pub async fn hangs_for(&self) -> Option<Duration> {
-        let mut look = self.look();
-        let answered = timeout(ANSWER_MAX.saturating_sub(look.begun.elapsed()), look.ended.wait_for(Option::is_some));
-        match answered.await {
+        let mut probe = self.current_probe();
+        let result =
+            timeout(PROBE_TIMEOUT.saturating_sub(probe.started.elapsed()), probe.finished.wait_for(Option::is_some));
+        match result.await {
             // A writer that exited without a result has not hung.
             Ok(_) => None,
-            Err(_) => Some(look.begun.elapsed()),
+            Err(_) => Some(probe.started.elapsed()),
         }
     }
 
     /// Returns the running or recent probe, or starts a new one.
-    fn look(&self) -> DiskProbe {
+    fn current_probe(&self) -> DiskProbe {
         let mut last = lock(&self.last);
-        let counts = |look: &&DiskProbe| match *look.ended.borrow() {
-            Some(ended) => ended.elapsed() < FRESH,
-            // The probe's writer is still running and has not exited without a result.
-            None => look.ended.has_changed().is_ok(),
-        };
-        if let Some(look) = last.as_ref().filter(counts) {
-            return look.clone();
+        if let Some(probe) = last.as_ref().filter(|probe| probe.is_current()) {
+            return probe.clone();
         }
-        let (done, ended) = watch::channel(None);
+
+        let (sender, finished) = watch::channel(None);
         let path = self.path.clone();
-        let write = move || {
-            if let Err(error) = touch(&path) {
-                tracing::debug!(path = %path.display(), %error, "the disk could not be checked");
-            }
-            done.send_replace(Some(Instant::now()));
-        };
-        let look = DiskProbe { begun: Instant::now(), ended };
+        let probe = DiskProbe { started: Instant::now(), finished };
         // If the thread cannot start, the result is unknown and does not count as a hang.
-        if let Err(error) = thread::Builder::new().name("orca-disk".to_owned()).spawn(write) {
+        if let Err(error) = thread::Builder::new().name("orca-disk".to_owned()).spawn(move || run_probe(&path, &sender))
+        {
             tracing::warn!(%error, "cannot start a thread to check the disk");
         }
-        *last = Some(look.clone());
-        look
+
+        *last = Some(probe.clone());
+        probe
     }
+}
+
+impl DiskProbe {
+    /// Whether the probe is still running, or finished recently enough to be reused.
+    fn is_current(&self) -> bool {
+        match *self.finished.borrow() {
+            Some(finished) => finished.elapsed() < PROBE_REUSE_MAX,
+            // The probe's writer is still running and has not exited without a result.
+            None => self.finished.has_changed().is_ok(),
+        }
+    }
+}
+
+fn run_probe(path: &Path, finished: &watch::Sender<Option<Instant>>) {
+    if let Err(error) = touch(path) {
+        tracing::debug!(path = %path.display(), %error, "the disk could not be checked");
+    }
+    finished.send_replace(Some(Instant::now()));
 }
 
 fn touch(path: &Path) -> io::Result<()> {
@@ -101,7 +112,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_disk_that_does_not_come_back_is_told_from_one_that_is_well() {
+    async fn a_hung_disk_is_distinguished_from_a_healthy_one() {
         let directory = tempfile::tempdir().unwrap();
         let disk = Disk::of(directory.path());
         assert_eq!(disk.hangs_for().await, None);
@@ -113,9 +124,10 @@ mod tests {
         rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU, 0).unwrap();
         let disk = Disk::of(hanging.path());
         let first = disk.hangs_for().await.unwrap();
-        assert!(first >= ANSWER_MAX);
+        assert!(first >= PROBE_TIMEOUT);
         // A second call immediately reports the same hung write.
         assert!(disk.hangs_for().await.unwrap() >= first);
+
         let reader = tokio::task::spawn_blocking(move || fs::read(path));
         loop {
             if disk.hangs_for().await.is_none() {

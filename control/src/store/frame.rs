@@ -56,6 +56,7 @@ pub fn seal_for(version: ClusterVersion, kind: Kind, payload: &[u8]) -> Vec<u8> 
     frame.push(version.0);
     frame.push(kind as u8);
     frame.extend_from_slice(payload);
+
     let checksum = crc32c::crc32c(&frame[4..]);
     frame[..4].copy_from_slice(&checksum.to_le_bytes());
     frame
@@ -68,6 +69,7 @@ pub fn open(kind: Kind, frame: &[u8]) -> Result<&[u8], FrameError> {
     let [version, found, payload @ ..] = rest else {
         return Err(FrameError::Short(frame.len()));
     };
+
     if crc32c::crc32c(rest) != u32::from_le_bytes(*checksum) {
         return Err(FrameError::Checksum);
     }

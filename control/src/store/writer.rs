@@ -11,7 +11,9 @@ use std::thread;
 use redb::{Database, Durability, ReadableTable, WriteTransaction};
 use tokio::sync::{mpsc, watch};
 
-use super::{LOG, Pending, QUEUE_MAX, RECORDS, SNAPSHOT, Slot, StoreError, StoredSnapshot, fail, lock, snapshot_key};
+use super::{
+    LOG, Pending, QUEUE_MAX, RECORDS, SNAPSHOT, Slot, StoreError, StoredSnapshot, lock, record_failure, snapshot_key,
+};
 
 pub(super) enum Write {
     Append(Vec<(u64, Arc<[u8]>)>),
@@ -59,18 +61,21 @@ fn run(
         {
             batch.push(job);
         }
-        let failed = failure.borrow().clone();
-        let result = match failed {
+
+        let earlier_failure = failure.borrow().clone();
+        let result = match earlier_failure {
             Some(error) => Err(error),
             None => commit(db, pending, &batch),
         };
         if let Err(error) = &result {
-            fail(failure, error);
+            record_failure(failure, error);
         }
+
         for job in batch.drain(..) {
             (job.done)(result.clone());
         }
     }
+
     // No caller is left to receive an error, and a failure loses only a hint.
     if failure.borrow().is_none() && lock(pending).committed.is_some() && commit(db, pending, &[]).is_err() {
         tracing::warn!("cannot save the commit index while closing the store");
@@ -80,24 +85,27 @@ fn run(
 /// Commits the batch atomically and durably, after which it need not be held in memory.
 fn commit(db: &Database, pending: &Mutex<Pending>, batch: &[Job]) -> Result<(), StoreError> {
     let committed = lock(pending).committed.clone();
-    let commit = catch_unwind(AssertUnwindSafe(|| {
+    let attempt = catch_unwind(AssertUnwindSafe(|| {
         let mut txn = db.begin_write().map_err(redb::Error::from)?;
         txn.set_durability(Durability::Immediate).map_err(redb::Error::from)?;
         // A one-phase commit would save a third of a millisecond, but after a crash it would mistake corruption of the
         // newest pages for a torn commit and silently roll back acknowledged writes.
         txn.set_two_phase_commit(true);
+
         for job in batch {
             stage(&txn, &job.write)?;
         }
         if let Some(record) = &committed {
             save(&txn, Slot::Committed, record).map_err(StoreError::from)?;
         }
+
         txn.commit().map_err(redb::Error::from)?;
         Ok(())
     }));
-    let result = commit.unwrap_or_else(|_panic| Err(StoreError::Corrupt("a page cannot be written".into())));
+
+    let result = attempt.unwrap_or_else(|_panic| Err(StoreError::Corrupt("a page cannot be written".into())));
     if result.is_ok() {
-        forget(pending, batch, committed.as_ref());
+        release_pending(pending, batch, committed.as_ref());
     }
     result
 }
@@ -108,10 +116,11 @@ fn stage(txn: &WriteTransaction, write: &Write) -> Result<(), StoreError> {
         Write::Truncate { from } => truncate(txn, *from).map_err(StoreError::from),
         Write::Purge { upto, record } => purge(txn, *upto, record).map_err(StoreError::from)?,
         Write::Record { slot, record } => save(txn, *slot, record).map_err(StoreError::from),
-        Write::Snapshot(snapshot) => keep(txn, snapshot).map_err(StoreError::from),
+        Write::Snapshot(snapshot) => save_snapshot(txn, snapshot).map_err(StoreError::from),
     }
 }
 
+/// The outcome of a write that the store may refuse. The outer `Result` carries database errors.
 type Staged = Result<(), StoreError>;
 
 fn append(txn: &WriteTransaction, entries: &[(u64, Arc<[u8]>)]) -> Result<Staged, redb::Error> {
@@ -148,8 +157,8 @@ fn save(txn: &WriteTransaction, slot: Slot, record: &[u8]) -> Result<(), redb::E
 }
 
 /// A snapshot being built here may finish after a newer one has come from the leader; it must not replace that.
-/// Two of the same index are the same.
-fn keep(txn: &WriteTransaction, snapshot: &StoredSnapshot) -> Result<(), redb::Error> {
+/// Two snapshots with the same index are identical.
+fn save_snapshot(txn: &WriteTransaction, snapshot: &StoredSnapshot) -> Result<(), redb::Error> {
     let mut snapshots = txn.open_table(SNAPSHOT)?;
     let key = snapshot_key(snapshot.upto);
     if snapshots.last()?.is_some_and(|(newest, _)| newest.value() >= key) {
@@ -160,15 +169,15 @@ fn keep(txn: &WriteTransaction, snapshot: &StoredSnapshot) -> Result<(), redb::E
     Ok(())
 }
 
-/// Entries on disk need not be held in memory. Identity matters: an index may have been truncated and
-/// appended again since.
-fn forget(pending: &Mutex<Pending>, batch: &[Job], committed: Option<&Arc<[u8]>>) {
+/// Releases the entries that are now on disk. They are compared by pointer, because an index may have been truncated
+/// and appended again since.
+fn release_pending(pending: &Mutex<Pending>, batch: &[Job], committed: Option<&Arc<[u8]>>) {
     let mut pending = lock(pending);
-    pending.committed.take_if(|held| committed.is_some_and(|written| Arc::ptr_eq(held, written)));
+    pending.committed.take_if(|queued| committed.is_some_and(|written| Arc::ptr_eq(queued, written)));
     for job in batch {
         if let Write::Append(entries) = &job.write {
             for (index, frame) in entries {
-                if pending.entries.get(index).is_some_and(|held| Arc::ptr_eq(held, frame)) {
+                if pending.entries.get(index).is_some_and(|queued| Arc::ptr_eq(queued, frame)) {
                     pending.entries.remove(index);
                 }
             }

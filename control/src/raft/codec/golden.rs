@@ -1,5 +1,5 @@
-//! One of each value as it is on disk and on the wire. A file here that no longer decodes is a store that no
-//! longer opens. After an intended change of format: `ORCA_GOLDEN=write cargo nextest run -p orca-control golden`.
+//! A sample of each value in its disk and wire format. If a golden file no longer decodes, existing stores no longer
+//! open. After an intended change of format, run `ORCA_GOLDEN=write cargo nextest run -p orca-control golden`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -20,11 +20,14 @@ use proptest::prelude::*;
 
 use super::*;
 
-const AT: LogId = LogId { term: 3, index: 7 };
+const LOG_ID: LogId = LogId { term: 3, index: 7 };
 const VOTE: Vote = Vote { term: 3, node: RaftId(2), committed: true };
 
+fn peer(id: u64) -> Peer {
+    Peer { name: format!("n{id}"), address: format!("10.0.0.{id}:6880") }
+}
+
 fn membership() -> Membership {
-    let peer = |id| Peer { name: format!("n{id}"), address: format!("10.0.0.{id}:6880") };
     let ids = [RaftId(2), RaftId(5), RaftId(9)];
     Membership {
         voters: vec![BTreeSet::from([RaftId(2)]), BTreeSet::from([RaftId(2), RaftId(5)])],
@@ -43,17 +46,21 @@ fn change() -> orca_model::command::Entry {
     }
 }
 
+fn ciphertext() -> Ciphertext {
+    Ciphertext { nonce: Opaque(vec![1, 2]), bytes: Opaque(vec![3, 4]) }
+}
+
 /// Commands that came after the first version: one of each, with a secret's ciphertext in it.
 fn later_changes() -> Vec<(&'static str, orca_model::command::Entry)> {
-    let ciphertext = || Ciphertext { nonce: Opaque(vec![1, 2]), bytes: Opaque(vec![3, 4]) };
     let key = DataKeyId { scope: Scope::Global, version: 2 };
     let name: SecretName = "shop/A".parse().unwrap();
     let value = SealedValue { key: key.clone(), version: 3, value: ciphertext() };
-    let made = SealedDataKey { id: key.clone(), root: 1, created: Timestamp(5), key: ciphertext() };
+    let data_key = SealedDataKey { id: key.clone(), root: 1, created: Timestamp(5), key: ciphertext() };
     let set = Command::SetSecret { name: name.clone(), version: 3, value: value.clone() };
+
     let commands = [
         ("entry-limited", Limits { tokens: 9, ..Limits::default() }.hold(set)),
-        ("entry-new-data-key", Command::NewDataKey { key: made, rotates: true }),
+        ("entry-new-data-key", Command::NewDataKey { key: data_key, rotates: true }),
         ("entry-reseal-secrets", Command::ResealSecrets { key: key.clone(), values: BTreeMap::from([(name, value)]) }),
         ("entry-finish-rotation", Command::FinishRotation { key }),
         ("entry-notified", Command::Notified(BTreeMap::from([("https://hooks.example.com/orca".to_owned(), (7, 1))]))),
@@ -98,24 +105,24 @@ fn services() -> PutServices {
 }
 
 fn entry(payload: Payload) -> Entry {
-    Entry { term: AT.term, index: AT.index, payload }
+    Entry { term: LOG_ID.term, index: LOG_ID.index, payload }
 }
 
 fn snapshot() -> Snapshot {
     let mut state = State::default();
-    state.apply(AT.index, change());
-    Snapshot { last: Some(AT), membership_at: Some(LogId { term: 1, index: 0 }), membership: membership(), state }
+    state.apply(LOG_ID.index, change());
+    Snapshot { last: Some(LOG_ID), membership_at: Some(LogId { term: 1, index: 0 }), membership: membership(), state }
 }
 
 fn ballot() -> Ballot {
-    Ballot { vote: Vote { committed: false, ..VOTE }, last: Some(AT), transfer: true }
+    Ballot { vote: Vote { committed: false, ..VOTE }, last: Some(LOG_ID), transfer: true }
 }
 
-fn request(ask: Ask) -> Request {
-    Request { to: RaftId(5), ask }
+fn request(body: Ask) -> Request {
+    Request { to: RaftId(5), ask: body }
 }
 
-/// Name, bytes as written now, and how to read and write them again.
+/// A name, the current encoding, and a function that decodes bytes and encodes them again.
 type Sample = (&'static str, Vec<u8>, fn(&[u8]) -> Result<Vec<u8>, CodecError>);
 
 fn sample<T: Framed + Serialize + DeserializeOwned>(name: &'static str, value: T) -> Sample {
@@ -124,13 +131,14 @@ fn sample<T: Framed + Serialize + DeserializeOwned>(name: &'static str, value: T
 
 fn samples() -> Vec<Sample> {
     let later = later_changes().into_iter().map(|(name, change)| sample(name, entry(Payload::Change(change.into()))));
+
     let first = vec![
         sample("entry-blank", entry(Payload::Blank)),
         sample("entry-change", entry(Payload::Change(change().into()))),
         sample("entry-membership", entry(Payload::Membership(membership()))),
         sample("vote", VOTE),
-        sample("committed", Committed(Some(AT))),
-        sample("purged", Purged(AT)),
+        sample("committed", Committed(Some(LOG_ID))),
+        sample("purged", Purged(LOG_ID)),
         sample("snapshot", snapshot()),
         sample("identity", Identity { cluster: "c1".into(), id: RaftId(2) }),
         sample(
@@ -145,16 +153,17 @@ fn samples() -> Vec<Sample> {
         sample("request-pre-vote", request(Ask::PreVote(ballot()))),
         sample("request-vote", request(Ask::Vote(ballot()))),
         sample("request-snapshot", request(Ask::Snapshot { vote: VOTE, snapshot: Box::new(snapshot()) })),
-        sample("request-transfer", request(Ask::Transfer { from: VOTE, to: RaftId(5), last: Some(AT) })),
+        sample("request-transfer", request(Ask::Transfer { from: VOTE, to: RaftId(5), last: Some(LOG_ID) })),
         sample("response-append-all", Response::Append(Appended::All)),
-        sample("response-append-upto", Response::Append(Appended::Upto(Some(AT)))),
+        sample("response-append-upto", Response::Append(Appended::Upto(Some(LOG_ID)))),
         sample("response-append-conflict", Response::Append(Appended::Conflict)),
         sample("response-append-higher-vote", Response::Append(Appended::HigherVote(VOTE))),
-        sample("response-vote", Response::Vote { vote: VOTE, granted: true, last: Some(AT) }),
+        sample("response-vote", Response::Vote { vote: VOTE, granted: true, last: Some(LOG_ID) }),
         sample("response-snapshot", Response::Snapshot { vote: VOTE }),
         sample("response-transferred", Response::Transferred { accepted: true }),
         sample("response-refused", Response::Refused("this is another node".into())),
     ];
+
     first.into_iter().chain(later).collect()
 }
 
@@ -163,20 +172,21 @@ fn path(name: &str) -> PathBuf {
 }
 
 #[test]
-fn golden_files_are_read_and_written_as_ever() {
-    for (name, written, again) in samples() {
-        if std::env::var_os("ORCA_GOLDEN").is_some_and(|how| how == "write") {
+fn golden_files_match_the_current_encoding() {
+    for (name, written, reencode) in samples() {
+        if std::env::var_os("ORCA_GOLDEN").is_some_and(|mode| mode == "write") {
             fs::write(path(name), &written).unwrap();
         }
+
         let golden = fs::read(path(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
-        let read = again(&golden).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let read = reencode(&golden).unwrap_or_else(|error| panic!("{name}: {error}"));
         assert_eq!(String::from_utf8_lossy(&golden), String::from_utf8_lossy(&read), "{name} read");
         assert_eq!(String::from_utf8_lossy(&golden), String::from_utf8_lossy(&written), "{name} written");
     }
 }
 
 #[test]
-fn a_specification_of_before_there_was_a_key_means_its_default() {
+fn a_stored_specification_without_a_newer_key_uses_its_default() {
     let golden = fs::read(path("entry-put-services")).unwrap();
     let Payload::Change(entry) = decode::<Entry>(&golden).unwrap().payload else { panic!("it is a change") };
     let Command::PutServices(PutServices { services, .. }) = entry.into_entry().command else {
@@ -187,22 +197,23 @@ fn a_specification_of_before_there_was_a_key_means_its_default() {
 }
 
 #[test]
-fn what_openraft_gets_back_is_what_it_gave() {
+fn openraft_values_survive_a_round_trip() {
     for payload in [Payload::Blank, Payload::Change(change().into()), Payload::Membership(membership())] {
         let raft = RaftEntry::try_from(entry(payload)).unwrap();
-        let there = encode(&Entry::from(raft.clone()));
-        let back = RaftEntry::try_from(decode::<Entry>(&there).unwrap()).unwrap();
-        assert_eq!(raft, back);
+        let encoded = encode(&Entry::from(raft.clone()));
+        let decoded = RaftEntry::try_from(decode::<Entry>(&encoded).unwrap()).unwrap();
+        assert_eq!(raft, decoded);
     }
+
     let (meta, state) = snapshot().open().unwrap();
-    let (again, same) = Snapshot::new(&meta, state.clone()).open().unwrap();
-    assert_eq!((meta, state), (again, same));
+    let round_tripped = Snapshot::new(&meta, state.clone()).open().unwrap();
+    assert_eq!((meta, state), round_tripped);
     assert_eq!(Vote::from(&RaftVote::from(VOTE)), VOTE);
 }
 
 /// Data accepted by an earlier version must stay readable, even if current validation would reject it.
 #[test]
-fn a_rule_that_has_become_stricter_does_not_keep_the_store_from_opening() {
+fn stricter_validation_does_not_prevent_the_store_from_opening() {
     let file =
         SourceFile { name: "service.toml".to_owned(), text: "[[service]]\nname = \"web\"\nimage = \"a\"\n".into() };
     let Project { name, mut services } = toml::project(&file, &"shop".parse().unwrap()).unwrap();
@@ -210,9 +221,10 @@ fn a_rule_that_has_become_stricter_does_not_keep_the_store_from_opening() {
         service.replicas = u32::MAX;
         service.source = Source::Image("NOT/an image".to_owned());
     }
+
     let project = Project { name: name.clone(), services: services.clone() };
     let sent = serde_json::to_string(&project).unwrap();
-    assert!(serde_json::from_str::<Project>(&sent).is_err(), "from people and programs it is refused");
+    assert!(serde_json::from_str::<Project>(&sent).is_err(), "the same project is rejected as client input");
     let settings = Settings { domain: Some("NOT a domain".to_owned()), ..Settings::default() };
     assert!(!check::settings(&settings).is_empty());
 
@@ -229,6 +241,7 @@ fn a_rule_that_has_become_stricter_does_not_keep_the_store_from_opening() {
         built: BTreeMap::new(),
         resolved: BTreeMap::new(),
     };
+
     let mut state = State::default();
     for (index, command) in (1..).zip([Command::PutServices(put), Command::SetSettings(Box::new(settings))]) {
         let entry = orca_model::command::Entry { command, ..change() };
@@ -236,6 +249,7 @@ fn a_rule_that_has_become_stricter_does_not_keep_the_store_from_opening() {
         let Payload::Change(entry) = decode::<Entry>(&stored).unwrap().payload else { panic!("it was a change") };
         assert!(matches!(state.apply(index, entry.into_entry()), Applied::Done { .. }));
     }
+
     let snapshot = Snapshot { state: state.clone(), ..snapshot() };
     assert_eq!(decode::<Snapshot>(&encode(&snapshot)).unwrap().state, state);
 }
@@ -245,20 +259,23 @@ fn an_entry_is_stored_and_forwarded_with_the_fields_that_this_build_does_not_kno
     let change = r#"{"later":[1, 2],"at":1,"actor":"orca","source":null,"command":{"stop":{"service":"a/b","how":0}}}"#;
     let received =
         frame::seal(Kind::Entry, format!(r#"{{"term":3,"index":7,"payload":{{"change":{change}}}}}"#).as_bytes());
-    let held = RaftEntry::try_from(decode::<Entry>(&received).unwrap()).unwrap();
-    assert_eq!(encode(&Entry::from(held.clone())), received);
-    let append = Ask::Append { vote: VOTE, previous: None, committed: None, entries: vec![held.into()] };
+    let stored = RaftEntry::try_from(decode::<Entry>(&received).unwrap()).unwrap();
+    assert_eq!(encode(&Entry::from(stored.clone())), received);
+
+    let append = Ask::Append { vote: VOTE, previous: None, committed: None, entries: vec![stored.into()] };
     let Ask::Append { entries, .. } = decode::<Request>(&encode(&request(append))).unwrap().ask else { panic!() };
     assert_eq!(encode(&entries[0]), received);
 }
 
 #[test]
-fn everything_that_contains_a_raise_has_a_format_that_older_releases_refuse() {
+fn every_frame_with_a_version_raise_has_a_format_that_older_releases_reject() {
     let command = Command::RaiseVersion { parent: State::default().generation, to: ClusterVersion::V2 };
     let raise = orca_model::command::Entry { command, ..change() };
     let mut state = State::default();
-    state.apply(AT.index, raise.clone());
-    let (raise, raised) = (entry(Payload::Change(raise.into())), Snapshot { state, ..snapshot() });
+    state.apply(LOG_ID.index, raise.clone());
+
+    let raise = entry(Payload::Change(raise.into()));
+    let raised = Snapshot { state, ..snapshot() };
     let entries = vec![entry(Payload::Blank), raise.clone()];
     let frames = [
         encode(&raise),
@@ -274,21 +291,21 @@ fn everything_that_contains_a_raise_has_a_format_that_older_releases_refuse() {
 }
 
 #[test]
-fn a_membership_nobody_could_agree_on_is_refused() {
-    let mut stranger = membership();
-    stranger.voters[0].insert(RaftId(77));
-    let refused = RaftMembership::try_from(stranger).unwrap_err();
+fn a_membership_with_an_unknown_voter_is_rejected() {
+    let mut invalid = membership();
+    invalid.voters[0].insert(RaftId(77));
+    let refused = RaftMembership::try_from(invalid).unwrap_err();
     assert!(matches!(refused, CodecError::Contradiction { what: "membership", .. }), "{refused}");
 }
 
-fn change_bytes(bytes: &mut Vec<u8>, damage: &[(usize, u8, u8)]) {
-    for (at, how, byte) in damage {
-        let at = at % (bytes.len() + 1);
-        match how % 4 {
-            0 => bytes.truncate(at),
-            1 => bytes.insert(at, *byte),
-            2 if at < bytes.len() => drop(bytes.remove(at)),
-            _ if at < bytes.len() => bytes[at] ^= byte,
+fn mutate_bytes(bytes: &mut Vec<u8>, mutations: &[(usize, u8, u8)]) {
+    for (offset, operation, byte) in mutations {
+        let offset = offset % (bytes.len() + 1);
+        match operation % 4 {
+            0 => bytes.truncate(offset),
+            1 => bytes.insert(offset, *byte),
+            2 if offset < bytes.len() => drop(bytes.remove(offset)),
+            _ if offset < bytes.len() => bytes[offset] ^= byte,
             _ => {}
         }
     }
@@ -296,16 +313,17 @@ fn change_bytes(bytes: &mut Vec<u8>, damage: &[(usize, u8, u8)]) {
 
 proptest! {
     #[test]
-    fn damaged_bytes_are_refused_and_never_panic(
-        which in 0..25_usize,
-        damage in prop::collection::vec((0..100_000_usize, 0..4_u8, 1..=255_u8), 1..4),
+    fn corrupt_bytes_are_rejected_without_a_panic(
+        sample_index in 0..25_usize,
+        mutations in prop::collection::vec((0..100_000_usize, 0..4_u8, 1..=255_u8), 1..4),
     ) {
-        let (name, whole, again) = samples().swap_remove(which);
-        let mut damaged = whole.clone();
-        change_bytes(&mut damaged, &damage);
-        match again(&damaged) {
+        let (name, original, reencode) = samples().swap_remove(sample_index);
+        let mut mutated = original.clone();
+        mutate_bytes(&mut mutated, &mutations);
+
+        match reencode(&mutated) {
             // Truncating and appending can reproduce the original.
-            Ok(_) => prop_assert!(damaged == whole, "{name} was damaged unnoticed"),
+            Ok(_) => prop_assert!(mutated == original, "{name} was corrupted without an error"),
             Err(CodecError::Damaged { .. }) => {}
             Err(other) => prop_assert!(false, "{name}: {other}"),
         }
@@ -313,16 +331,17 @@ proptest! {
 
     /// Intact frames with invalid content, as a faulty peer or another version might send.
     #[test]
-    fn nonsense_under_a_right_checksum_is_refused_and_never_panics(
-        which in 0..25_usize,
-        damage in prop::collection::vec((0..100_000_usize, 0..4_u8, 1..=255_u8), 1..4),
+    fn invalid_content_with_a_valid_checksum_never_causes_a_panic(
+        sample_index in 0..25_usize,
+        mutations in prop::collection::vec((0..100_000_usize, 0..4_u8, 1..=255_u8), 1..4),
     ) {
-        let (_, whole, again) = samples().swap_remove(which);
-        let mut payload = whole[6..].to_vec();
-        change_bytes(&mut payload, &damage);
+        let (_, original, reencode) = samples().swap_remove(sample_index);
+        let mut payload = original[6..].to_vec();
+        mutate_bytes(&mut payload, &mutations);
+
         for kind in [Kind::Entry, Kind::Vote, Kind::Snapshot, Kind::Request, Kind::Response] {
             let sealed = frame::seal(kind, &payload);
-            let _ = again(&sealed);
+            let _ = reencode(&sealed);
             if let Ok(entry) = decode::<Entry>(&sealed) {
                 let _ = RaftEntry::try_from(entry);
             }
