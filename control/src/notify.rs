@@ -33,7 +33,7 @@ use crate::raft::Raft;
 
 const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 64 << 10 };
 /// The timeout for each receiver of a test. The client is waiting, and its own timeout is not much longer.
-const TEST_MAX: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The body of an email repeats the subject in full.
 const SUBJECT_BYTES_MAX: usize = 200;
 
@@ -62,19 +62,21 @@ impl Notifier {
             replica: None,
             text: "this is a test notification; no action is required".to_owned(),
         })];
+
         let client = new_client().await;
         let mut tests = Vec::new();
         for target in targets(&state.settings) {
-            let sent = timeout(TEST_MAX, Box::pin(self.send(state, target, &events, &client)));
+            let sent = timeout(TEST_TIMEOUT, Box::pin(self.send(state, target, &events, &client)));
             tests.push(async move {
-                let why = match sent.await {
-                    Ok((_, why)) => why,
-                    Err(_) => Some(format!("no response within {} s", TEST_MAX.as_secs())),
+                let reason = match sent.await {
+                    Ok((_, reason)) => reason,
+                    Err(_) => Some(format!("no response within {} s", TEST_TIMEOUT.as_secs())),
                 };
-                (target.to_string(), why)
+                (target.to_string(), reason)
             });
         }
-        // Concurrently, so that a slow target does not delay the others.
+
+        // The targets are tested concurrently, so that a slow one does not delay the others.
         join_all(tests).await
     }
 
@@ -87,31 +89,31 @@ impl Notifier {
     ) -> Outcome {
         let sent = match target {
             NotificationTarget::Collector(protocol, address) => {
-                self.collect(state, protocol, address, events, client).await
+                self.push_to_collector(state, protocol, address, events, client).await
             }
             NotificationTarget::Notify(Notify { to: Receiver::Webhook(address), .. }) => {
-                self.post(state, address, events, client).await
+                self.post_to_webhook(state, address, events, client).await
             }
             NotificationTarget::Notify(Notify { to: Receiver::Email(email), .. }) => {
-                let open = |template: &Option<Template>| {
-                    template.as_ref().map(|template| self.resolve(state, template)).transpose()
-                };
-                match (open(&email.username), open(&email.password), events.first()) {
+                let username = self.resolve_optional(state, email.username.as_ref());
+                let password = self.resolve_optional(state, email.password.as_ref());
+                match (username, password, events.first()) {
                     (Ok(username), Ok(password), Some(event)) => {
-                        mail::send(email, username.zip(password), letter(state, event), LIMITS.within).await
+                        mail::send(email, username.zip(password), mail_message(state, event), LIMITS.within).await
                     }
-                    (Err(why), ..) | (_, Err(why), _) => Err((LATER, why)),
+                    (Err(reason), ..) | (_, Err(reason), _) => Err((LATER, reason)),
                     (.., None) => Ok(()),
                 }
             }
         };
+
         match sent {
             Ok(()) => (ExportResult::Accepted { rejected: 0 }, None),
-            Err((answer, why)) => (answer, Some(why)),
+            Err((result, reason)) => (result, Some(reason)),
         }
     }
 
-    async fn post(
+    async fn post_to_webhook(
         &self,
         state: &State,
         address: &Template,
@@ -119,23 +121,25 @@ impl Notifier {
         client: &Client,
     ) -> Result<(), (ExportResult, String)> {
         let Some(event) = events.first() else { return Ok(()) };
-        let address = self.resolve(state, address).map_err(|why| (LATER, why))?;
+        let address = self.resolve(state, address).map_err(|reason| (LATER, reason))?;
         let cluster = state.cluster.as_ref().map(|cluster| cluster.name.as_str());
         let request = webhook::request(&address, &subject(state, event), cluster, &json!(**event));
         // The URL is usually a secret, so the error omits it.
         let request = request.ok_or_else(|| (LATER, "its URL is invalid".to_owned()))?;
-        let response = client.send(request, LIMITS).await.map_err(|fault| (LATER, chain(&fault)))?;
+
+        let response = client.send(request, LIMITS).await.map_err(|error| (LATER, chain(&error)))?;
         let status = response.status();
         if status.is_success() {
             return Ok(());
         }
+
         let is_final =
             status.is_client_error() && !matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT);
         let later = ExportResult::Later { after: collector::retry_after(&response) };
         Err((if is_final { ExportResult::Refused } else { later }, collector::said(&response)))
     }
 
-    async fn collect(
+    async fn push_to_collector(
         &self,
         state: &State,
         protocol: Protocol,
@@ -143,42 +147,51 @@ impl Notifier {
         events: &[Arc<Event>],
         client: &Client,
     ) -> Result<(), (ExportResult, String)> {
-        let later = |why: String| (LATER, why);
+        let later = |reason: String| (LATER, reason);
         let protocol = match protocol {
             Protocol::Otlp => collector::Protocol::Otlp,
             Protocol::Loki => collector::Protocol::Loki,
         };
+
         let mut headers = HeaderMap::new();
         for (name, value) in state.settings.observability.iter().flat_map(|observability| &observability.headers) {
             let name = HeaderName::from_bytes(name.as_bytes()).map_err(|error| later(error.to_string()))?;
             let value = HeaderValue::from_str(&self.resolve(state, value).map_err(later)?);
             headers.insert(name, value.map_err(|error| later(error.to_string()))?);
         }
+
         let collector = Collector::new(protocol, address, headers, client.clone());
-        let collector = collector.map_err(|fault| later(chain(&fault)))?;
-        let groups: Vec<Group<'_>> = events.iter().map(|event| group(event)).collect();
+        let collector = collector.map_err(|error| later(chain(&error)))?;
+        let groups: Vec<Group<'_>> = events.iter().map(|event| event_group(event)).collect();
         match collector.push(&groups).await {
             collector::Delivery::Accepted { rejected: 0, .. } => Ok(()),
-            collector::Delivery::Accepted { rejected, why } => {
-                let why = why.unwrap_or_else(|| "no reason was given".to_owned());
-                Err((ExportResult::Accepted { rejected }, format!("it rejected {}: {why}", count(rejected, "event"))))
+            collector::Delivery::Accepted { rejected, why: reason } => {
+                let reason = reason.unwrap_or_else(|| "no reason was given".to_owned());
+                Err((
+                    ExportResult::Accepted { rejected },
+                    format!("it rejected {}: {reason}", count(rejected, "event")),
+                ))
             }
-            collector::Delivery::Refused { why } => Err((ExportResult::Refused, why)),
-            collector::Delivery::Later { after, why } => Err((ExportResult::Later { after }, why)),
+            collector::Delivery::Refused { why: reason } => Err((ExportResult::Refused, reason)),
+            collector::Delivery::Later { after, why: reason } => Err((ExportResult::Later { after }, reason)),
         }
     }
 
     /// Resolves the template's secrets, using those that belong to no project.
     fn resolve(&self, state: &State, template: &Template) -> Result<String, String> {
-        let open = |name: &str| {
-            let (name, record) = state.settings_secret(name)?;
-            let key = state.data_keys.get(&record.value.key)?;
-            let opened =
-                self.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value).ok()?;
-            String::from_utf8(opened.expose().to_vec()).ok()
-        };
-        let missing = |name| format!("secret {name} is not set: `orca secrets set {name} --settings`");
-        template.resolve(open).map_err(missing)
+        let resolved = template.resolve(|name: &str| self.open_secret(state, name));
+        resolved.map_err(|name| format!("secret {name} is not set: `orca secrets set {name} --settings`"))
+    }
+
+    fn resolve_optional(&self, state: &State, template: Option<&Template>) -> Result<Option<String>, String> {
+        template.map(|template| self.resolve(state, template)).transpose()
+    }
+
+    fn open_secret(&self, state: &State, name: &str) -> Option<String> {
+        let (name, record) = state.settings_secret(name)?;
+        let key = state.data_keys.get(&record.value.key)?;
+        let opened = self.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value).ok()?;
+        String::from_utf8(opened.expose().to_vec()).ok()
     }
 }
 
@@ -194,9 +207,9 @@ fn subject(state: &State, event: &Event) -> String {
     format!("[{cluster}]{service} {}: {}", event.kind, event.text)
 }
 
-fn letter(state: &State, event: &Event) -> MailMessage {
-    let (entry, place) = event.index;
-    let id = format!("orca.{}.{entry}.{place}", event.at.0);
+fn mail_message(state: &State, event: &Event) -> MailMessage {
+    let (entry, position) = event.index;
+    let id = format!("orca.{}.{entry}.{position}", event.at.0);
     MailMessage { id, subject: webhook::truncate(&subject(state, event), SUBJECT_BYTES_MAX), body: body(state, event) }
 }
 
@@ -208,7 +221,7 @@ fn body(state: &State, event: &Event) -> String {
     format!("{}\n\nWhen: {}\nWho: {}\nNext: `{next}`\n", subject(state, event), event.at.to_second(), event.actor)
 }
 
-fn group(event: &Event) -> Group<'_> {
+fn event_group(event: &Event) -> Group<'_> {
     let service = event.service.as_ref();
     let labels = [
         service.map(|service| (Label::Project, service.project.to_string())),
@@ -216,7 +229,8 @@ fn group(event: &Event) -> Group<'_> {
         Some((Label::Stream, "events".to_owned())),
         Some((Label::Kind, event.kind.to_string())),
     ];
-    // Keeps events within the same millisecond distinct.
+
+    // The nanoseconds are derived from the index, so that events within the same millisecond stay distinct.
     let at = event.at.0 * 1_000_000 + event.index.0 % 1_000 * 1_000 + u64::from(event.index.1) % 1_000;
     Group { labels: labels.into_iter().flatten().collect(), records: vec![(at, event.text.as_str())] }
 }

@@ -36,14 +36,14 @@ use super::Core;
 use crate::pki::vault::Secret;
 
 /// The timeout for a fetch.
-const FETCH_MAX: Duration = Duration::from_secs(60);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for local Git commands.
-const LOCAL_MAX: Duration = Duration::from_secs(30);
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size limit for one fetch, and for the files of one commit.
 const BYTES_MAX: u64 = 200 << 20;
 const FILES_MAX: usize = 50_000;
 /// The maximum length of a quoted Git error.
-const COMPLAINT_LENGTH_MAX: usize = 300;
+const ERROR_LENGTH_MAX: usize = 300;
 /// The version in Ubuntu 22.04.
 const VERSION_MIN: (u32, u32) = (2, 34);
 /// The first version with `http.curloptResolve`. Older ones connect through a [`Tunnel`].
@@ -90,7 +90,7 @@ pub enum GitError {
         .known_hosts.display()
     )]
     OtherKey { host: String, known_hosts: PathBuf },
-    #[error("fetching {repo} took longer than {} s", FETCH_MAX.as_secs())]
+    #[error("fetching {repo} took longer than {} s", FETCH_TIMEOUT.as_secs())]
     Slow { repo: Repo },
     #[error("the repository has more than {FILES_MAX} files or is larger than {} MiB", BYTES_MAX >> 20)]
     TooLarge,
@@ -128,14 +128,15 @@ pub struct Mirror {
 /// The files of one commit. They are deleted on drop.
 #[derive(Debug)]
 pub struct Tree {
-    whole: PathBuf,
+    /// The directory that contains `root`.
+    parent: PathBuf,
     pub root: PathBuf,
 }
 
 impl Drop for Tree {
     fn drop(&mut self) {
         // Any leftovers are removed with the mirror.
-        let _ = std::fs::remove_dir_all(&self.whole);
+        let _ = std::fs::remove_dir_all(&self.parent);
     }
 }
 
@@ -164,14 +165,15 @@ impl Mirror {
     /// Fetches the branch, and locates the last deployed commit and the pushed one in its history.
     pub async fn fetch(
         &self,
-        wanted: FetchRequest<'_>,
+        request: FetchRequest<'_>,
         last: Option<&str>,
         pushed: Option<&str>,
     ) -> Result<Fetched, GitError> {
-        if let Some(why) = wanted.rules.refuses(wanted.repo) {
-            return Err(GitError::Refused(why));
+        if let Some(reason) = request.rules.refuses(request.repo) {
+            return Err(GitError::Refused(reason));
         }
-        let fetched = self.search(wanted, last, pushed).await;
+
+        let fetched = self.search(request, last, pushed).await;
         if fetched.is_err() {
             // Leftovers of an interrupted fetch would block the next one.
             let _ = tokio::fs::remove_dir_all(&self.directory).await;
@@ -181,31 +183,33 @@ impl Mirror {
 
     async fn search(
         &self,
-        wanted: FetchRequest<'_>,
+        request: FetchRequest<'_>,
         last: Option<&str>,
         pushed: Option<&str>,
     ) -> Result<Fetched, GitError> {
         let version = self.prepare().await?;
-        self.fetch_to_depth(wanted, version, 1).await?;
+        self.fetch_to_depth(request, version, 1).await?;
         let mut fetched = self.locate(last, pushed).await?;
+
         let marker = self.directory.join(REWRITTEN_FILE);
         let searched = tokio::fs::read_to_string(&marker).await.unwrap_or_default();
-        let pair = |head: &Commit| format!("{} {}", last.unwrap_or_default(), head.id);
+        let search_key = |head: &Commit| format!("{} {}", last.unwrap_or_default(), head.id);
         for depth in DEPTHS {
-            let lacks_last = fetched.relation == Relation::Rewritten && searched != pair(&fetched.commit);
+            let lacks_last = fetched.relation == Relation::Rewritten && searched != search_key(&fetched.commit);
             let lacks_pushed = !fetched.has_pushed && depth <= PUSHED_DEPTH_MAX;
             let is_complete = !self.directory.join("shallow").exists();
             if is_complete || !(lacks_last || lacks_pushed) {
                 break;
             }
-            match self.fetch_to_depth(wanted, version, depth).await {
+            match self.fetch_to_depth(request, version, depth).await {
                 Ok(()) => fetched = self.locate(last, pushed).await?,
                 Err(GitError::TooLarge) => break,
                 Err(error) => return Err(error),
             }
         }
+
         if fetched.relation == Relation::Rewritten {
-            tokio::fs::write(&marker, pair(&fetched.commit)).await?;
+            tokio::fs::write(&marker, search_key(&fetched.commit)).await?;
         }
         Ok(fetched)
     }
@@ -220,21 +224,25 @@ impl Mirror {
         Ok(Fetched { commit, relation, has_pushed })
     }
 
-    async fn fetch_to_depth(&self, wanted: FetchRequest<'_>, version: (u32, u32), depth: u32) -> Result<(), GitError> {
-        let (mut repo, mut depth) = (wanted.repo.clone(), Some(depth));
-        // Each of the two retries removes its own condition.
+    async fn fetch_to_depth(&self, request: FetchRequest<'_>, version: (u32, u32), depth: u32) -> Result<(), GitError> {
+        let mut repo = request.repo.clone();
+        let mut depth = Some(depth);
+
+        // Each of the two retries removes its own condition, so the loop ends.
         loop {
-            let result = Box::pin(self.fetch_once(FetchRequest { repo: &repo, ..wanted }, version, depth)).await;
+            let result = Box::pin(self.fetch_once(FetchRequest { repo: &repo, ..request }, version, depth)).await;
             match result {
                 // GitLab redirects URLs without the `.git` suffix.
                 Err(error @ GitError::Redirected { .. }) if !repo.as_str().ends_with(".git") => {
                     repo = format!("{}.git", repo.as_str().trim_end_matches('/')).parse::<Repo>().map_err(|_| error)?;
                 }
                 // A plain web server can send only the whole history.
-                Err(GitError::Fetch { why, .. }) if depth.is_some() && why.contains("does not support shallow") => {
+                Err(GitError::Fetch { why: reason, .. })
+                    if depth.is_some() && reason.contains("does not support shallow") =>
+                {
                     depth = None;
                 }
-                ended => return ended,
+                result => return result,
             }
         }
     }
@@ -247,6 +255,7 @@ impl Mirror {
         if version < VERSION_MIN {
             return Err(GitError::TooOld);
         }
+
         // The mirror is never garbage-collected. It is re-created when it grows too large.
         if self.size().await > 2 * BYTES_MAX {
             tokio::fs::remove_dir_all(&self.directory).await?;
@@ -260,18 +269,21 @@ impl Mirror {
 
     async fn size(&self) -> u64 {
         let directory = self.directory.clone();
-        tokio::task::spawn_blocking(move || bytes_in(&directory)).await.unwrap_or_default()
+        tokio::task::spawn_blocking(move || directory_size(&directory)).await.unwrap_or_default()
     }
 
     /// The fetch command, without the arguments that select the source, and the tunnel that must run beside it.
-    async fn fetching(
+    async fn fetch_command(
         &self,
-        wanted: FetchRequest<'_>,
+        request: FetchRequest<'_>,
         version: (u32, u32),
     ) -> Result<(Command, Option<Tunnel>), GitError> {
-        let FetchRequest { repo, credential, rules, .. } = wanted;
-        let address = address(repo, rules).await?;
-        let (mut options, mut environment, mut tunnel) = (Vec::new(), Vec::new(), None);
+        let FetchRequest { repo, credential, rules, .. } = request;
+        let address = resolve_allowed_address(repo, rules).await?;
+
+        let mut options = Vec::new();
+        let mut environment = Vec::new();
+        let mut tunnel = None;
         match repo.scheme() {
             Scheme::Https | Scheme::Http => {
                 let is_name = repo.host().parse::<IpAddr>().is_err();
@@ -285,8 +297,8 @@ impl Mirror {
                     tunnel = Some(opened);
                 }
                 if let Some(credential) = credential {
-                    let login = Zeroizing::new(STANDARD.encode(&*login(credential.expose())));
-                    // Not among the arguments, which every user of the machine can read.
+                    let login = Zeroizing::new(STANDARD.encode(&*basic_credentials(credential.expose())));
+                    // The header is not passed as an argument, because every user of the machine can read those.
                     environment.push(("GIT_CONFIG_COUNT", "1".to_owned()));
                     environment.push(("GIT_CONFIG_KEY_0", "http.extraHeader".to_owned()));
                     environment.push(("GIT_CONFIG_VALUE_0", format!("Authorization: Basic {}", &*login)));
@@ -309,6 +321,7 @@ impl Mirror {
                 environment.push(("GIT_SSH_COMMAND", ssh));
             }
         }
+
         let mut command = self.command(&options);
         let protocol = match repo.scheme() {
             Scheme::Https => "https",
@@ -321,32 +334,34 @@ impl Mirror {
 
     async fn fetch_once(
         &self,
-        wanted: FetchRequest<'_>,
+        request: FetchRequest<'_>,
         version: (u32, u32),
         depth: Option<u32>,
     ) -> Result<(), GitError> {
-        let FetchRequest { repo, branch, .. } = wanted;
+        let FetchRequest { repo, branch, .. } = request;
         let size = self.size().await;
-        let (mut command, tunnel) = self.fetching(wanted, version).await?;
+        let (mut command, tunnel) = self.fetch_command(request, version).await?;
         command.args(["fetch", "--quiet", "--force", "--no-tags", "--no-recurse-submodules", "--no-auto-maintenance"]);
         command.args(depth.map(|depth| format!("--depth={depth}")));
         command.args(["--", repo.as_str(), &format!("+refs/heads/{branch}:{REFERENCE}")]);
+
         let tunnelling = async {
             match tunnel {
                 Some(tunnel) => tunnel.run().await,
                 None => std::future::pending().await,
             }
         };
-        let ended = tokio::select! {
+        let result = tokio::select! {
             biased;
             error = tunnelling => {
-                let why = format!("cannot connect to {} port {}: {error}", repo.host(), repo.port());
-                Err(GitError::Fetch { repo: repo.clone(), why })
+                let reason = format!("cannot connect to {} port {}: {error}", repo.host(), repo.port());
+                Err(GitError::Fetch { repo: repo.clone(), why: reason })
             }
-            ended = timeout(FETCH_MAX, command.output()) => ended.map_err(|_| GitError::Slow { repo: repo.clone() }),
+            result = timeout(FETCH_TIMEOUT, command.output()) => result.map_err(|_| GitError::Slow { repo: repo.clone() }),
         };
         let _ = tokio::fs::remove_file(self.directory.join("identity")).await;
-        let output = ended??;
+        let output = result??;
+
         if output.status.success() {
             return Ok(());
         }
@@ -354,7 +369,7 @@ impl Mirror {
         if self.size().await >= size + BYTES_MAX {
             return Err(GitError::TooLarge);
         }
-        Err(refusal(repo, &String::from_utf8_lossy(&output.stderr), &self.known_hosts()))
+        Err(classify_fetch_error(repo, &String::from_utf8_lossy(&output.stderr), &self.known_hosts()))
     }
 
     /// The keys of all hosts ever contacted over SSH.
@@ -365,18 +380,21 @@ impl Mirror {
     /// The IDs of the branch's latest fetched commits. Each precedes its ancestors, whatever the commit times.
     pub async fn history(&self) -> Result<Vec<String>, GitError> {
         let count = format!("--max-count={}", DEPTHS[DEPTHS.len() - 1]);
-        let listed = self.run(&["rev-list", "--topo-order", &count, REFERENCE, "--"]).await?;
-        Ok(String::from_utf8_lossy(&listed).lines().map(str::to_owned).collect())
+        let output = self.run(&["rev-list", "--topo-order", &count, REFERENCE, "--"]).await?;
+        Ok(String::from_utf8_lossy(&output).lines().map(str::to_owned).collect())
     }
 
     /// The details of a fetched commit, given its ID or a ref.
     pub async fn commit(&self, revision: &str) -> Result<Commit, GitError> {
         let format = "--format=%H%x00%an%x00%s%x00%ct";
-        let told = self.run(&["log", "-1", "--no-show-signature", format, revision, "--"]).await?;
-        let told = String::from_utf8_lossy(&told).into_owned();
-        let mut parts = told.trim_end().split('\0');
-        let mut next = || parts.next().unwrap_or_default();
-        let (id, author, subject, seconds) = (next(), next(), next(), next());
+        let output = self.run(&["log", "-1", "--no-show-signature", format, revision, "--"]).await?;
+        let output = String::from_utf8_lossy(&output).into_owned();
+        let mut fields = output.trim_end().split('\0');
+        let id = fields.next().unwrap_or_default();
+        let author = fields.next().unwrap_or_default();
+        let subject = fields.next().unwrap_or_default();
+        let seconds = fields.next().unwrap_or_default();
+
         let at = Timestamp(seconds.parse::<u64>().unwrap_or(0).saturating_mul(1_000));
         Commit::new(id, author, subject, at).ok_or_else(|| GitError::Failed("the branch has no commit".to_owned()))
     }
@@ -398,29 +416,36 @@ impl Mirror {
 
     /// Writes the commit's files into a directory named after the repository.
     pub async fn check_out(&self, commit: &Commit, repo: &Repo) -> Result<Tree, GitError> {
-        let listed = self.run(&["ls-tree", "-r", "-l", "-z", &commit.id]).await?;
-        let (mut files, mut bytes, mut links) = (0, 0, Vec::new());
-        for entry in listed.split(|byte| *byte == 0).filter(|entry| !entry.is_empty()) {
-            let (facts, path) = entry.split_at(entry.iter().position(|byte| *byte == b'\t').unwrap_or(entry.len()));
-            if facts.starts_with(LINK_MODE) {
+        let output = self.run(&["ls-tree", "-r", "-l", "-z", &commit.id]).await?;
+        let mut files = 0;
+        let mut bytes = 0;
+        let mut links = Vec::new();
+        for entry in output.split(|byte| *byte == 0).filter(|entry| !entry.is_empty()) {
+            let (metadata, path) = entry.split_at(entry.iter().position(|byte| *byte == b'\t').unwrap_or(entry.len()));
+            if metadata.starts_with(LINK_MODE) {
                 links.push(PathBuf::from(OsStr::from_bytes(path.get(1..).unwrap_or_default())));
             }
             // A submodule has no size and is not checked out.
-            let size = str::from_utf8(facts).ok().and_then(|facts| facts.split_whitespace().last()?.parse().ok());
+            let size =
+                str::from_utf8(metadata).ok().and_then(|metadata| metadata.split_whitespace().last()?.parse().ok());
             files += 1;
             bytes += size.unwrap_or(0u64);
         }
+
         if files > FILES_MAX || bytes > BYTES_MAX {
             return Err(GitError::TooLarge);
         }
-        let whole = self.directory.join("files");
-        let _ = tokio::fs::remove_dir_all(&whole).await;
-        let tree = Tree { root: whole.join(directory_name(repo)), whole };
+
+        let parent = self.directory.join("files");
+        let _ = tokio::fs::remove_dir_all(&parent).await;
+        let tree = Tree { root: parent.join(directory_name(repo)), parent };
         tokio::fs::create_dir_all(&tree.root).await?;
-        let place = format!("--work-tree={}", tree.root.display());
-        self.run(&[&place, "checkout", "--quiet", "--force", &commit.id, "--", "."]).await?;
+        let work_tree = format!("--work-tree={}", tree.root.display());
+        self.run(&[&work_tree, "checkout", "--quiet", "--force", &commit.id, "--", "."]).await?;
+
         // The name of the root never starts with a dot.
-        let (root, outside) = (tree.root.clone(), tree.whole.join(".outside"));
+        let root = tree.root.clone();
+        let outside = tree.parent.join(".outside");
         let restoring = tokio::task::spawn_blocking(move || links::restore(&root, &links, &outside));
         restoring.await.map_err(io::Error::other)??;
         Ok(tree)
@@ -433,14 +458,13 @@ impl Mirror {
             Some(0) => Ok(output.stdout),
             // The shell's exit code for a command that is not found.
             Some(127) => Err(GitError::Missing),
-            Some(_) | None => Err(GitError::Failed(complaint(&String::from_utf8_lossy(&output.stderr)))),
+            Some(_) | None => Err(GitError::Failed(error_line(&String::from_utf8_lossy(&output.stderr)))),
         }
     }
 
     async fn output(&self, arguments: &[&str]) -> Result<Output, GitError> {
-        let ended = timeout(LOCAL_MAX, self.command(&[]).args(arguments).output()).await;
-        let slow = |_| GitError::Failed(format!("timed out after {} s", LOCAL_MAX.as_secs()));
-        Ok(ended.map_err(slow)??)
+        let result = timeout(LOCAL_TIMEOUT, self.command(&[]).args(arguments).output()).await;
+        Ok(result.map_err(|_| GitError::Failed(format!("timed out after {} s", LOCAL_TIMEOUT.as_secs())))??)
     }
 
     fn command(&self, options: &[String]) -> Command {
@@ -456,13 +480,15 @@ impl Mirror {
             "http.lowSpeedTime=20",
             "gc.auto=0",
         ];
+
         let mut command = Command::new("/bin/sh");
-        // In blocks of 512 bytes. A larger pack aborts the fetch.
+        // `ulimit -f` counts blocks of 512 bytes. A larger pack aborts the fetch.
         let limited = format!("ulimit -f {}; exec git \"$@\"", BYTES_MAX / 512);
         command.args(["-c", &limited, "git"]).arg("--git-dir").arg(&self.directory);
         for option in OPTIONS.into_iter().chain(options.iter().map(String::as_str)) {
             command.args(["-c", option]);
         }
+
         command
             .env_clear()
             .env("PATH", std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into()))
@@ -488,7 +514,7 @@ fn directory_name(repo: &Repo) -> &str {
 }
 
 /// The `USER:TOKEN` of Basic authentication, from a credential in that form or a token alone.
-fn login(credential: &[u8]) -> Zeroizing<Vec<u8>> {
+fn basic_credentials(credential: &[u8]) -> Zeroizing<Vec<u8>> {
     let credential = credential.trim_ascii();
     Zeroizing::new(match credential.contains(&b':') {
         true => credential.to_vec(),
@@ -497,60 +523,67 @@ fn login(credential: &[u8]) -> Zeroizing<Vec<u8>> {
 }
 
 /// An address of the host that may be connected to.
-async fn address(repo: &Repo, rules: &GitOps) -> Result<IpAddr, GitError> {
+async fn resolve_allowed_address(repo: &Repo, rules: &GitOps) -> Result<IpAddr, GitError> {
     let host = repo.host().to_owned();
-    let found = timeout(FETCH_MAX, tokio::net::lookup_host((repo.host(), repo.port()))).await;
-    let found = found.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    let found: Vec<SocketAddr> = match found {
-        Ok(found) => found.collect(),
+    let resolved = timeout(FETCH_TIMEOUT, tokio::net::lookup_host((repo.host(), repo.port()))).await;
+    let resolved = resolved.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let resolved: Vec<SocketAddr> = match resolved {
+        Ok(resolved) => resolved.collect(),
         Err(source) => return Err(GitError::Unresolved { host, source }),
     };
+
     let is_allowed = |address: &IpAddr| rules.allows(&host) || is_public(*address);
     // Many servers have no IPv6 route, and Git is given only one address.
-    let mut allowed: Vec<IpAddr> = found.iter().map(SocketAddr::ip).filter(is_allowed).collect();
+    let mut allowed: Vec<IpAddr> = resolved.iter().map(SocketAddr::ip).filter(is_allowed).collect();
     allowed.sort_by_key(IpAddr::is_ipv6);
     allowed.first().copied().ok_or(GitError::Private { host })
 }
 
 /// Classifies a failed fetch by the output of Git and SSH.
-fn refusal(repo: &Repo, said: &str, known_hosts: &Path) -> GitError {
+fn classify_fetch_error(repo: &Repo, stderr: &str, known_hosts: &Path) -> GitError {
     const LOGIN: &str = "it does not exist, or its host requires authentication; for a private repository, set \
                          `credential` to a secret that contains a token, USER:TOKEN or an SSH key";
-    let says = |texts: &[&str]| texts.iter().any(|text| said.contains(text));
-    if says(&["HOST IDENTIFICATION HAS CHANGED"]) {
+    let contains_any = |texts: &[&str]| texts.iter().any(|text| stderr.contains(text));
+
+    if contains_any(&["HOST IDENTIFICATION HAS CHANGED"]) {
         return GitError::OtherKey { host: repo.host().to_owned(), known_hosts: known_hosts.to_owned() };
     }
-    if says(&["returned error: 301", "returned error: 302", "returned error: 307", "returned error: 308"]) {
+    if contains_any(&["returned error: 301", "returned error: 302", "returned error: 307", "returned error: 308"]) {
         return GitError::Redirected { repo: repo.clone() };
     }
-    let asks = says(&["could not read Username", "Authentication failed", "Permission denied"]);
-    GitError::Fetch { repo: repo.clone(), why: if asks { LOGIN.to_owned() } else { complaint(said) } }
+
+    let needs_login = contains_any(&["could not read Username", "Authentication failed", "Permission denied"]);
+    GitError::Fetch { repo: repo.clone(), why: if needs_login { LOGIN.to_owned() } else { error_line(stderr) } }
 }
 
 /// Extracts the line with the cause from Git's output. The elapsed time is removed, so that the same failure always has
 /// the same text.
-fn complaint(text: &str) -> String {
+fn error_line(text: &str) -> String {
     let lines = || text.lines().map(str::trim).filter(|line| !line.is_empty());
     let fatal = lines().find_map(|line| line.strip_prefix("fatal: "));
-    // In that case SSH has printed the cause.
+    // After this message of Git, the cause is in SSH's own line.
     let fatal = fatal.filter(|line| !line.starts_with("Could not read from remote repository"));
     let line = fatal.or_else(|| lines().next()).unwrap_or("no error output");
+
     let timed = line.split_once(" after ").and_then(|(before, rest)| Some((before, rest.split_once(" ms")?)));
     let line = match timed {
         Some((before, (time, after))) if time.parse::<u64>().is_ok() => format!("{before}{after}"),
         Some(_) | None => line.to_owned(),
     };
-    line.chars().filter(|c| !c.is_control()).take(COMPLAINT_LENGTH_MAX).collect()
+    line.chars().filter(|c| !c.is_control()).take(ERROR_LENGTH_MAX).collect()
 }
 
-fn bytes_in(directory: &Path) -> u64 {
+fn directory_size(directory: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(directory) else { return 0 };
-    let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(meta) if meta.is_dir() => bytes_in(&entry.path()),
-        Ok(meta) => meta.len(),
+    entries.flatten().map(entry_size).sum()
+}
+
+fn entry_size(entry: std::fs::DirEntry) -> u64 {
+    match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => directory_size(&entry.path()),
+        Ok(metadata) => metadata.len(),
         Err(_) => 0,
-    };
-    entries.flatten().map(size).sum()
+    }
 }
 
 #[cfg(test)]
@@ -558,7 +591,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_have_a_directory_of_their_own_whatever_the_repository_is_called() {
+    fn the_checkout_directory_never_starts_with_a_dot() {
         for (repo, name) in [
             ("myorg/infra", "infra"),
             ("git@git.example.com:ops/shop.git", "shop"),
@@ -571,22 +604,25 @@ mod tests {
 
     #[test]
     fn a_credential_may_specify_the_user_name() {
-        assert_eq!(login(b"abc\n").as_slice(), b"x-access-token:abc");
-        assert_eq!(login(b"x-token-auth:abc\n").as_slice(), b"x-token-auth:abc");
+        assert_eq!(basic_credentials(b"abc\n").as_slice(), b"x-access-token:abc");
+        assert_eq!(basic_credentials(b"x-token-auth:abc\n").as_slice(), b"x-token-auth:abc");
     }
 
     #[test]
-    fn what_git_says_becomes_a_cause_and_a_next_step() {
+    fn git_errors_are_reported_with_a_cause_and_a_next_step() {
         let url = "https://git.example.com/ops/shop";
         let repo: Repo = url.parse().expect("an address");
-        let told = |said: &str| refusal(&repo, said, Path::new("/git/known_hosts")).to_string();
-        let unable = format!("fatal: unable to access '{url}/': ");
-        assert!(told(&format!("{unable}The requested URL returned error: 301")).contains("use the clone URL"));
+        let message = |stderr: &str| classify_fetch_error(&repo, stderr, Path::new("/git/known_hosts")).to_string();
+        let prefix = format!("fatal: unable to access '{url}/': ");
+
+        assert!(message(&format!("{prefix}The requested URL returned error: 301")).contains("use the clone URL"));
         let key = "@@@@@@@@@@\n@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @\n@@@@@@@@@@\n";
-        assert!(told(key).ends_with("ssh-keygen -R git.example.com -f /git/known_hosts"), "{}", told(key));
-        assert!(told("fatal: Authentication failed for 'x'").contains("`credential`"));
-        let away = |ms| told(&format!("{unable}Failed to connect to git.example.com port 443 after {ms} ms: Refused"));
-        assert_eq!(away(2), away(31));
-        assert!(away(2).ends_with("port 443: Refused"), "{}", away(2));
+        assert!(message(key).ends_with("ssh-keygen -R git.example.com -f /git/known_hosts"), "{}", message(key));
+        assert!(message("fatal: Authentication failed for 'x'").contains("`credential`"));
+
+        let unreachable =
+            |ms| message(&format!("{prefix}Failed to connect to git.example.com port 443 after {ms} ms: Refused"));
+        assert_eq!(unreachable(2), unreachable(31));
+        assert!(unreachable(2).ends_with("port 443: Refused"), "{}", unreachable(2));
     }
 }

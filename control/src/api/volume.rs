@@ -63,12 +63,14 @@ pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label)
 pub async fn remove_scope(core: &Core, caller: &Caller, volume: &VolumeName, scope: DeletionScope<'_>) -> ApiResult {
     core.authorise(caller, Verb::Remove, Object::Project(&volume.project))?;
     version::require(core, VOLUME_COMMANDS).await?;
+
     let volumes = volume_list::list(&*core.read().await?);
     let missing = |message: String| not_found(message, Some("`orca volume ls` lists all volumes and their copies"));
     let listed = volumes.iter().find(|listed| listed.name == *volume);
     let listed = listed.ok_or_else(|| missing(format!("there is no volume {volume}")))?;
     let selected = SelectedCopies::new(listed, scope);
     let selected = selected.ok_or_else(|| missing(format!("volume {volume} has no such retained copy")))?;
+
     remove(core, caller, selected.deletion()).await
 }
 
@@ -90,8 +92,12 @@ pub fn start_move(
     to: String,
 ) -> Result<Items<MoveStep>, Refused> {
     core.authorise(caller, Verb::Operate, Object::Project(&volume.project))?;
-    let ((steps, items), core, caller) = (mpsc::channel(STREAM_QUEUE), core.clone(), caller.clone());
-    // Its own task, so that a client that disconnects leaves no service stopped.
+
+    let (steps, items) = mpsc::channel(STREAM_QUEUE);
+    let core = core.clone();
+    let caller = caller.clone();
+
+    // The move has its own task, so that a client that disconnects leaves no service stopped.
     tokio::spawn(async move {
         let moved = Box::pin(mover::run(&core, &caller, &volume, &to, &steps)).await;
         // The client may have disconnected.
@@ -109,11 +115,12 @@ pub async fn restore_node(
     let Some(RestoreTarget { node, force }) = target else { return Ok(None) };
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
-    let to = node::named(&state, &node)?;
+    let target = node::named(&state, &node)?;
+
     let group = state.volume_group(&state.volumes_of(service));
-    let homes = group.volumes.iter().map(|volume| state.volumes[volume].node);
-    let others: Vec<NodeId> = homes.filter(|home| *home != to).collect();
-    if let Some(member) = others.iter().find(|home| state.nodes.contains_key(home) && !force) {
+    let data_nodes = group.volumes.iter().map(|volume| state.volumes[volume].node);
+    let other_nodes: Vec<NodeId> = data_nodes.filter(|data_node| *data_node != target).collect();
+    if let Some(member) = other_nodes.iter().find(|data_node| state.nodes.contains_key(data_node) && !force) {
         let old = state.node_name(*member);
         let message = format!("the volumes of {service} are on {old}, which is still a member and may have newer data");
         let hint = format!(
@@ -122,11 +129,13 @@ pub async fn restore_node(
         );
         return Err(conflict(message, &hint));
     }
-    if !others.is_empty() {
+
+    if !other_nodes.is_empty() {
         let overview = core.overview().await?;
-        volume_move::check_target(overview.view(steady()), &group, to).map_err(|reason| unsuitable(&reason))?;
+        volume_move::check_target(overview.view(steady()), &group, target)
+            .map_err(|reason| unsuitable_target(&reason))?;
     }
-    Ok(Some(to))
+    Ok(Some(target))
 }
 
 async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<MovePlan, Refused> {
@@ -134,26 +143,29 @@ async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<Move
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
     let to = to.map(|to| node::named(&state, to)).transpose()?;
     let overview = core.overview().await?;
-    volume_move::plan(overview.view(steady()), volume, to).map_err(obstacle)
+    volume_move::plan(overview.view(steady()), volume, to).map_err(to_refused)
 }
 
-/// Fails if a node's disk has no room for a copy of this size.
+/// Fails if a node's disk has too little free space for a copy of this size.
 fn check_space(node: &str, bytes: u64, free_bytes: u64) -> Result<(), Refused> {
     let needed = bytes.saturating_add(relay::FREE_BYTES_MIN);
     if free_bytes >= needed {
         return Ok(());
     }
-    let (free, needed) = (free_bytes / 1_000_000, needed.div_ceil(1_000_000));
+
+    let free = free_bytes / 1_000_000;
+    let needed = needed.div_ceil(1_000_000);
     let message = format!("{node} has {free} MB of free disk space, but {needed} MB are needed");
     Err(conflict(message, "free some space there; `orca volume ls` lists retained copies"))
 }
 
-fn obstacle(obstacle: VolumeMoveObstacle) -> Refused {
-    let hint = match &obstacle {
+/// Converts the reason why a move cannot be planned into a response with a hint.
+fn to_refused(error: VolumeMoveObstacle) -> Refused {
+    let hint = match &error {
         VolumeMoveObstacle::NoVolume(_) => {
-            return not_found(obstacle.to_string(), Some("`orca volume ls` lists all volumes"));
+            return not_found(error.to_string(), Some("`orca volume ls` lists all volumes"));
         }
-        VolumeMoveObstacle::Target(reason) => return unsuitable(reason),
+        VolumeMoveObstacle::Target(reason) => return unsuitable_target(reason),
         VolumeMoveObstacle::HostDirectory { .. } => "see \"Moving a host directory\" in docs/moving-volumes.md",
         VolumeMoveObstacle::NoData { status: VolumeStatus::Missing | VolumeStatus::Lost, .. }
         | VolumeMoveObstacle::SourceUnreachable(_) => {
@@ -164,16 +176,17 @@ fn obstacle(obstacle: VolumeMoveObstacle) -> Refused {
         }
         VolumeMoveObstacle::NoTarget { .. } => "add a node, or change an existing node so that it can run the service",
     };
-    conflict(obstacle.to_string(), hint)
+    conflict(error.to_string(), hint)
 }
 
-pub fn unsuitable(unsuitable: &Unsuitable) -> Refused {
-    let hint = match &unsuitable.reason {
+/// Converts the reason why a node cannot take the volumes into a response with a hint.
+pub fn unsuitable_target(error: &Unsuitable) -> Refused {
+    let hint = match &error.reason {
         NodeRejection::Pinned { .. } => "first deploy the service without `node` in `[service.placement]`".to_owned(),
         NodeRejection::ImageElsewhere { .. } => {
-            format!("push the image to a registry or load it on {}, then deploy again", unsuitable.node)
+            format!("push the image to a registry or load it on {}, then deploy again", error.node)
         }
-        other => other.next_step(&unsuitable.node).unwrap_or_else(|| "choose another node".to_owned()),
+        other => other.next_step(&error.node).unwrap_or_else(|| "choose another node".to_owned()),
     };
-    conflict(unsuitable.to_string(), &hint)
+    conflict(error.to_string(), &hint)
 }

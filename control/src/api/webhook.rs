@@ -42,6 +42,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
     let NewWebhook { repo, service_name, branch, secret, infra, path, credential, role, previews } = new;
     let state = core.read().await?;
     let label = || Label::new(&service_name).map_err(|error| invalid(format!("service_name: {error}"), None));
+
     let (name, target, project) = match (infra, previews) {
         (true, Some(_)) => return Err(invalid("`infra` and `previews` need separate webhooks".to_owned(), None)),
         (true, None) => {
@@ -67,7 +68,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
             (name, WebhookTarget::Previews { project: project.clone(), path, rules }, Some(project))
         }
         (false, None) => {
-            let service = service(&state, caller, &service_name)?;
+            let service = find_service(&state, caller, &service_name)?;
             if path.is_some() || credential.is_some() {
                 let message =
                     "a webhook that redeploys a service does not read a repository; `path` and `credential` require \
@@ -82,6 +83,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
             )
         }
     };
+
     core.authorise(caller, Verb::ChangeTokens, project.as_ref().into())?;
     if let Some(name) = &credential {
         check_credential(core, caller, &state, name)?;
@@ -97,14 +99,18 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
         return Err(invalid(message, Some("choose another `service_name`")));
     }
     role.map_or(Ok(()), check_role)?;
-    let made = secret.is_none().then(|| letters(SECRET_LENGTH));
-    let text = secret.or_else(|| made.clone()).unwrap_or_default();
-    if text.is_empty() {
+
+    let generated_secret = secret.is_none().then(|| random_letters(SECRET_LENGTH));
+    let secret = secret.or_else(|| generated_secret.clone()).unwrap_or_default();
+    if secret.is_empty() {
         return Err(invalid("the secret is empty".to_owned(), Some("omit it to generate one")));
     }
-    let id: TokenId = letters(orca_model::secret::TOKEN_ID_LENGTH).parse().expect("these are the letters of an ID");
+
+    let id: TokenId =
+        random_letters(orca_model::secret::TOKEN_ID_LENGTH).parse().expect("these are the letters of an ID");
     let key = data_key(core, caller, Scope::Cluster).await?;
-    let sealed = core.vault.seal(&key, &SealContext::key(&place(&id), 1), &Secret::new(text.into_bytes()));
+    let sealed = core.vault.seal(&key, &SealContext::key(&seal_name(&id), 1), &Secret::new(secret.into_bytes()));
+
     let webhook = Webhook {
         name: name.clone(),
         repo,
@@ -118,9 +124,10 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
         by: caller.actor(),
         progress: Progress::default(),
     };
-    let url = url(&state, &id);
-    put(core, caller, WebhookUpdate::Add { id: id.clone(), webhook: Box::new(webhook) }).await?;
-    Ok(Response::Webhook { id, name, url, secret: made })
+
+    let url = delivery_url(&state, &id);
+    propose_update(core, caller, WebhookUpdate::Add { id: id.clone(), webhook: Box::new(webhook) }).await?;
+    Ok(Response::Webhook { id, name, url, secret: generated_secret })
 }
 
 /// A directory of the repository; `None` for its root.
@@ -131,7 +138,7 @@ fn repository_path(path: Option<&str>) -> Result<Option<String>, Refused> {
 }
 
 fn check_encryption(state: &State, repo: &Repo) -> Result<(), Refused> {
-    state.settings.gitops.clone().unwrap_or_default().refuses(repo).map_or(Ok(()), |why| Err(invalid(why, None)))
+    state.settings.gitops.clone().unwrap_or_default().refuses(repo).map_or(Ok(()), |reason| Err(invalid(reason, None)))
 }
 
 /// Without a credential, ssh uses the keys of the server's user, which only an admin of the whole cluster may do.
@@ -163,14 +170,15 @@ fn check_role(role: Role) -> Result<(), Refused> {
     Ok(())
 }
 
-/// `shop/api`, or `api` where only one project has it.
-fn service(state: &State, caller: &Caller, text: &str) -> Result<ServiceName, Refused> {
-    let visible = || state.services.keys().filter(|name| caller.sees(&name.project));
-    let mut found = visible().filter(|name| name.to_string() == text || name.service.as_str() == text);
+/// Finds a service by `PROJECT/SERVICE`, or by its own name if only one project has it.
+fn find_service(state: &State, caller: &Caller, text: &str) -> Result<ServiceName, Refused> {
+    let visible = state.services.keys().filter(|name| caller.sees(&name.project));
+    let mut found = visible.filter(|name| name.to_string() == text || name.service.as_str() == text);
+
     match (found.next(), found.next()) {
         (Some(name), None) => Ok(name.clone()),
-        (Some(one), Some(other)) => Err(invalid(
-            format!("`{text}` is ambiguous: it matches {one} and {other}"),
+        (Some(first), Some(second)) => Err(invalid(
+            format!("`{text}` is ambiguous: it matches {first} and {second}"),
             Some("specify it as PROJECT/SERVICE"),
         )),
         (None, _) => Err(not_found(
@@ -180,21 +188,22 @@ fn service(state: &State, caller: &Caller, text: &str) -> Result<ServiceName, Re
     }
 }
 
-fn letters(length: usize) -> String {
+fn random_letters(length: usize) -> String {
     (0..length).map(|_| char::from(ID_LETTERS[usize::from(rand::random::<u8>()) % ID_LETTERS.len()])).collect()
 }
 
 /// The name under which the webhook's secret is sealed.
-fn place(id: &TokenId) -> String {
+fn seal_name(id: &TokenId) -> String {
     format!("webhook-{id}")
 }
 
-/// Where a Git host sends its deliveries.
-fn url(state: &State, id: &TokenId) -> String {
+/// The URL to which a Git host sends its deliveries.
+fn delivery_url(state: &State, id: &TokenId) -> String {
     let path = format!("/api/v1/webhooks/{id}/deliveries");
     if let Some(domain) = &state.settings.domain {
         return format!("https://{domain}{path}");
     }
+
     let server = servers_of(state).into_values().next().unwrap_or_default();
     // Plain HTTP is for the server's own machine.
     let is_local = server.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback());
@@ -205,8 +214,17 @@ fn url(state: &State, id: &TokenId) -> String {
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::ListTokens, caller.project.as_ref().into())?;
     let state = core.read().await?;
-    let visible = state.webhooks.hooks.iter().filter(|(_, webhook)| sees(caller, webhook));
-    let info = |id: TokenId, url: Option<String>, webhook: &Webhook| WebhookInfo {
+
+    let polled = state.polled().filter(|polled| is_visible_to(caller, polled));
+    let polled = polled.map(|polled| webhook_info(sync::polled_id(), None, &polled));
+    let visible = state.webhooks.hooks.iter().filter(|(_, webhook)| is_visible_to(caller, webhook));
+    let visible = visible.map(|(id, webhook)| webhook_info(id.clone(), Some(delivery_url(&state, id)), webhook));
+
+    Ok(Response::Webhooks { webhooks: polled.into_iter().chain(visible).collect() })
+}
+
+fn webhook_info(id: TokenId, url: Option<String>, webhook: &Webhook) -> WebhookInfo {
+    WebhookInfo {
         id,
         name: webhook.name.clone(),
         repo: webhook.repo.clone(),
@@ -220,29 +238,24 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
         by: actor_name(&webhook.by),
         busy: webhook.progress.pending.is_some(),
         last: webhook.progress.last.clone(),
-    };
-    let polled = state.polled().filter(|polled| sees(caller, polled));
-    let polled = polled.map(|polled| info(sync::polled_id(), None, &polled));
-    let webhooks =
-        polled.into_iter().chain(visible.map(|(id, webhook)| info(id.clone(), Some(url(&state, id)), webhook)));
-    Ok(Response::Webhooks { webhooks: webhooks.collect() })
+    }
 }
 
-fn sees(caller: &Caller, webhook: &Webhook) -> bool {
+fn is_visible_to(caller: &Caller, webhook: &Webhook) -> bool {
     caller.project.is_none() || caller.project == webhook.project
 }
 
 /// Finds a webhook by name or ID. One that is hidden from the caller is reported as not found.
-fn find(state: &State, caller: &Caller, named: &str) -> Result<(TokenId, Webhook), Refused> {
-    let found = state.webhooks.find(named).map(|(id, webhook)| (id.clone(), webhook.clone()));
-    let polled = || Some((sync::polled_id(), state.polled().filter(|_| named == POLLED)?));
-    let found = found.or_else(polled).filter(|(_, webhook)| sees(caller, webhook));
-    found.ok_or_else(|| refused(Refusal::NoWebhook(named.to_owned())))
+fn find(state: &State, caller: &Caller, name_or_id: &str) -> Result<(TokenId, Webhook), Refused> {
+    let found = state.webhooks.find(name_or_id).map(|(id, webhook)| (id.clone(), webhook.clone()));
+    let found = found.or_else(|| Some((sync::polled_id(), state.polled().filter(|_| name_or_id == POLLED)?)));
+    let found = found.filter(|(_, webhook)| is_visible_to(caller, webhook));
+    found.ok_or_else(|| refused(Refusal::NoWebhook(name_or_id.to_owned())))
 }
 
-pub async fn remove(core: &Core, caller: &Caller, named: &str) -> ApiResult {
+pub async fn remove(core: &Core, caller: &Caller, name_or_id: &str) -> ApiResult {
     core.authorise(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
-    let (id, _) = find(&*core.read().await?, caller, named)?;
+    let (id, _) = find(&*core.read().await?, caller, name_or_id)?;
     if id == sync::polled_id() {
         let hint = "remove `repo` from [gitops] in cluster.toml, and deploy that file";
         return Err(invalid(
@@ -250,71 +263,78 @@ pub async fn remove(core: &Core, caller: &Caller, named: &str) -> ApiResult {
             Some(hint),
         ));
     }
-    Ok(put(core, caller, WebhookUpdate::Remove { id }).await?.response())
+
+    Ok(propose_update(core, caller, WebhookUpdate::Remove { id }).await?.response())
 }
 
 /// Dry-runs a push. With `deploy`, executes it even if the branch has no new commits.
-pub async fn test(core: &Core, caller: &Caller, named: &str, deploy: bool) -> ApiResult {
+pub async fn test(core: &Core, caller: &Caller, name_or_id: &str, deploy: bool) -> ApiResult {
     let verb = if deploy { Verb::ChangeTokens } else { Verb::ListTokens };
     core.authorise(caller, verb, caller.project.as_ref().into())?;
     let state = core.read().await?;
-    let (id, webhook) = find(&state, caller, named)?;
+    let (id, webhook) = find(&state, caller, name_or_id)?;
+
     if deploy {
         let id = Some(id).filter(|id| *id != sync::polled_id());
-        put(core, caller, WebhookUpdate::Ask { id }).await?;
-        let would = vec!["started; `orca webhooks list` shows the result".to_owned()];
-        return Ok(Response::WebhookTested { commit: None, would });
+        propose_update(core, caller, WebhookUpdate::Ask { id }).await?;
+        let actions = vec!["started; `orca webhooks list` shows the result".to_owned()];
+        return Ok(Response::WebhookTested { commit: None, would: actions });
     }
+
     match &webhook.target {
         WebhookTarget::Redeploy(service) if sync::has_build(&state, service) => {
-            let would = vec![format!("{service}: builds the pushed commit and deploys its image")];
-            Ok(Response::WebhookTested { commit: None, would })
+            let actions = vec![format!("{service}: builds the pushed commit and deploys its image")];
+            Ok(Response::WebhookTested { commit: None, would: actions })
         }
         WebhookTarget::Redeploy(service) if state.services.contains_key(service) => {
-            let would = vec![format!("{service}: pulls the image again and replaces all replicas")];
-            Ok(Response::WebhookTested { commit: None, would })
+            let actions = vec![format!("{service}: pulls the image again and replaces all replicas")];
+            Ok(Response::WebhookTested { commit: None, would: actions })
         }
         WebhookTarget::Redeploy(service) => Err(refused(Refusal::NoService(service.clone()))),
         WebhookTarget::Previews { project, path: _, rules } => {
-            let would = sync::preview::check(&state, project, &webhook.repo, rules)?;
-            Ok(Response::WebhookTested { commit: None, would })
+            let actions = sync::preview::check(&state, project, &webhook.repo, rules)?;
+            Ok(Response::WebhookTested { commit: None, would: actions })
         }
         WebhookTarget::Infra { .. } => {
-            let (commit, would) =
-                Box::pin(sync::rehearse(core, &id, &webhook)).await.map_err(|why| invalid(why, None))?;
-            Ok(Response::WebhookTested { commit: Some(commit), would })
+            let (commit, actions) =
+                Box::pin(sync::dry_run(core, &id, &webhook)).await.map_err(|reason| invalid(reason, None))?;
+            Ok(Response::WebhookTested { commit: Some(commit), would: actions })
         }
     }
 }
 
-async fn put(core: &Core, caller: &Caller, update: WebhookUpdate) -> Result<super::Changed, Refused> {
+async fn propose_update(core: &Core, caller: &Caller, update: WebhookUpdate) -> Result<super::Changed, Refused> {
     core.propose(caller, Command::Webhook(Box::new(update))).await
 }
 
-/// Whether the body is signed with the secret of this hook.
+/// Whether the body is signed with the secret of this webhook.
 pub fn verify(core: &Core, id: &TokenId, signature: Signature<'_>, body: &[u8]) -> Result<bool, Refused> {
     let state = core.raft.state();
     let Some(webhook) = state.webhooks.hooks.get(id) else { return Ok(false) };
-    let lost = || VaultError::Value { place: format!("the secret of webhook {}", webhook.name) };
-    let key = state.data_keys.get(&webhook.secret.key).ok_or_else(lost).map_err(vault)?;
+
+    let missing_key = || VaultError::Value { place: format!("the secret of webhook {}", webhook.name) };
+    let key = state.data_keys.get(&webhook.secret.key).ok_or_else(missing_key).map_err(vault)?;
     let secret =
-        core.vault.open_value(&key.key, &SealContext::key(&place(id), webhook.secret.version), &webhook.secret);
+        core.vault.open_value(&key.key, &SealContext::key(&seal_name(id), webhook.secret.version), &webhook.secret);
     let secret = secret.map_err(vault)?;
-    let is_secret = |shown: &[u8]| {
-        // Compare values of equal length, so that the secret's length does not leak.
-        let key = hmac::Key::new(hmac::HMAC_SHA256, id.as_str().as_bytes());
-        let (shown, own) = (hmac::sign(&key, shown), hmac::sign(&key, secret.expose()));
-        constant_time::verify_slices_are_equal(shown.as_ref(), own.as_ref()).is_ok()
-    };
+
     Ok(match signature {
         Signature::Hmac(tag) => {
             let key = hmac::Key::new(hmac::HMAC_SHA256, secret.expose());
             let is_signed = |bytes: &[u8]| hmac::verify(&key, bytes, &tag).is_ok();
             is_signed(body) || form_payload(body).is_some_and(|payload| is_signed(&payload))
         }
-        Signature::Token(shown) => is_secret(shown.as_bytes()),
-        Signature::Query(encoded) => is_secret(&from_form(encoded.as_bytes())),
+        Signature::Token(presented) => matches_secret(id, presented.as_bytes(), &secret),
+        Signature::Query(encoded) => matches_secret(id, &from_form(encoded.as_bytes()), &secret),
     })
+}
+
+/// Compares HMACs, which have equal lengths, so that the secret's length does not leak.
+fn matches_secret(id: &TokenId, presented: &[u8], secret: &Secret) -> bool {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, id.as_str().as_bytes());
+    let presented = hmac::sign(&key, presented);
+    let expected = hmac::sign(&key, secret.expose());
+    constant_time::verify_slices_are_equal(presented.as_ref(), expected.as_ref()).is_ok()
 }
 
 /// Accepts a push with a valid signature. It is executed after the response, by the leader at that time.
@@ -326,15 +346,17 @@ pub async fn deliver_push(
     push: Push,
 ) -> DeliveryResult {
     let state = core.read().await?;
-    let webhook = addressed(&state, id)?;
+    let webhook = webhook_by_id(&state, id)?;
+
     // An ignored push creates no log entry.
     if let Err(ignored) = state.judge_push(webhook, delivery.as_deref(), &push, now()) {
         return Ok(Err(ignored));
     }
+
     let commit = push.commit.clone();
     let caller = Caller { source, ..caller(id, webhook, Some(&commit)) };
-    let taken = put(core, &caller, WebhookUpdate::Take { id: id.clone(), delivery, push }).await?;
-    Ok(if taken.detail.is_some() { Ok(commit.id) } else { Err(Ignored::Known) })
+    let accepted = propose_update(core, &caller, WebhookUpdate::Take { id: id.clone(), delivery, push }).await?;
+    Ok(if accepted.detail.is_some() { Ok(commit.id) } else { Err(Ignored::Known) })
 }
 
 /// Accepts a successful workflow as a push of its commit.
@@ -346,7 +368,7 @@ pub async fn deliver_workflow(
     push: Push,
 ) -> DeliveryResult {
     let state = core.read().await?;
-    match addressed(&state, id)?.target {
+    match webhook_by_id(&state, id)?.target {
         WebhookTarget::Redeploy(_) => deliver_push(core, source, id, delivery, push).await,
         // It would deploy the head of the branch, which the workflow may not have tested.
         WebhookTarget::Infra { .. } => Ok(Err(Ignored::PushesOnly)),
@@ -363,25 +385,27 @@ pub async fn deliver_image(
     body: &[u8],
 ) -> DeliveryResult {
     let state = core.read().await?;
-    let webhook = addressed(&state, id)?;
+    let webhook = webhook_by_id(&state, id)?;
     let WebhookTarget::Redeploy(service) = &webhook.target else { return Ok(Err(Ignored::PushesOnly)) };
     let deployed = state.services.get(service).ok_or_else(|| refused(Refusal::NoService(service.clone())))?;
     if !image.is_used_by(&deployed.spec().source) {
         return Ok(Err(Ignored::OtherImage));
     }
+
     // The same signed payload can be sent in many forms.
     let fingerprint = STANDARD.encode(digest::digest(&digest::SHA256, form_payload(body).as_deref().unwrap_or(body)));
     if webhook.progress.has_received(&fingerprint) {
         return Ok(Err(Ignored::Seen));
     }
+
     let caller = Caller { source, ..caller(id, webhook, None) };
-    let taken = put(core, &caller, WebhookUpdate::Publish { id: id.clone(), fingerprint }).await?;
-    Ok(if taken.detail.is_some() { Ok(format!("{}:{}", image.name, image.tag)) } else { Err(Ignored::Seen) })
+    let accepted = propose_update(core, &caller, WebhookUpdate::Publish { id: id.clone(), fingerprint }).await?;
+    Ok(if accepted.detail.is_some() { Ok(format!("{}:{}", image.name, image.tag)) } else { Err(Ignored::Seen) })
 }
 
 pub async fn creates_previews(core: &Core, id: &TokenId) -> Result<bool, Refused> {
     let state = core.read().await?;
-    Ok(addressed(&state, id)?.target.is_previews())
+    Ok(webhook_by_id(&state, id)?.target.is_previews())
 }
 
 /// Accepts an event of a pull request. Its preview is changed after the response, by the leader at that time.
@@ -392,22 +416,25 @@ pub async fn deliver_pull_request(
     event: PullRequestEvent,
 ) -> DeliveryResult {
     let state = core.read().await?;
-    let webhook = addressed(&state, id)?;
+    let webhook = webhook_by_id(&state, id)?;
+
     // An ignored event creates no log entry.
-    let mut trial = webhook.progress.pull_requests.clone();
-    if let Err(ignored) = trial.take((&webhook.repo, &webhook.branch), event.clone(), now()) {
+    let mut pull_requests = webhook.progress.pull_requests.clone();
+    if let Err(ignored) = pull_requests.take((&webhook.repo, &webhook.branch), event.clone(), now()) {
         return Ok(Err(ignored));
     }
+
     let subject = match &event.change {
         PullRequestChange::Updated { number, .. } => format!("pull request {number}"),
         PullRequestChange::WorkflowSucceeded { commit } => commit.clone(),
     };
+
     let caller = Caller { source, ..caller(id, webhook, None) };
-    let taken = put(core, &caller, WebhookUpdate::TakePullRequest { id: id.clone(), event }).await?;
-    Ok(if taken.detail.is_some() { Ok(subject) } else { Err(Ignored::Outdated) })
+    let accepted = propose_update(core, &caller, WebhookUpdate::TakePullRequest { id: id.clone(), event }).await?;
+    Ok(if accepted.detail.is_some() { Ok(subject) } else { Err(Ignored::Outdated) })
 }
 
-fn addressed<'a>(state: &'a State, id: &TokenId) -> Result<&'a Webhook, Refused> {
+fn webhook_by_id<'a>(state: &'a State, id: &TokenId) -> Result<&'a Webhook, Refused> {
     state.webhooks.hooks.get(id).ok_or_else(|| refused(Refusal::NoWebhook(id.to_string())))
 }
 

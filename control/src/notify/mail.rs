@@ -16,10 +16,10 @@ use orca_wire::cause::chain;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The deadline for one message to all of its recipients. Later alerts to the same receiver wait for it.
-const TOTAL_MAX: Duration = Duration::from_secs(120);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay before retrying temporarily rejected recipients when others already have the mail. There is no further
 /// retry. Other alerts wait meanwhile.
-const AGAIN: [Duration; 1] = [Duration::from_secs(2)];
+const RETRY_PAUSES: [Duration; 1] = [Duration::from_secs(2)];
 /// The mail submission ports, without and with implicit TLS (RFC 8314).
 const PORT: u16 = 587;
 const PORT_TLS: u16 = 465;
@@ -52,77 +52,89 @@ impl SendError {
     }
 }
 
-/// Uses one SMTP session for each recipient, because a rejected recipient aborts the session. `session_max` limits
+/// Uses one SMTP session for each recipient, because a rejected recipient aborts the session. `session_timeout` limits
 /// each session as a whole; the transport's own timeout covers only the TCP connection.
 pub async fn send(
     email: &Email,
     credentials: Option<(String, String)>,
-    letter: MailMessage,
-    session_max: Duration,
+    mail: MailMessage,
+    session_timeout: Duration,
 ) -> Result<(), (ExportResult, String)> {
     const LATER: ExportResult = ExportResult::Later { after: None };
-    let message = message(email, letter).map_err(|error| (ExportResult::Refused, chain(&*error)))?;
+    let message = message(email, mail).map_err(|error| (ExportResult::Refused, chain(&*error)))?;
     // These error messages already include their causes.
     let transport = transport(email, credentials).map_err(|error| (LATER, error.to_string()))?;
-    let (text, from, recipients) = (message.formatted(), message.envelope().from(), message.envelope().to());
-    let (mut accepted, mut failures, mut pauses) = (0, Vec::new(), AGAIN.into_iter());
-    let mut left: Vec<&Address> = recipients.iter().collect();
-    let deadline = Instant::now() + TOTAL_MAX;
-    while !left.is_empty() {
-        let mut passing = Vec::new();
-        for to in left {
+    let text = message.formatted();
+    let from = message.envelope().from();
+    let recipients = message.envelope().to();
+
+    let mut accepted = 0;
+    let mut failures = Vec::new();
+    let mut pauses = RETRY_PAUSES.into_iter();
+    let mut remaining: Vec<&Address> = recipients.iter().collect();
+    let deadline = Instant::now() + TOTAL_TIMEOUT;
+    while !remaining.is_empty() {
+        let mut transient_failures = Vec::new();
+        for to in remaining {
             let envelope = Envelope::new(from.cloned(), vec![to.clone()]).expect("it has a recipient");
-            let within = session_max.min(deadline.saturating_duration_since(Instant::now()));
-            let sent = match timeout(within, transport.send_raw(&envelope, &text)).await {
+            let time_limit = session_timeout.min(deadline.saturating_duration_since(Instant::now()));
+            let sent = match timeout(time_limit, transport.send_raw(&envelope, &text)).await {
                 Ok(sent) => sent.map_err(SendError::Smtp),
-                Err(_) => Err(SendError::Timeout(if within < session_max { TOTAL_MAX } else { session_max })),
+                Err(_) => {
+                    Err(SendError::Timeout(if time_limit < session_timeout { TOTAL_TIMEOUT } else { session_timeout }))
+                }
             };
+
             match sent {
                 Ok(_) => accepted += 1,
                 // The server sent no reply, so the error is not specific to the recipient.
                 Err(error) if !error.has_reply() && accepted == 0 => return Err((LATER, error.to_string())),
                 Err(error) if error.is_permanent() => failures.push((to, error)),
-                Err(error) => passing.push((to, error)),
+                Err(error) => transient_failures.push((to, error)),
             }
         }
-        left = Vec::new();
+
+        remaining = Vec::new();
         match pauses.next() {
-            Some(pause) if accepted > 0 && !passing.is_empty() => {
-                left.extend(passing.into_iter().map(|(to, _)| to));
+            Some(pause) if accepted > 0 && !transient_failures.is_empty() => {
+                remaining.extend(transient_failures.into_iter().map(|(to, _)| to));
                 sleep(pause).await;
             }
-            Some(_) | None => failures.extend(passing),
+            Some(_) | None => failures.extend(transient_failures),
         }
     }
+
     if failures.is_empty() {
         return Ok(());
     }
-    let why = failures.iter().map(|(to, error)| format!("{to}: {error}")).collect::<Vec<_>>().join("; ");
+    let reason = failures.iter().map(|(to, error)| format!("{to}: {error}")).collect::<Vec<_>>().join("; ");
     if accepted > 0 {
         // A retry would send duplicates to the recipients that already have the mail.
         return Err((
             ExportResult::Accepted { rejected: failures.len() as u64 },
-            format!("{why}; the other recipients received the message"),
+            format!("{reason}; the other recipients received the message"),
         ));
     }
+
     let is_final = failures.iter().all(|(_, error)| error.is_permanent());
-    Err((if is_final { ExportResult::Refused } else { LATER }, why))
+    Err((if is_final { ExportResult::Refused } else { LATER }, reason))
 }
 
 fn transport(
     email: &Email,
     credentials: Option<(String, String)>,
 ) -> Result<AsyncSmtpTransport<Tokio1Executor>, SmtpError> {
-    let (is_wrapped, server) = match email.smtp.strip_prefix("smtps://") {
+    let (uses_implicit_tls, server) = match email.smtp.strip_prefix("smtps://") {
         Some(server) => (true, server),
         None => (false, email.smtp.trim_start_matches("smtp://")),
     };
     let port = server.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = port.unwrap_or((server, if is_wrapped { PORT_TLS } else { PORT }));
+    let (host, port) = port.unwrap_or((server, if uses_implicit_tls { PORT_TLS } else { PORT }));
     // The brackets belong to the URL, not to the address.
     let host = host.trim_matches(['[', ']']);
+
     let tls = TlsParameters::builder(host.to_owned());
-    let tls = match (is_wrapped, &credentials) {
+    let tls = match (uses_implicit_tls, &credentials) {
         (true, _) => Tls::Wrapper(tls.build()?),
         // A password must not be sent in plain text.
         (false, Some(_)) => Tls::Required(tls.build()?),
@@ -132,6 +144,7 @@ fn transport(
             Tls::Opportunistic(tls.build()?)
         }
     };
+
     let transport = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host).port(port).tls(tls);
     let transport = transport.hello_name(hello_name(&rustix::system::uname().nodename().to_string_lossy()));
     let transport = match credentials {
@@ -147,15 +160,15 @@ fn hello_name(host: &str) -> ClientId {
     if is_valid { ClientId::Domain(host.to_owned()) } else { ClientId::default() }
 }
 
-fn message(email: &Email, letter: MailMessage) -> Result<Message, Box<dyn std::error::Error + Send + Sync + 'static>> {
+fn message(email: &Email, mail: MailMessage) -> Result<Message, Box<dyn std::error::Error + Send + Sync + 'static>> {
     let from: Mailbox = email.from.parse()?;
-    let id = format!("<{}@{}>", letter.id, from.email.domain());
-    let mut message = Message::builder().from(from).subject(letter.subject.replace(['\r', '\n'], " "));
+    let id = format!("<{}@{}>", mail.id, from.email.domain());
+    let mut message = Message::builder().from(from).subject(mail.subject.replace(['\r', '\n'], " "));
     for to in &email.to {
         message = message.to(to.parse()?);
     }
     let message = message.message_id(Some(id)).header(MIME_VERSION_1_0).header(ContentType::TEXT_PLAIN);
-    Ok(message.body(letter.body)?)
+    Ok(message.body(mail.body)?)
 }
 
 #[cfg(test)]
@@ -167,10 +180,13 @@ mod tests {
 
     /// Ignores the first connection, accepts a message on the second, and returns the lines that it received.
     async fn stalling_server(listener: TcpListener) -> Vec<String> {
-        let _silent = listener.accept().await.unwrap();
+        let _stalled = listener.accept().await.unwrap();
         let (reader, mut writer) = listener.accept().await.unwrap().0.into_split();
         writer.write_all(b"220 ready\r\n").await.unwrap();
-        let (mut lines, mut received, mut is_data) = (BufReader::new(reader).lines(), Vec::new(), false);
+
+        let mut lines = BufReader::new(reader).lines();
+        let mut received = Vec::new();
+        let mut is_data = false;
         while let Some(line) = lines.next_line().await.unwrap() {
             if line == "DATA" {
                 is_data = true;
@@ -185,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_connection_times_out_and_the_retry_is_delivered() {
+    async fn a_stalled_connection_times_out_and_the_retry_is_delivered() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let email = Email {
             to: ["ops@example.test".to_owned()].into(),
@@ -195,13 +211,13 @@ mod tests {
             password: None,
         };
         let server = tokio::spawn(stalling_server(listener));
-        let letter = || MailMessage { id: "orca.1".to_owned(), subject: "down".to_owned(), body: "b".to_owned() };
+        let mail = || MailMessage { id: "orca.1".to_owned(), subject: "down".to_owned(), body: "b".to_owned() };
 
-        let (result, why) = Box::pin(send(&email, None, letter(), Duration::from_secs(1))).await.unwrap_err();
+        let (result, reason) = Box::pin(send(&email, None, mail(), Duration::from_secs(1))).await.unwrap_err();
         assert!(matches!(result, ExportResult::Later { after: None }));
-        assert_eq!(why, "the mail server did not respond within 1 s");
+        assert_eq!(reason, "the mail server did not respond within 1 s");
 
-        Box::pin(send(&email, None, letter(), TOTAL_MAX)).await.unwrap();
+        Box::pin(send(&email, None, mail(), TOTAL_TIMEOUT)).await.unwrap();
         let received = server.await.unwrap();
         assert_eq!(received[0], format!("EHLO {}", hello_name(&rustix::system::uname().nodename().to_string_lossy())));
         assert!(received.iter().any(|line| line == "Subject: down"), "{received:?}");
@@ -214,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mail_has_the_headers_without_which_it_is_taken_for_spam() {
+    fn a_mail_has_the_headers_that_spam_filters_require() {
         let email = Email {
             to: ["root@localhost".to_owned()].into(),
             from: "Orca <orca@example.com>".to_owned(),
@@ -223,8 +239,9 @@ mod tests {
             password: None,
         };
         assert!(transport(&email, None).is_ok());
-        let letter = MailMessage { id: "orca.1".to_owned(), subject: "a\nb".to_owned(), body: "größer".to_owned() };
-        let text = String::from_utf8(message(&email, letter).unwrap().formatted()).unwrap();
+
+        let mail = MailMessage { id: "orca.1".to_owned(), subject: "a\nb".to_owned(), body: "größer".to_owned() };
+        let text = String::from_utf8(message(&email, mail).unwrap().formatted()).unwrap();
         for header in [
             "Message-ID: <orca.1@example.com>",
             "MIME-Version: 1.0",

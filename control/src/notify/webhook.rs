@@ -42,6 +42,7 @@ pub fn request(url: &str, text: &str, cluster: Option<&str>, event: &Value) -> O
     const JSON: &str = "application/json";
     let (url, fragment) = url.split_once('#').unwrap_or((url, ""));
     let mut uri: Uri = url.parse().ok()?;
+
     let (content_type, body) = match Format::of(&uri, fragment) {
         Format::Slack => {
             let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
@@ -59,6 +60,7 @@ pub fn request(url: &str, text: &str, cluster: Option<&str>, event: &Value) -> O
         Format::GoogleChat => (JSON, json!({ "text": truncate(&text.replace('<', "‹"), TEXT_BYTES_MAX) }).to_string()),
         Format::Ntfy => ("text/plain; charset=utf-8", truncate(text, TEXT_BYTES_MAX)),
     };
+
     Request::post(uri).header(CONTENT_TYPE, content_type).body(Bytes::from(body)).ok()
 }
 
@@ -73,12 +75,12 @@ pub fn truncate(text: &str, bytes_max: usize) -> String {
 mod tests {
     use super::*;
 
-    fn built(url: &str, text: &str) -> Request<Bytes> {
+    fn build_request(url: &str, text: &str) -> Request<Bytes> {
         request(url, text, Some("prod"), &json!({ "text": text })).unwrap()
     }
 
     fn payload(url: &str, text: &str) -> Value {
-        serde_json::from_slice(built(url, text).body()).unwrap()
+        serde_json::from_slice(build_request(url, text).body()).unwrap()
     }
 
     #[test]
@@ -91,9 +93,9 @@ mod tests {
     }
 
     #[test]
-    fn discord_messages_mention_nobody_and_fit_the_limit() {
+    fn discord_messages_disable_mentions_and_fit_the_limit() {
         let url = "https://discord.com/api/webhooks/1/a/slack?wait=true";
-        assert_eq!(built(url, "a").uri().to_string(), "https://discord.com/api/webhooks/1/a?wait=true");
+        assert_eq!(build_request(url, "a").uri().to_string(), "https://discord.com/api/webhooks/1/a?wait=true");
         assert_eq!(payload(url, "@everyone"), json!({ "content": "@everyone", "allowed_mentions": { "parse": [] } }));
         assert_eq!(payload(url, &"ü".repeat(3_000))["content"], "ü".repeat(998) + "…");
     }
@@ -107,7 +109,7 @@ mod tests {
     #[test]
     fn ntfy_gets_plain_text_and_a_fragment_selects_it() {
         for url in ["https://ntfy.sh/alerts", "https://push.example.com/alerts#ntfy"] {
-            let request = built(url, "a < b");
+            let request = build_request(url, "a < b");
             assert_eq!(request.uri().path(), "/alerts");
             assert_eq!(request.into_body(), "a < b");
         }

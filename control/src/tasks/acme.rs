@@ -26,7 +26,7 @@ use instant_acme::{
 use orca_cluster::plan::certificate;
 use orca_cluster::plan::certificate::ChallengeKind;
 use orca_cluster::plan::certificate::reachability::{Reachability, dead_nodes};
-use orca_model::certificate as agreed;
+use orca_model::certificate as model;
 use orca_model::certificate::{
     CertificateFailure, CertificateUpdate, Challenge, InternalCredentials, Issued, KeyName, Problem,
 };
@@ -46,7 +46,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, error, info, warn};
 use zeroize::Zeroizing;
 
-use self::client::{AcmeError, Client, said};
+use self::client::{AcmeError, Client, problem_text};
 use self::dns::{Provider, TxtRecord, propagation};
 use crate::clock::{now, steady};
 use crate::leader::Overview;
@@ -60,23 +60,23 @@ const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
 
 /// The timeout for a whole order, without DNS propagation. CAs take seconds; some validate from several
 /// locations in sequence.
-const ORDER_MAX: Duration = Duration::from_secs(5 * 60);
+const ORDER_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Maximum consecutive orders when the CA keeps rejecting nonces (RFC 8555, section 6.5), which its servers may
 /// replicate slowly. `instant-acme` tries each request three times.
 const ORDERS_MAX: usize = 4;
 
 /// How long the proxies may take to start serving a challenge. They take milliseconds.
-const SHOW_MAX: Duration = Duration::from_secs(30);
+const CHALLENGE_READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The longest sleep: a clock that is set meanwhile is noticed within it.
-const CLOCK_CHECK: Duration = Duration::from_secs(60 * 60);
+/// The longest sleep, which limits how long a change of the system clock goes unnoticed.
+const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// How often the CA is queried for a certificate's renewal time, unless it specifies an interval (RFC 9773, section
 /// 4.3.2). A new leader spreads its queries over this time.
-const RENEWAL_ASKED_EVERY: Duration = Duration::from_secs(6 * 60 * 60);
-const RENEWAL_ASKED_MIN: Duration = Duration::from_secs(60);
-const RENEWAL_ASKED_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const RENEWAL_QUERY_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
+const RENEWAL_QUERY_INTERVAL_MIN: Duration = Duration::from_secs(60);
+const RENEWAL_QUERY_INTERVAL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The policy for polling the CA: immediately, then with backoff.
 const POLLING: RetryPolicy =
@@ -102,112 +102,125 @@ struct OrderFailure {
     detail: String,
     retry_at: Option<Timestamp>,
     /// The only errors were repeated nonce rejections.
-    is_nonce: bool,
+    is_bad_nonce: bool,
 }
 
 impl AcmeIssuer {
     /// Runs whenever this node is the leader, until dropped.
     pub async fn run(self) -> Infallible {
-        let certifier = Arc::new(self);
-        certifier.raft.while_leading(|| certifier.lead()).await
+        let issuer = Arc::new(self);
+        issuer.raft.while_leading(|| issuer.lead()).await
     }
 
     /// Runs for one term. Stops when dropped or when Raft stops.
     async fn lead(self: &Arc<Self>) {
         let mut states = self.raft.watch();
-        let (mut orders, mut ordered) = (JoinSet::new(), BTreeMap::new());
-        let (mut questions, mut ask_at) = (JoinSet::new(), BTreeMap::new());
-        let (mut checks, mut reachability) = (JoinSet::new(), Reachability::default());
+        let mut orders = JoinSet::new();
+        let mut order_hosts = BTreeMap::new();
+        let mut renewal_queries = JoinSet::new();
+        let mut query_times = BTreeMap::new();
+        let mut checks = JoinSet::new();
+        let mut reachability = Reachability::default();
         let mut check_client: Option<Client> = None;
+
         loop {
             let state = states.borrow_and_update().clone();
-            let wall = now();
-            self.put_in_order(&state, &ordered, wall).await;
-            let due = certificate::due(&state, wall);
+            let wall_time = now();
+            self.maintain_state(&state, &order_hosts, wall_time).await;
+
+            let due = certificate::due(&state, wall_time);
             for host in reachability.handle_state(&state, &certificate::wanted(&state), steady()) {
-                self.put(CertificateUpdate::Retry { host }).await;
+                self.propose_update(CertificateUpdate::Retry { host }).await;
             }
             for host in due {
-                let proof = match certificate::proof(&state, &host) {
+                let challenge_kind = match certificate::proof(&state, &host) {
                     ChallengeKind::Tls if reachability.prefers_http(&state, &host) => ChallengeKind::Http,
-                    proof => proof,
+                    challenge_kind => challenge_kind,
                 };
-                self.put(CertificateUpdate::Begin { host: host.clone() }).await;
-                let order = Box::pin(self.clone().order(host.clone(), proof));
-                ordered.insert(orders.spawn(order).id(), host);
+                self.propose_update(CertificateUpdate::Begin { host: host.clone() }).await;
+                let order = Box::pin(self.clone().run_order(host.clone(), challenge_kind));
+                order_hosts.insert(orders.spawn(order).id(), host);
             }
+
             while let Some(host) = reachability.poll_check(steady()) {
                 let client = match check_client.clone() {
                     Some(client) => client,
                     None => self.client().await,
                 };
                 check_client = Some(client.clone());
-                let (state, target) = (state.clone(), self.check_address);
+                let state = state.clone();
+                let target = self.check_address;
                 checks.spawn(async move {
                     let passed = Box::pin(check::passes(&client.0, &state, &host, target)).await;
                     (host, passed)
                 });
             }
-            let (next, question) = next_question(&state, &mut ask_at);
-            if let Some(host) = question.filter(|_| questions.is_empty()) {
-                questions.spawn(Box::pin(self.clone().ask_renewal(host)));
+
+            let (next_query_at, host_to_query) = next_renewal_query(&state, &mut query_times);
+            if let Some(host) = host_to_query.filter(|_| renewal_queries.is_empty()) {
+                renewal_queries.spawn(Box::pin(self.clone().query_renewal_time(host)));
             }
 
-            let due = certificate::deadline(&state, wall).map_or(CLOCK_CHECK, |at| at.since(wall).min(CLOCK_CHECK));
-            let due = reachability.poll_timeout().map_or(due, |at| at.since(steady()).min(due));
+            let delay =
+                certificate::deadline(&state, wall_time).map_or(SLEEP_MAX, |at| at.since(wall_time).min(SLEEP_MAX));
+            let delay = reachability.poll_timeout().map_or(delay, |at| at.since(steady()).min(delay));
             tokio::select! {
                 changed = states.changed() => if changed.is_err() {
                     return;
                 },
-                Some(ended) = orders.join_next_with_id() => {
-                    let id = match ended {
+                Some(result) = orders.join_next_with_id() => {
+                    let id = match result {
                         Ok((id, ())) => id,
                         Err(failed) => {
                             error!(%failed, "a certificate order panicked");
                             failed.id()
                         }
                     };
-                    ordered.remove(&id);
+                    order_hosts.remove(&id);
                 }
-                Some(answered) = questions.join_next() => if let Ok((host, again)) = answered {
-                    ask_at.insert(host, Instant::now() + again);
+                Some(result) = renewal_queries.join_next() => if let Ok((host, query_delay)) = result {
+                    query_times.insert(host, Instant::now() + query_delay);
                 },
                 Some(checked) = checks.join_next() => if let Ok((host, passed)) = checked {
                     let state = self.raft.state();
                     if reachability.handle_result(&state, &host, passed, steady()) {
                         info!(host, "the host reaches this cluster; ordering its certificate again");
-                        self.put(CertificateUpdate::Retry { host }).await;
+                        self.propose_update(CertificateUpdate::Retry { host }).await;
                     }
                 },
-                () = sleep(due) => {}
-                () = sleep_until(next), if questions.is_empty() => {}
+                () = sleep(delay) => {}
+                () = sleep_until(next_query_at), if renewal_queries.is_empty() => {}
             }
         }
     }
 
     /// Work that needs no ACME CA: creates the edge CA, and cleans up interrupted orders and obsolete certificates.
-    async fn put_in_order(&self, state: &State, ordered: &BTreeMap<task::Id, String>, wall: Timestamp) {
+    async fn maintain_state(&self, state: &State, order_hosts: &BTreeMap<task::Id, String>, wall_time: Timestamp) {
         if certificate::own(state).is_none()
-            && let Err(error) = self.put_own(state).await
+            && let Err(error) = self.create_edge_ca(state).await
         {
             error!(error = chain(&error), "cannot create the edge CA");
             sleep(PROPOSAL_PAUSE).await;
         }
-        for host in certificate::under_way(state).filter(|host| !ordered.values().any(|ordered| ordered == host)) {
+
+        let interrupted =
+            certificate::under_way(state).filter(|host| !order_hosts.values().any(|running| running == host));
+        for host in interrupted {
             let detail = "the leader changed or the server restarted".to_owned();
-            let failure = CertificateFailure { at: wall, problem: Problem::Interrupted, detail, retry_at: None };
-            self.put(CertificateUpdate::Fail { host: host.to_owned(), failure }).await;
+            let failure = CertificateFailure { at: wall_time, problem: Problem::Interrupted, detail, retry_at: None };
+            self.propose_update(CertificateUpdate::Fail { host: host.to_owned(), failure }).await;
         }
-        for host in certificate::forgotten(state, wall) {
-            self.put(CertificateUpdate::Forget { host: host.to_owned() }).await;
+
+        for host in certificate::forgotten(state, wall_time) {
+            self.propose_update(CertificateUpdate::Forget { host: host.to_owned() }).await;
         }
     }
 
-    async fn put_own(&self, state: &State) -> Result<(), VaultError> {
+    async fn create_edge_ca(&self, state: &State) -> Result<(), VaultError> {
         let Some(cluster) = &state.cluster else { return Ok(()) };
-        let before = state.certificates.own.as_ref();
+        let previous = state.certificates.own.as_ref();
         let domain = state.settings.domain.clone();
-        let key = match before {
+        let key = match previous {
             // Cookies and sessions outlive a change of the domain.
             Some(own) => own.key.clone(),
             None => {
@@ -215,31 +228,35 @@ impl AcmeIssuer {
                 self.seal(&KeyName::Edge, 1, &Secret::new(key.to_vec())).await?
             }
         };
+
         let (authority, secret) = edge_ca::create(cluster.name.as_str(), domain.as_deref(), now());
-        let version = before.map_or(0, |own| own.authority_key.version) + 1;
+        let version = previous.map_or(0, |own| own.authority_key.version) + 1;
         let authority_key = self.seal(&KeyName::Authority, version, &secret.into()).await?;
-        self.put(CertificateUpdate::Own(InternalCredentials { key, authority, authority_key, domain })).await;
+        self.propose_update(CertificateUpdate::Own(InternalCredentials { key, authority, authority_key, domain }))
+            .await;
         Ok(())
     }
 
     /// Runs one order and records its outcome in the state.
-    async fn order(self: Arc<Self>, host: String, proof: ChallengeKind) {
-        let limit =
-            ORDER_MAX + self.raft.state().settings.dns_zone(&host).map_or(Duration::ZERO, DnsZone::propagation_timeout);
-        let late = || OrderFailure::other(format!("timed out after {} minutes", limit.as_secs() / 60));
+    async fn run_order(self: Arc<Self>, host: String, challenge_kind: ChallengeKind) {
+        let limit = ORDER_TIMEOUT
+            + self.raft.state().settings.dns_zone(&host).map_or(Duration::ZERO, DnsZone::propagation_timeout);
         let orders = async {
             for _ in 1..ORDERS_MAX {
-                match self.ordered(&host, proof).await {
-                    Err(OrderFailure { is_nonce: true, detail, .. }) => {
+                match self.issue_certificate(&host, challenge_kind).await {
+                    Err(OrderFailure { is_bad_nonce: true, detail, .. }) => {
                         debug!(host, detail, "restarting the certificate order")
                     }
-                    ended => return ended,
+                    result => return result,
                 }
             }
-            self.ordered(&host, proof).await
+            self.issue_certificate(&host, challenge_kind).await
         };
-        let ended = timeout(limit, Box::pin(orders)).await.unwrap_or_else(|_| Err(late()));
-        let update = match ended {
+        let result = timeout(limit, Box::pin(orders)).await;
+        let result = result
+            .unwrap_or_else(|_| Err(OrderFailure::other(format!("timed out after {} minutes", limit.as_secs() / 60))));
+
+        let update = match result {
             Ok(issued) => {
                 info!(host, issuer = issued.issuer, not_after = ?issued.not_after, "certificate issued");
                 CertificateUpdate::Issue { host, issued }
@@ -259,45 +276,49 @@ impl AcmeIssuer {
                 CertificateUpdate::Fail { host, failure: CertificateFailure { at: now(), problem, detail, retry_at } }
             }
         };
-        self.put(update).await;
+        self.propose_update(update).await;
     }
 
-    async fn ordered(&self, host: &str, proof: ChallengeKind) -> Result<Issued, OrderFailure> {
+    /// Makes one attempt: places an order, passes its validation and downloads the certificate.
+    async fn issue_certificate(&self, host: &str, challenge_kind: ChallengeKind) -> Result<Issued, OrderFailure> {
         let state = self.raft.state();
         let mut account = self.account(&state).await?;
-        let before = state.certificates.hosts.get(host).and_then(|record| record.issued.as_ref());
-        let replaces = before.filter(|issued| issued.directory == state.settings.acme_directory());
+        let previous = state.certificates.hosts.get(host).and_then(|record| record.issued.as_ref());
+        let replaces = previous.filter(|issued| issued.directory == state.settings.acme_directory());
         let mut order = match new_order(&account, host, replaces).await {
             // The account was deleted, or the CA lost its data, as test CAs do at each start.
-            Err(Error::Api(problem)) if acme_error(&problem) == "accountDoesNotExist" => {
+            Err(Error::Api(problem)) if problem_type(&problem) == "accountDoesNotExist" => {
                 account = self.new_account(&state).await?;
                 new_order(&account, host, replaces).await?
             }
             order => order?,
         };
+
         match state.settings.dns_zone(host) {
-            Some(zone) => Box::pin(self.prove_by_dns(&state, zone, &mut order, host)).await?,
-            None => self.prove(&mut order, host, proof).await?,
+            Some(zone) => Box::pin(self.validate_by_dns(&state, zone, &mut order, host)).await?,
+            None => self.validate_through_proxies(&mut order, host, challenge_kind).await?,
         }
 
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the operating system gives random bytes");
         let secret = Zeroizing::new(key.serialize_der());
-        order.finalize_csr(&request(host, &key)?).await?;
+        order.finalize_csr(&signing_request(host, &key)?).await?;
         let pem = order.poll_certificate(&POLLING).await?;
-        let unfit = |error| OrderFailure::other(format!("the CA issued an unusable certificate: {error}"));
-        let issued = Chain::parse(&pem).map_err(unfit)?;
+        let to_failure = |error| OrderFailure::other(format!("the CA issued an unusable certificate: {error}"));
+        let issued = Chain::parse(&pem).map_err(to_failure)?;
         // A wildcard is checked with a name that it matches.
-        issued.check(&host.replacen('*', "any", 1), issued.not_before).map_err(unfit)?;
+        issued.check(&host.replacen('*', "any", 1), issued.not_before).map_err(to_failure)?;
 
-        let suggested = renewal(&account, &issued, None).await.map(|(at, _)| at);
+        let suggested = suggested_renewal(&account, &issued, None).await.map(|(at, _)| at);
         let renew_at = suggested.unwrap_or_else(|| certificate::renewal(issued.not_before, issued.not_after));
         // A clock that is ahead would otherwise start each following order immediately.
         let renew_at = renew_at.max(now() + issued.not_after.since(issued.not_before) / 3);
-        let version = before.map_or(0, |issued| issued.key.version) + 1;
+
+        let version = previous.map_or(0, |issued| issued.key.version) + 1;
         let key = self.seal(&KeyName::Host(host.to_owned()), version, &secret.into()).await?;
         let Chain { issuer, not_before, not_after, .. } = issued;
         let directory = state.settings.acme_directory().to_owned();
         let issued = Issued { chain: pem, key, directory, issuer, not_before, not_after, renew_at };
+
         // The directory URL does not reveal a staging CA behind a proxy.
         if issued.is_staging() && certificate::has_trusted(&state, host, now()) {
             return Err(OrderFailure::other("the CA issued a staging certificate; the trusted one is kept".to_owned()));
@@ -305,33 +326,42 @@ impl AcmeIssuer {
         Ok(issued)
     }
 
-    /// Has the proxies serve the challenge, then requests validation from the CA.
-    async fn prove(&self, order: &mut Order, host: &str, proof: ChallengeKind) -> Result<(), OrderFailure> {
+    /// Publishes the challenge on the proxies, then requests validation from the CA.
+    async fn validate_through_proxies(
+        &self,
+        order: &mut Order,
+        host: &str,
+        challenge_kind: ChallengeKind,
+    ) -> Result<(), OrderFailure> {
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
             if !is_pending(&authorization.status)? {
                 continue;
             }
-            let ways = match proof {
+
+            let challenge_types = match challenge_kind {
                 ChallengeKind::Http | ChallengeKind::Dns => [ChallengeType::Http01, ChallengeType::TlsAlpn01],
                 ChallengeKind::Tls => [ChallengeType::TlsAlpn01, ChallengeType::Http01],
             };
-            let is_offered = |way: &ChallengeType| authorization.challenges.iter().any(|one| one.r#type == *way);
-            let way = ways.into_iter().find(is_offered);
-            let none = || OrderFailure::other("the CA offers neither HTTP-01 nor TLS-ALPN-01".to_owned());
-            let mut challenge = way.and_then(|way| authorization.challenge(way)).ok_or_else(none)?;
+            let offered = challenge_types
+                .into_iter()
+                .find(|kind| authorization.challenges.iter().any(|challenge| challenge.r#type == *kind));
+            let mut challenge = offered
+                .and_then(|kind| authorization.challenge(kind))
+                .ok_or_else(|| OrderFailure::other("the CA offers neither HTTP-01 nor TLS-ALPN-01".to_owned()))?;
+
             let authorization = challenge.key_authorization().as_str().to_owned();
-            let shown = Challenge { token: challenge.token.clone(), authorization };
-            self.put(CertificateUpdate::Show { host: host.to_owned(), challenge: shown }).await;
-            self.until_shown(host).await?;
+            let published = Challenge { token: challenge.token.clone(), authorization };
+            self.propose_update(CertificateUpdate::Show { host: host.to_owned(), challenge: published }).await;
+            self.wait_until_served(host).await?;
             challenge.set_ready().await?;
         }
-        validated(order).await
+        wait_for_validation(order).await
     }
 
     /// Publishes the challenge in the zone, requests validation from the CA, and removes the record.
-    async fn prove_by_dns(
+    async fn validate_by_dns(
         &self,
         state: &State,
         zone: &DnsZone,
@@ -344,13 +374,16 @@ impl AcmeIssuer {
         if let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
             if is_pending(&authorization.status)? {
-                let none = || OrderFailure::other("the CA does not offer DNS-01".to_owned());
-                let mut challenge = authorization.challenge(ChallengeType::Dns01).ok_or_else(none)?;
+                let mut challenge = authorization
+                    .challenge(ChallengeType::Dns01)
+                    .ok_or_else(|| OrderFailure::other("the CA does not offer DNS-01".to_owned()))?;
                 let value = challenge.key_authorization().dns_value();
+
                 let client = self.client().await.0;
                 let provider =
                     Provider::new(zone, client, |key| self.secret(state, key)).map_err(OrderFailure::other)?;
                 let record = TxtRecord::add(provider, host, value).await.map_err(OrderFailure::other)?;
+
                 // Validation is requested in any case, because this node may see other name servers than the CA.
                 let propagated = Box::pin(propagation::wait(zone, &record.name, &record.value)).await;
                 if let Err(error) = challenge.set_ready().await {
@@ -360,7 +393,8 @@ impl AcmeIssuer {
                 published = Some((record, propagated));
             }
         }
-        let outcome = validated(order).await;
+
+        let outcome = wait_for_validation(order).await;
         let Some((record, propagated)) = published else { return outcome };
         record.remove().await;
         outcome.map_err(|failure| match failure.problem {
@@ -379,6 +413,7 @@ impl AcmeIssuer {
         let missing = || format!("secret {name} is not set; run `orca secrets set {name} --settings`");
         let (stored, record) = state.settings_secret(name).ok_or_else(missing)?;
         let key = state.data_keys.get(&record.value.key).ok_or_else(missing)?;
+
         let opened = self.vault.open_value(&key.key, &SealContext::secret(stored, record.version), &record.value);
         let opened = opened.map_err(|error| format!("cannot decrypt secret {name}: {}", chain(&error)))?;
         let text = std::str::from_utf8(opened.expose()).map_err(|_| format!("secret {name} is not text"))?;
@@ -396,15 +431,17 @@ impl AcmeIssuer {
         Ok(Some(ExternalAccountKey::new(eab.key_id.clone(), &Zeroizing::new(key))))
     }
 
-    async fn until_shown(&self, host: &str) -> Result<(), OrderFailure> {
+    /// Waits until all proxies serve the host's challenge.
+    async fn wait_until_served(&self, host: &str) -> Result<(), OrderFailure> {
         let mut overview = self.overview.clone();
         let is_shown = |overview: &Arc<Overview>| certificate::is_shown(overview.view(steady()), host);
-        let shown = async { overview.wait_for(is_shown).await.is_ok() };
-        match timeout(SHOW_MAX, shown).await {
+        let served = async { overview.wait_for(is_shown).await.is_ok() };
+        match timeout(CHALLENGE_READY_TIMEOUT, served).await {
             Ok(true) => Ok(()),
             Ok(false) => std::future::pending().await,
             Err(_) => {
-                let message = format!("not all proxies served the challenge within {} s", SHOW_MAX.as_secs());
+                let message =
+                    format!("not all proxies served the challenge within {} s", CHALLENGE_READY_TIMEOUT.as_secs());
                 Err(OrderFailure::other(message))
             }
         }
@@ -425,42 +462,45 @@ impl AcmeIssuer {
         let email = email.ok_or_else(|| OrderFailure::other("`acme_email` is no longer set".to_owned()))?;
         let contact = format!("mailto:{email}");
         let new = NewAccount { contact: &[&contact], terms_of_service_agreed: true, only_return_existing: false };
+
         let builder = Account::builder_with_http(Box::new(self.client().await));
         let external = self.external_account(state).map_err(OrderFailure::other)?.map(Box::new);
         let (account, credentials) = builder.create(&new, directory.clone(), external.as_deref()).await?;
+
         let text = Secret::new(serde_json::to_vec(&credentials).expect("credentials can be written"));
-        let version = state.certificates.account.as_ref().map_or(0, |before| before.credentials.version) + 1;
+        let version = state.certificates.account.as_ref().map_or(0, |previous| previous.credentials.version) + 1;
         let credentials = self.seal(&KeyName::Account, version, &text).await?;
-        self.put(CertificateUpdate::Account(agreed::Account { directory, email, credentials })).await;
+        self.propose_update(CertificateUpdate::Account(model::Account { directory, email, credentials })).await;
         Ok(account)
     }
 
     async fn client(&self) -> Client {
         let root = self.root.clone();
         // Creating the client reads files.
-        let made = task::spawn_blocking(move || Client::new(root.as_deref())).await;
-        made.expect("making a client does not panic")
+        let client = task::spawn_blocking(move || Client::new(root.as_deref())).await;
+        client.expect("creating a client does not panic")
     }
 
     /// Queries the CA again for the renewal time of this host's certificate. Returns the delay until the next query.
-    async fn ask_renewal(self: Arc<Self>, host: String) -> (String, Duration) {
+    async fn query_renewal_time(self: Arc<Self>, host: String) -> (String, Duration) {
         let state = self.raft.state();
         let issued = certificate::renewable(&state).find(|(name, _)| *name == host).map(|(_, issued)| issued);
         let chain = issued.and_then(|issued| Some((issued, Chain::parse(&issued.chain).ok()?)));
-        let Some((issued, chain)) = chain else { return (host, RENEWAL_ASKED_EVERY) };
-        let Ok(account) = self.account(&state).await else { return (host, RENEWAL_ASKED_EVERY) };
-        let Some((at, again)) = renewal(&account, &chain, Some(issued.renew_at)).await else {
-            return (host, RENEWAL_ASKED_MAX);
+        let Some((issued, chain)) = chain else { return (host, RENEWAL_QUERY_INTERVAL) };
+        let Ok(account) = self.account(&state).await else { return (host, RENEWAL_QUERY_INTERVAL) };
+
+        let Some((at, query_delay)) = suggested_renewal(&account, &chain, Some(issued.renew_at)).await else {
+            return (host, RENEWAL_QUERY_INTERVAL_MAX);
         };
         if at != issued.renew_at {
             info!(host, renew_at = ?at, "the CA suggested a different renewal time");
-            self.put(CertificateUpdate::RenewAt { host: host.clone(), at }).await;
+            self.propose_update(CertificateUpdate::RenewAt { host: host.clone(), at }).await;
         }
-        (host, again)
+        (host, query_delay)
     }
 
     /// Returns when the update is committed. Waits for as long as there is no quorum.
-    async fn put(&self, update: CertificateUpdate) {
+    async fn propose_update(&self, update: CertificateUpdate) {
         self.propose(Command::Certificate(Box::new(update))).await;
     }
 
@@ -489,7 +529,8 @@ impl AcmeIssuer {
     /// The cluster's own data key for new values.
     async fn data_key(&self) -> SealedDataKey {
         loop {
-            let (state, now) = (self.raft.state(), now());
+            let state = self.raft.state();
+            let now = now();
             if let Some(key) = state.sealing_key(&Scope::Cluster, now) {
                 return key.clone();
             }
@@ -499,24 +540,28 @@ impl AcmeIssuer {
     }
 
     fn open(&self, state: &State, name: &KeyName, sealed: &SealedValue) -> Result<Secret, OrderFailure> {
-        let lost = || OrderFailure::other(format!("the data key of {name} no longer exists"));
-        let key = state.data_keys.get(&sealed.key).ok_or_else(lost)?;
+        let key = state
+            .data_keys
+            .get(&sealed.key)
+            .ok_or_else(|| OrderFailure::other(format!("the data key of {name} no longer exists")))?;
         Ok(self.vault.open_value(&key.key, &SealContext::key(&name.to_string(), sealed.version), sealed)?)
     }
 }
 
 /// The time of the next renewal query, and its certificate if the query is due.
-fn next_question(state: &State, ask_at: &mut BTreeMap<String, Instant>) -> (Instant, Option<String>) {
-    let asked: BTreeSet<&str> = certificate::renewable(state).map(|(host, _)| host).collect();
-    ask_at.retain(|host, _| asked.contains(host.as_str()));
+fn next_renewal_query(state: &State, query_times: &mut BTreeMap<String, Instant>) -> (Instant, Option<String>) {
+    let hosts: BTreeSet<&str> = certificate::renewable(state).map(|(host, _)| host).collect();
+    query_times.retain(|host, _| hosts.contains(host.as_str()));
+
     let now = Instant::now();
-    for host in asked {
+    for host in hosts {
         // Spread the queries out. The CA was already queried for any certificate that was just issued.
-        ask_at.entry(host.to_owned()).or_insert_with(|| now + RENEWAL_ASKED_EVERY.mul_f64(rand::random()));
+        query_times.entry(host.to_owned()).or_insert_with(|| now + RENEWAL_QUERY_INTERVAL.mul_f64(rand::random()));
     }
-    match ask_at.iter().min_by_key(|(_, at)| **at) {
+
+    match query_times.iter().min_by_key(|(_, at)| **at) {
         Some((host, at)) => (*at, Some(host.clone()).filter(|_| *at <= now)),
-        None => (now + CLOCK_CHECK, None),
+        None => (now + SLEEP_MAX, None),
     }
 }
 
@@ -528,17 +573,17 @@ async fn new_order(account: &Account, host: &str, replaces: Option<&Issued>) -> 
         match account.new_order(&NewOrder::new(&identifiers).replaces(replaced)).await {
             // The CA does not support or recognize the replacement, or the certificate is already replaced.
             Err(Error::Unsupported(_) | Error::Api(_)) => {}
-            Err(Error::Other(why)) if is_about_replacing(why.downcast_ref()) => {}
+            Err(Error::Other(reason)) if is_replacement_error(reason.downcast_ref()) => {}
             order => return order,
         }
     }
     account.new_order(&NewOrder::new(&identifiers)).await
 }
 
-/// Whether an order was refused, or not understood, because of the certificate that it names. Another account may have
-/// ordered that, or an order that was interrupted may replace it already.
-fn is_about_replacing(fault: Option<&AcmeError>) -> bool {
-    match fault {
+/// Whether an order was refused, or not understood, because of the certificate that it replaces. Another account may
+/// have ordered that certificate, or an interrupted order may already replace it.
+fn is_replacement_error(error: Option<&AcmeError>) -> bool {
+    match error {
         Some(AcmeError::Refused { status, .. }) => matches!(status.as_u16(), 403 | 404 | 409),
         Some(_) => false,
         // The response does not echo the replaced certificate.
@@ -546,29 +591,38 @@ fn is_about_replacing(fault: Option<&AcmeError>) -> bool {
     }
 }
 
-fn request(host: &str, key: &KeyPair) -> Result<Vec<u8>, OrderFailure> {
-    let unfit = |error: rcgen::Error| OrderFailure::other(format!("invalid name for a certificate: {error}"));
-    let mut params = CertificateParams::new([host.to_owned()]).map_err(unfit)?;
+fn signing_request(host: &str, key: &KeyPair) -> Result<Vec<u8>, OrderFailure> {
+    let to_failure = |error: rcgen::Error| OrderFailure::other(format!("invalid name for a certificate: {error}"));
+    let mut params = CertificateParams::new([host.to_owned()]).map_err(to_failure)?;
     params.distinguished_name = DistinguishedName::new();
-    Ok(params.serialize_request(key).map_err(unfit)?.der().to_vec())
+    Ok(params.serialize_request(key).map_err(to_failure)?.der().to_vec())
 }
 
 /// The renewal time that the CA suggests (ARI, RFC 9773), and the delay before the next query. `None` if it suggests
 /// none.
-async fn renewal(account: &Account, chain: &Chain, before: Option<Timestamp>) -> Option<(Timestamp, Duration)> {
+async fn suggested_renewal(
+    account: &Account,
+    chain: &Chain,
+    previous: Option<Timestamp>,
+) -> Option<(Timestamp, Duration)> {
     let id = CertificateIdentifier::try_from(chain.own()).ok()?;
-    let (info, again) = match account.renewal_info(&id).await {
-        Ok(answer) => answer,
+    let (info, query_delay) = match account.renewal_info(&id).await {
+        Ok(response) => response,
         Err(error) => {
-            debug!(error = chain_of(&error), "the CA did not suggest a renewal time");
+            debug!(error = error_chain(&error), "the CA did not suggest a renewal time");
             return None;
         }
     };
-    let time = |at: i64| Timestamp(u64::try_from(at).unwrap_or(0).saturating_mul(1000));
+
     let window = info.suggested_window;
-    let (start, end) = (time(window.start.unix_timestamp()), time(window.end.unix_timestamp()));
-    let at = certificate::renewal_within(start, end, before, rand::random());
-    Some((at, again.clamp(RENEWAL_ASKED_MIN, RENEWAL_ASKED_MAX)))
+    let start = from_unix_seconds(window.start.unix_timestamp());
+    let end = from_unix_seconds(window.end.unix_timestamp());
+    let at = certificate::renewal_within(start, end, previous, rand::random());
+    Some((at, query_delay.clamp(RENEWAL_QUERY_INTERVAL_MIN, RENEWAL_QUERY_INTERVAL_MAX)))
+}
+
+fn from_unix_seconds(seconds: i64) -> Timestamp {
+    Timestamp(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
 }
 
 /// Whether an authorization needs a challenge. It does not if the CA has cached a recent validation.
@@ -586,12 +640,12 @@ fn is_pending(status: &AuthorizationStatus) -> Result<bool, OrderFailure> {
 }
 
 /// Waits for the result of the validation.
-async fn validated(order: &mut Order) -> Result<(), OrderFailure> {
-    let ended = order.poll_ready(&POLLING).await;
-    match ended {
+async fn wait_for_validation(order: &mut Order) -> Result<(), OrderFailure> {
+    let result = order.poll_ready(&POLLING).await;
+    match result {
         Ok(OrderStatus::Ready) => Ok(()),
-        ended => Err(match (refusal(order).await, ended) {
-            (Some(why), _) => why,
+        result => Err(match (validation_error(order).await, result) {
+            (Some(failure), _) => failure,
             (None, Err(error)) => error.into(),
             (None, Ok(_)) => OrderFailure::other("the CA rejected the order without a reason".to_owned()),
         }),
@@ -599,25 +653,25 @@ async fn validated(order: &mut Order) -> Result<(), OrderFailure> {
 }
 
 /// The validation error that the CA reported.
-async fn refusal(order: &mut Order) -> Option<OrderFailure> {
+async fn validation_error(order: &mut Order) -> Option<OrderFailure> {
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
-        let looked = authorization.refresh().await.ok()?;
-        if let Some(problem) = looked.challenges.iter().find_map(|challenge| challenge.error.as_ref()) {
-            return Some(OrderFailure::new(kind(problem), said(problem)));
+        let refreshed = authorization.refresh().await.ok()?;
+        if let Some(problem) = refreshed.challenges.iter().find_map(|challenge| challenge.error.as_ref()) {
+            return Some(OrderFailure::new(classify_problem(problem), problem_text(problem)));
         }
     }
     None
 }
 
 /// The problem type without its common prefix (RFC 8555, section 6.7).
-fn acme_error(problem: &instant_acme::Problem) -> &str {
+fn problem_type(problem: &instant_acme::Problem) -> &str {
     let name = problem.r#type.as_deref().unwrap_or_default();
     name.strip_prefix("urn:ietf:params:acme:error:").unwrap_or(name)
 }
 
-fn kind(problem: &instant_acme::Problem) -> Problem {
-    match acme_error(problem) {
+fn classify_problem(problem: &instant_acme::Problem) -> Problem {
+    match problem_type(problem) {
         "dns" => Problem::Dns,
         "connection" => Problem::Connection,
         "unauthorized" | "incorrectResponse" | "tls" => Problem::WrongAnswer,
@@ -631,7 +685,7 @@ fn kind(problem: &instant_acme::Problem) -> Problem {
 
 impl OrderFailure {
     fn new(problem: Problem, detail: String) -> OrderFailure {
-        OrderFailure { problem, detail, retry_at: None, is_nonce: false }
+        OrderFailure { problem, detail, retry_at: None, is_bad_nonce: false }
     }
 
     fn other(detail: String) -> OrderFailure {
@@ -640,27 +694,30 @@ impl OrderFailure {
 
     /// The failure of an ACME request, as opposed to a failed validation.
     fn of_request(problem: &instant_acme::Problem) -> OrderFailure {
-        let kind = match kind(problem) {
+        let kind = match classify_problem(problem) {
             // Here the CA rejects the client itself, for example because its account was closed.
             Problem::WrongAnswer => Problem::Other,
             kind => kind,
         };
-        let mut detail = said(problem);
-        if acme_error(problem) == "externalAccountRequired" {
+
+        let mut detail = problem_text(problem);
+        if problem_type(problem) == "externalAccountRequired" {
             detail.push_str("; set `eab_key_id` and `eab_hmac_key` under [acme] in cluster.toml");
         }
-        OrderFailure { is_nonce: acme_error(problem) == "badNonce", ..OrderFailure::new(kind, detail) }
+        OrderFailure { is_bad_nonce: problem_type(problem) == "badNonce", ..OrderFailure::new(kind, detail) }
     }
 }
 
 impl From<Error> for OrderFailure {
     fn from(error: Error) -> OrderFailure {
-        let detail = chain_of(&error);
+        let detail = error_chain(&error);
         match &error {
             Error::Api(problem) => OrderFailure::of_request(problem),
             Error::Other(other) => match other.downcast_ref::<AcmeError>() {
                 Some(AcmeError::Refused { status, problem, retry_at, .. }) => {
-                    if let Some(problem) = problem.as_ref().filter(|one| acme_error(one) == "externalAccountRequired") {
+                    if let Some(problem) =
+                        problem.as_ref().filter(|problem| problem_type(problem) == "externalAccountRequired")
+                    {
                         return OrderFailure::of_request(problem);
                     }
                     let kind = match problem.as_ref().map(OrderFailure::of_request) {
@@ -671,13 +728,13 @@ impl From<Error> for OrderFailure {
                     };
                     OrderFailure { retry_at: *retry_at, ..OrderFailure::new(kind, detail) }
                 }
-                Some(AcmeError::Unanswered(outbound::RequestError::Untrusted { .. })) => {
+                Some(AcmeError::Request(outbound::RequestError::Untrusted { .. })) => {
                     OrderFailure::new(Problem::Untrusted, detail)
                 }
-                Some(AcmeError::Unanswered(outbound::RequestError::Address(_)) | AcmeError::Address(_)) | None => {
+                Some(AcmeError::Request(outbound::RequestError::Address(_)) | AcmeError::Address(_)) | None => {
                     OrderFailure::other(detail)
                 }
-                Some(AcmeError::Unanswered(_)) => OrderFailure::new(Problem::Unreachable, detail),
+                Some(AcmeError::Request(_)) => OrderFailure::new(Problem::Unreachable, detail),
             },
             _ => OrderFailure::other(detail),
         }
@@ -685,7 +742,7 @@ impl From<Error> for OrderFailure {
 }
 
 /// Errors of `instant-acme` repeat the text of their source.
-fn chain_of(error: &Error) -> String {
+fn error_chain(error: &Error) -> String {
     match error {
         Error::Other(other) => chain(other.as_ref()),
         error => error.to_string(),

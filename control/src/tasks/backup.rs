@@ -12,14 +12,14 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::api::Core;
-use crate::api::backup::coordinator::create::{Run, create};
+use crate::api::backup::coordinator::create::{BackupScope, create};
 use crate::api::backup::coordinator::drill::drill;
 use crate::api::backup::coordinator::restore::resume;
-use crate::api::backup::coordinator::{PAUSE, ProgressSender, batches, note};
+use crate::api::backup::coordinator::{ProgressSender, RETRY_PAUSE, batches, record_update};
 use crate::clock::now;
 
-/// The longest sleep: a clock that is set meanwhile is noticed within it.
-const CLOCK_CHECK: Duration = Duration::from_secs(60 * 60);
+/// The longest sleep, which limits how long a change of the system clock goes unnoticed.
+const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Runs the schedules in `[backup]` whenever this node is the leader.
 pub async fn keep(core: Arc<Core>) -> Infallible {
@@ -29,57 +29,64 @@ pub async fn keep(core: Arc<Core>) -> Infallible {
 /// Runs for one term. Stops when dropped or when Raft stops.
 async fn lead(core: &Core) {
     resume(core).await;
+
     let mut states = core.raft.watch();
     // A retry that records no result is not repeated immediately.
-    let mut retried = Timestamp::default();
+    let mut retried_at = Timestamp::default();
     loop {
         let state = states.borrow_and_update().clone();
-        let wall = now();
-        if let Some(due) = state.due_backup(wall) {
-            run(core, due, false).await;
+        let wall_time = now();
+        if let Some(due) = state.due_backup(wall_time) {
+            run_scheduled(core, due, false).await;
             // Recorded only afterwards: if this leader is lost during the run, the next one repeats it, which is
             // harmless.
-            while !note(core, BackupUpdate::Begin { what: due, at: wall }).await {
-                sleep(PAUSE).await;
+            while !record_update(core, BackupUpdate::Begin { what: due, at: wall_time }).await {
+                sleep(RETRY_PAUSE).await;
             }
             continue;
         }
-        let retry = state.backup_retry().map(|at| at.max(retried.min(wall) + RETRY_MIN));
-        if retry.is_some_and(|at| at <= wall) {
-            run(core, Schedulable::Backup, true).await;
-            retried = now();
+
+        let retry = state.backup_retry().map(|at| at.max(retried_at.min(wall_time) + RETRY_MIN));
+        if retry.is_some_and(|at| at <= wall_time) {
+            run_scheduled(core, Schedulable::Backup, true).await;
+            retried_at = now();
             continue;
         }
-        let next = state
-            .next_backup(wall)
+
+        let delay = state
+            .next_backup(wall_time)
             .into_iter()
             .chain(retry)
             .min()
-            .map_or(CLOCK_CHECK, |at| at.since(wall).min(CLOCK_CHECK));
+            .map_or(SLEEP_MAX, |at| at.since(wall_time).min(SLEEP_MAX));
         tokio::select! {
             changed = states.changed() => if changed.is_err() {
                 return;
             },
-            () = sleep(next) => {}
+            () = sleep(delay) => {}
         }
     }
 }
 
-async fn run(core: &Core, due: Schedulable, is_retry: bool) {
-    // The run has no client, and is cancelled if its channel closes.
-    let (tell, mut unread): (ProgressSender, _) = mpsc::channel(1);
-    tokio::spawn(async move { while unread.recv().await.is_some() {} });
-    let done = match due {
-        Schedulable::Backup => Box::pin(create(core, Run { is_retry, ..Run::default() }, &tell)).await,
-        Schedulable::Drill => Box::pin(drill(core, None, &tell)).await,
+async fn run_scheduled(core: &Core, due: Schedulable, is_retry: bool) {
+    // The run has no client, but is cancelled if its channel closes, so a task discards the progress.
+    let (progress, mut receiver): (ProgressSender, _) = mpsc::channel(1);
+    tokio::spawn(async move { while receiver.recv().await.is_some() {} });
+
+    let result = match due {
+        Schedulable::Backup => {
+            Box::pin(create(core, BackupScope { is_retry, ..BackupScope::default() }, &progress)).await
+        }
+        Schedulable::Drill => Box::pin(drill(core, None, &progress)).await,
     };
-    let Err(refused) = done else { return };
+    let Err(refused) = result else { return };
+
     warn!(error = refused.message, ?due, "scheduled backups failed");
     for batch in batches(core, None).await.unwrap_or_default() {
         for volume in batch.volumes {
-            note(core, BackupUpdate::Failed { volume, why: refused.message.clone() }).await;
+            record_update(core, BackupUpdate::Failed { volume, why: refused.message.clone() }).await;
         }
     }
-    note(core, BackupUpdate::StateFailed { why: refused.message }).await;
-    sleep(PAUSE).await;
+    record_update(core, BackupUpdate::StateFailed { why: refused.message }).await;
+    sleep(RETRY_PAUSE).await;
 }

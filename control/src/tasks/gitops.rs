@@ -25,65 +25,73 @@ pub async fn carry_out(core: Arc<Core>) -> Infallible {
 
 /// Runs for one term. Stops when dropped or when Raft stops.
 async fn lead(core: &Arc<Core>) {
-    if let Err(error) = remove_copies(&directory(core)).await {
+    if let Err(error) = remove_mirrors(&directory(core)).await {
         debug!(%error, "no repository mirrors to remove");
     }
+
     let mut states = core.raft.watch();
     let mut tasks = JoinSet::new();
-    let mut busy: BTreeMap<tokio::task::Id, Option<TokenId>> = BTreeMap::new();
-    let mut begun: BTreeMap<TokenId, PushThrottle> = BTreeMap::new();
+    // The webhook of each running task. The task that polls has none.
+    let mut running: BTreeMap<tokio::task::Id, Option<TokenId>> = BTreeMap::new();
+    let mut throttles: BTreeMap<TokenId, PushThrottle> = BTreeMap::new();
     let mut poll_at = Instant::now();
+
     loop {
         let state = states.borrow_and_update().clone();
-        begun.retain(|id, _| state.webhooks.hooks.contains_key(id));
+        throttles.retain(|id, _| state.webhooks.hooks.contains_key(id));
+
         // The time until the first rate-limited task may start again.
-        let mut held: Option<Duration> = None;
+        let mut throttle_delay: Option<Duration> = None;
         for (id, webhook) in &state.webhooks.hooks {
             let Some(pending) = webhook.progress.pending.clone() else { continue };
-            if busy.values().any(|of| of.as_ref() == Some(id)) {
+            if running.values().any(|task_webhook| task_webhook.as_ref() == Some(id)) {
                 continue;
             }
-            let (begun, now) = (begun.entry(id.clone()).or_default(), steady());
-            let wait = begun.wait(now);
+            let throttle = throttles.entry(id.clone()).or_default();
+            let now = steady();
+            let wait = throttle.wait(now);
             if !wait.is_zero() {
-                held = Some(held.map_or(wait, |held| held.min(wait)));
+                throttle_delay = Some(throttle_delay.map_or(wait, |delay| delay.min(wait)));
                 continue;
             }
-            begun.begin(now);
+
+            throttle.begin(now);
             let task = push(core.clone(), id.clone(), webhook.clone(), pending);
-            busy.insert(tasks.spawn(task).id(), Some(id.clone()));
+            running.insert(tasks.spawn(task).id(), Some(id.clone()));
         }
-        let polls = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.repo.is_some());
-        let is_asked = state.polled().is_some_and(|polled| polled.progress.pending.is_some());
-        let is_polling = busy.values().any(Option::is_none);
-        if polls && !is_polling && (is_asked || poll_at <= Instant::now()) {
-            busy.insert(tasks.spawn(poll(core.clone())).id(), None);
+
+        let has_polled_repo = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.repo.is_some());
+        let is_requested = state.polled().is_some_and(|polled| polled.progress.pending.is_some());
+        let is_polling = running.values().any(Option::is_none);
+        if has_polled_repo && !is_polling && (is_requested || poll_at <= Instant::now()) {
+            running.insert(tasks.spawn(poll(core.clone())).id(), None);
             continue;
         }
+
         tokio::select! {
             changed = states.changed() => if changed.is_err() {
                 return;
             },
-            Some(ended) = tasks.join_next_with_id() => {
-                let id = match ended {
+            Some(result) = tasks.join_next_with_id() => {
+                let id = match result {
                     Ok((id, ())) => id,
                     Err(failed) => {
                         error!(%failed, "processing a push panicked");
                         failed.id()
                     }
                 };
-                if busy.remove(&id) == Some(None) {
+                if running.remove(&id) == Some(None) {
                     poll_at = Instant::now() + state.settings.gitops.clone().unwrap_or_default().interval();
                 }
             }
-            () = sleep_until(poll_at), if polls && !is_polling => {}
-            () = sleep(held.unwrap_or_default()), if held.is_some() => {}
+            () = sleep_until(poll_at), if has_polled_repo && !is_polling => {}
+            () = sleep(throttle_delay.unwrap_or_default()), if throttle_delay.is_some() => {}
         }
     }
 }
 
 /// Removes stale and incomplete mirrors. The SSH host keys in the same directory are kept.
-async fn remove_copies(directory: &Path) -> std::io::Result<()> {
+async fn remove_mirrors(directory: &Path) -> std::io::Result<()> {
     let mut entries = tokio::fs::read_dir(directory).await?;
     while let Some(entry) = entries.next_entry().await? {
         if entry.file_type().await?.is_dir() {

@@ -45,7 +45,9 @@ async fn lead(core: &Core) {
 /// Returns when Raft stops.
 async fn replicate_new(core: &Core) {
     let mut states = core.raft.watch();
-    let (mut started, mut copies) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut started = BTreeSet::new();
+    let mut copies = FuturesUnordered::new();
+
     loop {
         let pending = local_images(&states.borrow_and_update(), false);
         for (service, local) in pending {
@@ -53,6 +55,7 @@ async fn replicate_new(core: &Core) {
                 copies.push(copy(core, service, local));
             }
         }
+
         tokio::select! {
             Some(finished) = copies.next() => {
                 started.remove(&finished);
@@ -78,6 +81,7 @@ async fn copy(core: &Core, service: ServiceName, local: LocalSource) -> (Service
             has_failed = true;
         }
     }
+
     if has_failed {
         sleep(RETRY_PAUSE).await;
     }
@@ -91,12 +95,14 @@ async fn maintain(core: &Core) -> Infallible {
         if state.version < ClusterVersion::V2 {
             continue;
         }
-        // A node that had a copy may be gone.
+
+        // A node that had a copy may have been removed or lost.
         for (service, local) in local_images(&state, true) {
             if let Err(reason) = replicate(core, &local).await {
                 warn!(%service, reason, "cannot keep an image on two nodes");
             }
         }
+
         // Without a quorum, nothing is removed until the next interval.
         for report in remove_unused(core, AGE_MIN, BUILD_AGE_MIN, false).await.unwrap_or_default() {
             if !report.removed.is_empty() {

@@ -57,16 +57,19 @@ async fn watch_findings(core: &Core) {
             debug!("the monitor cannot evaluate the cluster's health");
             continue;
         };
+
         let state = core.raft.state();
         let Due { found, cleared } = monitor.observe(&state, &health, steady());
         if found.is_empty() && cleared.is_empty() {
             continue;
         }
+
         let explanations = Box::pin(explain_all(core, &state, &found)).await;
         let mut changes = cleared;
         for (index, finding) in found.into_iter().enumerate() {
             changes.push(report(&health, finding, explanations.get(index).and_then(Option::as_deref)));
         }
+
         let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command: Command::UpdateProblems(changes) };
         if let Err(error) = core.raft.propose(entry).await {
             debug!(error = chain(&error), "cannot record the monitor's findings");
@@ -94,6 +97,7 @@ async fn explain(core: &Core, state: &State, finding: &HealthFinding) -> Option<
     let fix = finding.fix.as_deref().unwrap_or("unknown");
     let facts = format!("Problem: {}\nFix: {fix}\nEvidence:\n{}", finding.cause, finding.evidence.join("\n"));
     let messages = [Message::system(INSTRUCTIONS), Message::user(facts).at_most(FINDING_BYTES_MAX)];
+
     let request = async { Model::open(ai, state, &core.vault).await?.ask(&messages).await };
     let result: Result<Result<String, ModelError>, _> = timeout(EXPLANATION_TIMEOUT, request).await;
     let error = match result {
@@ -101,6 +105,7 @@ async fn explain(core: &Core, state: &State, finding: &HealthFinding) -> Option<
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("no response within {} s", EXPLANATION_TIMEOUT.as_secs()),
     };
+
     warn!(model = ai.model.as_str(), error, "reporting a problem without the model's explanation");
     None
 }
@@ -110,6 +115,7 @@ async fn watch_quorum(core: &Core) -> Infallible {
     let mut monitor = QuorumMonitor::default();
     // The receivers whose last message from this server reported the loss of quorum.
     let mut alerted: BTreeSet<String> = BTreeSet::new();
+
     loop {
         sleep(INTERVAL).await;
         let state = core.raft.state();
@@ -118,10 +124,12 @@ async fn watch_quorum(core: &Core) -> Infallible {
             monitor = QuorumMonitor::default();
             continue;
         }
+
         // Raft remembers a leader that has stopped, so the leader must respond.
         let is_voter = core.raft.metrics().voters.contains(&core.raft.id());
         let reaches_leader = !is_voter || raft::health::report(&core.raft, &core.peers).await.is_some();
         let is_lost = monitor.observe(reaches_leader, steady());
+
         let events = [Arc::new(quorum_event(&state.node_name(core.raft.id().node()), is_lost))];
         let mut requests = Vec::new();
         for target in targets(&state.settings) {
@@ -129,6 +137,7 @@ async fn watch_quorum(core: &Core) -> Infallible {
                 requests.push(Box::pin(send(&notifier, &state, target, &events)));
             }
         }
+
         for key in join_all(requests).await.into_iter().flatten() {
             if is_lost {
                 alerted.insert(key);

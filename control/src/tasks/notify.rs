@@ -1,4 +1,4 @@
-//! Dispatches events to notification targets while this node is the leader. [`notice`](orca_cluster::notify) decides
+//! Dispatches events to notification targets while this node is the leader. [`orca_cluster::notify`] decides
 //! which target receives an event and when to retry.
 //!
 //! Dispatching stops when the term ends. The next leader resumes from the positions recorded in the cluster state.
@@ -25,7 +25,7 @@ use crate::notify::{Notifier, Outcome, new_client};
 /// The delay before retrying a failed proposal.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
 /// The minimum interval for recording delivery positions. Losing the leader in between causes duplicates.
-const NOTE_EVERY: Duration = Duration::from_secs(2);
+const RECORD_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Notifier {
     /// Runs whenever this node is the leader, until dropped.
@@ -38,24 +38,29 @@ impl Notifier {
         let mut states = self.raft.watch();
         let mut deliveries: BTreeMap<String, Delivery> = BTreeMap::new();
         let mut sending: JoinSet<(String, Outcome)> = JoinSet::new();
-        let (mut client, mut note_at) = (None, Instant::now());
-        let (mut overviews, mut losses) = (self.overview.clone(), Losses::default());
+        let mut client = None;
+        let mut record_at = Instant::now();
+        let mut overviews = self.overview.clone();
+        let mut losses = Losses::default();
+
         loop {
             let state = states.borrow_and_update().clone();
             deliveries.retain(|key, _| state.notified.contains_key(key));
             for target in targets(&state.settings) {
                 let key = target.key();
-                let Some(done) = state.notified.get(&key) else { continue };
-                let delivery = deliveries.entry(key.clone()).or_insert_with(|| Delivery::after(*done));
+                let Some(position) = state.notified.get(&key) else { continue };
+                let delivery = deliveries.entry(key.clone()).or_insert_with(|| Delivery::after(*position));
                 let events = delivery.poll(&state, target, steady(), now());
                 if events.is_empty() {
                     continue;
                 }
+
                 let client = match &client {
                     Some(client) => Client::clone(client),
                     None => client.insert(new_client().await).clone(),
                 };
-                let (notifier, state) = (self.clone(), state.clone());
+                let notifier = self.clone();
+                let state = state.clone();
                 sending.spawn(Box::pin(async move {
                     let target = targets(&state.settings).find(|target| target.key() == key);
                     let sent = match target {
@@ -67,58 +72,61 @@ impl Notifier {
             }
 
             // A successful `orca notify test` may have moved the stored position further.
-            let is_noted = |(key, delivery): (&String, &Delivery)| state.notified.get(key) >= Some(&delivery.done());
-            let has_news = !deliveries.iter().all(is_noted);
-            if has_news && Instant::now() >= note_at {
-                note_at = Instant::now() + NOTE_EVERY;
+            let is_recorded = |(key, delivery): (&String, &Delivery)| state.notified.get(key) >= Some(&delivery.done());
+            let has_unrecorded = !deliveries.iter().all(is_recorded);
+            if has_unrecorded && Instant::now() >= record_at {
+                record_at = Instant::now() + RECORD_INTERVAL;
                 let progress = deliveries.iter().map(|(key, delivery)| (key.clone(), delivery.done())).collect();
-                self.put(Command::Notified(progress)).await;
+                self.propose(Command::Notified(progress)).await;
                 continue;
             }
-            let again = deliveries.values().filter_map(Delivery::poll_timeout).min();
+
+            let retry_at = deliveries.values().filter_map(Delivery::poll_timeout).min();
             tokio::select! {
-                changed = states.changed() => if changed.is_err() {
-                    return;
-                },
-                Some(sent) = sending.join_next() => self.sent(&state, &mut deliveries, sent).await,
-                Ok(()) = overviews.changed() => {
-                    let overview = overviews.borrow_and_update().clone();
-                    let news = losses.news(&state, &overview.inventory, steady());
-                    let announce = |text| Announcement { kind: EventKind::LogsLost, service: None, replica: None, text };
-                    if !news.is_empty() {
-                        self.put(Command::Announce(news.into_iter().map(announce).collect())).await;
-                    }
-                }
-                () = until(again) => {}
-                () = sleep_until(note_at), if has_news => {}
-            }
+                            changed = states.changed() => if changed.is_err() {
+                                return;
+                            },
+            Some(sent) = sending.join_next() => self.handle_sent(&state, &mut deliveries, sent).await,
+                            Ok(()) = overviews.changed() => {
+                                let overview = overviews.borrow_and_update().clone();
+                                let messages = losses.news(&state, &overview.inventory, steady());
+                                let announce = |text| Announcement { kind: EventKind::LogsLost, service: None, replica: None, text };
+                                if !messages.is_empty() {
+                                    self.propose(Command::Announce(messages.into_iter().map(announce).collect())).await;
+                                }
+                            }
+                            () = sleep_until_steady(retry_at) => {}
+                            () = sleep_until(record_at), if has_unrecorded => {}
+                        }
         }
     }
 
-    async fn sent(
+    /// Passes the result of a request to its delivery, and announces a failure that is new.
+    async fn handle_sent(
         &self,
         state: &State,
         deliveries: &mut BTreeMap<String, Delivery>,
         sent: Result<(String, Outcome), JoinError>,
     ) {
-        let (key, (answer, why)) = match sent {
+        let (key, (result, reason)) = match sent {
             Ok(sent) => sent,
             Err(failed) => return error!(%failed, "sending a notification panicked"),
         };
         let Some(delivery) = deliveries.get_mut(&key) else { return };
-        let is_news = delivery.handle_answer(answer, steady());
-        let Some(why) = why else { return };
+        let is_new_failure = delivery.handle_answer(result, steady());
+        let Some(reason) = reason else { return };
+
         let target = targets(&state.settings).find(|target| target.key() == key);
         let name = target.map_or_else(String::new, |target| target.to_string());
-        warn!(to = name, why, "events cannot be sent");
-        if is_news {
-            let text = format!("events cannot be sent to {name}: {why}");
+        warn!(to = name, why = reason, "events cannot be sent");
+        if is_new_failure {
+            let text = format!("events cannot be sent to {name}: {reason}");
             let announcement = Announcement { kind: EventKind::NotifyFailed, service: None, replica: None, text };
-            self.put(Command::Announce(vec![announcement])).await;
+            self.propose(Command::Announce(vec![announcement])).await;
         }
     }
 
-    async fn put(&self, command: Command) {
+    async fn propose(&self, command: Command) {
         let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
         if let Err(error) = self.raft.propose(entry).await {
             debug!(error = chain(&error), "cannot save the notification position");
@@ -128,7 +136,7 @@ impl Notifier {
 }
 
 /// Waits until this time of the steady clock, or forever if there is none.
-async fn until(time: Option<Timestamp>) {
+async fn sleep_until_steady(time: Option<Timestamp>) {
     match time {
         Some(time) => sleep(time.since(steady())).await,
         None => std::future::pending().await,

@@ -37,6 +37,7 @@ async fn send(
         Ok(saved) => saved,
         Err(refused) => return stream.answer(&Response::Refused(refused)).await,
     };
+
     stream.send(&Response::Snapshot { size: bytes.len() as u64, unseal_key: backup::unseal_key(core), at }).await?;
     let received = stream.closed();
     stream.send_bytes(&bytes).await?;

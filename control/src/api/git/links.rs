@@ -18,21 +18,25 @@ const TARGET_BYTES_MAX: u64 = 4096;
 pub fn restore(root: &Path, links: &[PathBuf], outside: &Path) -> io::Result<()> {
     let root = fs::canonicalize(root)?;
     fs::write(outside, "")?;
+
     // Read all targets before the first link exists, so that no path passes through one.
     let mut targets = Vec::new();
     for link in links {
         if !link.components().all(|part| matches!(part, Component::Normal(_))) {
             return Err(io::Error::other("a symbolic link has an invalid path"));
         }
-        let (path, mut target) = (root.join(link), Vec::new());
+        let path = root.join(link);
+        let mut target = Vec::new();
         fs::File::open(&path)?.take(TARGET_BYTES_MAX).read_to_end(&mut target)?;
         targets.push((path, target));
     }
+
     for (path, target) in &targets {
         fs::remove_file(path)?;
         // The target may be empty or too long.
         symlink(OsStr::from_bytes(target), path).or_else(|_| symlink(outside, path))?;
     }
+
     // A link may depend on others, so resolve all of them before changing any.
     let is_inside = |path: &Path| fs::canonicalize(path).is_ok_and(|resolved| resolved.starts_with(&root));
     let refused: Vec<&PathBuf> = targets.iter().map(|(path, _)| path).filter(|path| !is_inside(path)).collect();
@@ -57,6 +61,7 @@ mod tests {
         fs::write(root.join("shared/app.conf"), "inside").unwrap();
         let private = directory.path().join("private");
         fs::write(&private, "outside").unwrap();
+
         let followed = [("file", "shared/app.conf"), ("directory", "shared"), ("chain", "directory/app.conf")];
         let refused = [
             ("relative", "../private"),
@@ -67,6 +72,7 @@ mod tests {
             ("loop", "loop"),
             ("empty", ""),
         ];
+
         let mut links = Vec::new();
         for (link, target) in followed.into_iter().chain(refused) {
             fs::write(root.join(link), target).unwrap();

@@ -41,8 +41,8 @@ impl Tunnel {
                     }
                     Err(error) => return error,
                 },
-                Some(ended) = connections.join_next() => {
-                    if let Ok(Err(error)) = ended {
+                Some(result) = connections.join_next() => {
+                    if let Ok(Err(error)) = result {
                         return error;
                     }
                 }
@@ -60,6 +60,7 @@ async fn relay(mut client: TcpStream, destination: SocketAddr) -> io::Result<()>
             Ok(_) | Err(_) => return Ok(()),
         }
     }
+
     let mut host = TcpStream::connect(destination).await?;
     if client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.is_ok() {
         // Git reports an interrupted connection itself.
@@ -78,11 +79,13 @@ mod tests {
         let tunnel = Tunnel::open(host.local_addr().unwrap()).await.unwrap();
         let mut client = TcpStream::connect(tunnel.address().unwrap()).await.unwrap();
         let running = tokio::spawn(tunnel.run());
+
         client.write_all(b"CONNECT git.invalid:443 HTTP/1.1\r\n\r\n?").await.unwrap();
         let (mut server, _) = host.accept().await.unwrap();
         assert_eq!(server.read_u8().await.unwrap(), b'?');
         server.write_all(b"!").await.unwrap();
         drop(server);
+
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         assert_eq!(response, "HTTP/1.1 200 OK\r\n\r\n!");

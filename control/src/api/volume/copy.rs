@@ -23,7 +23,7 @@ use super::{check_space, seed};
 use crate::api::{Core, conflict, failed, no_quorum};
 use crate::auth::Caller;
 
-/// The copies for one preview, by their name in it. The caller has them adopted, or discards them.
+/// The copies for one preview, by their name in it. The caller either lets the preview adopt them, or discards them.
 #[derive(Debug, Default)]
 pub struct Copies(pub BTreeMap<VolumeName, CopiedVolume>);
 
@@ -31,14 +31,16 @@ impl Copies {
     /// Copies the volumes of `from` that the preview's services mount. After an error, the copies are incomplete.
     pub async fn create(&mut self, core: &Core, from: &Label, preview: &PutServices) -> Result<(), Refused> {
         // Backups pause containers too, and restores and moves replace the sources.
-        let _turn = core.backups.lock().await;
+        let _lock = core.backups.lock().await;
         *core.backup_work.lock().unwrap_or_else(PoisonError::into_inner) = "a copy of volumes for a preview".to_owned();
+
         let groups = data::groups(&*core.read().await?, from, &preview.services)
-            .map_err(|error| conflict(error.to_string(), hint(&error)))?;
+            .map_err(|error| conflict(error.to_string(), copy_error_hint(&error)))?;
         for group in groups {
             let names: Vec<String> = group.volumes.keys().map(ToString::to_string).collect();
             let names = names.join(", ");
             info!(volumes = names, preview = %preview.project, "copying volumes for a preview");
+
             let copied = tokio::select! {
                 copied = Box::pin(self.copy(core, &preview.project, &group)) => copied,
                 () = core.given_up() => Err(no_quorum("this server is no longer the leader".to_owned())),
@@ -56,7 +58,8 @@ impl Copies {
         let Some(first) = group.volumes.keys().next().map(renamed) else { return Ok(()) };
         let node = seed::choose_node(core, &first, &group.services, Some(group.node)).await?;
         let sources: Vec<Location> = group.volumes.values().map(|record| record.location.clone()).collect();
-        check_room(core, group.node, &sources, node).await?;
+        check_target_space(core, group.node, &sources, node).await?;
+
         let mut targets = Vec::new();
         for (volume, record) in &group.volumes {
             let volume = renamed(volume);
@@ -64,9 +67,11 @@ impl Copies {
             targets.push((volume.clone(), location.clone()));
             self.0.insert(volume, CopiedVolume { kind: record.kind.clone(), node, location });
         }
+
         let send = TransferRpc::SendInUse { locations: sources, pause: group.pause };
         let mut source = Transfer::open(core, group.node, send).await.map_err(failed)?;
         let mut target = Transfer::open(core, node, TransferRpc::Receive(targets)).await.map_err(failed)?;
+
         for _ in 0..LIVE_PASSES_MAX {
             let started = Instant::now();
             relay::pass(&mut source, &mut target, false, |_| {}).await.map_err(failed)?;
@@ -74,10 +79,11 @@ impl Copies {
                 break;
             }
         }
+
         relay::pass(&mut source, &mut target, true, |_| {}).await.map(drop).map_err(failed)
     }
 
-    /// Has the copies deleted. This changes nothing for those that a preview has adopted after all.
+    /// Schedules the copies for deletion. This changes nothing for those that a preview has adopted after all.
     pub async fn discard(self, core: &Core, caller: &Caller) {
         for (volume, CopiedVolume { kind: _, node, location }) in self.0 {
             let update =
@@ -89,20 +95,22 @@ impl Copies {
     }
 }
 
-fn hint(error: &CopyError) -> &'static str {
+fn copy_error_hint(error: &CopyError) -> &'static str {
     match error {
         CopyError::NoData(_) | CopyError::Scattered(_) => "`orca volume ls` shows the status of each volume",
         CopyError::PauseDisabled(_) => "raise `pause_secs` in [service.backup], or create the preview without data",
     }
 }
 
-async fn check_room(core: &Core, from: NodeId, sources: &[Location], to: NodeId) -> Result<(), Refused> {
+async fn check_target_space(core: &Core, from: NodeId, sources: &[Location], to: NodeId) -> Result<(), Refused> {
     let name = |node: NodeId| core.raft.state().node_name(node);
-    let measured = relay::ask(core, from, TransferRpc::Measure(sources.to_vec())).await.map_err(failed)?;
-    let TransferReply::Measured { bytes } = measured else { return Err(failed(relay::unexpected(&name(from)))) };
+    let measured = relay::request(core, from, TransferRpc::Measure(sources.to_vec())).await.map_err(failed)?;
+    let TransferReply::Measured { bytes } = measured else { return Err(failed(relay::unexpected_reply(&name(from)))) };
+
     let prepare = TransferRpc::Prepare { volumes: BTreeMap::new(), replicas: Vec::new(), secrets: BTreeMap::new() };
-    let TransferReply::Prepared { free_bytes, .. } = relay::ask(core, to, prepare).await.map_err(failed)? else {
-        return Err(failed(relay::unexpected(&name(to))));
+    let TransferReply::Prepared { free_bytes, .. } = relay::request(core, to, prepare).await.map_err(failed)? else {
+        return Err(failed(relay::unexpected_reply(&name(to))));
     };
+
     check_space(&name(to), bytes, free_bytes)
 }

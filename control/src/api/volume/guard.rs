@@ -76,18 +76,18 @@ fn check(
 async fn unrecorded_data(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<UnrecordedVolume>, Refused> {
     let overview = core.overview().await?;
     let volumes = guard::unrecorded_volumes(overview.view(steady()), command, intent);
-    let measured = join_all(volumes.into_iter().map(|volume| with_data(core, volume))).await;
+    let measured = join_all(volumes.into_iter().map(|volume| keep_if_not_empty(core, volume))).await;
 
     Ok(measured.into_iter().flatten().collect())
 }
 
 /// Returns the volume unless it is empty. The last report decides if the node does not respond.
-async fn with_data(core: &Core, volume: UnrecordedVolume) -> Option<UnrecordedVolume> {
+async fn keep_if_not_empty(core: &Core, volume: UnrecordedVolume) -> Option<UnrecordedVolume> {
     if volume.reported.content == Content::Data {
         return Some(volume);
     }
 
     let request = TransferRpc::Measure(vec![volume.reported.location.clone()]);
-    let reply = timeout(MEASURE_TIMEOUT, relay::ask(core, volume.node, request)).await;
+    let reply = timeout(MEASURE_TIMEOUT, relay::request(core, volume.node, request)).await;
     matches!(reply, Ok(Ok(TransferReply::Measured { bytes: 1.. }))).then_some(volume)
 }

@@ -17,7 +17,7 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The warnings for a planned deploy.
 pub async fn of_plan(core: &Core, state: &State, put: &PutServices) -> Vec<String> {
-    look_up(core, state, updates(state, put)).await
+    collect_warnings(core, state, updates(state, put)).await
 }
 
 /// The warnings for services that were just deployed. Waits until a node has pulled the images of those with data.
@@ -34,10 +34,10 @@ pub async fn after_pull(core: &Core, services: &[ServiceName]) -> Vec<String> {
 
     let state = core.raft.state();
     let updates = services.iter().filter_map(|name| deployed_update(&state, name)).collect();
-    look_up(core, &state, updates).await
+    collect_warnings(core, &state, updates).await
 }
 
-async fn look_up(core: &Core, state: &State, updates: Vec<ImageUpdate<'_>>) -> Vec<String> {
+async fn collect_warnings(core: &Core, state: &State, updates: Vec<ImageUpdate<'_>>) -> Vec<String> {
     let names: BTreeSet<String> = updates.iter().flat_map(ImageUpdate::images).cloned().collect();
     if names.is_empty() {
         return Vec::new();

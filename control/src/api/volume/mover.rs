@@ -34,98 +34,117 @@ use crate::clock::steady;
 use crate::pki::vault::SealContext;
 
 /// For a rollout or a job to finish, and for the services to drain and stop.
-const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-type Steps = mpsc::Sender<Result<MoveStep, Refused>>;
+type ProgressSender = mpsc::Sender<Result<MoveStep, Refused>>;
 
 struct Mover<'a> {
     core: &'a Core,
     caller: &'a Caller,
-    steps: &'a Steps,
+    steps: &'a ProgressSender,
     id: u64,
     plan: MovePlan,
 }
 
-/// Both ends of a move that has begun.
+/// The source, the target and the progress of a move that has started.
 struct Copying {
     source: Transfer,
     target: Transfer,
     passes: u32,
     /// The size of the volumes.
     total: u64,
+    /// The bytes sent in all passes.
     sent: u64,
 }
 
-pub async fn run(core: &Core, caller: &Caller, volume: &VolumeName, to: &str, steps: &Steps) -> Result<Moved, Refused> {
+pub async fn run(
+    core: &Core,
+    caller: &Caller,
+    volume: &VolumeName,
+    to: &str,
+    steps: &ProgressSender,
+) -> Result<Moved, Refused> {
     super::plan(core, volume, Some(to)).await?;
-    let _turn = turn(core, volume, steps).await?;
+    let _lock = lock_backups(core, volume, steps).await?;
     let _running = core.volume_move.lock().await;
     abort_abandoned(core).await;
+
     let plan = super::plan(core, volume, Some(to)).await?;
     if plan.from_id == plan.to_id {
         return Err(conflict(format!("{volume} is already on {}", plan.to), "`orca volume ls` lists all volumes"));
     }
+
     let mover = Mover { core, caller, steps, id: rand::random(), plan };
     let moved = tokio::select! {
-        moved = Box::pin(mover.carry_out()) => moved,
+        moved = Box::pin(mover.execute()) => moved,
         () = core.given_up() => Err(no_quorum("this server is no longer the leader".to_owned())),
     };
     let Err(refused) = moved else { return moved };
+
     // If this fails too, `recover` repeats it on whichever server leads.
-    let has_ended = mover.propose(VolumeUpdate::AbortMove { id: mover.id, why: refused.message.clone() }).await.is_ok();
+    let is_aborted =
+        mover.propose(VolumeUpdate::AbortMove { id: mover.id, why: refused.message.clone() }).await.is_ok();
     let node = core.raft.state().volumes.get(volume).map(|record| record.node);
-    Err(explain(refused, volume, &mover.plan, node.filter(|_| has_ended)))
+    Err(explain_failure(refused, volume, &mover.plan, node.filter(|_| is_aborted)))
 }
 
 /// Adds the location of the data and the next step to an error. `node` has the current copy, if that is certain.
-fn explain(refused: Refused, volume: &VolumeName, plan: &MovePlan, node: Option<NodeId>) -> Refused {
-    let (MovePlan { from, to, .. }, why) = (plan, &refused.message);
+fn explain_failure(refused: Refused, volume: &VolumeName, plan: &MovePlan, node: Option<NodeId>) -> Refused {
+    let MovePlan { from, to, .. } = plan;
+    let reason = &refused.message;
     let retry = format!("orca volume move {volume} --to {to}");
+
     let (message, hint) = if node == Some(plan.from_id) {
         let next = refused.hint.clone().unwrap_or_else(|| format!("to try again: {retry}"));
         (
-            format!("cannot move {volume} to {to}: {why}"),
+            format!("cannot move {volume} to {to}: {reason}"),
             format!("the data is unchanged on {from}, and its services stay there; {next}"),
         )
     } else if node == Some(plan.to_id) {
         (
-            format!("{volume} was moved to {to}, but waiting for its services failed: {why}"),
+            format!("{volume} was moved to {to}, but waiting for its services failed: {reason}"),
             "they start there automatically; check with `orca status`".to_owned(),
         )
     } else {
         (
-            format!("the move of {volume} to {to} was interrupted: {why}"),
+            format!("the move of {volume} to {to} was interrupted: {reason}"),
             format!(
                 "`orca volume ls` shows where the data is, and its services start there automatically; if it is still \
                  on {from}, try again: {retry}"
             ),
         )
     };
+
     Refused { message, hint: Some(hint), ..refused }
 }
 
 /// Excludes backups and restores, which pause containers and replace the content of volumes.
-async fn turn<'a>(core: &'a Core, volume: &VolumeName, steps: &Steps) -> Result<MutexGuard<'a, ()>, Refused> {
-    let work = || core.backup_work.lock().unwrap_or_else(PoisonError::into_inner);
-    let turn = match core.backups.try_lock() {
-        Ok(turn) => turn,
+async fn lock_backups<'a>(
+    core: &'a Core,
+    volume: &VolumeName,
+    steps: &ProgressSender,
+) -> Result<MutexGuard<'a, ()>, Refused> {
+    let current_operation = || core.backup_work.lock().unwrap_or_else(PoisonError::into_inner);
+    let guard = match core.backups.try_lock() {
+        Ok(guard) => guard,
         Err(_) => {
-            let waiting = format!("waiting for another operation to finish: {}", *work());
+            let waiting = format!("waiting for another operation to finish: {}", *current_operation());
             report(steps, MoveStep::Note(waiting));
             tokio::select! {
-                turn = core.backups.lock() => turn,
+                guard = core.backups.lock() => guard,
                 () = steps.closed() => return Err(cancelled()),
             }
         }
     };
-    *work() = "a volume move".to_owned();
+
+    *current_operation() = "a volume move".to_owned();
     info!(%volume, "starting a volume move");
-    Ok(turn)
+    Ok(guard)
 }
 
-/// Drops the step if the client is slow or gone: stopped services must not wait for it.
-fn report(steps: &Steps, step: MoveStep) {
+/// Drops the step if the client is slow or has disconnected, because stopped services must not wait for it.
+fn report(steps: &ProgressSender, step: MoveStep) {
     let _ = steps.try_send(Ok(step));
 }
 
@@ -134,35 +153,40 @@ fn cancelled() -> Refused {
 }
 
 impl Mover<'_> {
-    async fn carry_out(&self) -> Result<Moved, Refused> {
+    async fn execute(&self) -> Result<Moved, Refused> {
         let mut copying = tokio::select! {
             copying = self.copy_live() => copying?,
             () = self.steps.closed() => return Err(cancelled()),
         };
+
         let stopping = Instant::now();
         self.propose(VolumeUpdate::StopForMove { id: self.id }).await?;
         let state = self.core.raft.state();
         let services = state.volume_group(&self.plan.volumes).services;
         for service in services.iter().filter(|service| state.is_stopped_for_move(service)) {
-            self.note(format!("stopping {service}"));
+            self.report_note(format!("stopping {service}"));
         }
+
         let is_placed = |state: &State| services.iter().any(|service| state.placements_of(service).next().is_some());
         let is_interrupted = |state: &State| state.active_move().is_none_or(|current| current.interrupted_by.is_some());
-        let is_away = |state: &State| {
+        let has_dead_node = |state: &State| {
             [self.plan.from_id, self.plan.to_id].iter().any(|node| state.nodes.get(node).is_none_or(|node| node.dead))
         };
         self.wait("the services have not stopped", |state| {
-            !is_placed(state) || is_interrupted(state) || is_away(state)
+            !is_placed(state) || is_interrupted(state) || has_dead_node(state)
         })
         .await?;
+
         // The state refuses the switch if a container started meanwhile; one that is still running fails the pass.
         if is_placed(&self.core.raft.state()) && !is_interrupted(&self.core.raft.state()) {
             return Err(failed("a node became unreachable".to_owned()));
         }
+
         self.pass(&mut copying, true).await?;
         self.check_target().await?;
         let finish = Command::Volume(VolumeUpdate::FinishMove { id: self.id });
         let index = self.core.propose(self.caller, finish).await?.generation;
+
         let state = self.core.raft.state();
         let MovePlan { volumes, from, to, .. } = self.plan.clone();
         let restarted = services.iter().filter(|service| state.is_stopped_for_move(service)).cloned().collect();
@@ -170,23 +194,27 @@ impl Mover<'_> {
         Ok(Moved { volumes, from, to, restarted, bytes: copying.sent, stopped_ms, index })
     }
 
-    /// Everything that happens while the services run.
+    /// Prepares the target and copies the data while the services are running.
     async fn copy_live(&self) -> Result<Copying, Refused> {
-        let (core, MovePlan { from_id, to_id, .. }) = (self.core, &self.plan);
+        let core = self.core;
+        let MovePlan { from_id, to_id, .. } = &self.plan;
         let state = core.raft.state();
         let records: Vec<_> =
             self.plan.volumes.iter().filter_map(|volume| state.volumes.get_key_value(volume)).collect();
         let sources: Vec<Location> = records.iter().map(|(_, record)| record.location.clone()).collect();
         let (total, mut locations) = self.prepare(&state, &sources).await?;
+
         let mut destinations = BTreeMap::new();
         for (volume, record) in records {
-            let location = locations.remove(volume).ok_or_else(|| failed(relay::unexpected(&self.plan.to)))?;
+            let location = locations.remove(volume).ok_or_else(|| failed(relay::unexpected_reply(&self.plan.to)))?;
             destinations.insert(volume.clone(), Destination { generation: record.generation, location });
         }
         let targets = destinations.iter().map(|(volume, to)| (volume.clone(), to.location.clone())).collect();
         self.propose(VolumeUpdate::BeginMove { id: self.id, to: *to_id, destinations }).await?;
+
         let target = Transfer::open(core, *to_id, TransferRpc::Receive(targets)).await.map_err(failed)?;
         let source = Transfer::open(core, *from_id, TransferRpc::Send(sources)).await.map_err(failed)?;
+
         let mut copying = Copying { source, target, passes: 0, total, sent: 0 };
         while copying.passes < LIVE_PASSES_MAX {
             let started = Instant::now();
@@ -195,45 +223,54 @@ impl Mover<'_> {
                 break;
             }
         }
-        let busy =
-            |state: &State| -> Option<ServiceName> { volume_move::busy_service(state, &self.plan.services).cloned() };
-        if let Some(service) = busy(&core.raft.state()) {
-            self.note(format!("waiting for a rollout or a run of {service} to finish"));
-            self.wait(&format!("a rollout or a run of {service} has not finished"), |state| busy(state).is_none())
-                .await?;
+
+        if let Some(service) = self.busy_service(&core.raft.state()) {
+            self.report_note(format!("waiting for a rollout or a run of {service} to finish"));
+            self.wait(&format!("a rollout or a run of {service} has not finished"), |state| {
+                self.busy_service(state).is_none()
+            })
+            .await?;
             self.pass(&mut copying, false).await?;
         }
+
         self.check_target().await?;
         Ok(copying)
     }
 
-    /// Has the target pull the images, and checks its disk. Returns the size of the volumes and their names on the target.
+    /// A service with a rollout or a job run in progress.
+    fn busy_service(&self, state: &State) -> Option<ServiceName> {
+        volume_move::busy_service(state, &self.plan.services).cloned()
+    }
+
+    /// Pulls the images on the target, and checks its disk. Returns the size of the volumes and their names on the target.
     async fn prepare(
         &self,
         state: &State,
         sources: &[Location],
     ) -> Result<(u64, BTreeMap<VolumeName, Location>), Refused> {
         let MovePlan { volumes, services, from, to, from_id, to_id } = &self.plan;
-        self.note(format!("checking images and disk space on {to}"));
-        let measured = relay::ask(self.core, *from_id, TransferRpc::Measure(sources.to_vec())).await.map_err(failed)?;
-        let TransferReply::Measured { bytes } = measured else { return Err(failed(relay::unexpected(from))) };
-        let taken = |volume: &VolumeName| {
-            let retained = state.volumes.get(volume).into_iter().flat_map(|record| &record.retained);
-            (volume.clone(), retained.filter(|copy| copy.node == *to_id).map(|copy| copy.location.clone()).collect())
-        };
+        self.report_note(format!("checking images and disk space on {to}"));
+        let measured =
+            relay::request(self.core, *from_id, TransferRpc::Measure(sources.to_vec())).await.map_err(failed)?;
+        let TransferReply::Measured { bytes } = measured else { return Err(failed(relay::unexpected_reply(from))) };
+
         let replicas: Vec<DesiredReplica> =
             services.iter().filter_map(|service| volume_move::future_replica(state, service)).collect();
         let secrets = self.credentials(state, &replicas)?;
-        let rpc = TransferRpc::Prepare { volumes: volumes.iter().map(taken).collect(), replicas, secrets };
+        let volumes =
+            volumes.iter().map(|volume| (volume.clone(), retained_locations(state, volume, *to_id).collect()));
+        let rpc = TransferRpc::Prepare { volumes: volumes.collect(), replicas, secrets };
         let TransferReply::Prepared { locations, free_bytes } =
-            relay::ask(self.core, *to_id, rpc).await.map_err(failed)?
+            relay::request(self.core, *to_id, rpc).await.map_err(failed)?
         else {
-            return Err(failed(relay::unexpected(to)));
+            return Err(failed(relay::unexpected_reply(to)));
         };
+
         super::check_space(to, bytes, free_bytes)?;
         Ok((bytes, locations))
     }
 
+    /// Decrypts the secrets that the target needs to pull the images of these replicas.
     fn credentials(&self, state: &State, replicas: &[DesiredReplica]) -> Result<BTreeMap<SecretName, Opaque>, Refused> {
         let mut opened = BTreeMap::new();
         for name in replicas.iter().flat_map(|replica| replica.secrets.values()) {
@@ -249,8 +286,10 @@ impl Mover<'_> {
     async fn pass(&self, copying: &mut Copying, is_final: bool) -> Result<(), Refused> {
         copying.passes += 1;
         let Copying { source, target, passes: pass, total, sent } = copying;
-        let (pass, estimate) = (*pass, *total);
+        let pass = *pass;
+        let estimate = *total;
         let step = |done: u64, total: u64| MoveStep::Progress { pass, is_final, done, total: total.max(done) };
+
         report(self.steps, step(0, estimate));
         let progress = |done| {
             *total = done;
@@ -265,16 +304,16 @@ impl Mover<'_> {
         let overview = self.core.overview().await?;
         let group = overview.state.volume_group(&self.plan.volumes);
         volume_move::check_target(overview.view(steady()), &group, self.plan.to_id)
-            .map_err(|reason| super::unsuitable(&reason))
+            .map_err(|reason| super::unsuitable_target(&reason))
     }
 
     async fn wait(&self, problem: &str, condition: impl Fn(&State) -> bool) -> Result<(), Refused> {
         let mut states = self.core.raft.watch();
-        let waited = timeout(WAIT_MAX, async { states.wait_for(|state| condition(state)).await.is_ok() }).await;
+        let waited = timeout(WAIT_TIMEOUT, async { states.wait_for(|state| condition(state)).await.is_ok() }).await;
         match waited {
             Ok(true) => Ok(()),
             Ok(false) => Err(failed("the control plane has stopped".to_owned())),
-            Err(_) => Err(failed(format!("{problem} after {} minutes", WAIT_MAX.as_secs() / 60))),
+            Err(_) => Err(failed(format!("{problem} after {} minutes", WAIT_TIMEOUT.as_secs() / 60))),
         }
     }
 
@@ -282,9 +321,15 @@ impl Mover<'_> {
         self.core.propose(self.caller, Command::Volume(update)).await.map(drop)
     }
 
-    fn note(&self, text: String) {
+    fn report_note(&self, text: String) {
         report(self.steps, MoveStep::Note(text));
     }
+}
+
+/// The locations of the volume's retained copies on a node, which a new copy must not use.
+fn retained_locations(state: &State, volume: &VolumeName, node: NodeId) -> impl Iterator<Item = Location> {
+    let retained = state.volumes.get(volume).into_iter().flat_map(|record| &record.retained);
+    retained.filter(move |copy| copy.node == node).map(|copy| copy.location.clone())
 }
 
 /// Whenever this server leads: aborts a move that no task runs, and forgets one whose services had time to start.
@@ -299,10 +344,12 @@ async fn recover_in_term(core: &Core) {
         abort_abandoned(core).await;
         let state = core.raft.state();
         drop(running);
+
         let Some(ended) = state.volume_move.as_ref().filter(|current| current.phase == VolumeMovePhase::Ended) else {
             sleep(RETRY_PAUSE).await;
             continue;
         };
+
         let stopped = ended.stopped.iter().filter_map(|service| state.services.get(service));
         let hold = stopped.map(|deployed| deployed.spec().deploy.hold).max().unwrap_or_default();
         let is_replaced = |state: &Arc<State>| state.volume_move.as_ref().is_none_or(|current| current.id != ended.id);
@@ -350,13 +397,16 @@ mod tests {
             to_id: NodeId(2),
         };
         let text = |refused: Refused, node: Option<NodeId>| {
-            let explained = explain(refused, &volume, &plan, node);
+            let explained = explain_failure(refused, &volume, &plan, node);
             format!("{}\n{}", explained.message, explained.hint.unwrap())
         };
+
         let full = text(conflict("the disk is full".to_owned(), "free some space"), Some(plan.from_id));
         assert!(full.contains("unchanged on a") && full.ends_with("free some space"), "{full}");
+
         let unknown = text(failed("the leader changed".to_owned()), None);
         assert!(unknown.contains("orca volume ls") && unknown.ends_with("move shop/data --to b"), "{unknown}");
+
         let committed = text(failed("timeout".to_owned()), Some(plan.to_id));
         assert!(committed.starts_with("shop/data was moved to b"), "{committed}");
     }

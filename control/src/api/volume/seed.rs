@@ -14,7 +14,6 @@ use orca_model::command::Command;
 use orca_model::command::requirement::VOLUME_COMMANDS;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::id::NodeId;
-use orca_model::report::waiting::NodeRejection;
 use orca_model::spec::Service;
 use orca_model::volume::Location;
 use orca_wire::Stream;
@@ -33,20 +32,22 @@ use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::steady;
 
 /// An engine lists its volumes in milliseconds.
-const FIND_WAIT_MAX: Duration = Duration::from_secs(10);
+const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks for Docker volumes on every node.
 pub async fn find(core: &Core, caller: &Caller, names: &BTreeSet<String>) -> Result<Items<FoundVolumes>, Refused> {
     core.authorise(caller, Verb::Plan, Object::from(caller.project.as_ref()))?;
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
-    // Every first deploy of a Compose project asks, so a missing permission is a result and not a denied request.
+
+    // Every first deploy of a Compose project sends this request, so a missing permission is a result, not an error.
     let is_allowed = auth::authorise(caller, Verb::ReachHost, Object::Cluster).is_ok();
     let mut searches = Vec::new();
     for (id, _) in state.nodes.iter().filter(|(_, node)| !node.witness) {
         searches.push(find_on(core, *id, state.node_name(*id), names, is_allowed));
     }
     let results = join_all(searches).await;
+
     let (sender, items) = mpsc::channel(results.len().max(1));
     for result in results {
         sender.try_send(Ok(result)).expect("the channel has room for every result");
@@ -58,9 +59,9 @@ async fn find_on(core: &Core, id: NodeId, node: String, names: &BTreeSet<String>
     if !is_allowed {
         return FoundVolumes { node, names: Err("only an admin can read the Docker volumes of a node".to_owned()) };
     }
-    let names = match timeout(FIND_WAIT_MAX, relay::ask(core, id, TransferRpc::Find(names.clone()))).await {
+    let names = match timeout(FIND_TIMEOUT, relay::request(core, id, TransferRpc::Find(names.clone()))).await {
         Ok(Ok(TransferReply::Found { names })) => Ok(names),
-        Ok(Ok(_)) => Err(relay::unexpected(&node)),
+        Ok(Ok(_)) => Err(relay::unexpected_reply(&node)),
         Ok(Err(reason)) => Err(reason),
         Err(_) => Err(format!("{node} has not responded")),
     };
@@ -81,25 +82,29 @@ async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Strea
     if source.is_some() {
         core.authorise(caller, Verb::ReachHost, Object::Cluster)?;
     }
+
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
     if state.current_volume(volume).is_some_and(|record| !record.is_unused_seed()) {
         return Err(conflict(format!("volume {volume} already exists"), "deploy again to use its current data"));
     }
+
     let from = source.as_ref().map(|source| node::named(&state, &source.node)).transpose()?;
     let node = choose_node(core, volume, services, from).await?;
     let location = unique_location(volume);
-    let record = |is_complete| {
+    let seed_command = |is_complete| {
         Command::Volume(VolumeUpdate::Seed { volume: volume.clone(), node, location: location.clone(), is_complete })
     };
+
     let rpc = TransferRpc::Receive(vec![(volume.clone(), location.clone())]);
     let created = match copy(core, from.zip(source.as_ref()), (node, rpc), client).await {
-        Ok(bytes) => core.propose(caller, record(true)).await.map(|_| bytes),
+        Ok(bytes) => core.propose(caller, seed_command(true)).await.map(|_| bytes),
         Err(reason) => Err(failed(reason)),
     };
+
     // This changes nothing if the first entry was committed after all.
     if created.is_err()
-        && let Err(refused) = core.propose(caller, record(false)).await
+        && let Err(refused) = core.propose(caller, seed_command(false)).await
     {
         warn!(%volume, %location, error = refused.message, "cannot have an incomplete copy deleted");
     }
@@ -115,8 +120,8 @@ pub(super) async fn choose_node(
 ) -> Result<NodeId, Refused> {
     let overview = core.overview().await?;
     seed::node(overview.view(steady()), &volume.project, services, preferred).map_err(|refused| {
-        let reason = |(id, why): (&NodeId, &NodeRejection)| format!("{}: {why}", overview.state.node_name(*id));
-        let reasons: Vec<String> = refused.iter().map(reason).collect();
+        let reasons: Vec<String> =
+            refused.iter().map(|(id, reason)| format!("{}: {reason}", overview.state.node_name(*id))).collect();
         let message = format!("no node can run all services of volume {volume} ({})", reasons.join("; "));
         conflict(message, "add a node, or change the placement or resources of these services")
     })
@@ -124,7 +129,8 @@ pub(super) async fn choose_node(
 
 /// A Docker volume that no container can mount before a record names it.
 pub(super) fn unique_location(volume: &VolumeName) -> Location {
-    let (project, name) = (volume.project.hyphenated(), volume.volume.hyphenated());
+    let project = volume.project.hyphenated();
+    let name = volume.volume.hyphenated();
     Location::Docker(format!("orca-{project}.{name}.seed{:016x}", rand::random::<u64>()))
 }
 
@@ -137,25 +143,28 @@ async fn copy(
 ) -> Result<u64, String> {
     let node = core.raft.state().node_name(to);
     let prepare = TransferRpc::Prepare { volumes: BTreeMap::new(), replicas: Vec::new(), secrets: BTreeMap::new() };
-    let TransferReply::Prepared { free_bytes, .. } = relay::ask(core, to, prepare).await? else {
-        return Err(relay::unexpected(&node));
+    let TransferReply::Prepared { free_bytes, .. } = relay::request(core, to, prepare).await? else {
+        return Err(relay::unexpected_reply(&node));
     };
-    let room = free_bytes.saturating_sub(FREE_BYTES_MIN);
+    let bytes_max = free_bytes.saturating_sub(FREE_BYTES_MIN);
+
     let mut sender = None;
     if let Some((from, NodeVolume { node: _, name, subpath })) = source {
         let rpc = TransferRpc::SendSeed { name: name.clone(), subpath: subpath.clone() };
         // A source that is in use fails here, before the target creates anything.
         sender.insert(Transfer::open(core, from, rpc).await?).reply().await?;
     }
+
     let mut target = Transfer::open(core, to, receive).await?;
     client.may_rest();
     client.send(&SeedMessage::Started { node }).await.map_err(|error| chain(&error))?;
+
     let Some(mut sender) = sender else {
-        return relay::seed(("the client", &mut client.receiver), &mut target, room).await;
+        return relay::seed(("the client", &mut client.receiver), &mut target, bytes_max).await;
     };
     let cancelled = client.closed();
     tokio::select! {
-        copied = relay::seed(sender.incoming(), &mut target, room) => copied,
+        copied = relay::seed(sender.incoming(), &mut target, bytes_max) => copied,
         () = cancelled => Err("the client disconnected".to_owned()),
     }
 }

@@ -3,18 +3,19 @@
 use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::{POLLED, WebhookTarget, WebhookUpdate};
 
-use super::{check_credential, check_encryption, check_role, check_ssh_key, find, put, repository_path};
+use super::{check_credential, check_encryption, check_role, check_ssh_key, find, propose_update, repository_path};
 use crate::api::{ApiResult, Core, invalid};
 use crate::auth::{Caller, Verb};
 
-pub async fn edit(core: &Core, caller: &Caller, named: &str, mut settings: WebhookSettings) -> ApiResult {
+pub async fn edit(core: &Core, caller: &Caller, name_or_id: &str, mut settings: WebhookSettings) -> ApiResult {
     core.authorise(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
     let state = core.read().await?;
-    let (id, webhook) = find(&state, caller, named)?;
+    let (id, webhook) = find(&state, caller, name_or_id)?;
     if webhook.name == POLLED {
         let message = format!("{POLLED} is not a webhook; it is the repository configured in cluster.toml");
         return Err(invalid(message, Some("change [gitops] in cluster.toml, and deploy that file")));
     }
+
     match webhook.target {
         WebhookTarget::Infra { .. } => {
             check_encryption(&state, &settings.repo)?;
@@ -32,10 +33,12 @@ pub async fn edit(core: &Core, caller: &Caller, named: &str, mut settings: Webho
             return Err(invalid(message, Some("remove it, and create another with `orca webhooks add --previews`")));
         }
     }
-    // Also if it is unchanged, because another repository would receive it.
+
+    // An unchanged credential is checked too, because another repository would receive it.
     if let Some(name) = &settings.credential {
         check_credential(core, caller, &state, name)?;
     }
     check_role(settings.role)?;
-    Ok(put(core, caller, WebhookUpdate::Edit { id, settings: Box::new(settings) }).await?.response())
+
+    Ok(propose_update(core, caller, WebhookUpdate::Edit { id, settings: Box::new(settings) }).await?.response())
 }

@@ -22,12 +22,14 @@ pub async fn passes(client: &Client, state: &State, host: &str, target: Option<S
     if let Some(target) = target {
         return all_serve(client, host, &[target], &challenge).await;
     }
+
     let addresses = resolve(host).await;
     // Any deployer can choose a domain, which must not direct requests to other hosts of the private network.
     let is_node = |address: IpAddr| state.nodes.values().any(|node| reachability::address(node) == Some(address));
     if !addresses.iter().all(|address| is_public(*address) || is_node(*address)) {
         return false;
     }
+
     // Many servers have no IPv6 route, so such addresses are checked only if there are no others.
     let has_ipv4 = addresses.iter().any(IpAddr::is_ipv4);
     let addresses = addresses.into_iter().filter(|address| address.is_ipv4() || !has_ipv4);
@@ -55,14 +57,16 @@ async fn all_serve(client: &Client, host: &str, addresses: &[SocketAddr], challe
         if location.is_some_and(|location| is_https_redirect(location.as_bytes(), host, &path)) {
             response = get(client, format!("https://{host}{path}"), None).await;
         }
-        let is_ours = |response: Response<Bytes>| {
-            response.status() == StatusCode::OK && response.body().trim_ascii() == challenge.authorization.as_bytes()
-        };
-        if !response.is_some_and(is_ours) {
+
+        if !response.is_some_and(|response| serves_challenge(&response, challenge)) {
             return false;
         }
     }
     !addresses.is_empty()
+}
+
+fn serves_challenge(response: &Response<Bytes>, challenge: &Challenge) -> bool {
+    response.status() == StatusCode::OK && response.body().trim_ascii() == challenge.authorization.as_bytes()
 }
 
 /// Whether a redirect changes only the scheme. No other target is followed. Some load balancers include the port.
@@ -107,8 +111,10 @@ mod tests {
     #[tokio::test]
     async fn every_address_must_serve_the_response_of_this_cluster() {
         let challenge = Challenge { token: "check".to_owned(), authorization: "check.1".to_owned() };
-        let (ours, other) = (server("check.1").await, server("check.2").await);
+        let ours = server("check.1").await;
+        let other = server("check.2").await;
         let client = Client::new(None);
+
         assert!(all_serve(&client, "shop.test", &[ours], &challenge).await);
         assert!(!all_serve(&client, "shop.test", &[ours, other], &challenge).await);
         assert!(!all_serve(&client, "shop.test", &[], &challenge).await);

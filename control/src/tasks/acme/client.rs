@@ -22,16 +22,17 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 #[derive(Debug, thiserror::Error)]
 pub enum AcmeError {
     #[error(transparent)]
-    Unanswered(#[from] outbound::RequestError),
-    #[error("{host} responded with {status}{}", .problem.as_ref().map_or_else(String::new, |problem| format!(": {}", said(problem))))]
+    Request(#[from] outbound::RequestError),
+    #[error("{host} responded with {status}{}", .problem.as_ref().map_or_else(String::new, |problem| format!(": {}", problem_text(problem))))]
     Refused { host: String, status: StatusCode, problem: Option<Problem>, retry_at: Option<Timestamp> },
     #[error("`{0}` is not a valid CA URL; it must start with https://")]
     Address(Uri),
 }
 
 /// The user-facing text of a problem.
-pub fn said(problem: &Problem) -> String {
-    let detail = problem.subproblems.iter().find_map(|one| one.detail.as_ref()).or(problem.detail.as_ref());
+pub fn problem_text(problem: &Problem) -> String {
+    let detail =
+        problem.subproblems.iter().find_map(|subproblem| subproblem.detail.as_ref()).or(problem.detail.as_ref());
     detail.or(problem.r#type.as_ref()).cloned().unwrap_or_else(|| "no reason was given".to_owned())
 }
 
@@ -45,21 +46,24 @@ impl Client {
         Client(outbound::Client::new(root))
     }
 
-    async fn answer(&self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, AcmeError> {
+    async fn send_request(&self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, AcmeError> {
         let uri = request.uri();
         let Some(host) = uri.host().filter(|_| uri.scheme_str() == Some("https")).map(str::to_owned) else {
             return Err(AcmeError::Address(outbound::without_credentials(uri)));
         };
+
         let (parts, body) = request.into_parts();
         let body = match body.collect().await {
             Ok(body) => body.to_bytes(),
             Err(never) => match never {},
         };
+
         let response = self.0.send(Request::from_parts(parts, body), LIMITS).await?;
         // A bad request is returned to the caller, which may have to retry with another nonce.
         if response.status().as_u16() > 400 {
             return Err(refused(&host, &response));
         }
+
         let (parts, body) = response.into_parts();
         Ok(BytesResponse { parts, body: Box::new(body) })
     }
@@ -88,7 +92,7 @@ impl HttpClient for Client {
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let client = self.clone();
-        Box::pin(async move { client.answer(request).await.map_err(|fault| Error::Other(Box::new(fault))) })
+        Box::pin(async move { client.send_request(request).await.map_err(|error| Error::Other(Box::new(error))) })
     }
 }
 
@@ -97,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_authority_says_when_to_come_back_in_seconds_or_by_a_date() {
+    fn retry_after_is_a_number_of_seconds_or_a_date() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(784_111_777);
         assert_eq!(retry_at("120", now), Some(Timestamp(784_111_897_000)));
         assert_eq!(retry_at("Sun, 06 Nov 1994 08:50:37 GMT", now), Some(Timestamp(784_111_837_000)));

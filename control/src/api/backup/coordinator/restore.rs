@@ -20,7 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::{
-    PAUSE, ProgressSender, access, announce, ask, host, name_work, note, obstacle, say, snapshots_on, storable, turn,
+    ProgressSender, RETRY_PAUSE, access, announce, call_node, cluster_name, lock_backups, record_update, report_step,
+    set_current_operation, snapshots_on, storable_snapshot, to_refused,
 };
 use crate::api::{Core, failed, invalid, not_found};
 use crate::auth::{Caller, Object, Verb};
@@ -29,30 +30,32 @@ use crate::clock::{now, steady};
 /// The interval for polling whether a service is ready.
 const READY_POLL: Duration = Duration::from_millis(200);
 /// How long services may take to stop for a restore, including draining.
-const STOP_MAX: Duration = Duration::from_secs(15 * 60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Restarts the services that a restore stopped, if the leader was lost during that restore.
 pub async fn resume(core: &Core) {
     // The restore may still be running on this server, from an earlier term as leader.
-    let _turn = core.backups.lock().await;
+    let _lock = core.backups.lock().await;
     let state = core.raft.state();
     if state.backups.stopped.is_empty() {
         return;
     }
-    name_work(core, "the cleanup of an interrupted restore".to_owned());
+    set_current_operation(core, "the cleanup of an interrupted restore".to_owned());
+
     let stopped = state.backups.stopped.iter();
-    let homes: BTreeSet<NodeId> = stopped.filter_map(|name| state.data_node(name)).collect();
+    let data_nodes: BTreeSet<NodeId> = stopped.filter_map(|name| state.data_node(name)).collect();
     if let Ok(access) = access(core, &state) {
-        for node in homes {
+        for node in data_nodes {
             // A node that is swapping the volumes responds when it has finished. An unreachable node is not notified,
             // and the services start anyway.
-            if let Err(why) = ask(core, node, &access, BackupTask::Discard).await.end().await {
-                warn!(why, "staged restore data stays on disk until the next backup or restore");
+            if let Err(reason) = call_node(core, node, &access, BackupTask::Discard).await.finish().await {
+                warn!(why = reason, "staged restore data stays on disk until the next backup or restore");
             }
         }
     }
-    while !note(core, BackupUpdate::Resume).await {
-        sleep(PAUSE).await;
+
+    while !record_update(core, BackupUpdate::Resume).await {
+        sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -72,77 +75,92 @@ pub async fn restore(
     service: &ServiceName,
     id: Option<String>,
     node: Option<NodeId>,
-    tell: &ProgressSender,
+    progress: &ProgressSender,
 ) -> Result<(), Refused> {
     if let Some(id) = id.as_ref().filter(|id| !Snapshot::is_id(id)) {
         let hint = Some("`orca backup list` lists the backups; without `--snapshot`, the newest is used");
         return Err(invalid(format!("`{id}` is not a valid backup ID prefix"), hint));
     }
-    planning::plan(&*core.read().await?, service, node).map_err(obstacle)?;
-    let turn = turn(core, &format!("the restore of {service}"), tell).await?;
+
+    planning::plan(&*core.read().await?, service, node).map_err(to_refused)?;
+    let lock = lock_backups(core, &format!("the restore of {service}"), progress).await?;
     let state = core.read().await?;
     let access = access(core, &state)?;
-    let mut plan = planning::plan(&state, service, node).map_err(obstacle)?;
-    plan.stops(&state).map_err(obstacle)?;
+    let mut plan = planning::plan(&state, service, node).map_err(to_refused)?;
+    plan.stops(&state).map_err(to_refused)?;
     core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
-    let (task, warnings) = choose(core, caller, &state, &access, &mut plan, id).await?;
+
+    let (task, warnings) = select_snapshots(core, caller, &state, &access, &mut plan, id).await?;
     for warning in warnings {
-        say(tell, BackupStep::Note(format!("warning: {warning}"))).await;
+        report_step(progress, BackupStep::Note(format!("warning: {warning}"))).await;
     }
-    let staged = stage(core, &access, &plan, task, tell).await?;
+
+    let staged = stage_data(core, &access, &plan, task, progress).await?;
 
     // The services may have changed while the backup was read.
-    let stops = match core.read().await.and_then(|state| plan.stops(&state).map_err(obstacle)) {
-        Ok(stops) => stops,
+    let services_to_stop = match core.read().await.and_then(|state| plan.stops(&state).map_err(to_refused)) {
+        Ok(services_to_stop) => services_to_stop,
         Err(refused) => {
-            discard(core, plan.node, &access).await;
+            discard_staged(core, plan.node, &access).await;
             return Err(refused);
         }
     };
-    let replaced = match free(core, caller, &plan, &stops, tell).await {
-        Ok(()) => replace(core, caller, &state, &plan, &staged, &access).await,
-        Err(why) => Err(why),
+
+    let replaced = match stop_services(core, caller, &plan, &services_to_stop, progress).await {
+        Ok(()) => replace_volumes(core, caller, &state, &plan, &staged, &access).await,
+        Err(reason) => Err(reason),
     };
-    let mut down = Vec::new();
-    for stopped in &stops {
-        say(tell, BackupStep::Note(format!("starting {stopped}"))).await;
+
+    let mut start_errors = Vec::new();
+    for stopped in &services_to_stop {
+        report_step(progress, BackupStep::Note(format!("starting {stopped}"))).await;
         if let Err(refused) = core.propose(caller, Command::Start { service: stopped.clone() }).await {
-            down.push(format!("{stopped} could not be started again ({refused}): orca start {stopped}"));
+            start_errors.push(format!("{stopped} could not be started again ({refused}): orca start {stopped}"));
         }
     }
-    note(core, BackupUpdate::Stopping(BTreeSet::new())).await;
+
+    record_update(core, BackupUpdate::Stopping(BTreeSet::new())).await;
     if replaced.is_err() {
-        discard(core, plan.node, &access).await;
+        discard_staged(core, plan.node, &access).await;
     }
+
     // Every error must also mention any service that is down.
-    let with_down = |refused: Refused| {
-        let texts: Vec<&str> = [&refused.message].into_iter().chain(&down).map(String::as_str).collect();
-        Refused { message: texts.join("; "), ..refused }
-    };
-    let kept = replaced.map_err(|why| with_down(failed(format!("{service} was not restored: {why}"))))?;
-    let snapshots = staged.snapshots.iter().map(|snapshot| storable(core, snapshot)).collect();
+    let retention_notices = replaced
+        .map_err(|reason| append_errors(failed(format!("{service} was not restored: {reason}")), &start_errors))?;
+
+    let snapshots = staged.snapshots.iter().map(|snapshot| storable_snapshot(core, snapshot)).collect();
     let update = BackupUpdate::Restored { service: service.clone(), snapshots };
-    core.propose(caller, Command::Backup(Box::new(update))).await.map_err(with_down)?;
+    core.propose(caller, Command::Backup(Box::new(update)))
+        .await
+        .map_err(|refused| append_errors(refused, &start_errors))?;
+
     for snapshot in staged.snapshots {
         info!(volume = %snapshot.volume, snapshot = snapshot.short_id(), by = caller.name, "backup restored");
-        say(tell, BackupStep::Restored(snapshot)).await;
+        report_step(progress, BackupStep::Restored(snapshot)).await;
     }
-    for text in kept {
+    for text in retention_notices {
         announce(core, EventKind::BackupRestored, Some(service), &text).await;
-        say(tell, BackupStep::Note(text)).await;
+        report_step(progress, BackupStep::Note(text)).await;
     }
-    if !down.is_empty() {
-        return Err(failed(down.join("; ")));
+
+    if !start_errors.is_empty() {
+        return Err(failed(start_errors.join("; ")));
     }
-    drop(turn);
-    for stopped in &stops {
+
+    drop(lock);
+    for stopped in &services_to_stop {
         wait_until_ready(core, stopped).await?;
     }
     Ok(())
 }
 
+fn append_errors(refused: Refused, errors: &[String]) -> Refused {
+    let messages: Vec<&str> = [&refused.message].into_iter().chain(errors).map(String::as_str).collect();
+    Refused { message: messages.join("; "), ..refused }
+}
+
 /// Selects the snapshots, and limits the plan to their volumes. Returns the task that stages them, and warnings.
-async fn choose(
+async fn select_snapshots(
     core: &Core,
     caller: &Caller,
     state: &State,
@@ -150,82 +168,90 @@ async fn choose(
     plan: &mut Restore,
     id: Option<String>,
 ) -> Result<(BackupTask, Vec<String>), Refused> {
-    let cluster = host(state);
+    let cluster = cluster_name(state);
     let has_records = plan.volumes.iter().all(|volume| state.volumes.contains_key(volume));
     if !has_records && id.is_none() {
         return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: None, host: cluster }, Vec::new()));
     }
-    let mut all = snapshots_on(core, plan.node, access).await.map_err(unchanged)?;
-    all.retain(|one| state.is_own_backup(one) || (id.is_some() && caller.project.is_none()));
-    let wanted =
+
+    let mut all = snapshots_on(core, plan.node, access).await.map_err(failed_without_changes)?;
+    all.retain(|snapshot| state.is_own_backup(snapshot) || (id.is_some() && caller.project.is_none()));
+    let query =
         SnapshotQuery { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
-    let Selection { snapshots, mut warnings } = set::select(&all, wanted).map_err(|error| {
+    let Selection { snapshots, mut warnings } = set::select(&all, query).map_err(|error| {
         let hint = Some("`orca backup list` shows all backups");
         match &error {
             Unavailable::UnknownId(_) => not_found(error.to_string(), hint),
             Unavailable::AmbiguousId(_) | Unavailable::OtherVolume { .. } => invalid(error.to_string(), hint),
-            Unavailable::NoBackup(volume) if plan.required.contains(volume) => unchanged(format!(
+            Unavailable::NoBackup(volume) if plan.required.contains(volume) => failed_without_changes(format!(
                 "{error} in the repository of {}; to start with an empty volume: `orca volume rm {volume}`",
                 state.node_name(plan.node)
             )),
-            Unavailable::NoBackup(_) => unchanged(error.to_string()),
+            Unavailable::NoBackup(_) => failed_without_changes(error.to_string()),
         }
     })?;
+
     if !has_records {
-        let is_named = |one: &&Snapshot| id.as_ref().is_some_and(|id| one.id.starts_with(id));
-        plan.volumes = snapshots.iter().filter(is_named).map(|one| one.volume.clone()).collect();
+        let is_named = |snapshot: &&Snapshot| id.as_ref().is_some_and(|id| snapshot.id.starts_with(id));
+        plan.volumes = snapshots.iter().filter(is_named).map(|snapshot| snapshot.volume.clone()).collect();
         return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: id, host: cluster }, Vec::new()));
     }
-    plan.volumes = snapshots.iter().map(|one| one.volume.clone()).collect();
+
+    plan.volumes = snapshots.iter().map(|snapshot| snapshot.volume.clone()).collect();
     if id.is_none() {
         warnings.extend(plan.newer_elsewhere(state, &all));
         warnings.extend(snapshots.iter().filter_map(|chosen| planning::recreated_volume_warning(chosen, &all)));
     }
+
     let copies = snapshots.into_iter().map(|Snapshot { id, volume, .. }| {
-        let (location, in_place) = (state.volume_location(&volume), !plan.required.contains(&volume));
+        let location = state.volume_location(&volume);
+        let in_place = !plan.required.contains(&volume);
         let is_elsewhere = state.volumes.get(&volume).is_some_and(|record| record.node != plan.node);
         (volume, Staging { snapshot: id, location, in_place, is_elsewhere })
     });
     Ok((BackupTask::StageCopies { copies: copies.collect() }, warnings))
 }
 
-fn unchanged(why: String) -> Refused {
-    Refused { hint: Some("nothing was changed; `orca backup list` shows other backups".to_owned()), ..failed(why) }
+fn failed_without_changes(reason: String) -> Refused {
+    Refused { hint: Some("nothing was changed; `orca backup list` shows other backups".to_owned()), ..failed(reason) }
 }
 
-async fn stage(
+/// Restores the snapshots beside the volumes, while the services keep running.
+async fn stage_data(
     core: &Core,
     access: &Access,
     plan: &Restore,
     task: BackupTask,
-    tell: &ProgressSender,
+    progress: &ProgressSender,
 ) -> Result<Staged, Refused> {
-    let (mut staged, mut why) = (Staged::default(), None);
-    let mut asked = ask(core, plan.node, access, task).await;
-    while let Some(step) = asked.next().await {
+    let mut staged = Staged::default();
+    let mut failure = None;
+    let mut call = call_node(core, plan.node, access, task).await;
+    while let Some(step) = call.next().await {
         match step {
-            BackupStep::Failed { volume: Some(volume), why: because } => why = Some(format!("{volume}: {because}")),
+            BackupStep::Failed { volume: Some(volume), why: reason } => failure = Some(format!("{volume}: {reason}")),
             BackupStep::Spare { volume, location } => _ = staged.spares.insert(volume, location),
             BackupStep::Staged(snapshot) => {
                 staged.snapshots.push(snapshot.clone());
-                say(tell, BackupStep::Staged(snapshot)).await;
+                report_step(progress, BackupStep::Staged(snapshot)).await;
             }
-            step => say(tell, step).await,
+            step => report_step(progress, step).await,
         }
     }
-    let Some(why) = asked.end().await.err().or(why) else { return Ok(staged) };
-    discard(core, plan.node, access).await;
-    Err(unchanged(why))
+
+    let Some(reason) = call.finish().await.err().or(failure) else { return Ok(staged) };
+    discard_staged(core, plan.node, access).await;
+    Err(failed_without_changes(reason))
 }
 
-async fn discard(core: &Core, node: NodeId, access: &Access) {
-    if let Err(why) = ask(core, node, access, BackupTask::Discard).await.end().await {
-        warn!(why, "staged restore data stays on disk until the next backup or restore");
+async fn discard_staged(core: &Core, node: NodeId, access: &Access) {
+    if let Err(reason) = call_node(core, node, access, BackupTask::Discard).await.finish().await {
+        warn!(why = reason, "staged restore data stays on disk until the next backup or restore");
     }
 }
 
 /// Makes the staged data current. `state` is the one that it was staged for. Returns a notice for each retained copy.
-async fn replace(
+async fn replace_volumes(
     core: &Core,
     caller: &Caller,
     state: &State,
@@ -235,39 +261,48 @@ async fn replace(
 ) -> Result<Vec<String>, String> {
     let node = plan.node;
     if staged.spares.is_empty() {
-        let swapped = ask(core, node, access, BackupTask::Swap { volumes: plan.volumes.clone() }).await.end().await;
+        let swapped =
+            call_node(core, node, access, BackupTask::Swap { volumes: plan.volumes.clone() }).await.finish().await;
         return swapped.map(|()| Vec::new());
     }
+
     let expires = now() + RESTORED_KEPT;
-    let (mut in_place, mut on_host) = (BTreeMap::<VolumeName, NewCopy>::new(), BTreeMap::<VolumeName, NewCopy>::new());
-    let (mut fresh, mut copies, mut kept) = (BTreeMap::new(), Vec::new(), Vec::new());
+    let mut docker_volumes = BTreeMap::<VolumeName, NewCopy>::new();
+    let mut host_directories = BTreeMap::<VolumeName, NewCopy>::new();
+    let mut new_volumes = BTreeMap::new();
+    let mut copies_to_commit = Vec::new();
+    let mut retention_notices = Vec::new();
     for (volume, spare) in &staged.spares {
         let record = state.volumes.get(volume).ok_or_else(|| format!("{volume} has no record"))?;
         let generation = record.generation;
         if plan.required.contains(volume) {
-            fresh.insert(volume.clone(), NewCopy { generation, location: spare.clone(), previous: None });
-            copies.push((spare.clone(), None));
+            new_volumes.insert(volume.clone(), NewCopy { generation, location: spare.clone(), previous: None });
+            copies_to_commit.push((spare.clone(), None));
         } else {
             let copy = NewCopy { generation, location: record.location.clone(), previous: Some(spare.clone()) };
-            copies.push((spare.clone(), Some(record.location.clone())));
+            copies_to_commit.push((spare.clone(), Some(record.location.clone())));
             // Orca never deletes a host directory, so it announces no expiry for one.
             let (switched, until) = match spare {
-                Location::Docker(_) => (&mut in_place, format!("{}; `orca volume ls` lists it", expires.to_minute())),
-                Location::Host(_) => (&mut on_host, "you delete it".to_owned()),
+                Location::Docker(_) => {
+                    (&mut docker_volumes, format!("{}; `orca volume ls` lists it", expires.to_minute()))
+                }
+                Location::Host(_) => (&mut host_directories, "you delete it".to_owned()),
             };
             switched.insert(volume.clone(), copy);
-            kept.push(format!("the replaced data of {volume} is kept in the {spare} until {until}"));
+            retention_notices.push(format!("the replaced data of {volume} is kept in the {spare} until {until}"));
         }
     }
+
     // The replaced data is recorded before it moves, and a new copy after it is permanent, so a crash loses neither.
-    switch(core, caller, node, in_place, RetainedReason::Restored, Some(expires)).await?;
-    switch(core, caller, node, on_host, RetainedReason::Restored, None).await?;
-    ask(core, node, access, BackupTask::Commit { copies }).await.end().await?;
-    switch(core, caller, node, fresh, RetainedReason::Superseded, None).await?;
-    Ok(kept)
+    switch_copies(core, caller, node, docker_volumes, RetainedReason::Restored, Some(expires)).await?;
+    switch_copies(core, caller, node, host_directories, RetainedReason::Restored, None).await?;
+    call_node(core, node, access, BackupTask::Commit { copies: copies_to_commit }).await.finish().await?;
+    switch_copies(core, caller, node, new_volumes, RetainedReason::Superseded, None).await?;
+    Ok(retention_notices)
 }
 
-async fn switch(
+/// Records these copies as the current ones. The previous ones are retained for `reason`.
+async fn switch_copies(
     core: &Core,
     caller: &Caller,
     node: NodeId,
@@ -283,33 +318,36 @@ async fn switch(
 }
 
 /// Stops the services, and waits until the volumes are free.
-async fn free(
+async fn stop_services(
     core: &Core,
     caller: &Caller,
     plan: &Restore,
-    stops: &[ServiceName],
-    tell: &ProgressSender,
+    services_to_stop: &[ServiceName],
+    progress: &ProgressSender,
 ) -> Result<(), String> {
     // If this leader is lost before it starts them again, the next one does.
-    if !note(core, BackupUpdate::Stopping(stops.iter().cloned().collect())).await {
+    if !record_update(core, BackupUpdate::Stopping(services_to_stop.iter().cloned().collect())).await {
         return Err("the cluster state could not be updated, so no service was stopped".to_owned());
     }
-    for service in stops {
-        say(tell, BackupStep::Note(format!("stopping {service}"))).await;
+
+    for service in services_to_stop {
+        report_step(progress, BackupStep::Note(format!("stopping {service}"))).await;
         core.propose(caller, Command::Stop { service: service.clone() }).await.map_err(|refused| refused.message)?;
     }
+
     let mut states = core.raft.watch();
-    let free = async {
+    let released = async {
         tokio::select! {
-            free = states.wait_for(|state| plan.is_free(state)) => free.is_ok(),
+            released = states.wait_for(|state| plan.is_free(state)) => released.is_ok(),
             // The next leader starts the services. Volumes that were exchanged after that would undo its own restores.
             () = core.given_up() => false,
         }
     };
-    match timeout(STOP_MAX, free).await {
+
+    match timeout(STOP_TIMEOUT, released).await {
         Ok(true) => Ok(()),
         Ok(false) => Err("this server is no longer the leader".to_owned()),
-        Err(_) => Err(format!("a container is still using a volume after {} minutes", STOP_MAX.as_secs() / 60)),
+        Err(_) => Err(format!("a container is still using a volume after {} minutes", STOP_TIMEOUT.as_secs() / 60)),
     }
 }
 
@@ -323,6 +361,7 @@ async fn wait_until_ready(core: &Core, name: &ServiceName) -> Result<(), Refused
         if status.ready >= status.wanted || status.job || deployed.stopped {
             return Ok(());
         }
+
         if status.state == ServiceState::CrashLooping || started.elapsed() > deployed.spec().deploy.ready_timeout {
             let hint = Some(format!("`orca why {name}` shows the cause"));
             return Err(Refused { hint, ..failed(format!("the volumes were restored, but {name} is not ready")) });

@@ -24,7 +24,7 @@ use orca_wire::message::client::{PreviewRequest, Refused, Response};
 use tokio::time::sleep;
 use tracing::info;
 
-use super::{READ_PAUSES, handled, one_line, opened, patiently, record};
+use super::{READ_PAUSES, handled, one_line, open_credential, propose_until_committed, retry_while_unavailable};
 use crate::api::build::Build;
 use crate::api::git::{FetchRequest, GitError, Mirror, Scratch, Tree, directory};
 use crate::api::webhook::caller;
@@ -32,10 +32,10 @@ use crate::api::{Core, failed, invalid, preview, refused};
 use crate::auth::Caller;
 
 /// The work for one pull request.
-struct Update<'a> {
+struct PreviewUpdate<'a> {
     core: &'a Arc<Core>,
     caller: &'a Caller,
-    hook: &'a Webhook,
+    webhook: &'a Webhook,
     project: &'a Label,
     path: Option<&'a str>,
     rules: &'a PreviewRules,
@@ -45,18 +45,20 @@ struct Update<'a> {
 /// Checks that the rules give a pull request a preview that differs from the project, and describes the differences.
 pub fn check(state: &State, project: &Label, repo: &Repo, rules: &PreviewRules) -> Result<Vec<String>, Refused> {
     let commit = Commit::new(&"1".repeat(40), "", "", Timestamp::default()).expect("this is a commit ID");
-    let wish = params(project, rules, 1, &commit)?;
-    let copied = match copy(state, &wish) {
+    let params = preview_params(project, rules, 1, &commit)?;
+    let copied = match copy(state, &params) {
         Ok(copied) => Some(copied.project.services),
         // These depend on the number, or on the previews that exist at the time.
         Err(PreviewError::Taken(_) | PreviewError::NameInUse { .. } | PreviewError::TooMany { .. }) => None,
         Err(error) => return Err(refused(Refusal::Preview(error))),
     };
+
     let mut built = built_services(state, project, repo, rules);
     built.retain(|service| copied.as_ref().is_none_or(|copied| copied.contains_key(&service.name)));
     if !built.is_empty() {
         crate::api::webhook::check_encryption(state, repo)?;
     }
+
     let built = built.iter().map(|service| format!("{project}/{}: builds the pull request's commit", service.name));
     let pulled = rules.images.iter().map(|(service, image)| format!("{project}/{service}: runs {image}"));
     let lines: Vec<String> = built.chain(pulled).collect();
@@ -71,7 +73,12 @@ fn preview_name(rules: &PreviewRules, number: u64) -> Result<Label, Refused> {
     rules.preview_name(number).map_err(|error| invalid(format!("the preview's name is invalid: {error}"), None))
 }
 
-fn params(project: &Label, rules: &PreviewRules, number: u64, commit: &Commit) -> Result<PreviewParams, Refused> {
+fn preview_params(
+    project: &Label,
+    rules: &PreviewRules,
+    number: u64,
+    commit: &Commit,
+) -> Result<PreviewParams, Refused> {
     Ok(PreviewParams {
         from: project.clone(),
         name: preview_name(rules, number)?,
@@ -86,62 +93,77 @@ fn params(project: &Label, rules: &PreviewRules, number: u64, commit: &Commit) -
 fn built_services(state: &State, project: &Label, repo: &Repo, rules: &PreviewRules) -> Vec<Service> {
     let own = state.services.iter().filter(|(name, deployed)| name.project == *project && deployed.removal.is_none());
     let specs = own.map(|(_, deployed)| deployed.settled_record().map_or(deployed.spec(), |record| &record.spec));
-    let is_built = |spec: &Service| {
-        let build = spec.build.as_ref().filter(|_| !rules.images.contains_key(&spec.name));
-        build.is_some_and(|build| build.repo.as_ref().is_none_or(|source| source.url.is_same(repo)))
-    };
-    specs.filter(|spec| is_built(spec)).map(Service::clone).collect()
+    specs.filter(|spec| is_built_from(spec, repo, rules)).map(Service::clone).collect()
+}
+
+fn is_built_from(spec: &Service, repo: &Repo, rules: &PreviewRules) -> bool {
+    let build = spec.build.as_ref().filter(|_| !rules.images.contains_key(&spec.name));
+    build.is_some_and(|build| build.repo.as_ref().is_none_or(|source| source.url.is_same(repo)))
 }
 
 /// Processes the pull request that has waited longest, and records the result.
-pub async fn update_next(core: &Arc<Core>, id: &TokenId, hook: &Webhook) {
-    let WebhookTarget::Previews { project, path, rules } = &hook.target else { return };
-    let Some((since, request)) = hook.progress.pull_requests.next_pending() else { return };
-    let (number, commit) = (request.number, request.head.as_ref().map(|head| &head.commit));
-    let caller = caller(id, hook, commit);
-    let update = Update { core, caller: &caller, hook, project, path: path.as_deref(), rules, number };
+pub async fn update_next(core: &Arc<Core>, id: &TokenId, webhook: &Webhook) {
+    let WebhookTarget::Previews { project, path, rules } = &webhook.target else { return };
+    let Some((since, request)) = webhook.progress.pull_requests.next_pending() else { return };
+    let number = request.number;
+    let commit = request.head.as_ref().map(|head| &head.commit);
+    let caller = caller(id, webhook, commit);
+
+    let update = PreviewUpdate { core, caller: &caller, webhook, project, path: path.as_deref(), rules, number };
     let result = match &request.head {
         Some(head) => Box::pin(update.deploy(head)).await,
         None => Box::pin(update.remove()).await,
     };
-    let (ending, outcome) = match result {
+
+    let (status, outcome) = match result {
         Ok(outcome) => (PushOutcome::Done, outcome),
         Err(error) => (PushOutcome::Failed, one_line(&error)),
     };
     info!(webhook = %id, number, outcome, "pull request processed");
-    let handled = handled(commit, ending, format!("pull request {number}: {outcome}"));
-    record(core, &caller, WebhookUpdate::FinishPullRequest { id: id.clone(), number, since, handled }).await;
+    let handled = handled(commit, status, format!("pull request {number}: {outcome}"));
+    propose_until_committed(core, &caller, WebhookUpdate::FinishPullRequest { id: id.clone(), number, since, handled })
+        .await;
 }
 
-impl Update<'_> {
+impl PreviewUpdate<'_> {
     async fn deploy(&self, head: &Head) -> Result<String, Refused> {
-        let (core, rules) = (self.core, self.rules);
-        let mut wish = params(self.project, rules, self.number, &head.commit)?;
-        preview::wait_for_removal(core, self.project, &wish.name).await?;
+        let core = self.core;
+        let rules = self.rules;
+        let mut params = preview_params(self.project, rules, self.number, &head.commit)?;
+        preview::wait_for_removal(core, self.project, &params.name).await?;
+
         let state = core.raft.state();
         // Nothing is built for a preview that would be refused, or for a service that it omits.
-        let copied = copy(&state, &wish).map_err(|error| refused(Refusal::Preview(error)))?.project.services;
-        let mut services = built_services(&state, self.project, &self.hook.repo, rules);
+        let copied = copy(&state, &params).map_err(|error| refused(Refusal::Preview(error)))?.project.services;
+        let mut services = built_services(&state, self.project, &self.webhook.repo, rules);
         services.retain(|service| copied.contains_key(&service.name));
-        wish.images.extend(Box::pin(self.build(&services, head)).await?);
-        let request =
-            PreviewRequest { wish, secrets: Vec::new(), inherit: rules.inherit.clone(), with_data: rules.with_data };
+        params.images.extend(Box::pin(self.build(&services, head)).await?);
+
+        let request = PreviewRequest {
+            wish: params,
+            secrets: Vec::new(),
+            inherit: rules.inherit.clone(),
+            with_data: rules.with_data,
+        };
         let Response::Previewed { preview: info, .. } =
-            Box::pin(patiently(|| preview::put(core, self.caller, request.clone()))).await?
+            Box::pin(retry_while_unavailable(|| preview::put(core, self.caller, request.clone()))).await?
         else {
             return Err(failed("creating the preview returned an unexpected result; this is a bug in Orca".to_owned()));
         };
+
         let hosts = if info.hosts.is_empty() { String::new() } else { format!(" ({})", info.hosts.join(", ")) };
         Ok(format!("deployed {} to {}{hosts}", head.commit.short(), info.project))
     }
 
     async fn remove(&self) -> Result<String, Refused> {
-        let (state, name) = (self.core.raft.state(), preview_name(self.rules, self.number)?);
+        let state = self.core.raft.state();
+        let name = preview_name(self.rules, self.number)?;
         let found = preview::find(&state, self.project, &name).map(|(project, _)| project);
         let Some(project) = found.filter(|project| !state.is_permanent_preview(project)) else {
             return Ok("closed; it has no preview".to_owned());
         };
-        Box::pin(patiently(|| preview::remove(self.core, self.caller, project.clone()))).await?;
+
+        Box::pin(retry_while_unavailable(|| preview::remove(self.core, self.caller, project.clone()))).await?;
         Ok(format!("closed; removed {project}"))
     }
 
@@ -151,8 +173,10 @@ impl Update<'_> {
         if services.is_empty() {
             return Ok(images);
         }
+
         let scratch = Scratch(directory(self.core).join(format!("preview-{:x}", rand::random::<u64>())));
         let tree = Arc::new(Box::pin(self.check_out(&Mirror::at(scratch.0.clone()), head)).await?);
+
         for service in services {
             let Some(mut build) = Build::of(self.core, self.caller, self.project, service, false).await? else {
                 continue;
@@ -164,17 +188,20 @@ impl Update<'_> {
         Ok(images)
     }
 
-    /// A host may not serve a commit that it has just announced yet, or may be briefly unreachable.
+    /// Fetches with retries: a host may not serve a commit that it has just announced yet, or may be briefly unreachable.
     async fn check_out(&self, mirror: &Mirror, head: &Head) -> Result<Tree, Refused> {
         let unreadable = |error: GitError| failed(chain(&error));
-        let (state, repo, branch) = (self.core.raft.state(), &self.hook.repo, &head.branch);
+        let state = self.core.raft.state();
+        let repo = &self.webhook.repo;
+        let branch = &head.branch;
         let rules = state.settings.gitops.clone().unwrap_or_default();
-        let credential = self.hook.credential.as_ref().map(|name| opened(self.core, &state, name));
+        let credential = self.webhook.credential.as_ref().map(|name| open_credential(self.core, &state, name));
         let credential = credential.transpose().map_err(unreadable)?;
-        let wanted = FetchRequest { repo, branch, credential: credential.as_ref(), rules: &rules };
+        let request = FetchRequest { repo, branch, credential: credential.as_ref(), rules: &rules };
+
         let mut pauses = READ_PAUSES.into_iter();
         loop {
-            match (Box::pin(mirror.fetch(wanted, None, Some(head.commit.id.as_str()))).await, pauses.next()) {
+            match (Box::pin(mirror.fetch(request, None, Some(head.commit.id.as_str()))).await, pauses.next()) {
                 (Ok(fetched), _) if fetched.has_pushed => break,
                 (Ok(_) | Err(GitError::Fetch { .. } | GitError::Unresolved { .. }), Some(pause)) => sleep(pause).await,
                 (Ok(_), None) => {
@@ -184,6 +211,7 @@ impl Update<'_> {
                 (Err(error), _) => return Err(unreadable(error)),
             }
         }
+
         Box::pin(mirror.check_out(&head.commit, repo)).await.map_err(unreadable)
     }
 }

@@ -77,9 +77,7 @@ impl Cloudflare {
     async fn find(&self, records: &str, name: &str, value: &str) -> Result<Vec<String>, String> {
         let path = format!("{records}?type=TXT&name.exact={name}&content.contains={value}");
         let found = self.call(Method::GET, &path, Bytes::new()).await?;
-        let has_value =
-            |record: &&Value| record["content"].as_str().is_some_and(|text| text.trim_matches('"') == value);
-        let matching = found.as_array().into_iter().flatten().filter(has_value);
+        let matching = found.as_array().into_iter().flatten().filter(|record| has_value(record, value));
         Ok(matching.filter_map(|record| record["id"].as_str()).map(str::to_owned).collect())
     }
 
@@ -93,16 +91,21 @@ impl Cloudflare {
             .header(CONTENT_TYPE, "application/json")
             .body(body)
             .map_err(|_| failed("the Cloudflare token contains invalid characters".to_owned()))?;
+
         let response = self.client.send(request, LIMITS).await.map_err(|error| failed(chain(&error)))?;
         let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         if response.status().is_success() && body["success"].as_bool() != Some(false) {
             return Ok(body["result"].clone());
         }
-        Err(refusal(response.status(), &body["errors"][0]))
+        Err(api_error(response.status(), &body["errors"][0]))
     }
 }
 
-fn refusal(status: StatusCode, error: &Value) -> ApiError {
+fn has_value(record: &Value, value: &str) -> bool {
+    record["content"].as_str().is_some_and(|text| text.trim_matches('"') == value)
+}
+
+fn api_error(status: StatusCode, error: &Value) -> ApiError {
     let reason = error["message"].as_str().unwrap_or("no reason was given");
     let cause = error["error_chain"][0]["message"].as_str().map(|cause| format!(": {cause}")).unwrap_or_default();
     let hint = match status.as_u16() {
@@ -174,10 +177,12 @@ mod tests {
             };
             std::future::ready((status, reply.to_string()))
         };
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let api = format!("http://{}", listener.local_addr().unwrap());
         let router: Router = Router::new().fallback(handler);
         tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
+
         let client = Client::new(None);
         let provider = |zone: &str, token: &str| Cloudflare {
             api: api.clone(),
@@ -203,7 +208,7 @@ mod tests {
     fn an_error_includes_its_cause() {
         let error = json!({ "message": "Invalid request headers", "error_chain": [{ "message": "Invalid format" }] });
         let expected = "Cloudflare responded with 400 Bad Request: Invalid request headers: Invalid format";
-        assert_eq!(refusal(StatusCode::BAD_REQUEST, &error).message, expected);
-        assert!(refusal(StatusCode::TOO_MANY_REQUESTS, &Value::Null).message.contains("API limit"));
+        assert_eq!(api_error(StatusCode::BAD_REQUEST, &error).message, expected);
+        assert!(api_error(StatusCode::TOO_MANY_REQUESTS, &Value::Null).message.contains("API limit"));
     }
 }

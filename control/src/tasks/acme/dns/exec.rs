@@ -26,9 +26,11 @@ pub async fn run(program: &str, action: &str, name: &str, value: &str) -> Result
         }
     }
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+
     let mut child = command.spawn().map_err(|error| format!("cannot run {program} on the leader: {error}"))?;
     let mut stderr = child.stderr.take().expect("it is piped");
     let mut output: Vec<u8> = Vec::new();
+
     let finished = async {
         let mut reading = pin!(async {
             while stderr.read_buf(&mut output).await.is_ok_and(|count| count > 0) {
@@ -46,12 +48,14 @@ pub async fn run(program: &str, action: &str, name: &str, value: &str) -> Result
         }
         status
     };
+
     let outcome = timeout(TIMEOUT, finished).await;
     let status = outcome.map_err(|_| format!("{program} did not finish within {} s", TIMEOUT.as_secs()))?;
     let status = status.map_err(|error| format!("cannot wait for {program}: {error}"))?;
     if status.success() {
         return Ok(());
     }
+
     let output = String::from_utf8_lossy(&output);
     let last = output.trim().lines().next_back().unwrap_or("no error output").replace(char::is_control, " ");
     Err(format!("{program} failed ({status}): {last}"))
@@ -69,11 +73,13 @@ mod tests {
         let path = directory.path().join("hook");
         let program = path.to_str().unwrap();
         assert!(run(program, "present", "a.test", "v").await.unwrap_err().starts_with("cannot run"));
+
         // For `present`, it leaves a process behind that holds the pipe until the test ends.
         let script = "#!/bin/sh\nif [ \"$1\" = present ]; then tail -f /dev/null --pid=$PPID & exit 0; fi\n\
                       echo first >&2\necho \"$* [$CARGO_PKG_NAME]\" >&2\nexit 3\n";
         std::fs::write(&path, script).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700)).unwrap();
+
         assert_eq!(run(program, "present", "a.test", "v").await, Ok(()));
         let error = run(program, "cleanup", "a.test", "v").await.unwrap_err();
         assert_eq!(error, format!("{program} failed (exit status: 3): cleanup a.test. v []"));

@@ -17,8 +17,10 @@ const ANYCAST_DELAY: Duration = Duration::from_secs(10);
 
 /// Returns when every server has the record, or with the reason after the zone's timeout.
 pub async fn wait(zone: &DnsZone, name: &str, value: &str) -> Result<(), String> {
-    let (zone_name, name) = (absolute(&zone.zone)?, absolute(name)?);
+    let zone_name = absolute(&zone.zone)?;
+    let name = absolute(name)?;
     let mut servers: Vec<String> = zone.name_servers.iter().map(|server| with_port(server)).collect();
+
     let polling = async {
         while servers.is_empty() {
             servers = name_servers(&zone_name).await;
@@ -34,6 +36,7 @@ pub async fn wait(zone: &DnsZone, name: &str, value: &str) -> Result<(), String>
             }
         }
     };
+
     let outcome = timeout(zone.propagation_timeout(), polling).await;
     let seconds = zone.propagation_timeout().as_secs();
     match (outcome, servers.last()) {
@@ -56,18 +59,22 @@ async fn name_servers(zone: &Name) -> Vec<String> {
     let text = tokio::fs::read("/etc/resolv.conf").await.unwrap_or_default();
     let resolvers: Vec<IpAddr> =
         resolv_conf::Config::parse_with_errors(&text).0.nameservers.iter().map(IpAddr::from).collect();
+
     for resolver in resolvers {
         let Ok(response) = query(SocketAddr::new(resolver, PORT), zone, RecordType::NS).await else { continue };
-        let server = |record: &Record| match &record.data {
-            RData::NS(server) => Some(format!("{}:{PORT}", server.0.to_ascii())),
-            _ => None,
-        };
-        let servers: Vec<String> = response.answers.iter().filter_map(server).collect();
+        let servers: Vec<String> = response.answers.iter().filter_map(name_server_address).collect();
         if !servers.is_empty() {
             return servers;
         }
     }
     Vec::new()
+}
+
+fn name_server_address(record: &Record) -> Option<String> {
+    match &record.data {
+        RData::NS(server) => Some(format!("{}:{PORT}", server.0.to_ascii())),
+        _ => None,
+    }
 }
 
 /// Queries the first address of the server that responds.
@@ -139,6 +146,7 @@ mod tests {
             updater.add(NAME, value, 60).await.unwrap();
         }
         updater.remove(NAME, "one").await.unwrap();
+
         let zone = zone_on(&server);
         assert_eq!(wait(&zone, NAME, "two").await, Ok(()));
         let brief = DnsZone { propagation_timeout: Some(Duration::from_millis(100)), ..zone };

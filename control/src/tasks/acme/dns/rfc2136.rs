@@ -57,13 +57,14 @@ impl Rfc2136 {
 
     async fn update(&self, record: Record) -> Result<(), String> {
         let server = &self.server;
-        let request = self.signed(record)?;
+        let request = self.signed_update(record)?;
         let response =
             exchange(server, &request).await.map_err(|error| format!("no response from {server}: {error}"))?;
         let code = response.metadata.response_code;
         if code == ResponseCode::NoError {
             return Ok(());
         }
+
         let signature_error = response.additionals.iter().find_map(|record| match &record.data {
             RData::TSIG(signature) => signature.error,
             _ => None,
@@ -76,12 +77,13 @@ impl Rfc2136 {
         Err(format!("{server} refused the update ({code}); {hint}"))
     }
 
-    fn signed(&self, record: Record) -> Result<Message, String> {
+    fn signed_update(&self, record: Record) -> Result<Message, String> {
         let id: u16 = rand::random();
         let mut message = Message::new(id, MessageType::Query, OpCode::Update);
         // In an update, these sections hold the zone and the changes.
         message.add_query(Query::query(self.zone.clone(), RecordType::SOA));
         message.add_authority(record);
+
         let unsigned = TSIG::new(self.algorithm.clone(), now().0 / 1000, FUDGE, Vec::new(), id, None, Vec::new());
         let data = message_tbs(&message, &unsigned, &self.key_name).map_err(|error| error.to_string())?;
         let signature = unsigned.set_mac(hmac::sign(&self.key, &data).as_ref().to_vec());

@@ -31,10 +31,12 @@ pub async fn query(server: SocketAddr, name: &Name, kind: RecordType) -> io::Res
     request.metadata.recursion_desired = true;
     request.add_query(Query::query(name.clone(), kind));
     let bytes = request.to_vec().map_err(io::Error::other)?;
+
     let local: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((local, 0)).await?;
     socket.connect(server).await?;
     socket.send(&bytes).await?;
+
     let mut response = vec![0; 4096];
     let length = timeout(QUERY_TIMEOUT, socket.recv(&mut response)).await??;
     let response = response_to(&request, &response[..length])?;
@@ -49,6 +51,7 @@ pub async fn exchange(server: &str, request: &Message) -> io::Result<Message> {
     let bytes = request.to_vec().map_err(io::Error::other)?;
     let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
     let framed = [length.to_be_bytes().as_slice(), bytes.as_slice()].concat();
+
     let exchange = async {
         let mut stream = TcpStream::connect(server).await?;
         stream.write_all(&framed).await?;
