@@ -85,11 +85,11 @@ const LABEL_PORT: &str = "orca.port";
 const SOCKET_DEFAULT: &str = "/var/run/docker.sock";
 
 /// The timeout for the start of a response. Under load, creating a container takes seconds, not minutes.
-const ANSWER_MAX: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The engine's Unix socket; [`socket_from_environment`] has the usual one.
+    /// The engine's Unix socket; [`socket_from_environment`] returns the default.
     pub socket: PathBuf,
     /// The cluster that owns the containers.
     pub cluster: String,
@@ -124,16 +124,17 @@ struct Inner {
     is_migration_postponed: AtomicBool,
     /// The number of networks created or removed.
     network_changes: AtomicU64,
-    naming: watch::Sender<DnsMode>,
+    dns_mode: watch::Sender<DnsMode>,
     resolv_conf: resolv_conf::Settings,
     address_owners: AddressOwners,
     images: image::ImageCache,
     /// When any pull last made progress.
-    pulls_moved: std::sync::Mutex<tokio::time::Instant>,
-    standing: watch::Sender<pause::PauseState>,
+    last_pull_progress: std::sync::Mutex<tokio::time::Instant>,
+    pause_state: watch::Sender<pause::PauseState>,
     /// The containers that have an attachment for their next start.
     attached: watch::Sender<BTreeSet<ReplicaId>>,
     processes: process::Processes,
+    /// Receives each container that this client starts; see [`Docker::started_containers`].
     started: std::sync::Mutex<Option<mpsc::Sender<StartedContainer>>>,
 }
 
@@ -145,12 +146,12 @@ impl Docker {
             network_settings: watch::Sender::default(),
             is_migration_postponed: AtomicBool::new(false),
             network_changes: AtomicU64::new(0),
-            naming: watch::Sender::new(DnsMode::Aliases),
+            dns_mode: watch::Sender::new(DnsMode::Aliases),
             resolv_conf: resolv_conf::Settings::default(),
             address_owners: AddressOwners::default(),
             images: image::ImageCache::default(),
-            pulls_moved: tokio::time::Instant::now().into(),
-            standing: watch::Sender::default(),
+            last_pull_progress: tokio::time::Instant::now().into(),
+            pause_state: watch::Sender::default(),
             attached: watch::Sender::default(),
             processes: process::Processes::default(),
             started: std::sync::Mutex::default(),
@@ -164,6 +165,7 @@ impl Docker {
             Ok(client) => client.version().await.map_err(|error| self.cause(error)),
             Err(error) => Err(error),
         };
+
         match version {
             Ok(version) => Engine::Ready { version: version.version.unwrap_or_default() },
             Err(Cause::NoEngine { reason }) => Engine::Unreachable { reason },
@@ -185,12 +187,12 @@ impl Docker {
 
     /// Each request opens a new connection, so there is nothing to cache or become stale.
     fn client(&self) -> Result<bollard::Docker, Cause> {
-        self.client_within(ANSWER_MAX)
+        self.client_with_timeout(RESPONSE_TIMEOUT)
     }
 
-    fn client_within(&self, answer: Duration) -> Result<bollard::Docker, Cause> {
+    fn client_with_timeout(&self, timeout: Duration) -> Result<bollard::Docker, Cause> {
         let socket = self.config().socket.to_string_lossy();
-        bollard::Docker::connect_with_unix(&socket, answer.as_secs().max(1), bollard::API_DEFAULT_VERSION)
+        bollard::Docker::connect_with_unix(&socket, timeout.as_secs().max(1), bollard::API_DEFAULT_VERSION)
             .map(|client| client.with_request_modifier(pull::url_safe_credentials))
             .map_err(|error| self.cause(error))
     }
@@ -201,25 +203,26 @@ impl Docker {
 
     /// Lists this cluster's containers that also have these labels, in any state.
     async fn list(&self, labels: &[(&str, String)]) -> Result<Vec<ContainerSummary>, Cause> {
-        let mut wanted = vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)];
-        wanted.extend(labels.iter().map(|(name, value)| format!("{name}={value}")));
-        let filters = HashMap::from([("label", wanted)]);
+        let mut label_filters = vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)];
+        label_filters.extend(labels.iter().map(|(name, value)| format!("{name}={value}")));
+        let filters = HashMap::from([("label", label_filters)]);
+
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))
     }
 
-    /// The container of a replica, if there is one.
+    /// The ID of a replica's container, if there is one.
     async fn find(&self, replica: ReplicaId) -> Result<Option<String>, Cause> {
-        let mut found = self.list(&[(LABEL_REPLICA, replica.to_string())]).await?;
-        Ok(found.pop().and_then(|container| container.id))
+        let mut containers = self.list(&[(LABEL_REPLICA, replica.to_string())]).await?;
+        Ok(containers.pop().and_then(|container| container.id))
     }
 
-    /// Whether there is a container of this replica, in whatever state.
+    /// Whether the replica has a container, in any state.
     pub async fn has(&self, replica: ReplicaId) -> Result<bool, Cause> {
         Ok(self.find(replica).await?.is_some())
     }
 
-    /// [`None`] when there is no such container (any more).
+    /// Returns [`None`] if the container does not exist.
     async fn inspect(&self, container: &str) -> Result<Option<ContainerInspectResponse>, Cause> {
         match self.client()?.inspect_container(container, None::<InspectContainerOptions>).await {
             Ok(inspected) => Ok(Some(inspected)),
@@ -229,9 +232,10 @@ impl Docker {
     }
 
     /// Describes an Orca container from its labels and state.
-    async fn found(&self, inspected: &ContainerInspectResponse) -> Option<DiscoveredReplica> {
+    async fn discover_replica(&self, inspected: &ContainerInspectResponse) -> Option<DiscoveredReplica> {
         let identity = Identity::of(inspected.config.as_ref()?.labels.as_ref()?)?;
         let state = inspected.state.as_ref()?;
+
         let condition = match state.status? {
             ContainerStateStatusEnum::CREATED => Condition::Created,
             ContainerStateStatusEnum::RUNNING
@@ -240,7 +244,7 @@ impl Docker {
             | ContainerStateStatusEnum::STOPPING => Condition::Running {
                 address: address(inspected),
                 since: state.started_at.as_deref().and_then(timestamp).unwrap_or_default(),
-                has_check: healthcheck::is_in(inspected),
+                has_check: healthcheck::has_check(inspected),
             },
             ContainerStateStatusEnum::EXITED | ContainerStateStatusEnum::DEAD => Condition::Exited(Exited {
                 code: state.exit_code.unwrap_or_default(),
@@ -249,7 +253,8 @@ impl Docker {
             }),
             ContainerStateStatusEnum::REMOVING | ContainerStateStatusEnum::EMPTY => return None,
         };
-        Some(identity.found(condition))
+
+        Some(identity.into_discovered(condition))
     }
 }
 
@@ -273,7 +278,7 @@ impl Identity {
         })
     }
 
-    fn found(self, condition: Condition) -> DiscoveredReplica {
+    fn into_discovered(self, condition: Condition) -> DiscoveredReplica {
         let Identity { replica, service, revision, digest, .. } = self;
         DiscoveredReplica { replica, service, revision, digest, condition }
     }
@@ -294,6 +299,7 @@ fn ip(inspected: &ContainerInspectResponse) -> Option<IpAddr> {
     if is_on_host_network(inspected) {
         return Some(Ipv4Addr::LOCALHOST.into());
     }
+
     // The container may also have been attached to another network, where it has a different address and different
     // peers.
     let service: ServiceName = inspected.config.as_ref()?.labels.as_ref()?.get(LABEL_SERVICE)?.parse().ok()?;
@@ -306,15 +312,15 @@ fn project_endpoint<'a>(
     networks: &'a HashMap<String, EndpointSettings>,
     project: &Label,
 ) -> Option<(&'a String, &'a EndpointSettings)> {
-    let own = networks.iter().filter(|(name, _)| network_project(name).as_ref() == Some(project));
+    let of_project = networks.iter().filter(|(name, _)| network_project(name).as_ref() == Some(project));
     // If it was connected to a second one manually, the result must not depend on the order of the map.
-    own.min_by_key(|&(name, endpoint)| (endpoint.ipam_config.is_none(), name))
+    of_project.min_by_key(|&(name, endpoint)| (endpoint.ipam_config.is_none(), name))
 }
 
 /// The project of a network named `orca-PROJECT` or `orca-PROJECT.NUMBER`.
 fn network_project(name: &str) -> Option<Label> {
     match name.split_once('.') {
-        Some((first, number)) => project_of_network(first).filter(|_| number.parse::<u32>().is_ok()),
+        Some((base_name, number)) => project_of_network(base_name).filter(|_| number.parse::<u32>().is_ok()),
         None => project_of_network(name),
     }
 }
@@ -338,7 +344,7 @@ fn pid(inspected: &ContainerInspectResponse) -> Option<u32> {
     u32::try_from(inspected.state.as_ref()?.pid?).ok().filter(|pid| *pid > 0)
 }
 
-/// Docker writes times as RFC 3339 with nanoseconds, and the year 1 for never.
+/// Docker writes times as RFC 3339 with nanoseconds, and uses the year 1 for a time that is not set.
 fn timestamp(text: &str) -> Option<Timestamp> {
     let time: jiff::Timestamp = text.parse().ok()?;
     u64::try_from(time.as_millisecond()).ok().map(Timestamp)
@@ -356,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read_as_docker_writes_them() {
+    fn docker_timestamps_are_parsed() {
         assert_eq!(timestamp("1970-01-01T00:00:01.5Z"), Some(Timestamp(1500)));
         assert_eq!(timestamp("2026-11-22T16:02:03.163531889Z"), Some(Timestamp(1_795_363_323_163)));
         assert_eq!(timestamp("0001-01-01T00:00:00Z"), None);

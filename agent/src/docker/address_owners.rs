@@ -68,7 +68,7 @@ impl AddressOwners {
     pub async fn wait_for_start(&self, address: Ipv4Addr, project: &Label) {
         self.wait_until(|records| {
             let mut in_project = records.starting.values().filter(|(service, _)| service.project == *project);
-            in_project.all(|(_, known)| known.is_some_and(|known| known != address))
+            in_project.all(|(_, assigned)| assigned.is_some_and(|assigned| assigned != address))
         })
         .await;
     }

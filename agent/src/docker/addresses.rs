@@ -10,11 +10,11 @@ use std::net::Ipv4Addr;
 use ipnet::Ipv4Net;
 
 /// The last octets of the addresses that Orca assigns. The gateway is below them and Docker's range above.
-const FIRST: u8 = 2;
-const LAST: u8 = 239;
+const FIRST_OCTET: u8 = 2;
+const LAST_OCTET: u8 = 239;
 const DYNAMIC_PREFIX: u8 = 28;
 /// The number of containers that fit into a subnet.
-pub(super) const CAPACITY: u8 = LAST - FIRST + 1;
+pub(super) const CAPACITY: u8 = LAST_OCTET - FIRST_OCTET + 1;
 
 pub(super) fn gateway(subnet: Ipv4Net) -> Ipv4Addr {
     host(subnet, 1)
@@ -22,12 +22,12 @@ pub(super) fn gateway(subnet: Ipv4Net) -> Ipv4Addr {
 
 /// The range from which Docker assigns addresses to containers that are connected manually.
 pub(super) fn dynamic_range(subnet: Ipv4Net) -> Ipv4Net {
-    Ipv4Net::new_assert(host(subnet, LAST + 1), DYNAMIC_PREFIX)
+    Ipv4Net::new_assert(host(subnet, LAST_OCTET + 1), DYNAMIC_PREFIX)
 }
 
 /// The first free address after `previous`, wrapping around; [`None`] if the subnet is full.
 pub(super) fn next(subnet: Ipv4Net, previous: Option<Ipv4Addr>, used: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
-    let all = (FIRST..=LAST).map(|octet| host(subnet, octet));
+    let all = (FIRST_OCTET..=LAST_OCTET).map(|octet| host(subnet, octet));
     let later = all.clone().filter(|address| Some(*address) > previous);
     later.chain(all).find(|address| !used.contains(address))
 }
@@ -54,8 +54,8 @@ mod tests {
 
     #[test]
     fn a_full_subnet_does_not_overflow_into_the_range_of_docker() {
-        let reserved = |address: &Ipv4Addr| *address == gateway(SUBNET) || dynamic_range(SUBNET).contains(address);
-        let used: BTreeSet<Ipv4Addr> = SUBNET.hosts().filter(|address| !reserved(address)).collect();
+        let is_reserved = |address: &Ipv4Addr| *address == gateway(SUBNET) || dynamic_range(SUBNET).contains(address);
+        let used: BTreeSet<Ipv4Addr> = SUBNET.hosts().filter(|address| !is_reserved(address)).collect();
         assert_eq!(used.len(), usize::from(CAPACITY));
         assert_eq!(next(SUBNET, Some(host(SUBNET, 9)), &used), None);
     }

@@ -1,5 +1,5 @@
-//! A connection to the standard streams of a container. Docker keeps nothing for a connection that comes late, so the
-//! start of the container waits for it.
+//! A connection to the standard streams of a container. Docker does not replay earlier output to a new connection, so
+//! the container starts only after the client has attached.
 
 use std::fmt;
 
@@ -49,25 +49,30 @@ impl Docker {
     pub async fn attach(&self, replica: ReplicaId) -> Result<Option<Attachment>, Error> {
         let id = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
         let config = self.inspect(&id).await?.ok_or(Error::NoReplica(replica))?.config.unwrap_or_default();
-        let (has_input, is_terminal) = (config.open_stdin == Some(true), config.tty == Some(true));
+        let has_input = config.open_stdin == Some(true);
+        let is_terminal = config.tty == Some(true);
+
         let mut path = format!("/containers/{id}/attach?stream=1&stdout=1&stderr=1&stdin={}", u8::from(has_input));
         if is_terminal {
             path = format!("{path}&detachKeys={DETACH_KEYS}");
         }
         let connection = upgrade(&self.config().socket, replica, &path, String::new()).await?;
-        // Checked after connecting, because the start does not wait for ever.
+
+        // The state is checked after connecting, because the start waits only until its timeout.
         if self.run_state(replica).await? != RunState::NotStarted {
             return Ok(None);
         }
         self.inner.attached.send_if_modified(|attached| attached.insert(replica));
+
         let (reader, writer) = tokio::io::split(TokioIo::new(connection));
         let output: ExecOutput = if is_terminal {
-            let pieces = FramedRead::new(reader, BytesCodec::new());
-            Box::pin(pieces.map(|piece| piece.map(|bytes| Output { source: Source::Stdout, bytes: bytes.freeze() })))
+            let chunks = FramedRead::new(reader, BytesCodec::new());
+            Box::pin(chunks.map(|chunk| chunk.map(|bytes| Output { source: Source::Stdout, bytes: bytes.freeze() })))
         } else {
             Box::pin(FramedRead::new(reader, Frames))
         };
         let input = has_input.then_some(AttachedInput { writer, is_terminal });
+
         Ok(Some(Attachment { output, input, docker: self.clone(), replica }))
     }
 
@@ -92,6 +97,7 @@ impl Docker {
     pub async fn run_state(&self, replica: ReplicaId) -> Result<RunState, Error> {
         let Some(id) = self.find(replica).await? else { return Ok(RunState::Finished) };
         let Some(inspected) = self.inspect(&id).await? else { return Ok(RunState::Finished) };
+
         Ok(if inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED) {
             RunState::NotStarted
         } else if is_running(&inspected) {
@@ -105,15 +111,17 @@ impl Docker {
     /// a failed start closes it.
     pub(super) async fn wait_for_client(&self, replica: ReplicaId, desired: &DesiredReplica) -> Result<(), Cause> {
         let Some(timeout) = desired.attach_timeout else { return Ok(()) };
+
         let mut attached = self.inner.attached.subscribe();
         let waiting = async { attached.wait_for(|attached| attached.contains(&replica)).await.is_ok() };
         if tokio::time::timeout(timeout, waiting).await.is_err() {
-            // It would wait for its input for ever.
+            // Without a client, the container would wait for its input forever.
             if desired.input.is_some() {
                 return Err(Cause::Refused { reason: "the client that sends its input has not connected".to_owned() });
             }
             info!(%replica, "no client has attached; starting the container without one");
         }
+
         self.inner.attached.send_if_modified(|attached| attached.remove(&replica));
         Ok(())
     }

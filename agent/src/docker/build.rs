@@ -13,9 +13,9 @@ use super::image::content_id;
 use super::{Docker, timestamp, words};
 
 /// How long the engine may take to measure or to prune its cache.
-const CACHE_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
+const CACHE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The record IDs in one URL, of 25 characters each.
-const IDS_MAX: usize = 1_000;
+const IDS_PER_REQUEST_MAX: usize = 1_000;
 
 /// A record of BuildKit's cache that no build is using.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Docker {
 
     /// bollard's model of this response lacks the field that engines before version 29 use.
     pub async fn build_cache(&self) -> Result<Vec<CacheRecord>, String> {
-        let usage = self.get_json("/system/df?type=build-cache&verbose=true", CACHE_WAIT_MAX).await;
+        let usage = self.get_json("/system/df?type=build-cache&verbose=true", CACHE_TIMEOUT).await;
         let usage = usage.map_err(|error| words(&self.cause(error)))?;
         let records = usage["BuildCache"].as_array().or_else(|| usage["BuildCacheUsage"]["Items"].as_array());
         Ok(records.into_iter().flatten().filter_map(cache_record).collect())
@@ -47,29 +47,34 @@ impl Docker {
 
     /// Removes these records, except those that other records depend on. Returns the space that was freed.
     pub async fn prune_build_cache(&self, records: &[&CacheRecord]) -> Result<u64, String> {
-        let client = self.client_within(CACHE_WAIT_MAX).map_err(|cause| words(&cause))?;
+        let client = self.client_with_timeout(CACHE_TIMEOUT).map_err(|cause| words(&cause))?;
+
         // A record is newer than its parent, which can be removed only after it.
         let mut records = records.to_vec();
         records.sort_by_key(|record| std::cmp::Reverse(record.created));
-        let mut bytes = 0;
-        for batch in records.chunks(IDS_MAX) {
+
+        let mut freed_bytes = 0;
+        for batch in records.chunks(IDS_PER_REQUEST_MAX) {
             // The filter is one regular expression.
             let pattern = batch.iter().map(|record| record.id.as_str()).collect::<Vec<_>>().join("|");
             let filters = HashMap::from([("id", vec![pattern])]);
             let options = PruneBuildOptionsBuilder::default().all(true).filters(&filters).build();
             let pruned = client.prune_build(Some(options)).await.map_err(|error| words(&self.cause(error)))?;
-            bytes += u64::try_from(pruned.space_reclaimed.unwrap_or_default()).unwrap_or_default();
+            freed_bytes += u64::try_from(pruned.space_reclaimed.unwrap_or_default()).unwrap_or_default();
         }
-        Ok(bytes)
+
+        Ok(freed_bytes)
     }
 }
 
 fn cache_record(record: &Value) -> Option<CacheRecord> {
     let time = |field: &str| record[field].as_str().and_then(timestamp);
     let is_set = |field: &str| record[field].as_bool().unwrap_or_default();
+
     // An empty pattern would match every record.
     let id = record["ID"].as_str().filter(|id| !id.is_empty() && !is_set("InUse"))?.to_owned();
     let created = time("CreatedAt")?;
     let bytes = record["Size"].as_u64().filter(|_| !is_set("Shared")).unwrap_or_default();
+
     Some(CacheRecord { id, bytes, created, used: time("LastUsedAt").unwrap_or(created) })
 }

@@ -32,7 +32,7 @@ pub(super) const PIDS_MAX: i64 = 4096;
 const NET_RAW: &str = "NET_RAW";
 
 impl Docker {
-    /// Creates the replica's container from an image's id. `hosts` are names it can look up besides its project's.
+    /// Creates the replica's container from an image ID. `hosts` are extra entries for its `/etc/hosts`.
     pub async fn create(
         &self,
         replica: ReplicaId,
@@ -55,14 +55,16 @@ impl Docker {
         let container = container(desired)?;
         self.create_host_paths(container)?;
         self.check_mounts(container)?;
+
         let mut mounts = self.volume_mounts(desired, container).await?;
         let init = match container.init {
             Some(init) => init,
-            None => !self.brings_init(container, image).await?,
+            None => !self.has_own_init(container, image).await?,
         };
+
         let environment = Environment::of(desired, container, open)?;
-        let in_memory = self.write_files(replica, &environment)?;
-        mounts.extend(in_memory.into_iter().map(|(path, source)| Mount {
+        let tmpfs_files = self.write_files(replica, &environment)?;
+        mounts.extend(tmpfs_files.into_iter().map(|(path, source)| Mount {
             target: Some(path),
             source: Some(source.to_string_lossy().into_owned()),
             typ: Some(MountType::BIND),
@@ -74,17 +76,20 @@ impl Docker {
         if self.has(replica).await? {
             return Ok(ActionResult::Created);
         }
+
         let gpus = Box::pin(self.gpu_access(&container.gpus)).await?;
-        let naming = self.naming().await;
+        let dns_mode = self.naming().await;
         let mut endpoint = self.endpoint(desired).await?;
-        let mut networks = self.inner.networks.lock().await;
-        let project = if container.host.network {
+
+        let mut allocations = self.inner.networks.lock().await;
+        let network_name = if container.host.network {
             None
         } else {
-            let network = self.ensure_network(&mut networks, &desired.service, naming, None).await?;
-            endpoint.ipam_config = self.assign_address(&mut networks, &network, None).await?;
+            let network = self.ensure_network(&mut allocations, &desired.service, dns_mode, None).await?;
+            endpoint.ipam_config = self.assign_address(&mut allocations, &network, None).await?;
             Some(network.name)
         };
+
         let options = &container.options;
         let body = ContainerCreateBody {
             image: Some(image.to_owned()),
@@ -100,7 +105,7 @@ impl Docker {
             cmd: Some(environment.arguments.iter().map(|argument| argument.to_string()).collect::<Vec<_>>())
                 .filter(|command| !command.is_empty()),
             env: Some(environment.variables.iter().map(|variable| variable.to_string()).collect()),
-            labels: Some(self.labels(replica, desired, container, image, naming)),
+            labels: Some(self.labels(replica, desired, container, image, dns_mode)),
             open_stdin: desired.input.map(|_| true),
             // Otherwise Docker never passes the end of the input to the process.
             stdin_once: desired.input.map(|_| true),
@@ -112,18 +117,20 @@ impl Docker {
                     Some(InputMode::Pipe) | None => None,
                 },
                 // On the host network, a container uses the host's DNS servers.
-                dns: project.as_ref().and_then(|_| naming.servers()),
-                dns_search: project.as_ref().and_then(|_| naming.search()),
-                dns_options: project.as_ref().and_then(|_| naming.options()),
-                ..gpus.add_to(host_config(desired, container, project.clone(), mounts, hosts))
+                dns: network_name.as_ref().and_then(|_| dns_mode.servers()),
+                dns_search: network_name.as_ref().and_then(|_| dns_mode.search()),
+                dns_options: network_name.as_ref().and_then(|_| dns_mode.options()),
+                ..gpus.add_to(host_config(desired, container, network_name.clone(), mounts, hosts))
             }),
-            networking_config: project
-                .map(|project| NetworkingConfig { endpoints_config: Some(HashMap::from([(project, endpoint)])) }),
+            networking_config: network_name
+                .map(|name| NetworkingConfig { endpoints_config: Some(HashMap::from([(name, endpoint)])) }),
             ..Default::default()
         };
+
         let name = container_name(replica, desired);
         let created = Box::pin(self.create_container(&self.client()?, replica, &name, body)).await;
-        drop(networks);
+        drop(allocations);
+
         match created {
             Ok(created) => {
                 for warning in created.warnings {
@@ -163,7 +170,7 @@ impl Docker {
     }
 
     /// Whether the container's command is the image's own init process.
-    async fn brings_init(&self, container: &Container, image: &str) -> Result<bool, Cause> {
+    async fn has_own_init(&self, container: &Container, image: &str) -> Result<bool, Cause> {
         let command_line = match &container.options.entrypoint {
             Some(entrypoint) => [entrypoint.as_slice(), container.command.as_slice()].concat(),
             None => self.command_line(image, &container.command).await?.ok_or_else(|| image_missing(container))?,
@@ -173,10 +180,10 @@ impl Docker {
 
     /// Adopts the existing container with this name, if it belongs to this replica.
     async fn adopt(&self, replica: ReplicaId, name: &str) -> Result<ActionResult, Cause> {
-        let found = self.inspect(name).await?;
-        let labels = found.and_then(|found| found.config?.labels);
+        let inspected = self.inspect(name).await?;
+        let labels = inspected.and_then(|inspected| inspected.config?.labels);
         match labels.as_ref().and_then(Identity::of) {
-            Some(known) if known.cluster == self.config().cluster && known.replica == replica => {
+            Some(identity) if identity.cluster == self.config().cluster && identity.replica == replica => {
                 Ok(ActionResult::Created)
             }
             _ => Err(Cause::Refused {
@@ -194,7 +201,7 @@ impl Docker {
         desired: &DesiredReplica,
         container: &Container,
         image: &str,
-        naming: DnsMode,
+        dns_mode: DnsMode,
     ) -> HashMap<String, String> {
         let digest = container.digest.clone().unwrap_or_else(|| image.to_owned());
         let mut labels = vec![
@@ -205,23 +212,14 @@ impl Docker {
             (LABEL_DIGEST, digest),
         ];
         labels.extend(desired.port.map(|port| (LABEL_PORT, port.to_string())));
-        labels.extend(naming.resolver().map(|resolver| (LABEL_RESOLVER, resolver.to_string())));
-        let own = labels.into_iter().map(|(name, value)| (name.to_owned(), value));
-        container.options.labels.clone().into_iter().chain(own).collect()
+        labels.extend(dns_mode.resolver().map(|resolver| (LABEL_RESOLVER, resolver.to_string())));
+
+        let orca_labels = labels.into_iter().map(|(name, value)| (name.to_owned(), value));
+        container.options.labels.clone().into_iter().chain(orca_labels).collect()
     }
 
     /// The volumes of the service's file, and the image volumes that have records.
     async fn volume_mounts(&self, desired: &DesiredReplica, container: &Container) -> Result<Vec<Mount>, Cause> {
-        let mount = |typ, source, path: &String, read_only| Mount {
-            target: Some(path.clone()),
-            source: Some(source),
-            // Docker fills an empty volume with the image's files at that path, which users expect.
-            volume_options: (typ == MountType::VOLUME)
-                .then(|| MountVolumeOptions { no_copy: Some(false), ..Default::default() }),
-            typ: Some(typ),
-            read_only: Some(read_only),
-            ..Default::default()
-        };
         let mut mounts = Vec::new();
         for volume in &container.volumes {
             let (typ, source) = match (&volume.source, container.mounts.get(&volume.path)) {
@@ -233,35 +231,40 @@ impl Docker {
                 }
                 (VolumeSource::Host(path), _) => (MountType::BIND, path.clone()),
             };
+
             if let Some(subpath) = &volume.subpath {
                 self.prepare_subpath(&source, subpath).await?;
             }
-            let mut mounted = mount(typ, source, &volume.path, volume.read_only);
-            if let Some(options) = &mut mounted.volume_options {
+            let mut volume_mount = mount(typ, source, &volume.path, volume.read_only);
+            if let Some(options) = &mut volume_mount.volume_options {
                 options.subpath.clone_from(&volume.subpath);
             }
-            mounts.push(mounted);
+            mounts.push(volume_mount);
         }
+
         for (path, recorded) in &container.mounts {
             if container.volumes.iter().all(|volume| volume.path != *path) {
                 mounts.push(mount(MountType::VOLUME, self.recorded_volume(desired, recorded).await?, path, false));
             }
         }
+
         if let Some(path) = &container.options.docker_socket {
             // A read-only mount would not restrict requests to a socket.
             mounts.push(mount(MountType::BIND, self.config().socket.to_string_lossy().into_owned(), path, false));
         }
+
         Ok(mounts)
     }
 
-    /// The name of the Docker volume that a record names. The engine would create a missing one, empty.
+    /// The name of the Docker volume that a volume record refers to. Its existence is checked here, because the engine
+    /// would replace a missing volume with an empty one.
     async fn recorded_volume(&self, desired: &DesiredReplica, recorded: &scan::Mount) -> Result<String, Cause> {
         let missing = || Cause::VolumeMissing { location: recorded.location.clone() };
         match &recorded.location {
             Location::Docker(name) if recorded.create => self.ensure_volume(desired, name.clone()).await,
             Location::Docker(name) => {
-                let found = self.inspect_volume(name).await?.filter(|volume| self.owns(volume));
-                found.map(|volume| volume.name).ok_or_else(missing)
+                let owned = self.inspect_volume(name).await?.filter(|volume| self.owns(volume));
+                owned.map(|volume| volume.name).ok_or_else(missing)
             }
             Location::Host(_) => Err(missing()),
         }
@@ -277,6 +280,7 @@ impl Docker {
             ])),
             ..Default::default()
         };
+
         // An existing volume is returned unchanged.
         let volume = self.client()?.create_volume(request).await.map_err(|error| self.cause(error))?;
         match volume.labels.get(LABEL_CLUSTER) {
@@ -288,6 +292,19 @@ impl Docker {
                 ),
             }),
         }
+    }
+}
+
+fn mount(typ: MountType, source: String, path: &str, read_only: bool) -> Mount {
+    Mount {
+        target: Some(path.to_owned()),
+        source: Some(source),
+        // Docker fills an empty volume with the image's files at that path, which users expect.
+        volume_options: (typ == MountType::VOLUME)
+            .then(|| MountVolumeOptions { no_copy: Some(false), ..Default::default() }),
+        typ: Some(typ),
+        read_only: Some(read_only),
+        ..Default::default()
     }
 }
 
@@ -320,15 +337,16 @@ fn host_config(
     mounts: Vec<Mount>,
     hosts: &[(String, IpAddr)],
 ) -> HostConfig {
-    let limit = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
-    let memory = desired.resources.memory.map(|memory| limit(memory.0));
+    let memory = desired.resources.memory.map(|memory| saturating_i64(memory.0));
+
     // A privileged container is unrestricted, so applying two restrictions would only be confusing.
-    let confined = !container.host.privileged;
+    let is_confined = !container.host.privileged;
     let options = &container.options;
-    let has_it = !options.cap_add.contains(NET_RAW) && !options.cap_drop.contains("ALL");
-    let spoofing = Some(NET_RAW).filter(|_| confined && has_it);
-    let dropped: BTreeSet<&str> = options.cap_drop.iter().map(String::as_str).chain(spoofing).collect();
+    let should_drop_net_raw = !options.cap_add.contains(NET_RAW) && !options.cap_drop.contains("ALL");
+    let net_raw = Some(NET_RAW).filter(|_| is_confined && should_drop_net_raw);
+    let dropped: BTreeSet<&str> = options.cap_drop.iter().map(String::as_str).chain(net_raw).collect();
     let extra_hosts = options.extra_hosts.iter().map(|(name, address)| format!("{name}:{address}"));
+
     HostConfig {
         memory,
         // No swap: a service over its limit is killed and reported instead of slowing its host.
@@ -340,11 +358,11 @@ fn host_config(
         cap_drop: Some(dropped.into_iter().map(str::to_owned).collect()),
         readonly_rootfs: Some(options.read_only),
         tmpfs: Some(options.tmpfs.clone().into_iter().collect()),
-        shm_size: options.shm_size.map(|size| limit(size.0)),
+        shm_size: options.shm_size.map(|size| saturating_i64(size.0)),
         ulimits: Some(options.ulimits.iter().map(|(name, limits)| ulimit(name, *limits)).collect()),
         devices: Some(options.devices.iter().map(|text| device(text)).collect()),
         sysctls: Some(options.sysctls.clone().into_iter().collect()),
-        security_opt: confined.then(|| vec!["no-new-privileges:true".to_owned()]),
+        security_opt: is_confined.then(|| vec!["no-new-privileges:true".to_owned()]),
         restart_policy: Some(RestartPolicy { name: Some(RestartPolicyNameEnum::NO), ..Default::default() }),
         log_config: Some(HostConfigLogConfig {
             typ: Some("json-file".to_owned()),
@@ -371,6 +389,10 @@ fn device(text: &str) -> DeviceMapping {
 }
 
 fn ulimit(name: &str, Ulimit { soft, hard }: Ulimit) -> ResourcesUlimits {
-    let number = |limit: u64| i64::try_from(limit).unwrap_or(i64::MAX);
-    ResourcesUlimits { name: Some(name.to_owned()), soft: Some(number(soft)), hard: Some(number(hard)) }
+    ResourcesUlimits { name: Some(name.to_owned()), soft: Some(saturating_i64(soft)), hard: Some(saturating_i64(hard)) }
+}
+
+/// Converts a limit to the signed type of Docker's API.
+pub(super) fn saturating_i64(limit: u64) -> i64 {
+    i64::try_from(limit).unwrap_or(i64::MAX)
 }

@@ -50,10 +50,10 @@ pub fn message(error: &EngineError) -> String {
             let mut text = other.to_string();
             let mut source = other.source();
             while let Some(error) = source {
-                let more = error.to_string();
-                if !text.contains(&more) {
+                let source_text = error.to_string();
+                if !text.contains(&source_text) {
                     text.push_str(": ");
-                    text.push_str(&more);
+                    text.push_str(&source_text);
                 }
                 source = error.source();
             }
@@ -64,9 +64,10 @@ pub fn message(error: &EngineError) -> String {
 
 /// The generic cause of an error: the engine is unreachable, its disk is full, or it refused the request.
 pub fn cause(error: EngineError, socket: &Path) -> Cause {
-    if let Some(reason) = unreachable(&error, socket) {
+    if let Some(reason) = unreachable_reason(&error, socket) {
         return Cause::NoEngine { reason };
     }
+
     let reason = message(&error);
     if reason.contains("no space left on device") {
         return Cause::DiskFull {
@@ -85,7 +86,7 @@ pub fn words(cause: &Cause) -> String {
 }
 
 /// Why the engine is unreachable and how to fix it; [`None`] if it responded.
-fn unreachable(error: &EngineError, socket: &Path) -> Option<String> {
+fn unreachable_reason(error: &EngineError, socket: &Path) -> Option<String> {
     let socket = socket.display();
     let kind = match error {
         EngineError::DockerResponseServerError { .. } | EngineError::DockerStreamError { .. } => return None,
@@ -94,6 +95,7 @@ fn unreachable(error: &EngineError, socket: &Path) -> Option<String> {
         EngineError::IOError { err } => err.kind(),
         other => io_kind(other)?,
     };
+
     Some(match kind {
         io::ErrorKind::NotFound => format!(
             "{socket} does not exist; install Docker (sudo apt-get install docker.io), start it (sudo systemctl \
@@ -120,7 +122,8 @@ fn io_kind(error: &EngineError) -> Option<io::ErrorKind> {
         if let Some(error) = error.downcast_ref::<io::Error>() {
             return Some(error.kind());
         }
-        if error.downcast_ref::<hyper::Error>().is_some_and(|e| e.is_incomplete_message() || e.is_closed()) {
+        if error.downcast_ref::<hyper::Error>().is_some_and(|error| error.is_incomplete_message() || error.is_closed())
+        {
             return Some(io::ErrorKind::ConnectionReset);
         }
         next = error.source();
@@ -136,21 +139,25 @@ mod tests {
         EngineError::DockerResponseServerError { status_code: 500, message: message.to_owned() }
     }
 
+    fn unreachable_reason_of(kind: io::ErrorKind) -> String {
+        match cause(EngineError::IOError { err: kind.into() }, Path::new("/s")) {
+            Cause::NoEngine { reason } => reason,
+            other => panic!("{other:?}"),
+        }
+    }
+
     #[test]
-    fn a_full_disk_says_what_to_do() {
+    fn a_full_disk_error_suggests_a_fix() {
         let cause = cause(refusal("write /var/lib/docker/x: no space left on device"), Path::new("/s"));
         assert!(matches!(cause, Cause::DiskFull { reason } if reason.contains("docker image prune")));
     }
 
     #[test]
-    fn an_engine_that_is_not_there_says_what_to_do() {
-        let of = |kind: io::ErrorKind| match cause(EngineError::IOError { err: kind.into() }, Path::new("/s")) {
-            Cause::NoEngine { reason } => reason,
-            other => panic!("{other:?}"),
-        };
-        assert!(of(io::ErrorKind::NotFound).contains("apt-get install docker.io"));
-        assert!(of(io::ErrorKind::PermissionDenied).contains("docker group"));
-        assert!(of(io::ErrorKind::ConnectionRefused).contains("systemctl start docker"));
+    fn an_unreachable_engine_error_suggests_a_fix() {
+        assert!(unreachable_reason_of(io::ErrorKind::NotFound).contains("apt-get install docker.io"));
+        assert!(unreachable_reason_of(io::ErrorKind::PermissionDenied).contains("docker group"));
+        assert!(unreachable_reason_of(io::ErrorKind::ConnectionRefused).contains("systemctl start docker"));
+
         let missing = EngineError::SocketNotFoundError("/s".to_owned());
         assert!(
             matches!(cause(missing, Path::new("/s")), Cause::NoEngine { reason } if reason.starts_with("/s does not"))
@@ -158,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_the_engines_own_words() {
+    fn a_refusal_keeps_the_message_of_the_engine() {
         assert_eq!(cause(refusal("no\n"), Path::new("/s")), Cause::Refused { reason: "no".to_owned() });
     }
 }

@@ -30,26 +30,26 @@ use super::records::ContainerRecords;
 use super::{Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, error, healthcheck, is_running, now, timestamp};
 
 /// The event queue capacity. A full queue blocks reading of the engine's stream.
-const WAITING_MAX: usize = 256;
-/// First and longest pause before connecting again.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const QUEUE_CAPACITY: usize = 256;
+/// The initial and maximum delay before reconnecting.
+const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(50);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
 /// The idle time before the engine's liveness is checked, and the timeout for that check.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
-const PING_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a starting node waits for the engine before it adopts the recorded containers. An engine that is starting
 /// accepts connections long before it responds.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The initial and maximum delay before a failed inspection is retried. The first few retries finish before a starting
 /// node must report; the maximum applies to persistent failures.
-const AGAIN_MIN: Duration = Duration::from_millis(100);
-const AGAIN_MAX: Duration = Duration::from_secs(10);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// The displayed length of a container ID, as in Docker.
-const ID_SHOWN: usize = 12;
+const SHORT_ID_LENGTH: usize = 12;
 /// Events are requested from this long before the listing, in case the clock was read slightly late.
 const OVERLAP: Duration = Duration::from_millis(50);
 /// The minimum interval between log messages about gaps, while the engine stays unreachable.
-const GAPS_SAID: Duration = Duration::from_secs(60);
+const GAP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContainerEvent {
@@ -61,7 +61,7 @@ pub enum ContainerEvent {
 /// A stream of container events that reconnects automatically until it is dropped.
 #[derive(Debug)]
 pub struct Events {
-    notices: mpsc::Receiver<ContainerEvent>,
+    receiver: mpsc::Receiver<ContainerEvent>,
     task: JoinHandle<()>,
     processes: watch::Receiver<BTreeMap<ReplicaId, Process>>,
     /// The start time of each process that was reported as exiting. [`None`] until a container has been reported.
@@ -75,14 +75,16 @@ impl Events {
             if let Some(replica) = self.take_exiting() {
                 return ContainerEvent::Seen(RuntimeEvent::Exiting { replica });
             }
-            let notice = tokio::select! {
+
+            let event = tokio::select! {
                 biased;
                 Ok(()) = self.processes.changed() => continue,
-                notice = self.notices.recv() => notice,
+                event = self.receiver.recv() => event,
             };
             // The task exits only by panicking, so no more events will arrive.
-            let Some(notice) = notice else { return std::future::pending().await };
-            match (&notice, &mut self.exiting) {
+            let Some(event) = event else { return std::future::pending().await };
+
+            match (&event, &mut self.exiting) {
                 // The process exited while this event was queued.
                 (ContainerEvent::Seen(RuntimeEvent::Running { replica, .. }), _)
                     if self.processes.borrow().get(replica).is_some_and(Process::has_exited) =>
@@ -99,7 +101,8 @@ impl Events {
                 }
                 _ => {}
             }
-            return notice;
+
+            return event;
         }
     }
 
@@ -121,85 +124,97 @@ impl Drop for Events {
     }
 }
 
-/// The reader is gone.
+/// The [`Events`] receiver was dropped.
 struct Closed;
 
 impl Docker {
     pub fn events(&self) -> Events {
-        let (sender, notices) = mpsc::channel(WAITING_MAX);
-        let watch = Watch {
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let watcher = EventWatcher {
             docker: self.clone(),
             sender,
             engine: Engine::Unknown,
-            told: BTreeMap::new(),
+            reported_exits: BTreeMap::new(),
             oom: OomKills::default(),
-            ours: BTreeMap::new(),
+            replica_by_container: BTreeMap::new(),
             records: ContainerRecords::new(self),
             unreadable: BTreeSet::new(),
-            again: Instant::now(),
-            pause: AGAIN_MIN,
+            retry_at: Instant::now(),
+            retry_delay: RETRY_DELAY_MIN,
         };
-        Events { notices, task: tokio::spawn(watch.run()), processes: self.inner.processes.subscribe(), exiting: None }
+        Events {
+            receiver,
+            task: tokio::spawn(watcher.run()),
+            processes: self.inner.processes.subscribe(),
+            exiting: None,
+        }
     }
 }
 
-struct Exit {
+/// A container exit that has been reported.
+struct ReportedExit {
     /// The finish time in the engine's format, which distinguishes exits of the same container.
     finished: String,
     /// A time after its last line and before the first of the next run.
     end: Timestamp,
 }
 
-struct Watch {
+/// The task that reads Docker's event stream and feeds [`Events`].
+struct EventWatcher {
     docker: Docker,
     sender: mpsc::Sender<ContainerEvent>,
     engine: Engine,
     /// The last reported exit of each replica.
-    told: BTreeMap<ReplicaId, Exit>,
+    reported_exits: BTreeMap<ReplicaId, ReportedExit>,
     oom: OomKills,
-    /// The replica of each container.
-    ours: BTreeMap<String, ReplicaId>,
+    /// The replica of each of Orca's containers, by container ID.
+    replica_by_container: BTreeMap<String, ReplicaId>,
     records: ContainerRecords,
-    /// Containers that could not be inspected, the time of the next retry, and the retry delay.
+    /// The IDs of the containers that could not be inspected.
     unreadable: BTreeSet<String>,
-    again: Instant,
-    pause: Duration,
+    /// When the unreadable containers are inspected again.
+    retry_at: Instant,
+    retry_delay: Duration,
 }
 
 /// The result of inspecting one container.
 enum Inspection {
-    Here(Box<ContainerInspectResponse>),
-    Gone,
+    Present(Box<ContainerInspectResponse>),
+    Removed,
     /// The inspection failed for this reason. This affects only this container and is not a gap.
     Unreadable(String),
 }
 
-impl Watch {
+impl EventWatcher {
     async fn run(mut self) {
         if self.adopt_without_engine().await.is_err() {
             return;
         }
 
-        let mut pause = PAUSE_MIN;
-        let mut said: Option<Instant> = None;
+        let mut reconnect_delay = RECONNECT_DELAY_MIN;
+        let mut last_warning: Option<Instant> = None;
         loop {
             let engine = self.docker.engine().await;
             let is_ready = matches!(engine, Engine::Ready { .. });
             if is_ready {
                 self.docker.compare_pid_namespaces().await;
             }
+
             if engine != self.engine {
                 self.engine = engine.clone();
-                if self.tell(ContainerEvent::Engine(engine)).await.is_err() {
+                if self.send(ContainerEvent::Engine(engine)).await.is_err() {
                     return;
                 }
             }
+
             if is_ready {
-                match self.follow(&mut pause).await {
+                match self.follow(&mut reconnect_delay).await {
                     Ok(()) => {}
                     Err(Gap::Closed) => return,
-                    Err(Gap::Engine(cause)) if said.is_none_or(|said| said.elapsed() >= GAPS_SAID) => {
-                        said = Some(Instant::now());
+                    Err(Gap::Engine(cause))
+                        if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= GAP_WARNING_INTERVAL) =>
+                    {
+                        last_warning = Some(Instant::now());
                         let cause = error::words(&cause);
                         tracing::warn!(
                             cause,
@@ -211,8 +226,9 @@ impl Watch {
                     }
                 }
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+
+            sleep(reconnect_delay).await;
+            reconnect_delay = (reconnect_delay * 2).min(RECONNECT_DELAY_MAX);
         }
     }
 
@@ -222,21 +238,21 @@ impl Watch {
         }
 
         for found in self.records.adopt_saved(&self.docker) {
-            self.see(RuntimeEvent::Found(found)).await?;
+            self.send_runtime_event(RuntimeEvent::Found(found)).await?;
         }
         Ok(())
     }
 
     /// Lists all containers, then forwards events until the stream is interrupted.
-    async fn follow(&mut self, pause: &mut Duration) -> Result<(), Gap> {
+    async fn follow(&mut self, reconnect_delay: &mut Duration) -> Result<(), Gap> {
         let since = now() - OVERLAP;
         self.count_oom_kills();
-        self.list().await?;
-        *pause = PAUSE_MIN;
+        self.report_all().await?;
+        *reconnect_delay = RECONNECT_DELAY_MIN;
 
         let filters = HashMap::from([
             ("type", ["container", "network"].map(str::to_owned).to_vec()),
-            // The last one stands for `health_status: healthy` and `health_status: unhealthy`.
+            // `health_status` matches both `health_status: healthy` and `health_status: unhealthy`.
             (
                 "event",
                 ["start", "die", "destroy", "oom", "kill", "connect", "disconnect", "health_status"]
@@ -244,21 +260,22 @@ impl Watch {
                     .to_vec(),
             ),
         ]);
-        let options = EventsOptionsBuilder::default().since(&seconds(since)).filters(&filters).build();
+        let options = EventsOptionsBuilder::default().since(&format_seconds(since)).filters(&filters).build();
         let client = self.docker.client()?;
         let mut events = std::pin::pin!(client.events(Some(options)));
+
         loop {
             self.count_oom_kills();
-            let silent = Instant::now() + SILENCE_MAX;
-            let again = (!self.unreadable.is_empty()).then_some(self.again);
-            match timeout_at(again.unwrap_or(silent), events.next()).await {
-                Ok(Some(Ok(event))) => self.event(event).await?,
+            let idle_deadline = Instant::now() + IDLE_TIMEOUT;
+            let retry_at = (!self.unreadable.is_empty()).then_some(self.retry_at);
+            match timeout_at(retry_at.unwrap_or(idle_deadline), events.next()).await {
+                Ok(Some(Ok(event))) => self.handle_event(event).await?,
                 Ok(Some(Err(error))) => return Err(self.docker.cause(error).into()),
                 Ok(None) => return Ok(()),
                 // This also checks that the engine is responding.
-                Err(_elapsed) if again.is_some() => self.ask_again().await?,
-                Err(_silence) => {
-                    let client = self.docker.client_within(PING_MAX)?;
+                Err(_elapsed) if retry_at.is_some() => self.retry_inspections().await?,
+                Err(_idle) => {
+                    let client = self.docker.client_with_timeout(PING_TIMEOUT)?;
                     client.ping().await.map_err(|error| self.docker.cause(error))?;
                 }
             }
@@ -269,90 +286,104 @@ impl Watch {
         self.oom.record_count(oom::kernel_count(), Instant::now());
     }
 
-    async fn list(&mut self) -> Result<(), Gap> {
-        let mut all = Vec::new();
-        self.told.clear();
+    /// Discards the tracked state, then lists and reports all containers.
+    async fn report_all(&mut self) -> Result<(), Gap> {
+        let mut replicas = Vec::new();
+        self.reported_exits.clear();
         self.unreadable.clear();
-        self.ours.clear();
+        self.replica_by_container.clear();
         self.records.clear();
+
         for ContainerSummary { id, labels, .. } in self.docker.list(&[]).await? {
             let Some(id) = id else { continue };
             if let Some(identity) = labels.as_ref().and_then(Identity::of) {
-                self.ours.insert(id.clone(), identity.replica);
+                self.replica_by_container.insert(id.clone(), identity.replica);
             }
-            let found = match self.look(&id).await? {
-                Inspection::Here(inspected) => self.found(*inspected).await,
-                Inspection::Gone => None,
+
+            let discovered = match self.inspect_container(&id).await? {
+                Inspection::Present(inspected) => self.track_container(*inspected).await,
+                Inspection::Removed => None,
                 Inspection::Unreadable(reason) => {
-                    let container = id.chars().take(ID_SHOWN).collect();
-                    self.ask_later(id);
+                    let container = id.chars().take(SHORT_ID_LENGTH).collect();
+                    self.schedule_retry(id);
                     let identity = labels.as_ref().and_then(Identity::of);
-                    identity.map(|identity| identity.found(Condition::Unreadable { container, reason }))
+                    identity.map(|identity| identity.into_discovered(Condition::Unreadable { container, reason }))
                 }
             };
-            all.extend(found);
+            replicas.extend(discovered);
         }
+
         self.records.save();
-        self.see(RuntimeEvent::All(all)).await
+        self.send_runtime_event(RuntimeEvent::All(replicas)).await
     }
 
-    async fn found(&mut self, inspected: ContainerInspectResponse) -> Option<DiscoveredReplica> {
-        let found = self.docker.found(&inspected).await?;
+    /// Describes a container, and records its process if it is running or its exit if it has exited.
+    async fn track_container(&mut self, inspected: ContainerInspectResponse) -> Option<DiscoveredReplica> {
+        let discovered = self.docker.discover_replica(&inspected).await?;
+
         if is_running(&inspected) {
-            self.docker.inner.processes.track(found.replica, &inspected);
+            self.docker.inner.processes.track(discovered.replica, &inspected);
             self.records.insert(&inspected);
         }
-        if let Condition::Exited(_) = found.condition
+        if let Condition::Exited(_) = discovered.condition
             && let Some(finished) = inspected.state.and_then(|state| state.finished_at)
         {
             let end = timestamp(&finished).unwrap_or_default();
-            self.told.insert(found.replica, Exit { finished, end });
+            self.reported_exits.insert(discovered.replica, ReportedExit { finished, end });
         }
-        Some(found)
+
+        Some(discovered)
     }
 
-    fn ask_later(&mut self, id: String) {
+    fn schedule_retry(&mut self, id: String) {
         self.unreadable.insert(id);
-        self.pause = AGAIN_MIN;
-        self.again = Instant::now() + self.pause;
+        self.retry_delay = RETRY_DELAY_MIN;
+        self.retry_at = Instant::now() + self.retry_delay;
     }
 
-    async fn ask_again(&mut self) -> Result<(), Gap> {
+    async fn retry_inspections(&mut self) -> Result<(), Gap> {
         for id in self.unreadable.clone() {
-            match self.look(&id).await? {
-                Inspection::Here(inspected) => {
+            match self.inspect_container(&id).await? {
+                Inspection::Present(inspected) => {
                     self.unreadable.remove(&id);
-                    if let Some(found) = self.found(*inspected).await {
+                    if let Some(discovered) = self.track_container(*inspected).await {
                         self.records.save();
-                        self.see(RuntimeEvent::Found(found)).await?;
+                        self.send_runtime_event(RuntimeEvent::Found(discovered)).await?;
                     }
                 }
                 // An event reports the removal.
-                Inspection::Gone => drop(self.unreadable.remove(&id)),
+                Inspection::Removed => drop(self.unreadable.remove(&id)),
                 Inspection::Unreadable(_) => {}
             }
         }
-        self.pause = (self.pause * 2).min(AGAIN_MAX);
-        self.again = Instant::now() + self.pause;
+
+        self.retry_delay = (self.retry_delay * 2).min(RETRY_DELAY_MAX);
+        self.retry_at = Instant::now() + self.retry_delay;
         Ok(())
     }
 
-    async fn event(&mut self, event: EventMessage) -> Result<(), Gap> {
+    async fn handle_event(&mut self, event: EventMessage) -> Result<(), Gap> {
         let Some(actor) = event.actor else { return Ok(()) };
-        let (Some(id), labels) = (actor.id, actor.attributes.unwrap_or_default()) else { return Ok(()) };
+        let Some(id) = actor.id else { return Ok(()) };
+        let labels = actor.attributes.unwrap_or_default();
+
         if let Some("connect" | "disconnect") = event.action.as_deref() {
             // These events carry the container's ID but not its labels, so the engine cannot filter them to Orca's
             // containers.
-            let container = labels.get("container").and_then(|container| Some((container, *self.ours.get(container)?)));
+            let container = labels
+                .get("container")
+                .and_then(|container| Some((container, *self.replica_by_container.get(container)?)));
             return match container {
-                Some((container, replica)) => self.readdressed(container.clone(), replica).await,
+                Some((container, replica)) => self.report_address(container.clone(), replica).await,
                 None => Ok(()),
             };
         }
+
         if labels.get(LABEL_CLUSTER) != Some(&self.docker.config().cluster) {
             return Ok(());
         }
         let Some(replica) = labels.get(LABEL_REPLICA).and_then(|label| label.parse().ok()) else { return Ok(()) };
+
         match event.action.as_deref() {
             Some("oom") => {
                 self.oom.record_oom_event(id);
@@ -364,75 +395,82 @@ impl Watch {
             }
             Some("start") => {
                 self.oom.forget(&id);
-                self.ours.insert(id.clone(), replica);
-                self.readdressed(id, replica).await
+                self.replica_by_container.insert(id.clone(), replica);
+                self.report_address(id, replica).await
             }
             Some("die") => {
                 self.unreadable.remove(&id);
                 let code = labels.get("exitCode").and_then(|code| code.parse().ok()).unwrap_or_default();
                 // The engine reports an exit after it has received all output.
                 let end = event.time_nano.and_then(|nanos| u64::try_from(nanos / 1_000_000).ok()).unwrap_or_default();
-                self.died(replica, &id, code, Timestamp(end)).await
+                self.report_exit(replica, &id, code, Timestamp(end)).await
             }
             Some("destroy") => {
                 self.unreadable.remove(&id);
                 self.oom.forget(&id);
-                self.ours.remove(&id);
-                self.told.remove(&replica);
+                self.replica_by_container.remove(&id);
+                self.reported_exits.remove(&replica);
                 self.records.remove(replica);
                 self.records.save();
                 self.docker.inner.processes.forget(replica);
-                self.see(RuntimeEvent::Vanished { replica }).await
+                self.send_runtime_event(RuntimeEvent::Vanished { replica }).await
             }
-            Some(action) if action.starts_with("health_status") => self.see(RuntimeEvent::Checked { replica }).await,
+            Some(action) if action.starts_with("health_status") => {
+                self.send_runtime_event(RuntimeEvent::Checked { replica }).await
+            }
             _ => Ok(()),
         }
     }
 
     /// Reports a container's current address after it has started, or joined or left a network.
-    async fn readdressed(&mut self, id: String, replica: ReplicaId) -> Result<(), Gap> {
-        match self.look(&id).await? {
-            Inspection::Here(inspected) if is_running(&inspected) => {
+    async fn report_address(&mut self, id: String, replica: ReplicaId) -> Result<(), Gap> {
+        match self.inspect_container(&id).await? {
+            Inspection::Present(inspected) if is_running(&inspected) => {
                 self.unreadable.remove(&id);
                 self.docker.inner.processes.track(replica, &inspected);
                 self.records.insert(&inspected);
                 self.records.save();
-                let has_check = healthcheck::is_in(&inspected);
-                self.see(RuntimeEvent::Running { replica, address: address(&inspected), has_check }).await
+                let has_check = healthcheck::has_check(&inspected);
+                self.send_runtime_event(RuntimeEvent::Running { replica, address: address(&inspected), has_check })
+                    .await
             }
             // A separate event reports the container's state.
-            Inspection::Here(_) | Inspection::Gone => Ok(()),
+            Inspection::Present(_) | Inspection::Removed => Ok(()),
             Inspection::Unreadable(_) => {
-                self.ask_later(id);
+                self.schedule_retry(id);
                 Ok(())
             }
         }
     }
 
-    async fn died(&mut self, replica: ReplicaId, id: &str, code: i64, end: Timestamp) -> Result<(), Gap> {
+    /// Reports an exit with its last lines, unless the listing has already reported it.
+    async fn report_exit(&mut self, replica: ReplicaId, id: &str, code: i64, end: Timestamp) -> Result<(), Gap> {
         let mut exit = Termination { code, oom_killed: false, has_memory_limit: false };
         let mut last_lines = Vec::new();
-        if let Inspection::Here(inspected) = self.look(id).await? {
+        if let Inspection::Present(inspected) = self.inspect_container(id).await? {
             let state = inspected.state.clone().unwrap_or_default();
             let finished = state.finished_at.unwrap_or_default();
-            let before = self.told.get(&replica);
-            if before.is_some_and(|before| before.finished == finished) {
+            let previous_exit = self.reported_exits.get(&replica);
+            if previous_exit.is_some_and(|previous_exit| previous_exit.finished == finished) {
                 return Ok(());
             }
+
             exit.oom_killed = state.oom_killed.unwrap_or_default();
             exit.has_memory_limit = inspected.host_config.as_ref().and_then(|host| host.memory) > Some(0);
-            last_lines = self.docker.last_lines(&inspected, before.map(|before| before.end)).await;
-            self.told.insert(replica, Exit { finished, end });
+            last_lines = self.docker.last_lines(&inspected, previous_exit.map(|previous_exit| previous_exit.end)).await;
+            self.reported_exits.insert(replica, ReportedExit { finished, end });
         }
+
         self.count_oom_kills();
         let out_of_memory = self.oom.attribute(id, exit);
-        self.see(RuntimeEvent::Exited { replica, exited: Exited { code, out_of_memory, last_lines } }).await
+        self.send_runtime_event(RuntimeEvent::Exited { replica, exited: Exited { code, out_of_memory, last_lines } })
+            .await
     }
 
-    async fn look(&self, id: &str) -> Result<Inspection, Gap> {
+    async fn inspect_container(&self, id: &str) -> Result<Inspection, Gap> {
         match self.docker.inspect(id).await {
-            Ok(Some(inspected)) => Ok(Inspection::Here(Box::new(inspected))),
-            Ok(None) => Ok(Inspection::Gone),
+            Ok(Some(inspected)) => Ok(Inspection::Present(Box::new(inspected))),
+            Ok(None) => Ok(Inspection::Removed),
             Err(cause @ Cause::NoEngine { .. }) => Err(cause.into()),
             Err(cause) => {
                 let cause = error::words(&cause);
@@ -449,12 +487,12 @@ impl Watch {
         }
     }
 
-    async fn see(&self, seen: RuntimeEvent) -> Result<(), Gap> {
-        self.tell(ContainerEvent::Seen(seen)).await.map_err(|Closed| Gap::Closed)
+    async fn send_runtime_event(&self, event: RuntimeEvent) -> Result<(), Gap> {
+        self.send(ContainerEvent::Seen(event)).await.map_err(|Closed| Gap::Closed)
     }
 
-    async fn tell(&self, notice: ContainerEvent) -> Result<(), Closed> {
-        self.sender.send(notice).await.map_err(|_| Closed)
+    async fn send(&self, event: ContainerEvent) -> Result<(), Closed> {
+        self.sender.send(event).await.map_err(|_| Closed)
     }
 }
 
@@ -471,6 +509,6 @@ impl From<Cause> for Gap {
 }
 
 /// Formats a time as fractional seconds for the engine.
-fn seconds(at: Timestamp) -> String {
+fn format_seconds(at: Timestamp) -> String {
     format!("{}.{:03}000000", at.0 / 1000, at.0 % 1000)
 }

@@ -14,7 +14,7 @@ use orca_model::report::replica::Cause;
 use orca_model::resource::GpuVendor;
 use serde_json::Value;
 
-use super::{ANSWER_MAX, Docker};
+use super::{Docker, RESPONSE_TIMEOUT};
 use crate::host::gpu::{HostGpus, discover};
 
 /// The kind of the devices that `nvidia-ctk cdi generate` describes.
@@ -33,18 +33,19 @@ impl Docker {
         if assigned.is_empty() {
             return Ok(GpuAccess::default());
         }
-        let info = self.get_json("/info", ANSWER_MAX).await.map_err(|error| self.cause(error))?;
+        let info = self.get_json("/info", RESPONSE_TIMEOUT).await.map_err(|error| self.cause(error))?;
         GpuAccess::of(assigned, &discover().await, &info)
     }
 }
 
 impl GpuAccess {
     /// `info` is the engine's system information. It lists CDI devices from API version 1.50.
-    fn of(assigned: &[GpuId], found: &HostGpus, info: &Value) -> Result<GpuAccess, Cause> {
-        let (mut uuids, mut files) = (Vec::new(), BTreeSet::new());
+    fn of(assigned: &[GpuId], host_gpus: &HostGpus, info: &Value) -> Result<GpuAccess, Cause> {
+        let mut uuids = Vec::new();
+        let mut files = BTreeSet::new();
         for id in assigned {
-            let Some(device) = found.devices.iter().find(|device| device.gpu.id == *id) else {
-                let detail = found.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
+            let Some(device) = host_gpus.devices.iter().find(|device| device.gpu.id == *id) else {
+                let detail = host_gpus.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
                 let reason = format!(
                     "its GPU {id} was not found on the node{detail}; repair the driver, or restart the service to assign \
                      another GPU"
@@ -56,6 +57,7 @@ impl GpuAccess {
                 GpuVendor::Amd => files.extend(device.files.iter().cloned()),
             }
         }
+
         Ok(GpuAccess { request: (!uuids.is_empty()).then(|| nvidia_request(uuids, info)), files })
     }
 
@@ -66,6 +68,7 @@ impl GpuAccess {
             if let Some(group) = fs::metadata(&file).ok().map(|metadata| metadata.gid()).filter(|group| *group != 0) {
                 config.group_add.get_or_insert_default().push(group.to_string());
             }
+
             let path = Some(file.to_string_lossy().into_owned());
             config.devices.get_or_insert_default().push(DeviceMapping {
                 path_on_host: path.clone(),
@@ -78,11 +81,15 @@ impl GpuAccess {
 }
 
 fn nvidia_request(uuids: Vec<String>, info: &Value) -> DeviceRequest {
-    let known = || info["DiscoveredDevices"].as_array().into_iter().flatten();
+    let discovered_devices = || info["DiscoveredDevices"].as_array().into_iter().flatten();
     let names: Vec<String> = uuids.iter().map(|uuid| format!("{NVIDIA_CDI_KIND}={uuid}")).collect();
-    if names.iter().all(|name| known().any(|device| device["Source"] == "cdi" && device["ID"] == name.as_str())) {
+    if names
+        .iter()
+        .all(|name| discovered_devices().any(|device| device["Source"] == "cdi" && device["ID"] == name.as_str()))
+    {
         return DeviceRequest { driver: Some("cdi".to_owned()), device_ids: Some(names), ..Default::default() };
     }
+
     DeviceRequest {
         driver: Some("nvidia".to_owned()),
         device_ids: Some(uuids),
@@ -112,6 +119,7 @@ mod tests {
             device("0000:03:00.0", GpuVendor::Amd, &["/absent/kfd", "/absent/renderD128"]),
             device("0000:43:00.0", GpuVendor::Amd, &["/absent/kfd", "/absent/renderD129"]),
         ];
+
         let assigned: Vec<GpuId> = assigned.iter().map(|id| GpuId((*id).to_owned())).collect();
         let access = GpuAccess::of(&assigned, &HostGpus { devices, error: None }, info)?;
         Ok(serde_json::to_value(access.add_to(HostConfig::default())).unwrap())

@@ -21,7 +21,7 @@ const OUTPUT_MAX: usize = 400;
 const TIMED_OUT: (i64, &str) = (-1, "Health check exceeded timeout");
 
 /// Whether this container has a check that the engine runs.
-pub fn is_in(inspected: &ContainerInspectResponse) -> bool {
+pub fn has_check(inspected: &ContainerInspectResponse) -> bool {
     config(inspected).is_some()
 }
 
@@ -43,6 +43,7 @@ impl Docker {
         if !is_running(&inspected) {
             return None;
         }
+
         let health = inspected.state.as_ref().and_then(|state| state.health.as_ref());
         match health.and_then(|health| health.status) {
             Some(HealthStatusEnum::HEALTHY) => Some(Ok(())),
@@ -74,9 +75,9 @@ fn command(check: &HealthConfig, shell: Option<Vec<String>>) -> Vec<String> {
         shell.filter(|shell| !shell.is_empty()).unwrap_or_else(|| ["/bin/sh", "-c"].map(str::to_owned).to_vec());
     match check.test.as_deref().unwrap_or_default() {
         [kind, text @ ..] if kind == "CMD-SHELL" => [shell, text.to_vec()].concat(),
-        [kind, words @ ..] if kind == "CMD" => words.to_vec(),
+        [kind, arguments @ ..] if kind == "CMD" => arguments.to_vec(),
         // Old builders write a plain shell string.
-        words => [shell, words.to_vec()].concat(),
+        arguments => [shell, arguments.to_vec()].concat(),
     }
 }
 
@@ -85,7 +86,7 @@ fn timeout(check: &HealthConfig) -> Duration {
     nanos.map_or(TIMEOUT_DEFAULT, Duration::from_nanos)
 }
 
-/// The newest result that the engine has.
+/// The most recent result in the engine's health log.
 fn last_result(health: &Health) -> ProbeFailure {
     let Some(last) = health.log.as_ref().and_then(|log| log.last()) else { return ProbeFailure::TimedOut };
     let code = last.exit_code.unwrap_or_default();
@@ -93,6 +94,7 @@ fn last_result(health: &Health) -> ProbeFailure {
     if code == TIMED_OUT.0 && output.starts_with(TIMED_OUT.1) {
         return ProbeFailure::TimedOut;
     }
+
     let start = output.ceil_char_boundary(output.len().saturating_sub(OUTPUT_MAX));
     ProbeFailure::Exit { code, output: output[start..].to_owned() }
 }
@@ -103,50 +105,53 @@ mod tests {
 
     use super::*;
 
-    fn texts(words: &[&str]) -> Vec<String> {
-        words.iter().map(|word| (*word).to_owned()).collect()
+    fn strings(arguments: &[&str]) -> Vec<String> {
+        arguments.iter().map(|argument| (*argument).to_owned()).collect()
     }
 
     fn check(test: &[&str]) -> HealthConfig {
-        HealthConfig { test: Some(texts(test)), ..Default::default() }
+        HealthConfig { test: Some(strings(test)), ..Default::default() }
+    }
+
+    fn is_enabled(healthcheck: Option<HealthConfig>) -> bool {
+        let config = ContainerConfig { healthcheck, ..Default::default() };
+        has_check(&ContainerInspectResponse { config: Some(config), ..Default::default() })
+    }
+
+    fn health(results: &[(i64, &str)]) -> Health {
+        let log = results.iter().map(|(code, output)| HealthcheckResult {
+            exit_code: Some(*code),
+            output: Some((*output).to_owned()),
+            ..Default::default()
+        });
+        Health { log: Some(log.collect()), ..Default::default() }
     }
 
     #[test]
-    fn none_is_no_check() {
-        let has_check = |healthcheck| {
-            let config = ContainerConfig { healthcheck, ..Default::default() };
-            is_in(&ContainerInspectResponse { config: Some(config), ..Default::default() })
-        };
-        assert!(has_check(Some(check(&["CMD", "true"]))) && has_check(Some(check(&["CMD-SHELL", "exit 1"]))));
-        for none in [None, Some(HealthConfig::default()), Some(check(&[])), Some(check(&["NONE"]))] {
-            assert!(!has_check(none));
+    fn a_missing_empty_or_none_test_disables_the_check() {
+        assert!(is_enabled(Some(check(&["CMD", "true"]))) && is_enabled(Some(check(&["CMD-SHELL", "exit 1"]))));
+        for disabled in [None, Some(HealthConfig::default()), Some(check(&[])), Some(check(&["NONE"]))] {
+            assert!(!is_enabled(disabled));
         }
     }
 
     #[test]
-    fn it_is_run_as_the_engine_runs_it() {
-        assert_eq!(command(&check(&["CMD", "curl", "-f", "x"]), None), texts(&["curl", "-f", "x"]));
-        assert_eq!(command(&check(&["CMD-SHELL", "a || b"]), None), texts(&["/bin/sh", "-c", "a || b"]));
-        let bash = Some(texts(&["/bin/bash", "-ec"]));
-        assert_eq!(command(&check(&["CMD-SHELL", "a"]), bash), texts(&["/bin/bash", "-ec", "a"]));
+    fn the_command_and_timeout_match_those_of_the_engine() {
+        assert_eq!(command(&check(&["CMD", "curl", "-f", "x"]), None), strings(&["curl", "-f", "x"]));
+        assert_eq!(command(&check(&["CMD-SHELL", "a || b"]), None), strings(&["/bin/sh", "-c", "a || b"]));
+        let bash = Some(strings(&["/bin/bash", "-ec"]));
+        assert_eq!(command(&check(&["CMD-SHELL", "a"]), bash), strings(&["/bin/bash", "-ec", "a"]));
         assert_eq!(timeout(&HealthConfig { timeout: Some(2_000_000_000), ..check(&[]) }), Duration::from_secs(2));
         assert_eq!(timeout(&HealthConfig { timeout: Some(0), ..check(&[]) }), TIMEOUT_DEFAULT);
     }
 
     #[test]
-    fn the_newest_result_is_what_people_are_shown() {
-        let health = |results: &[(i64, &str)]| {
-            let result = |(code, output): &(i64, &str)| HealthcheckResult {
-                exit_code: Some(*code),
-                output: Some((*output).to_owned()),
-                ..Default::default()
-            };
-            Health { log: Some(results.iter().map(result).collect()), ..Default::default() }
-        };
-        let saw = |code, output: &str| ProbeFailure::Exit { code, output: output.to_owned() };
-        assert_eq!(last_result(&health(&[(0, "fine"), (1, "no database\n")])), saw(1, "no database"));
+    fn the_newest_result_is_reported() {
+        let expected = ProbeFailure::Exit { code: 1, output: "no database".to_owned() };
+        assert_eq!(last_result(&health(&[(0, "fine"), (1, "no database\n")])), expected);
         assert_eq!(last_result(&health(&[(-1, "Health check exceeded timeout (3s)")])), ProbeFailure::TimedOut);
         assert_eq!(last_result(&health(&[])), ProbeFailure::TimedOut);
+
         let long = "ü".repeat(OUTPUT_MAX);
         let ProbeFailure::Exit { output, .. } = last_result(&health(&[(1, &long)])) else { panic!("it has a code") };
         assert!(output.len() <= OUTPUT_MAX && output.ends_with('ü'));

@@ -1,4 +1,4 @@
-//! Identifies images by their content, and records which ones Orca brought to the engine.
+//! Identifies images by their content, and records which ones Orca added to the engine.
 //!
 //! An image ID is the digest of the configuration in Docker's classic store, and of the manifest in its containerd store.
 //! The *content ID* is the same in both: a SHA-256 of the platform, the uncompressed layers and the runtime configuration.
@@ -33,12 +33,12 @@ pub use self::transfer::{Export, TransferError};
 use super::reference::{Reference, familiar};
 use super::{Docker, Error, error, timestamp};
 
-/// Up to this many images are inspected at once. For more names, all images are listed first.
+/// Up to this many images are inspected concurrently. For more names, all images are listed first.
 const CONCURRENT_INSPECTIONS: usize = 8;
 /// How many of the newest images are searched for a content ID or for shared layers.
-const SEARCHED_MAX: usize = 200;
+const SEARCHED_IMAGES_MAX: usize = 200;
 /// How long a registry may take to confirm a digest. A deploy waits for this.
-const REGISTRY_WAIT_MAX: Duration = Duration::from_secs(2);
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The start of every tag that Orca adds.
 const MARKER_PREFIX: &str = "orca.invalid/";
@@ -61,7 +61,7 @@ struct Identity {
     layers: Vec<String>,
 }
 
-/// Values that exist while they are in use.
+/// A map that shares each value between its users, and drops it with the last one.
 #[derive(Debug)]
 struct WeakMap<T>(Mutex<BTreeMap<String, Weak<T>>>);
 
@@ -70,7 +70,7 @@ struct WeakMap<T>(Mutex<BTreeMap<String, Weak<T>>>);
 enum Marker {
     /// An image that Orca received or built. The tag is its content ID.
     Content,
-    /// An image without a registry that Orca uses, but did not bring. The tag is its content ID.
+    /// An image without a registry that Orca uses, but did not add. The tag is its content ID.
     Used,
     /// An image that Orca pulled. The tag is its ID.
     Pulled,
@@ -121,16 +121,19 @@ impl Docker {
     pub async fn images(&self, names: &BTreeSet<String>) -> Result<BTreeMap<String, LocalImage>, Error> {
         let mut names: Vec<&String> = names.iter().collect();
         if names.len() > CONCURRENT_INSPECTIONS {
-            let all = self.list_images().await?;
-            let tags: BTreeSet<&str> = all.iter().flat_map(|image| &image.repo_tags).map(|tag| familiar(tag)).collect();
-            names.retain(|name| tags.contains(familiar(&Reference::parse(name).whole())));
+            let local_images = self.list_images().await?;
+            let tags: BTreeSet<&str> =
+                local_images.iter().flat_map(|image| &image.repo_tags).map(|tag| familiar(tag)).collect();
+            names.retain(|name| tags.contains(familiar(&Reference::parse(name).normalized())));
         }
+
         let mut found = Vec::new();
         for name in names {
-            if let Some(image) = self.inspect_image(&Reference::parse(name).whole()).await? {
+            if let Some(image) = self.inspect_image(&Reference::parse(name).normalized()).await? {
                 found.push((name.clone(), image));
             }
         }
+
         Ok(join_all(found.into_iter().map(|(name, image)| self.describe(name, image))).await.into_iter().collect())
     }
 
@@ -145,8 +148,8 @@ impl Docker {
 
     /// Empty if the image was built or loaded.
     pub(super) async fn registry_digests(&self, image: &ImageInspect, reference: &Reference<'_>) -> Vec<String> {
-        let known = image.repo_digests.as_deref().unwrap_or_default();
-        let digests: Vec<String> = reference.digests_among(known).map(str::to_owned).collect();
+        let repo_digests = image.repo_digests.as_deref().unwrap_or_default();
+        let digests: Vec<String> = reference.digests_among(repo_digests).map(str::to_owned).collect();
         let id = image.id.clone().unwrap_or_default();
         // The containerd store lists the ID as a registry digest of every name, also for an image that it built.
         if digests.contains(&id) && !self.is_from_registry(image, &reference.pinned(&id)).await {
@@ -162,11 +165,12 @@ impl Docker {
         if self.has_marker(image, Marker::Content) || self.has_marker(image, Marker::Used) {
             return false;
         }
+
         let Ok(client) = self.client() else { return false };
-        match timeout(REGISTRY_WAIT_MAX, client.inspect_registry_image(pinned, None)).await {
+        match timeout(REGISTRY_TIMEOUT, client.inspect_registry_image(pinned, None)).await {
             Ok(Ok(_)) => true,
             // If it counted as local, a redeploy would fall back to it.
-            Ok(Err(failure)) => is_rate_limit(&error::message(&failure)),
+            Ok(Err(error)) => is_rate_limit(&error::message(&error)),
             Err(_) => false,
         }
     }
@@ -180,45 +184,51 @@ impl Docker {
     }
 
     async fn newest_images(&self) -> Result<Vec<Arc<Identity>>, Cause> {
-        let mut all = self.list_images().await?;
-        all.sort_by_key(|image| std::cmp::Reverse(image.created));
-        all.truncate(SEARCHED_MAX);
+        let mut summaries = self.list_images().await?;
+        summaries.sort_by_key(|image| std::cmp::Reverse(image.created));
+        summaries.truncate(SEARCHED_IMAGES_MAX);
+
         let cache = &self.inner.images.identities;
-        let mut known = cache.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        known.retain(|id, _| all.iter().any(|image| image.id == *id));
-        all.retain(|image| !known.contains_key(&image.id));
-        for batch in all.chunks(CONCURRENT_INSPECTIONS) {
+        let mut identities = cache.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        identities.retain(|id, _| summaries.iter().any(|image| image.id == *id));
+
+        summaries.retain(|image| !identities.contains_key(&image.id));
+        for batch in summaries.chunks(CONCURRENT_INSPECTIONS) {
             let inspections: Vec<_> = batch.iter().map(|image| self.inspect_image(&image.id)).collect();
             // An image that cannot be inspected is of no use, and must not hide the others.
             for image in join_all(inspections).await.into_iter().flatten().flatten() {
-                let (Some(id), Some(content)) = (image.id.clone(), content_id(&image)) else { continue };
-                known.insert(id.clone(), Arc::new(Identity { id, content, layers: layers(&image).to_vec() }));
+                let Some(id) = image.id.clone() else { continue };
+                let Some(content) = content_id(&image) else { continue };
+                identities.insert(id.clone(), Arc::new(Identity { id, content, layers: layers(&image).to_vec() }));
             }
         }
-        let images = known.values().cloned().collect();
-        *cache.lock().unwrap_or_else(PoisonError::into_inner) = known;
+
+        let images = identities.values().cloned().collect();
+        *cache.lock().unwrap_or_else(PoisonError::into_inner) = identities;
         Ok(images)
     }
 
     /// Finds an image by its content ID, and tags it for the next lookup. `name` is tried before all other images.
     pub(super) async fn find_content(&self, content: &str, name: Option<&str>) -> Result<Option<ImageInspect>, Cause> {
-        let is_wanted = |image: &ImageInspect| content_id(image).as_deref() == Some(content);
+        let has_content = |image: &ImageInspect| content_id(image).as_deref() == Some(content);
         for marker in [Marker::Content, Marker::Used] {
             let reference = marker.reference(&self.config().cluster, content);
-            if let Some(image) = self.inspect_image(&reference).await?.filter(is_wanted) {
+            if let Some(image) = self.inspect_image(&reference).await?.filter(has_content) {
                 return Ok(Some(image));
             }
         }
+
         let mut found = match name {
-            Some(name) => self.inspect_image(name).await?.filter(is_wanted),
+            Some(name) => self.inspect_image(name).await?.filter(has_content),
             None => None,
         };
         if found.is_none() {
             let identity = self.newest_images().await?.into_iter().find(|image| image.content == content);
             if let Some(identity) = identity {
-                found = self.inspect_image(&identity.id).await?.filter(is_wanted);
+                found = self.inspect_image(&identity.id).await?.filter(has_content);
             }
         }
+
         if let Some(image) = &found {
             self.mark(image, Marker::Used, content).await?;
         }
@@ -266,10 +276,12 @@ pub(super) fn content_id(image: &ImageInspect) -> Option<String> {
     let layers = Some(layers(image)).filter(|layers| !layers.is_empty())?;
     let config = image.config.clone().unwrap_or_default();
     let check = config.healthcheck.unwrap_or_default();
+
     // Engines differ in whether they omit empty values. Only arrays are used, whose order is defined.
     let text = |text: Option<String>| json!(text.unwrap_or_default());
     let list = |list: Option<Vec<String>>| json!(list.unwrap_or_default());
     let set = |list: Option<Vec<String>>| json!(list.into_iter().flatten().collect::<BTreeSet<_>>());
+
     let labels: BTreeSet<(String, String)> = config.labels.into_iter().flatten().collect();
     let limits = [check.interval, check.timeout, check.retries, check.start_period].map(Option::unwrap_or_default);
     let fields = Value::Array(vec![
@@ -315,7 +327,7 @@ fn changed_at(image: &ImageInspect) -> Option<Timestamp> {
 }
 
 fn name_digest(name: &str) -> String {
-    sha256(familiar(&Reference::parse(name).whole()))
+    sha256(familiar(&Reference::parse(name).normalized()))
 }
 
 fn sha256(text: &str) -> String {

@@ -23,17 +23,17 @@ use super::listening::holder;
 use super::network::static_address;
 use super::secrets::{Environment, Open, concealed};
 use super::{
-    ANSWER_MAX, Docker, Error, LABEL_REPLICA, address, error, healthcheck, ip, is_on_host_network,
+    Docker, Error, LABEL_REPLICA, RESPONSE_TIMEOUT, address, error, healthcheck, ip, is_on_host_network,
     is_on_project_network, is_running, pid, project_endpoint, resolv_conf,
 };
 
 /// The address is normally assigned when the start returns; the retries are for an engine under load.
-const ADDRESS_TRIES: u32 = 20;
-const ADDRESS_PAUSE: Duration = Duration::from_millis(50);
+const ADDRESS_ATTEMPTS: u32 = 20;
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A removal started by another client finishes within seconds.
-const REMOVAL_TRIES: u32 = 100;
-const REMOVAL_PAUSE: Duration = Duration::from_millis(100);
-/// Where a command without a slash is looked for when neither image nor desired state sets `PATH`: Docker's default.
+const REMOVAL_ATTEMPTS: u32 = 100;
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Docker's default search path, which applies if neither the image nor the desired state sets `PATH`.
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Bits of Go's `FileMode` (package io/fs), which is how the engine describes a file.
 const GO_MODE_DIRECTORY: u32 = 1 << 31;
@@ -51,18 +51,18 @@ impl Docker {
         desired: &DesiredReplica,
         open: Open<'_>,
     ) -> Result<ActionResult, Cause> {
-        self.start_found(replica, desired, open).await.map_err(|cause| match cause {
+        self.start_existing(replica, desired, open).await.map_err(|cause| match cause {
             // These errors quote the command, which may contain a secret.
             Cause::NoSuchCommand { command, reason } => {
-                let named = named(desired, open);
-                Cause::NoSuchCommand { command: concealed(command, &named), reason: concealed(reason, &named) }
+                let secrets = command_secrets(desired, open);
+                Cause::NoSuchCommand { command: concealed(command, &secrets), reason: concealed(reason, &secrets) }
             }
-            Cause::Refused { reason } => Cause::Refused { reason: concealed(reason, &named(desired, open)) },
+            Cause::Refused { reason } => Cause::Refused { reason: concealed(reason, &command_secrets(desired, open)) },
             cause => cause,
         })
     }
 
-    async fn start_found(
+    async fn start_existing(
         &self,
         replica: ReplicaId,
         desired: &DesiredReplica,
@@ -74,6 +74,7 @@ impl Docker {
         };
         let is_one_off = desired.duty == DesiredPhase::Once;
         let start = self.address_owners().start(Owner { replica, service: desired.service.clone(), is_one_off });
+
         let mut assigned = None;
         if let Some(inspected) = self.inspect(&id).await? {
             assigned = assigned_address(&inspected, &desired.service);
@@ -83,93 +84,104 @@ impl Docker {
                 self.announce_start(replica, &desired.service.project, &inspected).await;
                 return Ok(ActionResult::Started {
                     address: address(&inspected),
-                    has_check: healthcheck::is_in(&inspected),
+                    has_check: healthcheck::has_check(&inspected),
                 });
             }
+
             // A previous agent process may have started the container without reporting it.
             if desired.duty == DesiredPhase::Once
                 && let Some(DiscoveredReplica { condition: Condition::Exited(exited), .. }) =
-                    self.found(&inspected).await
+                    self.discover_replica(&inspected).await
             {
                 return Ok(ActionResult::Ended(exited));
             }
+
             resolv_conf::restore(replica, &inspected);
             if inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED) {
                 if desired.duty != DesiredPhase::Once && !has_mounts(&inspected, container(desired)?) {
                     // The data of its predecessor was adopted after it was prepared.
-                    self.take_away(replica, &desired.service, true).await?;
+                    self.remove_container(replica, &desired.service, true).await?;
                     return Err(Cause::Vanished);
                 }
                 self.check_command(&id, &inspected).await?;
             }
+
             // The container was disconnected from its network and would be unreachable.
             if !is_on_host_network(&inspected) && !is_on_project_network(&inspected, &desired.service.project) {
                 Box::pin(self.reconnect(&id, desired, true)).await?;
             }
         }
-        // Files in memory do not survive a reboot.
-        let asked = container(desired)?;
-        if asked.host.network {
+
+        let spec = container(desired)?;
+        if spec.host.network {
             check_port(desired).await?;
         }
-        if !asked.volumes.is_empty() || !asked.mounts.is_empty() {
+        if !spec.volumes.is_empty() || !spec.mounts.is_empty() {
             crate::docker::storage::renames::undo(self.restore_journal())
                 .map_err(|reason| Cause::Refused { reason })?;
         }
-        self.check_mounts(asked)?;
-        if asked.secrets_as == SecretsAs::Files || !asked.options.files.is_empty() {
-            self.write_files(replica, &Environment::of(desired, asked, open)?)?;
+        self.check_mounts(spec)?;
+        // The files are written again, because a tmpfs does not survive a reboot.
+        if spec.secrets_as == SecretsAs::Files || !spec.options.files.is_empty() {
+            self.write_files(replica, &Environment::of(desired, spec, open)?)?;
         }
+
         self.wait_for_client(replica, desired).await?;
         start.set_address(assigned);
         let mut started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
+
         let message = started.as_ref().err().map(error::message).unwrap_or_default();
-        if !asked.host.network && (is_network_missing(&message) || is_address_unusable(&message)) {
+        if !spec.host.network && (is_network_missing(&message) || is_address_unusable(&message)) {
             Box::pin(self.reconnect(&id, desired, !is_address_unusable(&message))).await?;
             self.wait_for_client(replica, desired).await?;
             start.set_address(None);
             started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
         }
+
         match started {
             Ok(()) => {}
             Err(error) if error::status(&error) == Some(304) => {}
             Err(error) => return Err(start_cause(&error, desired).unwrap_or_else(|| self.cause(error))),
         }
-        let (address, has_check) = self.running_address(replica, &id, desired).await?;
+
+        let (address, has_check) = self.wait_for_address(replica, &id, desired).await?;
         start.set_address(ipv4(address));
         Ok(ActionResult::Started { address, has_check })
     }
 
     /// Returns the container's address and whether its image has a health check.
-    async fn running_address(
+    async fn wait_for_address(
         &self,
         replica: ReplicaId,
         id: &str,
         desired: &DesiredReplica,
     ) -> Result<(Option<SocketAddr>, bool), Cause> {
-        for _ in 0..ADDRESS_TRIES {
+        for _ in 0..ADDRESS_ATTEMPTS {
             let Some(inspected) = self.inspect(id).await? else { return Err(Cause::Vanished) };
             self.inner.processes.track(replica, &inspected);
+
             // If the container has exited since its start, a separate event reports the details.
-            let has_check = healthcheck::is_in(&inspected);
+            let has_check = healthcheck::has_check(&inspected);
             if !is_running(&inspected) {
                 return Ok((None, has_check));
             }
+
             let address = address(&inspected);
             if address.is_some() || desired.port.is_none() {
                 self.announce_start(replica, &desired.service.project, &inspected).await;
                 return Ok((address, has_check));
             }
-            tokio::time::sleep(ADDRESS_PAUSE).await;
+            tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
         }
         Err(Cause::Refused { reason: format!("the container has no address on the network {}", desired.network()) })
     }
 
-    /// Looks for the command before the container is started. The init process, which starts whatever it is given,
-    /// would turn a missing command into an exit like any other.
+    /// Looks for the command before the container is started. Otherwise the init process would report a missing
+    /// command as an ordinary exit.
     async fn check_command(&self, id: &str, inspected: &ContainerInspectResponse) -> Result<(), Cause> {
         // The command that the engine will run, entry point first, after merging the image and the desired state.
         let Some(command) = inspected.path.as_deref().filter(|path| !path.is_empty()) else { return Ok(()) };
+
         let config = inspected.config.clone().unwrap_or_default();
         let candidates: Vec<String> = if command.contains('/') {
             let base = config.working_dir.filter(|directory| !directory.is_empty()).unwrap_or_else(|| "/".to_owned());
@@ -180,6 +192,7 @@ impl Docker {
             let path = variables.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or(PATH_DEFAULT);
             path.split(':').map(|directory| format!("{directory}/{command}")).collect()
         };
+
         let mut reason = "no such file in the image".to_owned();
         for candidate in &candidates {
             let options = ContainerArchiveInfoOptionsBuilder::default().path(candidate).build();
@@ -193,6 +206,7 @@ impl Docker {
                 Err(_) => return Ok(()),
             }
         }
+
         if candidates.len() > 1 {
             reason.push_str(&format!("; looked in {}", candidates.join(", ")));
         }
@@ -206,10 +220,12 @@ impl Docker {
 
     async fn try_stop(&self, replica: ReplicaId, grace: Duration) -> Result<(), Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(()) };
+
         // The engine accepts only whole seconds, so round up.
         let seconds = grace.as_secs() + u64::from(grace.subsec_nanos() > 0);
         let options = StopContainerOptionsBuilder::default().t(i32::try_from(seconds).unwrap_or(i32::MAX)).build();
-        let client = self.client_within(ANSWER_MAX.saturating_add(grace))?;
+        let client = self.client_with_timeout(RESPONSE_TIMEOUT.saturating_add(grace))?;
+
         match client.stop_container(&id, Some(options)).await {
             Ok(()) => {}
             Err(error) if matches!(error::status(&error), Some(304 | 404)) => {}
@@ -218,7 +234,7 @@ impl Docker {
                 let options = KillContainerOptionsBuilder::default().signal("SIGKILL").build();
                 match client.kill_container(&id, Some(options)).await {
                     Ok(()) => {}
-                    // Gone, or not running any more.
+                    // The container was removed or has exited.
                     Err(error) if matches!(error::status(&error), Some(404 | 409)) => {}
                     Err(error) => return Err(self.cause(error)),
                 }
@@ -234,11 +250,13 @@ impl Docker {
 
     /// Like [`remove`](Docker::remove), for a discovered container that is in no desired state. Its volumes are kept.
     pub async fn remove_found(&self, replica: ReplicaId, service: &ServiceName) -> ActionResult {
-        self.take_away(replica, service, false).await.map_or_else(ActionResult::Failed, |()| ActionResult::Removed)
+        self.remove_container(replica, service, false)
+            .await
+            .map_or_else(ActionResult::Failed, |()| ActionResult::Removed)
     }
 
     async fn try_remove(&self, replica: ReplicaId, desired: &DesiredReplica, erase: bool) -> Result<(), Cause> {
-        self.take_away(replica, &desired.service, erase).await?;
+        self.remove_container(replica, &desired.service, erase).await?;
         if erase {
             for volume in &container(desired)?.volumes {
                 if let VolumeSource::Named(name) = &volume.source {
@@ -249,7 +267,8 @@ impl Docker {
         Ok(())
     }
 
-    async fn take_away(&self, replica: ReplicaId, service: &ServiceName, erase: bool) -> Result<(), Cause> {
+    /// Removes a replica's container, its files and its project's unused networks.
+    async fn remove_container(&self, replica: ReplicaId, service: &ServiceName, erase: bool) -> Result<(), Cause> {
         if let Some(id) = self.find(replica).await? {
             // `v` deletes the container's anonymous volumes.
             let options = RemoveContainerOptionsBuilder::default().force(true).v(erase).build();
@@ -260,6 +279,7 @@ impl Docker {
                 Err(error) => return Err(self.cause(error)),
             }
         }
+
         self.address_owners().remove(replica);
         self.remove_resolv_conf(replica);
         self.remove_secrets(replica)?;
@@ -268,11 +288,11 @@ impl Docker {
 
     /// Waits for a removal that is already in progress to finish.
     async fn await_removal(&self, id: &str, error: &bollard::errors::Error) -> Result<(), Cause> {
-        for _ in 0..REMOVAL_TRIES {
+        for _ in 0..REMOVAL_ATTEMPTS {
             if self.inspect(id).await?.is_none() {
                 return Ok(());
             }
-            tokio::time::sleep(REMOVAL_PAUSE).await;
+            tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
         }
         Err(Cause::Refused { reason: error::message(error) })
     }
@@ -286,6 +306,7 @@ impl Docker {
             Err(error) if error::status(&error) == Some(404) => return Ok(()),
             Err(error) => return Err(self.cause(error)),
         }
+
         match client.remove_volume(name, None::<RemoveVolumeOptions>).await {
             Ok(()) => Ok(()),
             Err(error) if error::status(&error) == Some(404) => Ok(()),
@@ -335,7 +356,7 @@ fn ipv4(address: Option<SocketAddr>) -> Option<Ipv4Addr> {
 
 /// Whether a container mounts the Docker volumes that its desired state names.
 fn has_mounts(inspected: &ContainerInspectResponse, container: &Container) -> bool {
-    container.mounts.iter().all(|(path, wanted)| match &wanted.location {
+    container.mounts.iter().all(|(path, desired_mount)| match &desired_mount.location {
         Location::Docker(name) => (inspected.mounts.iter().flatten())
             .any(|mount| mount.destination.as_ref() == Some(path) && mount.name.as_ref() == Some(name)),
         Location::Host(_) => true,
@@ -343,7 +364,7 @@ fn has_mounts(inspected: &ContainerInspectResponse, container: &Container) -> bo
 }
 
 /// The secrets referenced in a container's command.
-fn named(desired: &DesiredReplica, open: Open<'_>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
+fn command_secrets(desired: &DesiredReplica, open: Open<'_>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
     let Ok(container) = container(desired) else { return Vec::new() };
     let arguments = container.options.entrypoint.iter().flatten().chain(&container.command);
     let secrets = arguments.flat_map(|argument| argument_secrets(argument));
@@ -354,8 +375,8 @@ fn named(desired: &DesiredReplica, open: Open<'_>) -> Vec<(String, Zeroizing<Vec
 /// reach the process that holds the port.
 async fn check_port(desired: &DesiredReplica) -> Result<(), Cause> {
     let Some(port) = desired.port else { return Ok(()) };
-    let looking = tokio::task::spawn_blocking(move || holder(port, Transport::Tcp, |_| false)).await;
-    match looking.expect("looking neither panics nor is cancelled") {
+    let lookup = tokio::task::spawn_blocking(move || holder(port, Transport::Tcp, |_| false)).await;
+    match lookup.expect("the lookup neither panics nor is cancelled") {
         Some(by) => Err(Cause::PortTaken { port, by }),
         None => Ok(()),
     }
@@ -380,18 +401,22 @@ fn start_cause(error: &bollard::errors::Error, desired: &DesiredReplica) -> Opti
     if reason.contains("marked for removal") {
         return Some(Cause::Vanished);
     }
-    let is_command = reason.contains("OCI runtime create failed") || reason.contains("failed to create shim");
-    let no_command = ["executable file not found", "no such file or directory", "permission denied", "is a directory"]
-        .iter()
-        .any(|words| reason.contains(words));
-    if is_command && no_command && reason.contains("exec") {
+
+    let is_runtime_error = reason.contains("OCI runtime create failed") || reason.contains("failed to create shim");
+    let is_command_error =
+        ["executable file not found", "no such file or directory", "permission denied", "is a directory"]
+            .iter()
+            .any(|phrase| reason.contains(phrase));
+    if is_runtime_error && is_command_error && reason.contains("exec") {
         // `… exec: "serve": executable file not found in $PATH: unknown`
         let command = reason.split("exec: \"").nth(1).and_then(|rest| rest.split('"').next()).unwrap_or_default();
         return Some(Cause::NoSuchCommand { command: command.to_owned(), reason });
     }
+
     if reason.contains("address already in use") || reason.contains("port is already allocated") {
         return Some(Cause::PortTaken { port: desired.port.unwrap_or_default(), by: reason });
     }
+
     if reason.contains("could not select device driver") {
         let reason = format!("{reason}; install the NVIDIA Container Toolkit on the node, and restart Docker");
         return Some(Cause::Refused { reason });

@@ -24,6 +24,7 @@ impl Docker {
         if is_on_host_network {
             return None;
         }
+
         let mut sockets = Vec::new();
         for table in ["tcp", "tcp6"] {
             let text = tokio::fs::read_to_string(format!("/proc/{pid}/net/{table}")).await;
@@ -34,6 +35,7 @@ impl Docker {
                 Err(_) => return None,
             }
         }
+
         sockets.retain(|socket| socket.ip() != DOCKER_RESOLVER);
         sockets.sort_unstable();
         sockets.dedup();
@@ -42,47 +44,52 @@ impl Docker {
 }
 
 /// The process listening on a host port, such as `nginx (process 812)`, or [`None`]. The name of another user's process
-/// may be unavailable. Sockets at `left_out` addresses are ignored.
-pub fn holder(port: u16, transport: Transport, left_out: impl Fn(IpAddr) -> bool) -> Option<String> {
-    let mut taken = false;
+/// may be unavailable. Sockets whose address satisfies `is_ignored` are skipped.
+pub fn holder(port: u16, transport: Transport, is_ignored: impl Fn(IpAddr) -> bool) -> Option<String> {
+    let mut is_taken = false;
     let (tables, state) = match transport {
         Transport::Tcp => (["tcp", "tcp6"], LISTEN),
         Transport::Udp => (["udp", "udp6"], UNCONNECTED),
     };
+
     for table in tables {
         let text = fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default();
-        for (_, inode) in sockets(&text, port, state).filter(|(address, _)| !left_out(address.to_canonical())) {
-            taken = true;
+        for (_, inode) in sockets(&text, port, state).filter(|(address, _)| !is_ignored(address.to_canonical())) {
+            is_taken = true;
             if let Some(owner) = owner(inode) {
                 return Some(owner);
             }
         }
     }
-    taken.then(|| "a process of another user".to_owned())
+
+    is_taken.then(|| "a process of another user".to_owned())
 }
 
 /// The addresses and inodes of the sockets in this state on this port.
 fn sockets<'a>(table: &'a str, port: u16, state: &str) -> impl Iterator<Item = (IpAddr, &'a str)> {
     table.lines().skip(1).filter_map(move |line| {
-        let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        let local = socket(words.get(1)?)?;
-        let is_it = *words.get(3)? == state && local.port() == port;
-        if is_it { Some((local.ip(), *words.get(9)?)) } else { None }
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let local = socket(fields.get(1)?)?;
+        let is_match = *fields.get(3)? == state && local.port() == port;
+        if is_match { Some((local.ip(), *fields.get(9)?)) } else { None }
     })
 }
 
+/// The name and PID of the process that has the socket with this inode open.
 fn owner(inode: &str) -> Option<String> {
-    let wanted = format!("socket:[{inode}]");
+    let link_target = format!("socket:[{inode}]");
     let processes = fs::read_dir("/proc").ok()?.flatten();
-    let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    // Skips processes that exit meanwhile or cannot be inspected.
-    let holds = |pid: &u32| {
-        let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        files.filter_map(|file| fs::read_link(file.path()).ok()).any(|link| link.as_os_str() == wanted.as_str())
-    };
-    let pid = { pids }.find(holds)?;
+    let mut pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+    let pid = pids.find(|pid| has_open_file(*pid, &link_target))?;
+
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
     Some(format!("{} (process {pid})", name.trim()))
+}
+
+/// False for a process that exits meanwhile or cannot be inspected.
+fn has_open_file(pid: u32, link_target: &str) -> bool {
+    let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    files.filter_map(|file| fs::read_link(file.path()).ok()).any(|link| link.as_os_str() == link_target)
 }
 
 /// Both addresses of each connection in `/proc/net/tcp` or `/proc/net/tcp6` that can still transfer data.
@@ -90,8 +97,10 @@ pub fn connections(table: &str) -> impl Iterator<Item = (SocketAddr, SocketAddr)
     // ESTABLISHED, SYN_RECV, FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT, LAST_ACK, CLOSING.
     const OPEN: [&str; 7] = ["01", "03", "04", "05", "08", "09", "0B"];
     table.lines().skip(1).filter_map(|line| {
-        let mut words = line.split_ascii_whitespace().skip(1);
-        let (local, remote, state) = (words.next()?, words.next()?, words.next()?);
+        let mut fields = line.split_ascii_whitespace().skip(1);
+        let local = fields.next()?;
+        let remote = fields.next()?;
+        let state = fields.next()?;
         if OPEN.contains(&state) { Some((socket(local)?, socket(remote)?)) } else { None }
     })
 }
@@ -99,8 +108,9 @@ pub fn connections(table: &str) -> impl Iterator<Item = (SocketAddr, SocketAddr)
 /// The remote address and the inode of each socket in a TCP or UDP table that has a remote address.
 pub fn connected(table: &str) -> impl Iterator<Item = (SocketAddr, u64)> {
     table.lines().skip(1).filter_map(|line| {
-        let mut words = line.split_ascii_whitespace();
-        let (remote, inode) = (socket(words.nth(2)?)?, words.nth(6)?.parse().ok()?);
+        let mut fields = line.split_ascii_whitespace();
+        let remote = socket(fields.nth(2)?)?;
+        let inode = fields.nth(6)?.parse().ok()?;
         // A socket that its process has closed has no inode.
         (remote.port() != 0 && inode != 0).then_some((remote, inode))
     })
@@ -109,26 +119,29 @@ pub fn connected(table: &str) -> impl Iterator<Item = (SocketAddr, u64)> {
 /// The local addresses of the sockets in LISTEN in `/proc/net/tcp` or `/proc/net/tcp6`.
 pub fn listening(table: &str) -> impl Iterator<Item = SocketAddr> {
     table.lines().skip(1).filter_map(|line| {
-        let mut words = line.split_ascii_whitespace().skip(1);
-        let (local, state) = (words.next()?, words.nth(1)?);
+        let mut fields = line.split_ascii_whitespace().skip(1);
+        let local = fields.next()?;
+        let state = fields.nth(1)?;
         if state == LISTEN { socket(local) } else { None }
     })
 }
 
-/// `0100007F:1F90`: the address as 32-bit words in the machine's own byte order, the port as a number.
+/// Parses an address such as `0100007F:1F90`: 32-bit words in native byte order, then the port, all in hexadecimal.
 fn socket(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
     if !address.is_ascii() {
         return None;
     }
-    let word = |at: usize| u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok().map(u32::to_ne_bytes);
+
+    let word =
+        |index: usize| u32::from_str_radix(address.get(index * 8..index * 8 + 8)?, 16).ok().map(u32::to_ne_bytes);
     let ip: IpAddr = match address.len() {
         8 => Ipv4Addr::from(word(0)?).into(),
         32 => {
             let mut bytes = [0; 16];
-            for (at, part) in bytes.chunks_mut(4).enumerate() {
-                part.copy_from_slice(&word(at)?);
+            for (index, part) in bytes.chunks_mut(4).enumerate() {
+                part.copy_from_slice(&word(index)?);
             }
             Ipv6Addr::from(bytes).into()
         }
@@ -144,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_sockets_in_listen_are_taken() {
+    fn only_listening_sockets_are_listed() {
         let table = "\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
    0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 100 1 0 100 0 0 10 0
@@ -162,12 +175,13 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let holder = holder(port, Transport::Tcp, |_| false).unwrap();
         assert!(holder.ends_with(&format!("(process {})", std::process::id())), "{holder}");
+
         drop(listener);
         assert_eq!(super::holder(port, Transport::Tcp, |_| false), None);
     }
 
-    /// As the kernel writes them (`tcp4_seq_show`, `tcp6_seq_show`).
-    fn written(socket: SocketAddr) -> String {
+    /// Formats an address as the kernel does (`tcp4_seq_show`, `tcp6_seq_show`).
+    fn format_address(socket: SocketAddr) -> String {
         let bytes = match socket.ip() {
             IpAddr::V4(ip) => ip.octets().to_vec(),
             IpAddr::V6(ip) => ip.octets().to_vec(),
@@ -180,11 +194,11 @@ mod tests {
     proptest! {
         #[test]
         fn addresses_are_read_as_the_kernel_writes_them(ip: IpAddr, port: u16) {
-            prop_assert_eq!(socket(&written((ip, port).into())), Some((ip, port).into()));
+            prop_assert_eq!(socket(&format_address((ip, port).into())), Some((ip, port).into()));
         }
 
         #[test]
-        fn no_table_panics(text in "\\PC*", rest in "[ 0-9A-F:\n]{0,200}") {
+        fn parsing_an_arbitrary_table_never_panics(text in "\\PC*", rest in "[ 0-9A-F:\n]{0,200}") {
             listening(&text).count();
             listening(&rest).count();
             let _ = socket(&text);

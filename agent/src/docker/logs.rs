@@ -36,7 +36,7 @@ const START_LATENCY: Duration = Duration::from_millis(500);
 /// The resolution of [`Timestamp`].
 const MILLISECOND: Duration = Duration::from_millis(1);
 /// The timeout for reading the last lines, because the caller has other replicas to handle.
-const LAST_LINES_TIME_MAX: Duration = Duration::from_secs(5);
+const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(5);
 /// Characters kept per line, because every change sends a report to a control node.
 const LAST_LINE_LENGTH_MAX: usize = 500;
 /// Records that are read ahead of the consumer. Each has at most 16 KiB.
@@ -71,12 +71,17 @@ impl Docker {
         let id = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
         let inspected = self.inspect(&id).await?.ok_or(Error::NoReplica(replica))?;
         request.follow &= is_running(&inspected);
-        let (limits, client, docker) = (limits(&inspected), self.client()?, self.clone());
+
+        let limits = limits(&inspected);
+        let client = self.client()?;
+        let docker = self.clone();
         let created = inspected.created.as_deref().and_then(timestamp).unwrap_or_default();
         let files = open_files(inspected.log_path, limits, request).await;
-        let ((sender, mut pieces), (end, ended)) = (mpsc::channel(READ_AHEAD), oneshot::channel());
+
+        let (sender, mut pieces) = mpsc::channel(READ_AHEAD);
+        let (result_sender, result_receiver) = oneshot::channel();
         tokio::spawn(async move {
-            let failed = |error: EngineError| match status(&error) {
+            let to_error = |error: EngineError| match status(&error) {
                 // The container was just removed.
                 Some(404) => Error::NoReplica(replica),
                 _ => docker.cause(error).into(),
@@ -84,45 +89,51 @@ impl Docker {
             let read = async {
                 let Some((reader, watch)) = files else {
                     let mut reader = api::Reader::new(&client, &id, &sender);
-                    reader.read(request.since, request.tail, limits).await.map_err(failed)?;
-                    return if request.follow { reader.follow(request.since).await.map_err(failed) } else { Ok(()) };
+                    reader.read(request.since, request.tail, limits).await.map_err(to_error)?;
+                    return if request.follow { reader.follow(request.since).await.map_err(to_error) } else { Ok(()) };
                 };
-                read_files(reader, watch, async { exit(&client, &id).await.map_err(failed) }, &sender).await
+                read_files(reader, watch, async { wait_for_exit(&client, &id).await.map_err(to_error) }, &sender).await
             };
             tokio::select! {
                 // The consumer may be gone by now.
-                result = Box::pin(read) => drop(end.send(result)),
+                result = Box::pin(read) => drop(result_sender.send(result)),
                 () = sender.closed() => {}
             }
         });
-        let error =
-            stream::once(ended).filter_map(|ended| std::future::ready(ended.ok().and_then(Result::err).map(Err)));
+
+        let error = stream::once(result_receiver)
+            .filter_map(|result| std::future::ready(result.ok().and_then(Result::err).map(Err)));
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context)).map(Ok).chain(error);
         Ok(assemble(pieces, Assembler::new(created, request.since)))
     }
 
-    /// The tail of a container's output since its last start, which was after `ended` if that is known.
+    /// The tail of a container's output since its last start, which was after the previous exit, if that is known.
     pub(super) async fn last_lines(
         &self,
         inspected: &ContainerInspectResponse,
-        ended: Option<Timestamp>,
+        previous_exit: Option<Timestamp>,
     ) -> Vec<String> {
-        let (Some(id), Ok(client)) = (inspected.id.as_deref(), self.client()) else { return Vec::new() };
+        let Some(id) = inspected.id.as_deref() else { return Vec::new() };
+        let Ok(client) = self.client() else { return Vec::new() };
+
         let started = inspected.state.as_ref().and_then(|state| timestamp(state.started_at.as_deref()?));
-        let since = started.map(|started| started - START_LATENCY).max(ended.map(|ended| ended + MILLISECOND));
+        let since = started
+            .map(|started| started - START_LATENCY)
+            .max(previous_exit.map(|previous_exit| previous_exit + MILLISECOND));
         let pieces = api::records(&client, id, since, Some(LINES_READ), false).map_ok(Piece::Record);
         let mut lines = pin!(assemble(pieces, Assembler::new(Timestamp::default(), since)));
-        let mut last = Vec::new();
-        let deadline = Instant::now() + LAST_LINES_TIME_MAX;
+
+        let mut tail = Vec::new();
+        let deadline = Instant::now() + LAST_LINES_TIMEOUT;
         // On timeout, keep the lines received so far.
         while let Ok(Some(line)) = timeout_at(deadline, lines.next()).await {
-            last.extend(line.ok().map(|line| shortened(line.into_line().text)));
+            tail.extend(line.ok().map(|line| truncate_line(line.into_line().text)));
         }
-        excerpt(last)
+        excerpt(tail)
     }
 }
 
-fn shortened(mut text: String) -> String {
+fn truncate_line(mut text: String) -> String {
     if let Some((end, _)) = text.char_indices().nth(LAST_LINE_LENGTH_MAX) {
         text.truncate(end);
         text.push('…');
@@ -141,7 +152,8 @@ async fn open_files(
     limits: Option<Limits>,
     request: LogRequest,
 ) -> Option<(files::Reader, Option<Watch>)> {
-    let (path, limits) = (path.filter(|path| path.ends_with("-json.log"))?, limits?);
+    let path = path.filter(|path| path.ends_with("-json.log"))?;
+    let limits = limits?;
     let opened = spawn_blocking(move || -> io::Result<_> {
         let since = request.since.map(|since| Duration::from_millis(since.0));
         let reader = files::Reader::open(path.into(), limits, since, request.tail)?;
@@ -158,17 +170,20 @@ async fn read_files(
     exited: impl Future<Output = Result<(), Error>>,
     pieces: &mpsc::Sender<Piece>,
 ) -> Result<(), Error> {
-    let unreadable = |error: &dyn std::error::Error| Error::LogUnreadable(error.to_string());
-    let (mut exited, mut is_last_scan_due) = (pin!(exited), false);
+    let log_unreadable = |error: &dyn std::error::Error| Error::LogUnreadable(error.to_string());
+    let mut exited = pin!(exited);
+    let mut is_last_scan_due = false;
+
     loop {
-        let scans = std::mem::take(&mut is_last_scan_due);
+        let should_scan = std::mem::take(&mut is_last_scan_due);
         let reading = spawn_blocking(move || {
-            let read = if scans { reader.backlog.scan(None) } else { Ok(()) }.and_then(|()| reader.read());
+            let read = if should_scan { reader.backlog.scan(None) } else { Ok(()) }.and_then(|()| reader.read());
             (reader, read)
         });
         let read;
-        (reader, read) = reading.await.map_err(|error| unreadable(&error))?;
-        let read = read.map_err(|error| unreadable(&error))?;
+        (reader, read) = reading.await.map_err(|error| log_unreadable(&error))?;
+        let read = read.map_err(|error| log_unreadable(&error))?;
+
         if read.is_empty() {
             if watch.is_none() {
                 return Ok(());
@@ -177,10 +192,12 @@ async fn read_files(
                 () = reader.backlog.changed.notified() => {}
                 exited = &mut exited => {
                     exited?;
-                    (watch, is_last_scan_due) = (None, true);
+                    watch = None;
+                    is_last_scan_due = true;
                 }
             }
         }
+
         for piece in read {
             // This future is cancelled when the receiver is dropped.
             let _ = pieces.send(piece).await;
@@ -189,9 +206,9 @@ async fn read_files(
 }
 
 /// Returns when the container is not running. Docker has written all of its output by then.
-async fn exit(client: &bollard::Docker, container: &str) -> Result<(), EngineError> {
+async fn wait_for_exit(client: &bollard::Docker, container: &str) -> Result<(), EngineError> {
     match pin!(client.wait_container(container, None)).next().await {
-        // The first is an exit code other than 0.
+        // bollard reports a nonzero exit code as `DockerContainerWaitError`, which is not a failure here.
         Some(Err(error))
             if !matches!(error, EngineError::DockerContainerWaitError { .. }) && status(&error) != Some(404) =>
         {

@@ -18,6 +18,8 @@ use super::Docker;
 
 /// The API of Docker 26. An older engine ignores a subpath, and mounts the whole volume.
 const SUBPATH_API: (u32, u32) = (1, 45);
+/// The fix for a host path that can never be mounted.
+const MOUNT_ADVICE: &str = "mount another directory, such as /srv/NAME";
 
 impl Docker {
     /// Checks that all of a container's host paths may be mounted. Called before each start, because a path may resolve
@@ -34,7 +36,7 @@ impl Docker {
         let mut listed =
             container.volumes.iter().filter(|volume| container.options.create_paths.contains(&volume.path));
         listed.try_for_each(|volume| match &volume.source {
-            VolumeSource::Host(path) => create(path, volume.read_only, &self.config().socket, &self.guarded()),
+            VolumeSource::Host(path) => create(path, volume.read_only, &self.config().socket, &self.protected_paths()),
             VolumeSource::Named(_) => Ok(()),
         })
     }
@@ -49,14 +51,15 @@ impl Docker {
             );
             return Err(Cause::Refused { reason });
         }
-        let root = self.inspect_volume(volume).await?.map(|found| found.mountpoint).unwrap_or_default();
+
+        let root = self.inspect_volume(volume).await?.map(|inspected| inspected.mountpoint).unwrap_or_default();
         create_subpath(Path::new(&root), subpath).map_err(|error| Cause::Refused {
             reason: format!("the directory {subpath} cannot be created in the Docker volume {volume}: {error}"),
         })
     }
 
     pub(super) fn check_host_path(&self, path: &str, read_only: bool) -> Result<(), Cause> {
-        check(path, read_only, &self.config().socket, &self.guarded())
+        check(path, read_only, &self.config().socket, &self.protected_paths())
     }
 }
 
@@ -65,7 +68,7 @@ fn has_subpaths(api_version: &str) -> bool {
     api_version.split_once('.').is_some_and(|(major, minor)| (number(major), number(minor)) >= SUBPATH_API)
 }
 
-/// Follows no link, because containers control the content of the volume.
+/// Symbolic links are not followed, because containers control the content of the volume.
 fn create_subpath(root: &Path, subpath: &str) -> Result<(), Errno> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut directory = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
@@ -80,13 +83,16 @@ fn create_subpath(root: &Path, subpath: &str) -> Result<(), Errno> {
 
 /// Creates a missing directory, unless it could not be mounted afterwards; [`check`] then reports the path.
 fn create(path: &str, read_only: bool, socket: &Path, state: &[PathBuf]) -> Result<(), Cause> {
-    let wanted = Path::new(path);
-    let Some(existing) = wanted.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok()) else { return Ok(()) };
+    let requested = Path::new(path);
+    let Some(existing) = requested.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok()) else {
+        return Ok(());
+    };
     let has_no_link = fs::canonicalize(existing).is_ok_and(|real| real == existing);
-    if existing == wanted || !has_no_link || conflict(wanted, read_only, socket, state).is_some() {
+    if existing == requested || !has_no_link || conflict(requested, read_only, socket, state).is_some() {
         return Ok(());
     }
-    fs::create_dir_all(wanted)
+
+    fs::create_dir_all(requested)
         .map_err(|error| Cause::Refused { reason: format!("the host path {path} cannot be created: {error}") })
 }
 
@@ -100,8 +106,9 @@ fn check(path: &str, read_only: bool, socket: &Path, state: &[PathBuf]) -> Resul
             ));
         }
     };
-    if let Some((with, fix)) = conflict(&real, read_only, socket, state) {
-        return refuse(format!("the host path {path} cannot be mounted: {with}; {fix}"));
+
+    if let Some((problem, fix)) = conflict(&real, read_only, socket, state) {
+        return refuse(format!("the host path {path} cannot be mounted: {problem}; {fix}"));
     }
     if real != Path::new(path) && !is_time_zone(path, &real, read_only) {
         let real = real.display();
@@ -113,26 +120,31 @@ fn check(path: &str, read_only: bool, socket: &Path, state: &[PathBuf]) -> Resul
     Ok(())
 }
 
-/// The one link that may be mounted: on most hosts, /etc/localtime points into the time zone database.
+/// The only link that may be mounted: on most hosts, /etc/localtime points into the time zone database.
 fn is_time_zone(path: &str, real: &Path, read_only: bool) -> bool {
     read_only && path == "/etc/localtime" && real.starts_with("/usr/share/zoneinfo")
 }
 
-/// Why the path may not be mounted, and how to fix that.
+/// The reason that the path may not be mounted, and the fix.
 fn conflict(real: &Path, read_only: bool, socket: &Path, state: &[PathBuf]) -> Option<(String, String)> {
-    let elsewhere = || "mount another directory, such as /srv/NAME".to_owned();
-    let Some(text) = real.to_str() else { return Some(("its name is not UTF-8".to_owned(), elsewhere())) };
+    let Some(text) = real.to_str() else { return Some(("its name is not UTF-8".to_owned(), MOUNT_ADVICE.to_owned())) };
     if let Err(unmountable) = mountable(text, read_only) {
         return Some((unmountable.to_string(), unmountable.advice()));
     }
-    let resolve = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+
     // A directory that contains the socket also exposes the engine.
     if resolve(socket).starts_with(real) {
-        return Some(("it contains the Docker engine's socket".to_owned(), elsewhere()));
+        return Some(("it contains the Docker engine's socket".to_owned(), MOUNT_ADVICE.to_owned()));
     }
+
     let mut state = state.iter().map(|path| resolve(path));
-    let met = state.find(|state| real.starts_with(state) || state.starts_with(real))?;
-    Some((format!("{} contains Orca's own state", met.display()), elsewhere()))
+    let overlapping = state.find(|state| real.starts_with(state) || state.starts_with(real))?;
+    Some((format!("{} contains Orca's own state", overlapping.display()), MOUNT_ADVICE.to_owned()))
+}
+
+/// The canonical path, or the path itself if it cannot be resolved.
+fn resolve(path: &Path) -> PathBuf {
+    fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
 }
 
 #[cfg(test)]
@@ -144,8 +156,10 @@ mod tests {
     #[test]
     fn a_subpath_needs_a_recent_engine_and_is_created_inside_its_volume() {
         assert_eq!(["", "1.41", "1.45", "1.100"].map(has_subpaths), [false, false, true, true]);
-        let (volume, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let volume = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
         symlink(outside.path(), volume.path().join("link")).unwrap();
+
         create_subpath(volume.path(), "a/b").unwrap();
         assert!(volume.path().join("a/b").is_dir());
         create_subpath(volume.path(), "link/b").unwrap_err();
@@ -163,10 +177,11 @@ mod tests {
 
     #[test]
     fn a_missing_directory_is_created_only_where_it_can_be_mounted() {
-        let place = tempfile::tempdir().unwrap();
-        let path = |name: &str| place.path().join(name);
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name);
         fs::create_dir(path("state")).unwrap();
         symlink(path("state"), path("link")).unwrap();
+
         for name in ["new/data", "state/a", "link/b"] {
             create(path(name).to_str().unwrap(), false, &path("docker.sock"), &[path("state")]).unwrap();
         }
@@ -175,9 +190,9 @@ mod tests {
     }
 
     #[test]
-    fn what_would_give_the_host_away_is_refused_under_any_name() {
-        let place = tempfile::tempdir().unwrap();
-        let path = |name: &str| place.path().join(name);
+    fn paths_that_expose_the_host_are_refused_under_any_name() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name);
         for directory in ["ok", "state/db", "sockets"] {
             fs::create_dir_all(path(directory)).unwrap();
         }
@@ -185,14 +200,15 @@ mod tests {
         for (link, to) in [("to-etc", "/etc"), ("to-root", "/"), ("to-state", "state"), ("to-ok", "ok")] {
             symlink(if to.starts_with('/') { to.into() } else { path(to) }, path(link)).unwrap();
         }
-        let check = |asked: &Path| {
-            let socket = path("sockets/docker.sock");
-            check(asked.to_str().unwrap(), false, &socket, &[path("state")])
-        };
+
+        let socket = path("sockets/docker.sock");
+        let check = |host_path: &Path| check(host_path.to_str().unwrap(), false, &socket, &[path("state")]);
+
         assert_eq!(check(&path("ok")), Ok(()));
         let Err(Cause::Refused { reason }) = check(&path("to-ok")) else { panic!("a link was mounted") };
         assert!(reason.contains(&format!("set `host = \"{}\"`", path("ok").display())), "{reason}");
-        for bad in [
+
+        for forbidden in [
             "to-etc",
             "to-root",
             "to-state",
@@ -204,11 +220,14 @@ mod tests {
             ".",
             "absent",
         ] {
-            assert!(check(&path(bad)).is_err(), "{bad}");
+            assert!(check(&path(forbidden)).is_err(), "{forbidden}");
         }
-        for bad in ["/", "/proc", "/proc/self", "/sys/fs", "/etc/passwd", "/usr/../etc", "/var", "/var/lib", "/run"] {
-            assert!(check(Path::new(bad)).is_err(), "{bad}");
+        for forbidden in
+            ["/", "/proc", "/proc/self", "/sys/fs", "/etc/passwd", "/usr/../etc", "/var", "/var/lib", "/run"]
+        {
+            assert!(check(Path::new(forbidden)).is_err(), "{forbidden}");
         }
+
         // The example from docs/service.toml, on machines where it is a real directory.
         if fs::canonicalize("/etc/ssl/certs").is_ok_and(|real| real == Path::new("/etc/ssl/certs")) {
             let certificates = |read_only| super::check("/etc/ssl/certs", read_only, &path("sockets/docker.sock"), &[]);

@@ -36,7 +36,7 @@ use crate::host::resolv_conf::{Config, SEARCH_DOMAIN};
 use crate::host::{mtu, routes};
 
 /// How long container creation waits for the DNS mode to be determined.
-const NAMING_TIME_MAX: Duration = Duration::from_secs(10);
+const DNS_MODE_TIMEOUT: Duration = Duration::from_secs(10);
 /// While Orca restarts, queries wait, and Docker's resolver tries the host's servers only after four seconds. Clients must
 /// wait longer than that. musl uses this value for all attempts together.
 pub(super) const RESOLVER_OPTION: &str = "timeout:5";
@@ -78,14 +78,17 @@ impl Docker {
     /// Sets the subnets and aliases for containers created from now on.
     pub fn set_overlay(&self, tables: &Tables) {
         let is_usable = |overlay: &Arc<Overlay>| tables.service_cidr.is_none_or(|cidr| !overlaps(cidr, overlay.range));
-        let portless = tables.services.iter().filter(|(_, it)| !it.module && it.endpoint.port.is_none());
+        let portless = tables.services.iter().filter(|(_, service)| !service.module && service.endpoint.port.is_none());
         // Tables list replicas without a port from the cluster version that introduced the overlay.
         let has_overlay = tables.overlay.is_some();
+
         self.inner.network_settings.send_replace(NetworkSettings {
             overlay: tables.overlay.clone().filter(is_usable),
             peers: tables.neighbours.values().map(|address| address.ip()).collect(),
             aliases: tables.aliases.clone(),
-            portless: portless.map(|(name, it)| (name.clone(), has_overlay && it.endpoint.address.is_some())).collect(),
+            portless: portless
+                .map(|(name, service)| (name.clone(), has_overlay && service.endpoint.address.is_some()))
+                .collect(),
         });
     }
 
@@ -107,23 +110,26 @@ impl Docker {
         &self,
         allocations: &mut Allocations,
         service: &ServiceName,
-        naming: DnsMode,
+        dns_mode: DnsMode,
         previous: Option<&str>,
     ) -> Result<ProjectNetwork, Cause> {
         let project = &service.project;
         let existing = self.networks_of(service).await?;
         let subnet = self.usable_subnet(project);
+
         let current = (existing.iter().find(|network| Some(network.name.as_str()) == previous))
             .or_else(|| existing.iter().find(|network| subnet.is_some() && network.subnet == subnet));
         if let Some(network) = current {
             return Ok(network.clone());
         }
-        let of_docker = existing.iter().find(|network| network.subnet.is_none());
-        if let Some(network) = of_docker.filter(|_| self.inner.is_migration_postponed.load(Ordering::Relaxed)) {
+
+        let docker_managed = existing.iter().find(|network| network.subnet.is_none());
+        if let Some(network) = docker_managed.filter(|_| self.inner.is_migration_postponed.load(Ordering::Relaxed)) {
             return Ok(network.clone());
         }
-        match of_docker.or(existing.first()) {
-            Some(network) if self.needs_one_network(project, naming).await? => return Ok(network.clone()),
+
+        match docker_managed.or(existing.first()) {
+            Some(network) if self.needs_one_network(project, dns_mode).await? => return Ok(network.clone()),
             Some(_) => {}
             None => {
                 allocations.refused.remove(project);
@@ -133,7 +139,7 @@ impl Docker {
         let name = unused_name(service, previous, &existing);
         self.check_name_is_free(&name).await?;
         if let Some(subnet) = subnet
-            && naming.resolver().is_some()
+            && dns_mode.resolver().is_some()
             && allocations.refused.get(project) != Some(&subnet)
         {
             match self.create_network(&name, Some(subnet)).await {
@@ -153,7 +159,8 @@ impl Docker {
                 }
             }
         }
-        match of_docker {
+
+        match docker_managed {
             Some(network) => Ok(network.clone()),
             None => self.create_network(&name, None).await,
         }
@@ -168,12 +175,13 @@ impl Docker {
         ]);
         let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
         let networks = self.client()?.list_networks(Some(options)).await.map_err(|error| self.cause(error))?;
-        let own = networks.into_iter().filter_map(|network| {
+
+        let of_project = networks.into_iter().filter_map(|network| {
             let name = network.name.filter(|name| network_project(name).as_ref() == Some(&service.project))?;
             let subnet = network.labels.and_then(|labels| labels.get(LABEL_SUBNET)?.parse().ok());
             Some(ProjectNetwork { name, subnet })
         });
-        Ok(own.collect())
+        Ok(of_project.collect())
     }
 
     /// The project's subnet of the overlay, unless the overlay would hide a route, a node or a DNS server.
@@ -191,13 +199,13 @@ impl Docker {
     }
 
     /// Whether some of the project's containers find each other only through Docker's DNS, which serves one network.
-    async fn needs_one_network(&self, project: &Label, naming: DnsMode) -> Result<bool, Cause> {
-        let Some(resolver) = naming.resolver() else { return Ok(true) };
+    async fn needs_one_network(&self, project: &Label, dns_mode: DnsMode) -> Result<bool, Cause> {
+        let Some(resolver) = dns_mode.resolver() else { return Ok(true) };
         let has_unserved = {
             let settings = self.inner.network_settings.borrow();
             settings.portless.iter().any(|(name, is_served)| name.project == *project && !is_served)
         };
-        Ok(has_unserved || self.has_callers_of_before(project, resolver).await?)
+        Ok(has_unserved || self.has_containers_without_resolver(project, resolver).await?)
     }
 
     /// Docker 20.10 would create a second network with the same name.
@@ -217,26 +225,22 @@ impl Docker {
     async fn create_network(&self, name: &str, subnet: Option<Ipv4Net>) -> Result<ProjectNetwork, Cause> {
         let mut labels = HashMap::from([(LABEL_CLUSTER.to_owned(), self.config().cluster.clone())]);
         labels.extend(subnet.map(|subnet| (LABEL_SUBNET.to_owned(), subnet.to_string())));
-        let range = |subnet: Ipv4Net| IpamConfig {
-            subnet: Some(subnet.to_string()),
-            ip_range: Some(addresses::dynamic_range(subnet).to_string()),
-            gateway: Some(addresses::gateway(subnet).to_string()),
-            auxiliary_addresses: None,
-        };
         let request = NetworkCreateRequest {
             name: name.to_owned(),
             driver: Some("bridge".to_owned()),
             labels: Some(labels),
             ipam: subnet.map(|subnet| Ipam {
                 driver: Some("default".to_owned()),
-                config: Some(vec![range(subnet)]),
+                config: Some(vec![ipam_config(subnet)]),
                 options: None,
             }),
             options: subnet.map(|_| HashMap::from([(OPTION_MTU.to_owned(), self.container_mtu().to_string())])),
             ..Default::default()
         };
+
         let created = self.client()?.create_network(request).await;
         self.inner.network_changes.fetch_add(1, Ordering::Relaxed);
+
         let network = ProjectNetwork { name: name.to_owned(), subnet };
         match created {
             Ok(_) => Ok(network),
@@ -249,23 +253,26 @@ impl Docker {
         }
     }
 
-    /// Selects a static address, unless Docker assigns the network's addresses. `own` is kept if no other container has
-    /// it. The caller must hold `allocations` until the container has the address.
+    /// Selects a static address, unless Docker assigns the network's addresses. `current` is kept if no other container
+    /// has it. The caller must hold `allocations` until the container has the address.
     pub(super) async fn assign_address(
         &self,
         allocations: &mut Allocations,
         network: &ProjectNetwork,
-        own: Option<Ipv4Addr>,
+        current: Option<Ipv4Addr>,
     ) -> Result<Option<EndpointIpamConfig>, Cause> {
         let Some(subnet) = network.subnet else { return Ok(None) };
-        let assigned = |container: ContainerSummary| {
+
+        // Each member is a container's creation time and its static address in this subnet.
+        let members = self.members(&network.name).await?.into_iter().filter_map(|container| {
             let address = static_address(container.network_settings?.networks?.get(&network.name)?)?;
             subnet.contains(&address).then_some((container.created, address))
-        };
-        let members: Vec<_> = self.members(&network.name).await?.into_iter().filter_map(assigned).collect();
+        });
+        let members: Vec<_> = members.collect();
         let used: BTreeSet<Ipv4Addr> = members.iter().map(|(_, address)| *address).collect();
-        let address = match own.filter(|own| subnet.contains(own) && !used.contains(own)) {
-            Some(own) => own,
+
+        let address = match current.filter(|current| subnet.contains(current) && !used.contains(current)) {
+            Some(current) => current,
             None => {
                 // After a restart, continue after the newest container.
                 let newest = members.iter().max().map(|(_, address)| *address);
@@ -282,6 +289,7 @@ impl Docker {
                 next
             }
         };
+
         Ok(Some(EndpointIpamConfig { ipv4_address: Some(address.to_string()), ..Default::default() }))
     }
 
@@ -299,23 +307,26 @@ impl Docker {
         desired: &DesiredReplica,
         keep_address: bool,
     ) -> Result<(), Cause> {
-        let (naming, mut endpoint) = (self.naming().await, self.endpoint(desired).await?);
+        let dns_mode = self.naming().await;
+        let mut endpoint = self.endpoint(desired).await?;
         let inspected = self.inspect(container).await?.ok_or(Cause::Vanished)?;
         let previous = inspected.host_config.and_then(|host| host.network_mode);
         let networks = inspected.network_settings.and_then(|settings| settings.networks).unwrap_or_default();
         let connected = project_endpoint(&networks, &desired.service.project);
 
         let mut allocations = self.inner.networks.lock().await;
-        let network = self.ensure_network(&mut allocations, &desired.service, naming, previous.as_deref()).await?;
+        let network = self.ensure_network(&mut allocations, &desired.service, dns_mode, previous.as_deref()).await?;
+
         let client = self.client()?;
         if let Some((name, _)) = connected {
-            let leave = NetworkDisconnectRequest { container: container.to_owned(), force: Some(true) };
-            client.disconnect_network(name, leave).await.map_err(|error| self.cause(error))?;
+            let disconnect = NetworkDisconnectRequest { container: container.to_owned(), force: Some(true) };
+            client.disconnect_network(name, disconnect).await.map_err(|error| self.cause(error))?;
         }
-        let own = connected.and_then(|(_, endpoint)| static_address(endpoint)).filter(|_| keep_address);
-        endpoint.ipam_config = self.assign_address(&mut allocations, &network, own).await?;
-        let join = NetworkConnectRequest { container: container.to_owned(), endpoint_config: Some(endpoint) };
-        client.connect_network(&network.name, join).await.map_err(|error| self.cause(error))
+
+        let current = connected.and_then(|(_, endpoint)| static_address(endpoint)).filter(|_| keep_address);
+        endpoint.ipam_config = self.assign_address(&mut allocations, &network, current).await?;
+        let connect = NetworkConnectRequest { container: container.to_owned(), endpoint_config: Some(endpoint) };
+        client.connect_network(&network.name, connect).await.map_err(|error| self.cause(error))
     }
 
     /// Removes each of the project's networks to which no container, running or not, is attached. A network is kept if
@@ -326,6 +337,7 @@ impl Docker {
             if !self.members(&name).await?.is_empty() {
                 continue;
             }
+
             let removed = self.client()?.remove_network(&name).await;
             self.inner.network_changes.fetch_add(1, Ordering::Relaxed);
             if let Err(error) = removed
@@ -343,41 +355,44 @@ impl Docker {
         if desired.duty == DesiredPhase::Once {
             return Ok(EndpointSettings::default());
         }
+
         let ServiceName { project, service } = &desired.service;
-        let (name, full) = (service.to_string(), format!("{service}.{project}"));
+        let name = service.to_string();
+        let qualified_name = format!("{service}.{project}");
         let mut aliases = match self.naming().await {
             DnsMode::Pending | DnsMode::Aliases => {
                 let settings = self.inner.network_settings.borrow();
-                let own = settings.aliases.iter().filter(|(_, target)| **target == desired.service);
-                own.map(|(alias, _)| alias.service.to_string()).chain([name]).collect::<Vec<String>>()
+                let of_service = settings.aliases.iter().filter(|(_, target)| **target == desired.service);
+                of_service.map(|(alias, _)| alias.service.to_string()).chain([name]).collect::<Vec<String>>()
             }
             DnsMode::Resolver(resolver) => {
-                let mut aliases = vec![format!("{name}.{SEARCH_DOMAIN}"), format!("{full}.{SEARCH_DOMAIN}")];
+                let mut aliases = vec![format!("{name}.{SEARCH_DOMAIN}"), format!("{qualified_name}.{SEARCH_DOMAIN}")];
                 let is_unserved = self.inner.network_settings.borrow().portless.get(&desired.service) == Some(&false);
                 if is_unserved {
                     // Before cluster version 2, the tables list no replica of a service without a port.
-                    aliases.extend([name, full]);
-                } else if self.has_callers_of_before(project, resolver).await? {
+                    aliases.extend([name, qualified_name]);
+                } else if self.has_containers_without_resolver(project, resolver).await? {
                     aliases.push(name);
                 }
                 aliases
             }
         };
+
         // `my_app` also resolves as `my-app`, as in Orca's resolver.
-        let others: Vec<String> =
+        let hyphenated: Vec<String> =
             aliases.iter().filter(|alias| alias.contains('_')).map(|alias| alias.replace('_', "-")).collect();
-        aliases.extend(others);
+        aliases.extend(hyphenated);
         Ok(EndpointSettings { aliases: Some(aliases), ..Default::default() })
     }
 
     /// Whether any of the project's containers use only Docker's DNS, because they were created while Orca's resolver
     /// was unavailable.
-    async fn has_callers_of_before(&self, project: &Label, resolver: Ipv4Addr) -> Result<bool, Cause> {
-        let others = self.not_asking(resolver).await?;
-        Ok(others.iter().any(|known| known.service.project == *project))
+    async fn has_containers_without_resolver(&self, project: &Label, resolver: Ipv4Addr) -> Result<bool, Cause> {
+        let containers = self.containers_without_resolver(resolver).await?;
+        Ok(containers.iter().any(|identity| identity.service.project == *project))
     }
 
-    async fn not_asking(&self, resolver: Ipv4Addr) -> Result<Vec<Identity>, Cause> {
+    async fn containers_without_resolver(&self, resolver: Ipv4Addr) -> Result<Vec<Identity>, Cause> {
         let resolver = resolver.to_string();
         let labels = self.list(&[]).await?.into_iter().filter_map(|container| container.labels);
         let others = labels.filter(|labels| labels.get(LABEL_RESOLVER) != Some(&resolver));
@@ -388,20 +403,20 @@ impl Docker {
     /// unavailable.
     pub(crate) async fn nearsighted(&self) -> Result<BTreeSet<ReplicaId>, Cause> {
         let Some(resolver) = self.naming().await.resolver() else { return Ok(BTreeSet::new()) };
-        Ok(self.not_asking(resolver).await?.into_iter().map(|known| known.replica).collect())
+        Ok(self.containers_without_resolver(resolver).await?.into_iter().map(|identity| identity.replica).collect())
     }
 
     /// Sets the DNS mode for containers created from now on.
-    pub fn set_naming(&self, naming: DnsMode) {
-        self.inner.naming.send_replace(naming);
+    pub fn set_naming(&self, dns_mode: DnsMode) {
+        self.inner.dns_mode.send_replace(dns_mode);
     }
 
     /// Returns the DNS mode as soon as it is known.
     pub(crate) async fn naming(&self) -> DnsMode {
-        let mut naming = self.inner.naming.subscribe();
-        let known = timeout(NAMING_TIME_MAX, naming.wait_for(|naming| *naming != DnsMode::Pending)).await;
+        let mut dns_mode = self.inner.dns_mode.subscribe();
+        let determined = timeout(DNS_MODE_TIMEOUT, dns_mode.wait_for(|dns_mode| *dns_mode != DnsMode::Pending)).await;
         // The sender lives in `self`.
-        known.ok().and_then(Result::ok).map_or(DnsMode::Aliases, |naming| *naming)
+        determined.ok().and_then(Result::ok).map_or(DnsMode::Aliases, |dns_mode| *dns_mode)
     }
 
     /// Increases when a network is created or removed.
@@ -411,20 +426,7 @@ impl Docker {
 
     /// The running containers in the networks of their projects.
     pub async fn residents(&self) -> Result<Vec<NetworkMember>, Cause> {
-        let resident = |container: ContainerSummary| {
-            let (labels, networks) = (container.labels?, container.network_settings?.networks?);
-            let Identity { replica, service, .. } = Identity::of(&labels)?;
-            // A stopped container has no address.
-            let address = project_endpoint(&networks, &service.project)?.1.ip_address.as_deref()?.parse().ok()?;
-            Some(NetworkMember {
-                replica,
-                service,
-                address,
-                port: labels.get(LABEL_PORT).and_then(|port| port.parse().ok()),
-                has_resolv_conf: labels.contains_key(LABEL_NAMESERVER),
-            })
-        };
-        Ok(self.list(&[]).await?.into_iter().filter_map(resident).collect())
+        Ok(self.list(&[]).await?.into_iter().filter_map(network_member).collect())
     }
 
     /// The project of each network, and its addresses. A project may have several networks.
@@ -432,13 +434,14 @@ impl Docker {
         let filters = HashMap::from([("label", vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)])]);
         let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
         let networks = self.client()?.list_networks(Some(options)).await.map_err(|error| self.cause(error))?;
-        let found = networks.into_iter().flat_map(|network| {
+
+        let subnets = networks.into_iter().flat_map(|network| {
             let project = network.name.as_deref().and_then(network_project);
             let ranges = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
             let ranges = ranges.into_iter().filter_map(|range| range.subnet?.parse::<Ipv4Net>().ok());
             ranges.filter_map(move |range| Some((project.clone()?, range))).collect::<Vec<_>>()
         });
-        Ok(found.collect())
+        Ok(subnets.collect())
     }
 }
 
@@ -493,6 +496,23 @@ impl DnsMode {
     }
 }
 
+/// Returns `None` unless the container is running in a network of its project.
+fn network_member(container: ContainerSummary) -> Option<NetworkMember> {
+    let labels = container.labels?;
+    let networks = container.network_settings?.networks?;
+    let Identity { replica, service, .. } = Identity::of(&labels)?;
+    // A stopped container has no address.
+    let address = project_endpoint(&networks, &service.project)?.1.ip_address.as_deref()?.parse().ok()?;
+
+    Some(NetworkMember {
+        replica,
+        service,
+        address,
+        port: labels.get(LABEL_PORT).and_then(|port| port.parse().ok()),
+        has_resolv_conf: labels.contains_key(LABEL_NAMESERVER),
+    })
+}
+
 /// The first name for a network of the service's project that is not in use, preferring `previous`.
 fn unused_name(service: &ServiceName, previous: Option<&str>, existing: &[ProjectNetwork]) -> String {
     let first = network_name(service);
@@ -500,6 +520,15 @@ fn unused_name(service: &ServiceName, previous: Option<&str>, existing: &[Projec
     let numbered = (2..=existing.len() + 1).map(|number| format!("{first}.{number}"));
     let mut names = previous.map(str::to_owned).into_iter().chain([first.clone()]).chain(numbered);
     names.find(|name| existing.iter().all(|network| network.name != *name)).expect("there are more names than networks")
+}
+
+fn ipam_config(subnet: Ipv4Net) -> IpamConfig {
+    IpamConfig {
+        subnet: Some(subnet.to_string()),
+        ip_range: Some(addresses::dynamic_range(subnet).to_string()),
+        gateway: Some(addresses::gateway(subnet).to_string()),
+        auxiliary_addresses: None,
+    }
 }
 
 pub(super) fn static_address(endpoint: &EndpointSettings) -> Option<Ipv4Addr> {

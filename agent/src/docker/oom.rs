@@ -83,7 +83,8 @@ mod tests {
 
     /// The state after one kill, which happened at most `age` ago.
     fn one_kill(age: Duration) -> OomKills {
-        let (mut kills, start) = (OomKills::default(), Instant::now());
+        let mut kills = OomKills::default();
+        let start = Instant::now();
         kills.record_count(Some(7), start);
         kills.record_count(Some(8), start + age);
         kills

@@ -25,20 +25,21 @@ use tracing::{error, warn};
 pub use self::guard::{GUARD_ARGUMENT, guard};
 use super::{Docker, LABEL_CLUSTER, error, is_running, words};
 
-/// For commands that are starting in a container that is about to be paused.
-const EXEC_START_MAX: Duration = Duration::from_secs(5);
-/// For a command that was created and is not starting yet. It may be waiting for this pause, or its client may be gone.
-const EXEC_REQUEST_MAX: Duration = Duration::from_secs(1);
-const EXEC_POLL: Duration = Duration::from_millis(10);
+/// How long a pause waits for the commands that are starting in its containers.
+const EXEC_START_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a pause waits for a command that was created but is not starting yet. Such a command may itself be waiting
+/// for this pause, or its client may have disconnected.
+const EXEC_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const EXEC_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// An engine under load may initially refuse to resume a container.
-const RESUME_TRIES: u32 = 20;
-const RESUME_PAUSE: Duration = Duration::from_millis(100);
+const RESUME_ATTEMPTS: u32 = 20;
+const RESUME_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 /// The longest that dropping [`Paused`] waits for the engine. Retries then continue automatically.
-const RESUME_MAX: Duration = Duration::from_secs(4);
-const RESUME_AGAIN: Duration = Duration::from_secs(1);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
+const RESUME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The engine completes a pause request although its sender was killed. Under load that takes seconds.
-const LATE_PAUSE_MAX: Duration = Duration::from_secs(30);
-const LATE_PAUSE_POLL: Duration = Duration::from_millis(200);
+const LATE_PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
+const LATE_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The containers that this process has paused, with their names by ID.
 #[derive(Debug, Default)]
@@ -47,7 +48,7 @@ pub(super) struct PauseState {
     /// The limit of the latest pause.
     limit: Duration,
     /// This process is exiting and pauses no more containers.
-    is_over: bool,
+    is_shutting_down: bool,
 }
 
 /// The containers that write to a set of volumes.
@@ -56,10 +57,11 @@ pub struct Paused {
     docker: Docker,
     locations: Vec<Location>,
     /// The containers that a user has paused.
-    quiet: Vec<String>,
+    paused_by_user: Vec<String>,
     pub until: Instant,
 }
 
+/// A container that can write to one of the volumes.
 struct Writer {
     id: String,
     name: String,
@@ -70,44 +72,51 @@ impl Docker {
     /// Pauses every container that can write to these locations. The caller resumes them within `limit`.
     pub async fn pause_writers(&self, locations: &[Location], limit: Duration) -> Result<Paused, String> {
         self.resume_left().await?;
-        let writers = self.writers(locations, false).await.map_err(|cause| words(&cause))?;
-        let (quiet, running): (Vec<_>, Vec<_>) = writers.into_iter().partition(|writer| writer.is_paused);
-        let containers: BTreeMap<_, _> = running.into_iter().map(|writer| (writer.id, writer.name)).collect();
-        let ids: Vec<&str> = containers.keys().map(String::as_str).collect();
-        let note = self.note();
-        file::replace(&note, ids.join("\n").as_bytes()).map_err(|error| chain(&error))?;
 
-        let mut is_over = false;
-        self.inner.standing.send_modify(|standing| {
-            is_over = standing.is_over;
-            if !is_over {
-                standing.containers.clone_from(&containers);
-                standing.limit = limit;
+        let writers = self.writers(locations, false).await.map_err(|cause| words(&cause))?;
+        let (paused_by_user, running): (Vec<_>, Vec<_>) = writers.into_iter().partition(|writer| writer.is_paused);
+        let containers: BTreeMap<_, _> = running.into_iter().map(|writer| (writer.id, writer.name)).collect();
+
+        let ids: Vec<&str> = containers.keys().map(String::as_str).collect();
+        let pause_list_path = self.pause_list_path();
+        file::replace(&pause_list_path, ids.join("\n").as_bytes()).map_err(|error| chain(&error))?;
+
+        let mut is_shutting_down = false;
+        self.inner.pause_state.send_modify(|state| {
+            is_shutting_down = state.is_shutting_down;
+            if !is_shutting_down {
+                state.containers.clone_from(&containers);
+                state.limit = limit;
             }
         });
-        if is_over {
+        if is_shutting_down {
             return Err("the server was stopped".to_owned());
         }
-        let quiet = quiet.into_iter().map(|writer| writer.id).collect();
-        let mut paused = Paused { docker: self.clone(), locations: locations.to_vec(), quiet, until: Instant::now() };
-        let started = try_join_all(containers.keys().map(|id| self.wait_for_starting_execs(id)));
-        let started = timeout(EXEC_START_MAX, started).await;
-        let started = started.map_err(|_| "timed out waiting for a command in the container to start".to_owned());
-        if let Err(why) = started.and_then(|started| started.map_err(|cause| words(&cause))) {
+
+        let paused_by_user = paused_by_user.into_iter().map(|writer| writer.id).collect();
+        let mut paused =
+            Paused { docker: self.clone(), locations: locations.to_vec(), paused_by_user, until: Instant::now() };
+        let execs_started = try_join_all(containers.keys().map(|id| self.wait_for_starting_execs(id)));
+        let execs_started = timeout(EXEC_START_TIMEOUT, execs_started).await;
+        let execs_started =
+            execs_started.map_err(|_| "timed out waiting for a command in the container to start".to_owned());
+        if let Err(reason) = execs_started.and_then(|execs_started| execs_started.map_err(|cause| words(&cause))) {
             // No container was paused.
-            self.resumed(Ok(()));
-            return Err(why);
+            self.finish_pause(Ok(()));
+            return Err(reason);
         }
+
         paused.until = Instant::now() + limit;
         let pausing = join_all(containers.iter().map(|(id, name)| self.pause(id, name)));
-        let done = timeout(limit, pausing)
+        let results = timeout(limit, pausing)
             .await
             .unwrap_or_else(|_| vec![Err("Docker did not pause the containers within the pause limit".to_owned())]);
-        if let Some(why) = done.into_iter().find_map(Result::err) {
+        if let Some(reason) = results.into_iter().find_map(Result::err) {
             // The failure to pause is reported in preference to any other error.
             let _ = paused.resume().await;
-            return Err(why);
+            return Err(reason);
         }
+
         Ok(paused)
     }
 
@@ -115,106 +124,102 @@ impl Docker {
     /// before it starts, so a pause that begins later finds the command in the container's list.
     pub(super) async fn wait_until_unpaused(&self, id: &str) {
         // The sender is a part of `self`, so waiting cannot fail.
-        let _ = self.inner.standing.subscribe().wait_for(|standing| !standing.containers.contains_key(id)).await;
+        let _ = self.inner.pause_state.subscribe().wait_for(|state| !state.containers.contains_key(id)).await;
     }
 
     async fn wait_for_starting_execs(&self, id: &str) -> Result<(), Cause> {
-        let requested_until = Instant::now() + EXEC_REQUEST_MAX;
-        for exec in self.inspect(id).await?.and_then(|found| found.exec_ids).unwrap_or_default() {
+        let request_deadline = Instant::now() + EXEC_REQUEST_TIMEOUT;
+        for exec in self.inspect(id).await?.and_then(|inspected| inspected.exec_ids).unwrap_or_default() {
             loop {
-                let found = match self.client()?.inspect_exec(&exec).await {
-                    Ok(found) => found,
+                let inspected = match self.client()?.inspect_exec(&exec).await {
+                    Ok(inspected) => inspected,
                     Err(error) if error::status(&error) == Some(404) => break,
                     Err(error) => return Err(self.cause(error)),
                 };
-                let has_started = found.pid.is_some_and(|pid| pid != 0) || found.exit_code.is_some();
-                if has_started || (found.running != Some(true) && Instant::now() >= requested_until) {
+                let has_started = inspected.pid.is_some_and(|pid| pid != 0) || inspected.exit_code.is_some();
+                if has_started || (inspected.running != Some(true) && Instant::now() >= request_deadline) {
                     break;
                 }
-                sleep(EXEC_POLL).await;
+                sleep(EXEC_POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
     async fn pause(&self, id: &str, name: &str) -> Result<(), String> {
-        let (docker, asked) = (self.clone(), id.to_owned());
+        let docker = self.clone();
+        let container_id = id.to_owned();
         // The engine completes the request even if the caller is cancelled, so a separate task awaits the response.
         let pausing = tokio::spawn(async move {
             let client = docker.client().map_err(|cause| words(&cause))?;
-            let done = client.pause_container(&asked).await;
-            let is_wanted = docker.inner.standing.borrow().containers.contains_key(&asked);
-            if !is_wanted && let Err(cause) = docker.unpause_one(&asked).await {
+            let result = client.pause_container(&container_id).await;
+            let is_still_needed = docker.inner.pause_state.borrow().containers.contains_key(&container_id);
+            if !is_still_needed && let Err(cause) = docker.unpause_one(&container_id).await {
                 docker.resume_later(words(&cause));
             }
-            done.map_err(|error| error::message(&error).to_string())
+            result.map_err(|error| error::message(&error).to_string())
         });
-        let Err(why) = pausing.await.map_err(|error| error.to_string())? else { return Ok(()) };
+
+        let Err(reason) = pausing.await.map_err(|error| error.to_string())? else { return Ok(()) };
         match self.inspect(id).await {
             // The container has exited in the meantime and can no longer write.
             Ok(None) => Ok(()),
             Ok(Some(inspected)) if !is_running(&inspected) => Ok(()),
-            Ok(Some(_)) | Err(_) => Err(format!("Docker cannot pause {name}: {why}")),
+            Ok(Some(_)) | Err(_) => Err(format!("Docker cannot pause {name}: {reason}")),
         }
     }
 
-    /// Whether no container, running or not, can write to these locations.
+    /// Fails if any container, running or not, can write to these locations.
     pub async fn check_no_writers(&self, locations: &[Location]) -> Result<(), String> {
         let writers = self.writers(locations, true).await.map_err(|cause| words(&cause))?;
         writers.first().map_or(Ok(()), |writer| Err(format!("the container {} still mounts the volume", writer.name)))
     }
 
-    async fn writers(&self, locations: &[Location], also_stopped: bool) -> Result<Vec<Writer>, Cause> {
-        let options = ListContainersOptionsBuilder::default().all(also_stopped).build();
-        let running = self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
-        let writes = |container: &ContainerSummary| {
-            let cluster = container.labels.as_ref().and_then(|labels| labels.get(LABEL_CLUSTER));
-            let is_in = |mount: &MountPoint, location: &Location| match (location, mount.source.as_deref()) {
-                (Location::Docker(name), _) => mount.name.as_ref() == Some(name),
-                // Foreign containers that mount large parts of the host, such as monitoring agents, are not paused.
-                (Location::Host(path), Some(source)) if mount.name.is_none() && !source.is_empty() => {
-                    Path::new(source).starts_with(path)
-                        || (cluster == Some(&self.config().cluster) && Path::new(path).starts_with(source))
-                }
-                (Location::Host(_), _) => false,
-            };
-            let mut mounts = container.mounts.iter().flatten();
-            mounts.any(|mount| mount.rw != Some(false) && locations.iter().any(|location| is_in(mount, location)))
-        };
-        let writer = |container: ContainerSummary| {
-            let name = container.names.unwrap_or_default().pop().unwrap_or_default();
-            let is_paused = container.state == Some(ContainerSummaryStateEnum::PAUSED);
-            Some(Writer { id: container.id?, name: name.trim_start_matches('/').to_owned(), is_paused })
-        };
-        Ok(running.into_iter().filter(writes).filter_map(writer).collect())
+    async fn writers(&self, locations: &[Location], include_stopped: bool) -> Result<Vec<Writer>, Cause> {
+        let options = ListContainersOptionsBuilder::default().all(include_stopped).build();
+        let containers = self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
+
+        let writers = containers.into_iter().filter(|container| self.can_write(container, locations));
+        Ok(writers.filter_map(Writer::from_summary).collect())
+    }
+
+    fn can_write(&self, container: &ContainerSummary, locations: &[Location]) -> bool {
+        let cluster = container.labels.as_ref().and_then(|labels| labels.get(LABEL_CLUSTER));
+        let is_own = cluster == Some(&self.config().cluster);
+
+        let mut writable = container.mounts.iter().flatten().filter(|mount| mount.rw != Some(false));
+        writable.any(|mount| locations.iter().any(|location| mount_overlaps(mount, location, is_own)))
     }
 
     /// Returns a watcher for whether any containers are paused.
     pub fn standing(&self) -> PauseWatcher {
-        PauseWatcher(self.inner.standing.subscribe())
+        PauseWatcher(self.inner.pause_state.subscribe())
     }
 
-    /// The file is in a location that is cleared by a reboot, after which no container is paused.
-    fn note(&self) -> PathBuf {
+    /// The file that lists the paused containers. A reboot clears its directory, and also ends every pause.
+    fn pause_list_path(&self) -> PathBuf {
         self.config().runtime_directory.join(&self.config().cluster).join("paused")
     }
 
     /// Resumes the containers that this process or its predecessor left paused.
     pub async fn resume_left(&self) -> Result<(), String> {
-        let note = self.note();
-        let Ok(ids) = std::fs::read_to_string(&note) else { return Ok(()) };
+        let pause_list_path = self.pause_list_path();
+        let Ok(ids) = std::fs::read_to_string(&pause_list_path) else { return Ok(()) };
+
         // The list then belongs to a newer pause, which needs it after a crash.
-        let is_pausing = || !self.inner.standing.borrow().containers.is_empty();
+        let is_pausing = || !self.inner.pause_state.borrow().containers.is_empty();
         if is_pausing() {
             return Ok(());
         }
-        let moved = self.unpause(ids.lines()).await?;
-        if is_pausing() || (!moved.is_empty() && self.inner.standing.borrow().is_over) {
+
+        let not_paused = self.unpause(ids.lines()).await?;
+        if is_pausing() || (!not_paused.is_empty() && self.inner.pause_state.borrow().is_shutting_down) {
             // The pause may still be pending in the engine, so the next start checks again.
             return Ok(());
         }
+
         // The listed containers are no longer paused.
-        let _ = std::fs::remove_file(note);
+        let _ = std::fs::remove_file(pause_list_path);
         Ok(())
     }
 
@@ -227,29 +232,31 @@ impl Docker {
                 Some(lock) => Some(lock.lock().await),
                 None => None,
             };
-            let Err(why) = self.resume_left().await else { return guard };
+            let Err(reason) = self.resume_left().await else { return guard };
             drop(guard);
+
             if !is_logged {
-                warn!(why, "containers paused by an earlier backup may still be paused; retrying");
+                warn!(why = reason, "containers paused by an earlier backup may still be paused; retrying");
                 is_logged = true;
             }
-            sleep(RESUME_AGAIN).await;
+            sleep(RESUME_RETRY_INTERVAL).await;
         }
     }
 
     /// The IDs of the containers that a backup may have paused.
     pub fn noted_pauses(&self) -> Vec<String> {
-        std::fs::read_to_string(self.note()).unwrap_or_default().lines().map(str::to_owned).collect()
+        std::fs::read_to_string(self.pause_list_path()).unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
     /// Resumes each of these containers as soon as it is paused, unless this process has paused it. Returns after
-    /// [`LATE_PAUSE_MAX`] at the latest.
+    /// [`LATE_PAUSE_TIMEOUT`] at the latest.
     pub(crate) async fn resume_when_paused(&self, mut ids: Vec<String>, is_needed: impl Fn() -> bool) {
-        let until = Instant::now() + LATE_PAUSE_MAX;
-        while !ids.is_empty() && Instant::now() < until && is_needed() {
+        let deadline = Instant::now() + LATE_PAUSE_TIMEOUT;
+        while !ids.is_empty() && Instant::now() < deadline && is_needed() {
             for id in std::mem::take(&mut ids) {
-                let status = self.inspect(&id).await.map(|found| found.and_then(|found| found.state?.status));
-                let is_ours = self.inner.standing.borrow().containers.contains_key(&id);
+                let status =
+                    self.inspect(&id).await.map(|inspected| inspected.and_then(|inspected| inspected.state?.status));
+                let is_ours = self.inner.pause_state.borrow().containers.contains_key(&id);
                 let is_done = match status {
                     _ if is_ours => true,
                     Ok(Some(ContainerStateStatusEnum::PAUSED)) => self.unpause_one(&id).await.is_ok(),
@@ -260,11 +267,11 @@ impl Docker {
                     ids.push(id);
                 }
             }
-            sleep(LATE_PAUSE_POLL).await;
+            sleep(LATE_PAUSE_POLL_INTERVAL).await;
         }
     }
 
-    /// Returns those that were not paused.
+    /// Resumes these containers, and returns the IDs of those that were not paused.
     async fn unpause<'a>(&self, ids: impl Iterator<Item = &'a str>) -> Result<Vec<&'a str>, String> {
         let resumed = join_all(ids.map(async |id| match self.unpause_one(id).await {
             Ok(was_paused) => Ok((!was_paused).then_some(id)),
@@ -273,56 +280,60 @@ impl Docker {
         Ok(resumed.await.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
     }
 
-    /// False if it was not paused.
+    /// Resumes a container. Returns false if it was not paused.
     async fn unpause_one(&self, id: &str) -> Result<bool, Cause> {
-        let mut tries = 1;
+        let mut attempts = 1;
         loop {
             let Err(error) = self.client()?.unpause_container(id).await else { return Ok(true) };
-            let state = self.inspect(id).await.map(|found| found.and_then(|found| found.state?.status));
+            let state = self.inspect(id).await.map(|inspected| inspected.and_then(|inspected| inspected.state?.status));
             match state {
                 Ok(state) if state != Some(ContainerStateStatusEnum::PAUSED) => return Ok(false),
-                Ok(_) | Err(_) if tries < RESUME_TRIES => tries += 1,
+                Ok(_) | Err(_) if attempts < RESUME_ATTEMPTS => attempts += 1,
                 Ok(_) => return Err(self.cause(error)),
                 Err(cause) => return Err(cause),
             }
-            sleep(RESUME_PAUSE).await;
+            sleep(RESUME_ATTEMPT_DELAY).await;
         }
     }
 
     /// Resumes all containers before returning, even while the runtime is shutting down.
     fn resume_now(&self) {
-        let containers = self.inner.standing.borrow().containers.clone();
+        let containers = self.inner.pause_state.borrow().containers.clone();
         if containers.is_empty() {
             return;
         }
+
         let docker = self.clone();
         let resuming = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| error.to_string())?;
-            let resumed = async { timeout(RESUME_MAX, docker.unpause(containers.keys().map(String::as_str))).await };
+            let resumed =
+                async { timeout(RESUME_TIMEOUT, docker.unpause(containers.keys().map(String::as_str))).await };
             match runtime.block_on(resumed) {
-                Ok(Ok(moved)) if moved.is_empty() => Ok(()),
+                Ok(Ok(not_paused)) if not_paused.is_empty() => Ok(()),
                 // The pause may still be pending in the engine and this process may exit now, so the next process
                 // checks again.
                 Ok(Ok(_)) => Err("a pause request may still be pending".to_owned()),
-                Ok(Err(why)) => Err(why),
-                Err(_late) => Err("Docker is not responding".to_owned()),
+                Ok(Err(reason)) => Err(reason),
+                Err(_elapsed) => Err("Docker is not responding".to_owned()),
             }
         });
-        self.resumed(resuming.join().unwrap_or_else(|_| Err("unpausing panicked".to_owned())));
+
+        self.finish_pause(resuming.join().unwrap_or_else(|_| Err("unpausing panicked".to_owned())));
     }
 
-    fn resumed(&self, done: Result<(), String>) {
-        self.inner.standing.send_modify(|standing| standing.containers.clear());
-        match done {
-            Ok(()) => drop(std::fs::remove_file(self.note())),
-            Err(why) => self.resume_later(why),
+    /// Ends the pause: deletes the list of paused containers if they were resumed, and otherwise retries.
+    fn finish_pause(&self, result: Result<(), String>) {
+        self.inner.pause_state.send_modify(|state| state.containers.clear());
+        match result {
+            Ok(()) => drop(std::fs::remove_file(self.pause_list_path())),
+            Err(reason) => self.resume_later(reason),
         }
     }
 
     /// Retries until it succeeds. If this process exits first, the next one takes over.
-    fn resume_later(&self, why: String) {
-        error!(why, "a container may still be paused; retrying");
+    fn resume_later(&self, reason: String) {
+        error!(why = reason, "a container may still be paused; retrying");
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let docker = self.clone();
         runtime.spawn(async move {
@@ -331,28 +342,39 @@ impl Docker {
     }
 }
 
+impl Writer {
+    fn from_summary(container: ContainerSummary) -> Option<Writer> {
+        let name = container.names.unwrap_or_default().pop().unwrap_or_default();
+        let is_paused = container.state == Some(ContainerSummaryStateEnum::PAUSED);
+        Some(Writer { id: container.id?, name: name.trim_start_matches('/').to_owned(), is_paused })
+    }
+}
+
 impl Paused {
     /// Resumes the containers. Fails if any container, paused or not, may have written to the volume meanwhile.
     pub async fn resume(self) -> Result<(), String> {
-        let containers = self.docker.inner.standing.borrow().containers.clone();
-        let moved = self.docker.unpause(containers.keys().map(String::as_str)).await;
-        self.docker.inner.standing.send_modify(|standing| standing.containers.clear());
+        let containers = self.docker.inner.pause_state.borrow().containers.clone();
+        let not_paused = self.docker.unpause(containers.keys().map(String::as_str)).await;
+        self.docker.inner.pause_state.send_modify(|state| state.containers.clear());
+
         // The engine may since have completed an earlier pause request.
-        let late = match &moved {
-            Ok(moved) => self.docker.unpause(moved.iter().copied()).await.map(drop),
-            Err(why) => Err(why.clone()),
+        let retried = match &not_paused {
+            Ok(not_paused) => self.docker.unpause(not_paused.iter().copied()).await.map(drop),
+            Err(reason) => Err(reason.clone()),
         };
-        self.docker.resumed(late);
-        let moved = moved?;
-        if let Some(name) = moved.first().and_then(|id| containers.get(*id)) {
+        self.docker.finish_pause(retried);
+
+        let not_paused = not_paused?;
+        if let Some(name) = not_paused.first().and_then(|id| containers.get(*id)) {
             return Err(format!("{name} did not remain paused"));
         }
-        let now = self.docker.writers(&self.locations, false).await.map_err(|cause| words(&cause))?;
-        let is_new = |writer: &&Writer| match self.quiet.contains(&writer.id) {
+
+        let writers = self.docker.writers(&self.locations, false).await.map_err(|cause| words(&cause))?;
+        let new_writer = writers.iter().find(|writer| match self.paused_by_user.contains(&writer.id) {
             true => !writer.is_paused,
             false => !containers.contains_key(&writer.id),
-        };
-        now.iter().find(is_new).map_or(Ok(()), |writer| Err(format!("{} was started during the pause", writer.name)))
+        });
+        new_writer.map_or(Ok(()), |writer| Err(format!("{} was started during the pause", writer.name)))
     }
 }
 
@@ -368,7 +390,7 @@ pub struct ResumeGuard(pub Docker);
 
 impl Drop for ResumeGuard {
     fn drop(&mut self) {
-        self.0.inner.standing.send_modify(|standing| standing.is_over = true);
+        self.0.inner.pause_state.send_modify(|state| state.is_shutting_down = true);
         self.0.resume_now();
     }
 }
@@ -383,15 +405,28 @@ impl PauseWatcher {
         !self.0.borrow_and_update().containers.is_empty()
     }
 
-    /// Whether containers were paused at any time since [`begin`](PauseWatcher::begin); `before` is whether they were
-    /// paused at that call. Returns once none is paused.
-    pub async fn disturbed(&mut self, before: bool) -> bool {
-        if !before && !self.0.has_changed().unwrap_or(false) {
+    /// Whether containers were paused at any time since [`begin`](PauseWatcher::begin); `was_paused` is whether they
+    /// were paused at that call. Returns once none is paused.
+    pub async fn disturbed(&mut self, was_paused: bool) -> bool {
+        if !was_paused && !self.0.has_changed().unwrap_or(false) {
             return false;
         }
+
         // The caller's Docker client holds the sender. The wait is limited so that a stuck pause cannot hide a failing
         // replica.
         let limit = self.0.borrow().limit;
-        timeout(EXEC_START_MAX + 2 * limit, self.0.wait_for(|standing| standing.containers.is_empty())).await.is_ok()
+        timeout(EXEC_START_TIMEOUT + 2 * limit, self.0.wait_for(|state| state.containers.is_empty())).await.is_ok()
+    }
+}
+
+/// Whether a mount gives access to a location. `is_own` means that its container belongs to this cluster.
+fn mount_overlaps(mount: &MountPoint, location: &Location, is_own: bool) -> bool {
+    match (location, mount.source.as_deref()) {
+        (Location::Docker(name), _) => mount.name.as_ref() == Some(name),
+        // Foreign containers that mount large parts of the host, such as monitoring agents, are not paused.
+        (Location::Host(path), Some(source)) if mount.name.is_none() && !source.is_empty() => {
+            Path::new(source).starts_with(path) || (is_own && Path::new(path).starts_with(source))
+        }
+        (Location::Host(_), _) => false,
     }
 }

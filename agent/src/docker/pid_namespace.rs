@@ -16,21 +16,29 @@ pub(super) async fn is_shared(socket: &Path) -> bool {
 }
 
 fn is_local_engine(listener: i32, proc: &Path, pid_file: &Path) -> bool {
-    let engine = match listener {
+    let engine_pid = match listener {
         // With socket activation, the socket was opened by systemd.
         1 => fs::read_to_string(pid_file).ok().and_then(|text| text.trim().parse().ok()),
         _ => Some(listener),
     };
-    let status = |process: &str| fs::read_to_string(proc.join(process).join("status")).ok();
-    let (Some(engine), Some(own)) = (engine.and_then(|pid| status(&pid.to_string())), status("self")) else {
-        return false;
-    };
-    // A process has one PID for each namespace, from that of `/proc` down to its own.
-    let is_in_namespace_of_proc = |status| values(status, "NSpid:").len() == 1;
-    values(&engine, "Name:") == ["dockerd"] && is_in_namespace_of_proc(&engine) && is_in_namespace_of_proc(&own)
+    let Some(engine_status) = engine_pid.and_then(|pid| read_status(proc, &pid.to_string())) else { return false };
+    let Some(own_status) = read_status(proc, "self") else { return false };
+
+    field_values(&engine_status, "Name:") == ["dockerd"]
+        && is_in_namespace_of_proc(&engine_status)
+        && is_in_namespace_of_proc(&own_status)
 }
 
-fn values<'a>(status: &'a str, field: &str) -> Vec<&'a str> {
+fn read_status(proc: &Path, process: &str) -> Option<String> {
+    fs::read_to_string(proc.join(process).join("status")).ok()
+}
+
+/// A process has one PID for each namespace, from that of `/proc` down to its own.
+fn is_in_namespace_of_proc(status: &str) -> bool {
+    field_values(status, "NSpid:").len() == 1
+}
+
+fn field_values<'a>(status: &'a str, field: &str) -> Vec<&'a str> {
     status.lines().find_map(|line| line.strip_prefix(field)).unwrap_or_default().split_whitespace().collect()
 }
 
@@ -38,19 +46,22 @@ fn values<'a>(status: &'a str, field: &str) -> Vec<&'a str> {
 mod tests {
     use super::*;
 
+    fn write_status(proc: &Path, process: &str, name: &str, pids: &str) {
+        fs::create_dir_all(proc.join(process)).unwrap();
+        fs::write(proc.join(process).join("status"), format!("Name:\t{name}\nNSpid:\t{pids}\n")).unwrap();
+    }
+
     #[test]
     fn only_an_engine_in_the_same_namespace_is_local() {
         let directory = tempfile::tempdir().unwrap();
-        let (proc, pid_file) = (directory.path(), directory.path().join("docker.pid"));
-        let add = |process: &str, name: &str, pids: &str| {
-            fs::create_dir_all(proc.join(process)).unwrap();
-            fs::write(proc.join(process).join("status"), format!("Name:\t{name}\nNSpid:\t{pids}\n")).unwrap();
-        };
-        add("self", "orca", "70");
-        add("1", "systemd", "1");
-        add("20", "dockerd", "20");
-        add("30", "dockerd", "30\t7");
-        add("40", "socat", "40");
+        let proc = directory.path();
+        let pid_file = directory.path().join("docker.pid");
+        write_status(proc, "self", "orca", "70");
+        write_status(proc, "1", "systemd", "1");
+        write_status(proc, "20", "dockerd", "20");
+        write_status(proc, "30", "dockerd", "30\t7");
+        write_status(proc, "40", "socat", "40");
+
         let is_local = |listener| is_local_engine(listener, proc, &pid_file);
         // The kernel reports 0 for a listener in an outer namespace.
         assert_eq!([20, 30, 40, 50, 0, 1].map(is_local), [true, false, false, false, false, false]);
@@ -59,7 +70,7 @@ mod tests {
             fs::write(&pid_file, content).unwrap();
             assert_eq!(is_local(1), expected, "{content:?}");
         }
-        add("self", "orca", "70\t2");
+        write_status(proc, "self", "orca", "70\t2");
         assert!(!is_local(20));
     }
 }

@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use super::{Docker, address, is_running, pid};
 
 /// The timeout for the inspection that confirms a probe.
-const CONFIRMATION_TIME_MAX: Duration = Duration::from_secs(5);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most recent process of each replica.
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ enum State {
 
 impl Docker {
     /// Checks whether the engine's PIDs are valid here. Otherwise this is known only once a container has outlived its
-    /// inspection, and one that exits at once would count as running until Docker reports the exit.
+    /// inspection, and one that exits immediately would count as running until Docker reports the exit.
     pub(super) async fn compare_pid_namespaces(&self) {
         if super::pid_namespace::is_shared(&self.config().socket).await {
             self.inner.processes.shares_pid_namespace.store(true, Ordering::Relaxed);
@@ -72,26 +72,29 @@ impl Docker {
     ) -> Option<Result<(), ProbeFailure>> {
         let state = self.inner.processes.latest.borrow().get(&replica).map(|process| process.state.clone());
         let result = probe.await?;
+
         let exists = match state {
             Some(State::Observed(pidfd)) => !has_exited(pidfd.get_ref()),
             Some(State::Exited) => false,
             Some(State::Unverified) | None => {
-                match timeout(CONFIRMATION_TIME_MAX, self.runs_at(replica, probed)).await {
+                match timeout(CONFIRMATION_TIMEOUT, self.runs_at(replica, probed)).await {
                     Ok(Ok(exists)) => exists,
                     Ok(Err(_)) | Err(_) => return result.is_err().then_some(result),
                 }
             }
         };
-        let exited =
+
+        let exited_failure =
             || ProbeFailure::Error("its process has exited; waiting for Docker to report the exit code".into());
-        // A failure is kept as it is, because the diagnosis recognizes a container that stopped with Docker by it.
-        Some(if exists { result } else { result.and(Err(exited())) })
+        // A failure is kept unchanged, because the diagnosis uses it to recognize a container that stopped with Docker.
+        Some(if exists { result } else { result.and(Err(exited_failure())) })
     }
 
     /// Whether the engine reports the replica as running, at this address if one is given.
     async fn runs_at(&self, replica: ReplicaId, probed: Option<SocketAddr>) -> Result<bool, Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(false) };
         let Some(inspected) = self.inspect(&id).await? else { return Ok(false) };
+
         let processes = &self.inner.processes;
         processes.track(replica, &inspected);
         let has_address = probed.is_none() || address(&inspected) == probed;
@@ -102,18 +105,21 @@ impl Docker {
 impl Processes {
     /// Records the process of an inspected container that has been started.
     pub(super) fn track(&self, replica: ReplicaId, inspected: &ContainerInspectResponse) {
-        let (Some(id), Some(reported)) = (&inspected.id, &inspected.state) else { return };
+        let Some(id) = &inspected.id else { return };
+        let Some(reported) = &inspected.state else { return };
         let started = reported.started_at.clone().unwrap_or_default();
+
         self.latest.send_if_modified(|latest| {
-            let is_current = latest.get(&replica).is_some_and(|known| match &known.state {
+            let is_current = latest.get(&replica).is_some_and(|process| match &process.state {
                 // A container has one main process at a time, so an inspection that differs is outdated.
                 State::Observed(pidfd) if !has_exited(pidfd.get_ref()) => true,
-                State::Observed(_) | State::Exited => known.started == started,
-                State::Unverified => known.started == started && is_running(inspected),
+                State::Observed(_) | State::Exited => process.started == started,
+                State::Unverified => process.started == started && is_running(inspected),
             });
             if is_current {
                 return false;
             }
+
             let state = if is_running(inspected) { self.open(id, pid(inspected)) } else { State::Exited };
             self.watch_exit(replica, &state);
             latest.insert(replica, Process { started, pid: pid(inspected), state });
@@ -144,33 +150,40 @@ impl Processes {
     fn open(&self, container: &str, pid: Option<u32>) -> State {
         let pid = pid.and_then(|pid| i32::try_from(pid).ok());
         let Some(pid) = pid.and_then(Pid::from_raw) else { return State::Unverified };
-        let absent = || match self.shares_pid_namespace.load(Ordering::Relaxed) {
-            true => State::Exited,
-            false => State::Unverified,
-        };
+
         let pidfd = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(pidfd) => pidfd,
-            Err(error) if error == Errno::SRCH => return absent(),
+            Err(error) if error == Errno::SRCH => return self.state_of_missing_pid(),
             Err(_) => return State::Unverified,
         };
+
         let cgroups = std::fs::read_to_string(format!("/proc/{}/cgroup", pid.as_raw_nonzero())).unwrap_or_default();
         // If the process still exists after the read, the PID was not reused in between.
         if has_exited(&pidfd) {
-            return absent();
+            return self.state_of_missing_pid();
         }
         if !cgroups.contains(container) {
             return State::Unverified;
         }
+
         self.shares_pid_namespace.store(true, Ordering::Relaxed);
         // SAFETY: an `OwnedFd` keeps the same descriptor open until it is dropped.
         let registered = unsafe { AsyncFd::register_with_interest(pidfd, Interest::READABLE) };
         registered.map_or(State::Unverified, |pidfd| State::Observed(Arc::new(pidfd)))
     }
 
+    /// A PID that does not exist proves an exit only if the engine shares this PID namespace.
+    fn state_of_missing_pid(&self) -> State {
+        match self.shares_pid_namespace.load(Ordering::Relaxed) {
+            true => State::Exited,
+            false => State::Unverified,
+        }
+    }
+
     /// Forgets a replica whose container was removed, unless a new container already runs for it.
     pub(super) fn forget(&self, replica: ReplicaId) {
         self.latest.send_if_modified(|latest| {
-            let is_observed = latest.get(&replica).is_some_and(|known| matches!(known.state, State::Observed(_)));
+            let is_observed = latest.get(&replica).is_some_and(|process| matches!(process.state, State::Observed(_)));
             !is_observed && latest.remove(&replica).is_some()
         });
     }
@@ -206,7 +219,7 @@ async fn notify_on_exit(
     }
     latest.send_if_modified(|latest| {
         let Some(process) = latest.get_mut(&replica) else { return false };
-        let is_same = matches!(&process.state, State::Observed(own) if Arc::ptr_eq(own, &pidfd));
+        let is_same = matches!(&process.state, State::Observed(observed) if Arc::ptr_eq(observed, &pidfd));
         if is_same {
             process.state = State::Exited;
         }
@@ -227,8 +240,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_pid_outside_the_cgroup_of_the_container_is_not_trusted() {
-        let (processes, container) = (Processes::default(), "0123456789abcdef".repeat(4));
-        let (unrelated, absent) = (std::process::id(), i32::MAX.unsigned_abs());
+        let processes = Processes::default();
+        let container = "0123456789abcdef".repeat(4);
+        let unrelated = std::process::id();
+        let absent = i32::MAX.unsigned_abs();
         for pid in [None, Some(0), Some(u32::MAX), Some(unrelated), Some(absent)] {
             assert!(matches!(processes.open(&container, pid), State::Unverified), "{pid:?}");
         }

@@ -29,7 +29,7 @@ use super::{Docker, error, words};
 const REGISTRY_DEFAULT: &str = "https://index.docker.io/v1/";
 /// The longest a pull may go without progress, regardless of its total duration. Unpacking a large layer on a slow disk
 /// reports none for a while; a registry that accepts the connection but never responds reports none at all.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Docker {
     /// Ensures that the desired state's image is on this node. `progress` receives updates during a pull.
@@ -50,44 +50,50 @@ impl Docker {
     ) -> Result<ActionResult, Cause> {
         let container = container(desired)?;
         let reference = Reference::parse(&container.image);
-        let wanted = wanted(container, &reference);
+        let requested = requested_name(container, &reference);
         // A digest is immutable, so there is no newer version to check for. An image that Orca built has no registry.
-        let ask_registry = container.pull && container.digest.is_none() && !is_built(&container.image);
-        let mut found = self.local(container, &wanted).await?;
-        let (mut pulled, mut unasked) = (None, None);
-        if found.is_none() || ask_registry {
-            if container.content.is_some() && !ask_registry {
-                // Only other nodes have it.
+        let check_registry = container.pull && container.digest.is_none() && !is_built(&container.image);
+
+        let mut found = self.find_local_image(container, &requested).await?;
+        let mut pulled = None;
+        let mut fallback = None;
+        if found.is_none() || check_registry {
+            if container.content.is_some() && !check_registry {
+                // An image with a content ID has no registry, so it must be copied from another node.
                 return Err(missing(container.image.clone()));
             }
             if container.options.pull_policy == PullPolicy::Never {
                 return Err(missing(container.image.clone()));
             }
-            let before = self.inspect_image(&wanted).await?;
+
+            let previous = self.inspect_image(&requested).await?;
             match self.pull(desired, container, &reference, open, progress).await {
                 Ok(result) => {
                     pulled = Some(result);
-                    found = self.inspect_image(&wanted).await?;
-                    if let Some(image) = found.as_ref().filter(|image| before.is_none_or(|it| it.id != image.id)) {
+                    found = self.inspect_image(&requested).await?;
+                    if let Some(image) =
+                        found.as_ref().filter(|image| previous.is_none_or(|previous| previous.id != image.id))
+                    {
                         let name =
-                            (container.digest.is_none() && reference.digest.is_none()).then_some(wanted.as_str());
+                            (container.digest.is_none() && reference.digest.is_none()).then_some(requested.as_str());
                         if let Err(cause) = self.mark_pulled(image, name).await {
                             warn!(image = container.image, error = words(&cause), "cannot tag an image for cleanup");
                         }
                     }
                 }
-                Err(cause) if ask_registry => {
+                Err(cause) if check_registry => {
                     let Some(image) = &found else { return Err(cause) };
                     let is_local = container.registry.is_none()
                         && (container.content.is_some() || self.registry_digests(image, &reference).await.is_empty());
                     if !allows_fallback(&cause, is_local) {
                         return Err(cause);
                     }
-                    unasked = Some(unasked_reason(cause));
+                    fallback = Some(fallback_reason(cause));
                 }
-                Err(cause) => return Err(self.explained(cause, container, &reference).await),
+                Err(cause) => return Err(self.explain_missing_image(cause, container, &reference).await),
             }
         }
+
         let Some(image) = found else { return Err(missing(container.image.clone())) };
         self.check_architecture(container, &image).await?;
         if container.content.is_none()
@@ -96,12 +102,14 @@ impl Docker {
         {
             warn!(image = container.image, error = words(&cause), "cannot tag an image to keep it");
         }
+
         let id = image.id.clone().unwrap_or_default();
         // A registry that has the same content changes nothing.
         let content = container.content.clone().filter(|content| content_id(&image).as_ref() == Some(content));
         let digest =
             container.digest.clone().or(content).or_else(|| reference.digest_of(&image)).unwrap_or_else(|| id.clone());
-        Ok(match unasked {
+
+        Ok(match fallback {
             None => ActionResult::Fetched { image: id, digest: Some(digest), pulled },
             Some(reason) => ActionResult::Kept { image: id, digest: Some(digest), reason },
         })
@@ -117,20 +125,20 @@ impl Docker {
     /// The ID of a container's image, if it is on this node.
     pub(super) async fn local_id(&self, container: &Container) -> Result<Option<String>, Cause> {
         let reference = Reference::parse(&container.image);
-        let wanted = wanted(container, &reference);
-        Ok(self.local(container, &wanted).await?.and_then(|image| image.id))
+        let requested = requested_name(container, &reference);
+        Ok(self.find_local_image(container, &requested).await?.and_then(|image| image.id))
     }
 
     /// Explains why the image that a revision ran is unavailable. A locally built image has no other source.
-    async fn explained(&self, cause: Cause, container: &Container, reference: &Reference<'_>) -> Cause {
+    async fn explain_missing_image(&self, cause: Cause, container: &Container, reference: &Reference<'_>) -> Cause {
         let Some(digest) = &container.digest else { return cause };
-        let gone = || Cause::ImageGone { image: container.image.clone(), digest: digest.clone() };
+        let image_gone = || Cause::ImageGone { image: container.image.clone(), digest: digest.clone() };
         match &cause {
-            Cause::ImageMissing { .. } => gone(),
+            Cause::ImageMissing { .. } => image_gone(),
             Cause::PullFailed { .. } if can_move(&container.image) => {
-                let by_name = self.inspect_image(&reference.whole()).await.ok().flatten();
+                let by_name = self.inspect_image(&reference.normalized()).await.ok().flatten();
                 let is_built_here = by_name.is_some_and(|image| image.repo_digests.unwrap_or_default().is_empty());
-                if is_built_here { gone() } else { cause }
+                if is_built_here { image_gone() } else { cause }
             }
             _ => cause,
         }
@@ -138,12 +146,13 @@ impl Docker {
 
     /// Finds the local image by its content ID or the requested name. An earlier release used the ID as the digest of an
     /// image without a registry.
-    async fn local(&self, container: &Container, wanted: &str) -> Result<Option<ImageInspect>, Cause> {
+    async fn find_local_image(&self, container: &Container, requested: &str) -> Result<Option<ImageInspect>, Cause> {
         if let Some(content) = &container.content {
             return self.find_content(content, Some(&container.image)).await;
         }
+
         let client = self.client()?;
-        for name in std::iter::once(wanted).chain(container.digest.as_deref()) {
+        for name in std::iter::once(requested).chain(container.digest.as_deref()) {
             match self.request_image(&client, name).await {
                 Ok(image) => return Ok(Some(image)),
                 Err(error) if error::status(&error) == Some(404) => {}
@@ -175,51 +184,56 @@ impl Docker {
                 ..Default::default()
             }),
         };
-        let known = credentials.is_some();
+        let has_credentials = credentials.is_some();
+
         // Without a tag, the engine would pull all tags.
         let tag = container.digest.as_deref().or(reference.digest).or(reference.tag).unwrap_or("latest");
         let options = CreateImageOptionsBuilder::default().from_image(reference.name).tag(tag).build();
-        let begun = Instant::now();
+
+        let started = Instant::now();
         let mut layers = Layers::default();
         let client = self.client()?;
         let mut stream = std::pin::pin!(client.create_image(Some(options), None, credentials));
         loop {
-            let step = match timeout(SILENCE_MAX, stream.next()).await {
-                Ok(Some(Ok(step))) => step,
+            let update = match timeout(PROGRESS_TIMEOUT, stream.next()).await {
+                Ok(Some(Ok(update))) => update,
                 Ok(None) => break,
                 // The engine limits concurrent layer downloads across all images, so this pull may be waiting for
                 // another.
-                Err(_) if layers.are_waiting() && self.pulls_moved_within(SILENCE_MAX) => continue,
+                Err(_) if layers.are_waiting() && self.any_pull_progressed_within(PROGRESS_TIMEOUT) => continue,
                 // The engine does not start its response until the registry responds.
                 Err(_) | Ok(Some(Err(bollard::errors::Error::RequestTimeoutError))) => {
-                    let seconds = SILENCE_MAX.as_secs();
+                    let seconds = PROGRESS_TIMEOUT.as_secs();
                     let reason = format!("the registry sent no data for {seconds} s; check that the node can reach it");
                     let image = container.image.clone();
                     return Err(Cause::PullFailed { image, reason, present: false });
                 }
-                Ok(Some(Err(error))) => return Err(self.pull_cause(error, container, known)),
+                Ok(Some(Err(error))) => return Err(self.pull_cause(error, container, has_credentials)),
             };
-            *self.inner.pulls_moved.lock().unwrap_or_else(PoisonError::into_inner) = tokio::time::Instant::now();
-            let (Some(layer), Some(status)) = (step.id, step.status) else { continue };
-            let detail = step.progress_detail.unwrap_or_default();
+            *self.inner.last_pull_progress.lock().unwrap_or_else(PoisonError::into_inner) = tokio::time::Instant::now();
+
+            let Some(layer) = update.id else { continue };
+            let Some(status) = update.status else { continue };
+            let detail = update.progress_detail.unwrap_or_default();
             let count = |count: Option<i64>| count.and_then(|count| u64::try_from(count).ok());
-            if layers.take(layer, &status, count(detail.current), count(detail.total)) {
+            if layers.record_status(layer, &status, count(detail.current), count(detail.total)) {
                 progress(layers.pulling());
             }
         }
-        let millis = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+
+        let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         Ok(Pulled { bytes: layers.pulling().bytes, millis })
     }
 
-    fn pulls_moved_within(&self, span: Duration) -> bool {
-        self.inner.pulls_moved.lock().unwrap_or_else(PoisonError::into_inner).elapsed() < span
+    fn any_pull_progressed_within(&self, duration: Duration) -> bool {
+        self.inner.last_pull_progress.lock().unwrap_or_else(PoisonError::into_inner).elapsed() < duration
     }
 
     fn pull_cause(&self, error: bollard::errors::Error, container: &Container, had_credentials: bool) -> Cause {
         let image = container.image.clone();
         match (self.cause(error), container) {
             (Cause::Refused { reason }, _) => pull_cause(image, reason, had_credentials),
-            (known, _) => known,
+            (other, _) => other,
         }
     }
 
@@ -246,7 +260,7 @@ struct Layer {
 
 impl Layers {
     /// Records a layer's status update. Returns true if it may indicate progress.
-    fn take(&mut self, id: String, status: &str, current: Option<u64>, total: Option<u64>) -> bool {
+    fn record_status(&mut self, id: String, status: &str, current: Option<u64>, total: Option<u64>) -> bool {
         match status {
             // The engine downloads a few layers at a time, and reports a layer's size only when its download starts.
             "Pulling fs layer" => {
@@ -283,7 +297,8 @@ impl Layers {
 fn pull_cause(image: String, reason: String, had_credentials: bool) -> Cause {
     // The classic store passes on the registry's error code, and the containerd store its message or the HTTP status.
     let lower = reason.to_lowercase();
-    let says = |words: &[&str]| words.iter().any(|words| lower.contains(words));
+    let contains_any = |phrases: &[&str]| phrases.iter().any(|phrase| lower.contains(phrase));
+
     if let Some(rest) = reason.split("no matching manifest for ").nth(1) {
         let needs = rest.split(' ').next().unwrap_or_default().trim_start_matches("linux/").to_owned();
         return Cause::WrongArchitecture { image, has: "other architectures".to_owned(), needs };
@@ -291,12 +306,14 @@ fn pull_cause(image: String, reason: String, had_credentials: bool) -> Cause {
     if is_rate_limit(&reason) {
         return Cause::PullFailed { image, reason, present: false };
     }
+
     // A registry does not reveal to anonymous clients whether an image exists. For an authenticated client, this is a
     // real denial.
-    if says(&["pull access denied"]) && !says(&["no basic auth credentials"]) && !had_credentials {
+    if contains_any(&["pull access denied"]) && !contains_any(&["no basic auth credentials"]) && !had_credentials {
         return missing(image);
     }
-    if says(&[
+
+    if contains_any(&[
         "unauthorized",
         "denied",
         "no basic auth credentials",
@@ -304,16 +321,18 @@ fn pull_cause(image: String, reason: String, had_credentials: bool) -> Cause {
         "403 forbidden",
         "authorization failed",
         "incorrect username or password",
-    ]) && !says(&["connect: permission denied"])
+    ]) && !contains_any(&["connect: permission denied"])
     {
         return Cause::ImageDenied { image };
     }
-    if says(&["manifest unknown", "name unknown", "repository name not known"])
-        || (reason.starts_with("manifest for") && says(&["not found"]))
-        || (says(&["failed to resolve reference"]) && lower.ends_with(": not found"))
+
+    if contains_any(&["manifest unknown", "name unknown", "repository name not known"])
+        || (reason.starts_with("manifest for") && contains_any(&["not found"]))
+        || (contains_any(&["failed to resolve reference"]) && lower.ends_with(": not found"))
     {
         return missing(image);
     }
+
     Cause::PullFailed { image, reason, present: false }
 }
 
@@ -321,8 +340,9 @@ fn missing(image: String) -> Cause {
     Cause::ImageMissing { image, present: false }
 }
 
-fn wanted(container: &Container, reference: &Reference<'_>) -> String {
-    container.digest.as_ref().map_or_else(|| reference.whole(), |digest| reference.pinned(digest))
+/// The reference to look up: by digest if the container has one, and otherwise by tag.
+fn requested_name(container: &Container, reference: &Reference<'_>) -> String {
+    container.digest.as_ref().map_or_else(|| reference.normalized(), |digest| reference.pinned(digest))
 }
 
 /// Whether the node's image may be used after a failed pull. `is_local` means that it was built or loaded, and the
@@ -342,14 +362,16 @@ fn allows_fallback(cause: &Cause, is_local: bool) -> bool {
     ];
     match cause {
         Cause::PullFailed { reason, .. } => {
-            is_local || !is_rate_limit(reason) && NO_RESPONSE.iter().any(|words| reason.to_lowercase().contains(words))
+            is_local
+                || !is_rate_limit(reason) && NO_RESPONSE.iter().any(|phrase| reason.to_lowercase().contains(phrase))
         }
         Cause::ImageMissing { .. } | Cause::ImageDenied { .. } => is_local,
         _ => false,
     }
 }
 
-fn unasked_reason(cause: Cause) -> String {
+/// The reason to report when the local image is kept after a failed pull.
+fn fallback_reason(cause: Cause) -> String {
     match cause {
         Cause::PullFailed { reason, .. } => reason,
         _ => "it was not found in any registry".to_owned(),
@@ -375,24 +397,41 @@ pub(super) fn url_safe_credentials<B>(mut request: Request<B>) -> Request<B> {
 mod tests {
     use super::*;
 
+    /// Records a status update, and returns the downloaded and total bytes of the image.
+    fn update(
+        layers: &mut Layers,
+        id: &str,
+        status: &str,
+        current: Option<u64>,
+        total: Option<u64>,
+    ) -> (u64, Option<u64>) {
+        layers.record_status(id.to_owned(), status, current, total);
+        let Pulling { bytes, total } = layers.pulling();
+        (bytes, total)
+    }
+
+    #[track_caller]
+    fn check(reason: &str, had_credentials: bool, expected: fn(String) -> Cause) {
+        assert_eq!(
+            pull_cause("i".to_owned(), reason.to_owned(), had_credentials),
+            expected("i".to_owned()),
+            "{reason}"
+        );
+    }
+
     #[test]
     fn the_size_of_an_image_is_known_when_that_of_each_layer_is() {
         let mut layers = Layers::default();
-        let mut take = |id: &str, status, current, total| {
-            layers.take(id.to_owned(), status, current, total);
-            let Pulling { bytes, total } = layers.pulling();
-            (bytes, total)
-        };
-        take("a", "Pulling fs layer", None, None);
-        take("c", "Already exists", None, None);
-        assert_eq!(take("b", "Pulling fs layer", None, None), (0, None));
-        assert_eq!(take("a", "Downloading", Some(10), Some(100)), (10, None));
-        assert_eq!(take("b", "Downloading", Some(1), Some(50)), (11, Some(150)));
-        assert_eq!(take("a", "Download complete", None, None), (101, Some(150)));
+        update(&mut layers, "a", "Pulling fs layer", None, None);
+        update(&mut layers, "c", "Already exists", None, None);
+        assert_eq!(update(&mut layers, "b", "Pulling fs layer", None, None), (0, None));
+        assert_eq!(update(&mut layers, "a", "Downloading", Some(10), Some(100)), (10, None));
+        assert_eq!(update(&mut layers, "b", "Downloading", Some(1), Some(50)), (11, Some(150)));
+        assert_eq!(update(&mut layers, "a", "Download complete", None, None), (101, Some(150)));
         // The engine's newer image store reports different units.
-        assert_eq!(take("a", "Extracting", Some(3), None), (101, Some(150)));
-        assert_eq!(take("d", "Download complete", None, None), (101, Some(150)));
-        assert_eq!(take("b", "Pull complete", None, None), (150, Some(150)));
+        assert_eq!(update(&mut layers, "a", "Extracting", Some(3), None), (101, Some(150)));
+        assert_eq!(update(&mut layers, "d", "Download complete", None, None), (101, Some(150)));
+        assert_eq!(update(&mut layers, "b", "Pull complete", None, None), (150, Some(150)));
     }
 
     #[test]
@@ -407,6 +446,7 @@ mod tests {
         );
         assert_eq!(pull_cause("i".to_owned(), anonymous, false), Cause::ImageDenied { image: "i".to_owned() });
         assert_eq!(cause(&containerd("r/timeout:1: not found")), missing("i".to_owned()));
+
         for rejected in [
             "unauthorized".to_owned(),
             "toomanyrequests: You have reached your pull rate limit.".to_owned(),
@@ -422,14 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn what_registries_say_is_understood() {
-        let check = |reason: &str, had_credentials, expect: fn(String) -> Cause| {
-            assert_eq!(
-                pull_cause("i".to_owned(), reason.to_owned(), had_credentials),
-                expect("i".to_owned()),
-                "{reason}"
-            );
-        };
+    fn registry_errors_map_to_causes() {
         let denied = |image| Cause::ImageDenied { image };
         let docker_hub = "pull access denied for nobody/nothing, repository does not exist or may require 'docker login': \
                           denied: requested access to the resource is denied";

@@ -15,17 +15,19 @@ use tokio::time::timeout;
 use super::Docker;
 
 impl Docker {
-    pub(super) async fn get_json(&self, path: &str, wait: Duration) -> Result<Value, EngineError> {
+    pub(super) async fn get_json(&self, path: &str, limit: Duration) -> Result<Value, EngineError> {
         let exchange = async {
             let request = Request::get(path).header(header::HOST, "docker").body(Empty::<Bytes>::new())?;
             let stream = UnixStream::connect(&self.config().socket).await?;
             let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
             // The task exits when the sender is dropped.
             tokio::spawn(connection);
+
             let response = sender.send_request(request).await?;
             let status = response.status();
             let body = response.into_body().collect().await?.to_bytes();
             let json = serde_json::from_slice::<Value>(&body);
+
             if !status.is_success() {
                 let message = json.ok().and_then(|json| json["message"].as_str().map(str::to_owned));
                 let message = message.unwrap_or_else(|| format!("the engine responded with {status}"));
@@ -33,6 +35,6 @@ impl Docker {
             }
             json.map_err(EngineError::from)
         };
-        timeout(wait, Box::pin(exchange)).await.map_err(|_| EngineError::RequestTimeoutError)?
+        timeout(limit, Box::pin(exchange)).await.map_err(|_| EngineError::RequestTimeoutError)?
     }
 }

@@ -108,7 +108,7 @@ impl ContainerRecord {
             pid: pid(inspected)?,
             started: inspected.state.as_ref()?.started_at.clone()?,
             address: address(inspected),
-            has_check: healthcheck::is_in(inspected),
+            has_check: healthcheck::has_check(inspected),
         })
     }
 

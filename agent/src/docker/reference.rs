@@ -24,7 +24,8 @@ impl<'a> Reference<'a> {
         Reference { name, tag, digest }
     }
 
-    pub fn whole(&self) -> String {
+    /// The reference with its digest, or else with its tag, which defaults to `latest`.
+    pub fn normalized(&self) -> String {
         match (self.digest, self.tag) {
             (Some(digest), _) => self.pinned(digest),
             (None, tag) => format!("{}:{}", self.name, tag.unwrap_or("latest")),
@@ -46,13 +47,13 @@ impl<'a> Reference<'a> {
         self.digests_among(image.repo_digests.as_ref()?).next().map(str::to_owned)
     }
 
-    pub fn digests_among<'b>(&self, known: &'b [String]) -> impl Iterator<Item = &'b str> {
-        let pairs = known.iter().filter_map(|known| known.split_once('@'));
+    pub fn digests_among<'b>(&self, repo_digests: &'b [String]) -> impl Iterator<Item = &'b str> {
+        let pairs = repo_digests.iter().filter_map(|repo_digest| repo_digest.split_once('@'));
         pairs.filter(|(name, _)| familiar(name) == familiar(self.name)).map(|(_, digest)| digest)
     }
 }
 
-/// `docker.io/library/redis` is how `redis` is written in full.
+/// The short form of a Docker Hub name: `redis` for `docker.io/library/redis`.
 pub fn familiar(name: &str) -> &str {
     let name = name.strip_prefix("index.").unwrap_or(name);
     let name = name.strip_prefix("docker.io/").unwrap_or(name);
@@ -63,13 +64,15 @@ pub fn familiar(name: &str) -> &str {
 mod tests {
     use super::*;
 
+    #[track_caller]
+    fn check(text: &str, normalized: &str, registry: Option<&str>) {
+        let reference = Reference::parse(text);
+        assert_eq!(reference.normalized(), normalized);
+        assert_eq!(reference.registry(), registry);
+    }
+
     #[test]
-    fn references_are_taken_apart() {
-        let check = |text: &'static str, whole: &str, registry: Option<&str>| {
-            let reference = Reference::parse(text);
-            assert_eq!(reference.whole(), whole);
-            assert_eq!(reference.registry(), registry);
-        };
+    fn references_are_split_into_their_parts() {
         check("redis", "redis:latest", None);
         check("redis:7", "redis:7", None);
         check("org/app:1", "org/app:1", None);
@@ -79,9 +82,9 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_is_that_of_the_registry_asked_for() {
-        let known = ["other.io/redis@sha256:1", "redis@sha256:2"].map(str::to_owned);
-        let image = ImageInspect { repo_digests: Some(known.to_vec()), ..Default::default() };
+    fn the_digest_comes_from_the_requested_registry() {
+        let repo_digests = ["other.io/redis@sha256:1", "redis@sha256:2"].map(str::to_owned);
+        let image = ImageInspect { repo_digests: Some(repo_digests.to_vec()), ..Default::default() };
         let digest = |text| Reference::parse(text).digest_of(&image);
         assert_eq!(digest("docker.io/library/redis:7").as_deref(), Some("sha256:2"));
         assert_eq!(digest("other.io/redis").as_deref(), Some("sha256:1"));

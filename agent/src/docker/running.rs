@@ -14,9 +14,9 @@ use tokio::time::timeout;
 use super::{Docker, NetworkMember, ip, is_on_host_network, pid};
 
 /// How long a start waits for its acknowledgement. Attaching takes milliseconds, and a later scan repeats it.
-const ACKNOWLEDGEMENT_TIME_MAX: Duration = Duration::from_secs(2);
-/// Further starts wait for a place, within the same timeout.
-const QUEUED_MAX: usize = 64;
+const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The queue capacity. Further starts wait for a free slot, within the same timeout.
+const QUEUE_CAPACITY: usize = 64;
 
 /// A running container on a network of its project.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct StartedContainer {
 impl Docker {
     /// Receives each container that this client starts on a project network. Replaces any earlier receiver.
     pub fn started_containers(&self) -> mpsc::Receiver<StartedContainer> {
-        let (sender, receiver) = mpsc::channel(QUEUED_MAX);
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         *self.inner.started.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
         receiver
     }
@@ -50,7 +50,9 @@ impl Docker {
     ) {
         let sender = self.inner.started.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let Some(sender) = sender.filter(|_| !is_on_host_network(inspected)) else { return };
-        let (Some(IpAddr::V4(address)), Some(pid)) = (ip(inspected), pid(inspected)) else { return };
+        let Some(IpAddr::V4(address)) = ip(inspected) else { return };
+        let Some(pid) = pid(inspected) else { return };
+
         let container = RunningContainer { replica, project: project.clone(), address, pid };
         let (done, acknowledged) = oneshot::channel();
         let announcing = async {
@@ -59,7 +61,7 @@ impl Docker {
                 let _ = acknowledged.await;
             }
         };
-        if timeout(ACKNOWLEDGEMENT_TIME_MAX, announcing).await.is_err() {
+        if timeout(ACKNOWLEDGEMENT_TIMEOUT, announcing).await.is_err() {
             tracing::warn!(%replica, "timed out attaching the tunnel to a started container");
         }
     }

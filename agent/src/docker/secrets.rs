@@ -64,19 +64,23 @@ impl Environment {
             entrypoint: entrypoint.transpose()?,
             files: options.files.iter().map(file).collect::<Result<_, Cause>>()?,
         };
+
         for (name, template) in &desired.env {
             let is_secret = template.secrets().next().is_some();
             if is_secret && container.secrets_as == SecretsAs::Files {
                 if name.contains('/') || name.starts_with('.') {
                     return Err(Cause::Refused { reason: format!("`{name}` is not a valid name for a secret file") });
                 }
-                let pointer = format!("{name}_FILE={SECRETS_PATH}/{name}");
-                environment.variables.push(pointer.into());
+                let file_variable = format!("{name}_FILE={SECRETS_PATH}/{name}");
+                environment.variables.push(file_variable.into());
                 environment.secrets.push((name.clone(), resolve_bytes(template, desired, open)?));
             } else {
-                environment.variables.push(format!("{name}={}", *for_process(template, desired, open)?).into());
+                environment
+                    .variables
+                    .push(format!("{name}={}", *resolve_process_text(template, desired, open)?).into());
             }
         }
+
         match environment.too_long() {
             Some(too_long) => Err(Cause::TooLong(too_long)),
             None => Ok(environment),
@@ -93,7 +97,7 @@ impl Environment {
             .flatten()
             .chain(&self.arguments)
             .enumerate()
-            .map(|(at, argument)| (OversizedPart::Argument(at), argument.len()));
+            .map(|(index, argument)| (OversizedPart::Argument(index), argument.len()));
         too_long_of(variables.chain(arguments))
     }
 }
@@ -104,24 +108,36 @@ pub fn arguments(
     desired: &DesiredReplica,
     open: Open<'_>,
 ) -> Result<Vec<Zeroizing<String>>, Cause> {
-    command.iter().map(|argument| for_process(&Template::of_stored_argument(argument), desired, open)).collect()
+    command
+        .iter()
+        .map(|argument| resolve_process_text(&Template::of_stored_argument(argument), desired, open))
+        .collect()
 }
 
-/// A variable or an argument. The engine refuses a NUL byte in it, with an error that can quote the value.
-fn for_process(template: &Template, desired: &DesiredReplica, open: Open<'_>) -> Result<Zeroizing<String>, Cause> {
+/// Resolves a variable or an argument. The engine refuses a NUL byte in it, with an error that can quote the value.
+fn resolve_process_text(
+    template: &Template,
+    desired: &DesiredReplica,
+    open: Open<'_>,
+) -> Result<Zeroizing<String>, Cause> {
     let text = resolve(template, desired, open)?;
-    if text.contains('\0') && template.secrets().next().is_some() { Err(binary(template)) } else { Ok(text) }
+    if text.contains('\0') && template.secrets().next().is_some() {
+        Err(binary_secret_error(template))
+    } else {
+        Ok(text)
+    }
 }
 
 /// Replaces each substituted secret with its reference, in a command's output or an engine message about it. Probe
 /// output is stored and shown to users.
-pub fn concealed(text: String, named: &[(String, Zeroizing<Vec<u8>>)]) -> String {
+pub fn concealed(text: String, secret_values: &[(String, Zeroizing<Vec<u8>>)]) -> String {
     /// Shorter values would match everywhere and are not meaningful secrets.
-    const SHORTEST: usize = 4;
-    let secrets = named.iter().filter(|(_, value)| value.len() >= SHORTEST);
+    const SECRET_LENGTH_MIN: usize = 4;
+    let secrets = secret_values.iter().filter(|(_, value)| value.len() >= SECRET_LENGTH_MIN);
     secrets.fold(text, |text, (name, value)| {
         let reference = format!("${{secrets.{name}}}");
-        let (exact, encoded) = (String::from_utf8_lossy(value), url_encoded(value));
+        let exact = String::from_utf8_lossy(value);
+        let encoded = url_encoded(value);
         let text = text.replace(&*exact, &reference);
         // A second pass with the same value could match inside the reference.
         if encoded == *exact { text } else { text.replace(&encoded, &reference) }
@@ -131,27 +147,28 @@ pub fn concealed(text: String, named: &[(String, Zeroizing<Vec<u8>>)]) -> String
 /// The text of a template with secrets substituted.
 pub fn resolve(template: &Template, desired: &DesiredReplica, open: Open<'_>) -> Result<Zeroizing<String>, Cause> {
     let bytes = resolve_bytes(template, desired, open)?;
-    str::from_utf8(&bytes).map(|text| Zeroizing::new(text.to_owned())).map_err(|_| binary(template))
+    str::from_utf8(&bytes).map(|text| Zeroizing::new(text.to_owned())).map_err(|_| binary_secret_error(template))
 }
 
 fn resolve_bytes(template: &Template, desired: &DesiredReplica, open: Open<'_>) -> Result<Zeroizing<Vec<u8>>, Cause> {
-    let mut damaged = None;
+    let mut decryption_error = None;
     let resolved = template.resolve_bytes(|name| match open(desired.secrets.get(name)?) {
         Ok(value) => Some(value),
         Err(UnsealError::Absent) => None,
         Err(UnsealError::Damaged(reason)) => {
-            damaged = Some(format!("secret `{name}` cannot be decrypted: {reason}"));
+            decryption_error = Some(format!("secret `{name}` cannot be decrypted: {reason}"));
             None
         }
     });
-    match (resolved, damaged) {
+
+    match (resolved, decryption_error) {
         (Ok(bytes), _) => Ok(Zeroizing::new(bytes)),
         (Err(_), Some(reason)) => Err(Cause::Refused { reason }),
         (Err(name), None) => Err(Cause::SecretMissing { name: name.to_owned() }),
     }
 }
 
-fn binary(template: &Template) -> Cause {
+fn binary_secret_error(template: &Template) -> Cause {
     let names = template.secrets().collect::<Vec<_>>().join(" or ");
     let reason = format!(
         "secret {names} is binary, so it can only be a file; use `secrets_as = \"files\"` or `[[service.file]]`, or \
@@ -171,28 +188,33 @@ impl Docker {
         if secrets.is_empty() && files.is_empty() {
             return Ok(Vec::new());
         }
-        let refused = |error: io::Error| Cause::Refused { reason: format!("cannot write files to tmpfs: {error}") };
-        let all = self.secrets_below(&self.own_memory()?);
-        create_directory(&all, 0o700).map_err(refused)?;
+
+        let write_error = |error: io::Error| Cause::Refused { reason: format!("cannot write files to tmpfs: {error}") };
+        let secrets_root = self.secrets_directory(&self.private_tmpfs_directory()?);
+        create_directory(&secrets_root, 0o700).map_err(write_error)?;
+
         let mut mounts = Vec::new();
         if !secrets.is_empty() {
-            let directory = all.join(replica.to_string());
-            create_directory(&directory, 0o755).map_err(refused)?;
+            let directory = secrets_root.join(replica.to_string());
+            create_directory(&directory, 0o755).map_err(write_error)?;
             for (name, value) in secrets {
-                write_whole(&directory, name, value, |_| Ok(())).map_err(refused)?;
+                write_atomically(&directory, name, value, |_| Ok(())).map_err(write_error)?;
             }
             mounts.push((SECRETS_PATH.to_owned(), directory));
         }
-        let directory = all.join(files_of(replica));
+
+        let directory = secrets_root.join(files_directory_name(replica));
         for (number, (file, content)) in files.iter().enumerate() {
-            create_directory(&directory, 0o755).map_err(refused)?;
+            create_directory(&directory, 0o755).map_err(write_error)?;
             let name = number.to_string();
-            write_whole(&directory, &name, content, |written| give(written, file)).map_err(|error| {
+            let result = write_atomically(&directory, &name, content, |written| apply_owner_and_mode(written, file));
+            result.map_err(|error| {
                 let File { path, owner, .. } = file;
                 Cause::Refused { reason: format!("cannot write {path} for {owner}: {error}") }
             })?;
             mounts.push((file.path.clone(), directory.join(name)));
         }
+
         Ok(mounts)
     }
 
@@ -200,9 +222,9 @@ impl Docker {
     pub(super) fn remove_secrets(&self, replica: ReplicaId) -> Result<(), Cause> {
         // An earlier Orca process may have chosen another location. Orca never writes to a directory that it does not
         // own.
-        for root in self.places().filter(|place| is_ours(place)) {
-            for directory in [replica.to_string(), files_of(replica)] {
-                match fs::remove_dir_all(self.secrets_below(&root).join(directory)) {
+        for root in self.candidate_roots().filter(|root| is_own_directory(root)) {
+            for directory in [replica.to_string(), files_directory_name(replica)] {
+                match fs::remove_dir_all(self.secrets_directory(&root).join(directory)) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
                         return Err(Cause::Refused { reason: format!("cannot remove files from tmpfs: {error}") });
                     }
@@ -214,14 +236,15 @@ impl Docker {
     }
 
     /// The first memory-backed location that Orca can own exclusively.
-    fn own_memory(&self) -> Result<PathBuf, Cause> {
+    fn private_tmpfs_directory(&self) -> Result<PathBuf, Cause> {
         let mut problems = Vec::new();
-        for place in self.places().filter(|place| is_memory(place)) {
-            match own(&place) {
-                Ok(()) => return Ok(place),
-                Err(error) => problems.push(format!("{}: {error}", place.display())),
+        for root in self.candidate_roots().filter(|root| is_memory_backed(root)) {
+            match create_private_directory(&root) {
+                Ok(()) => return Ok(root),
+                Err(error) => problems.push(format!("{}: {error}", root.display())),
             }
         }
+
         let reason = if problems.is_empty() {
             "secret files require a tmpfs, but neither the runtime directory nor /dev/shm is one; mount a tmpfs on \
              /run, or set secrets_as = \"env\""
@@ -234,43 +257,45 @@ impl Docker {
 
     /// The candidate locations for secret files: the runtime directory, the user's runtime directory, and shared
     /// memory.
-    fn places(&self) -> impl Iterator<Item = PathBuf> + use<> {
+    fn candidate_roots(&self) -> impl Iterator<Item = PathBuf> + use<> {
         let configured = self.config().runtime_directory.clone();
-        let of_user = std::env::var_os("XDG_RUNTIME_DIR").map(|directory| PathBuf::from(directory).join("orca"));
+        let user_runtime = std::env::var_os("XDG_RUNTIME_DIR").map(|directory| PathBuf::from(directory).join("orca"));
         let shared = PathBuf::from(format!("/dev/shm/orca-{}", rustix::process::getuid().as_raw()));
-        [Some(configured), of_user, Some(shared)].into_iter().flatten()
+        [Some(configured), user_runtime, Some(shared)].into_iter().flatten()
     }
 
     /// The paths that no container may mount: Orca's state and other replicas' secret files.
-    pub(super) fn guarded(&self) -> Vec<PathBuf> {
+    pub(super) fn protected_paths(&self) -> Vec<PathBuf> {
         let state = self.config().state_directories.iter().cloned();
         // The current location, even if it is still empty, and the locations of earlier processes.
-        let places = self.own_memory().ok().into_iter().chain(self.places().filter(|place| is_ours(place)));
-        state.chain(places.map(|root| self.secrets_below(&root))).collect()
+        let current = self.private_tmpfs_directory().ok();
+        let earlier = self.candidate_roots().filter(|root| is_own_directory(root));
+        state.chain(current.into_iter().chain(earlier).map(|root| self.secrets_directory(&root))).collect()
     }
 
-    fn secrets_below(&self, root: &Path) -> PathBuf {
+    fn secrets_directory(&self, root: &Path) -> PathBuf {
         root.join(&self.config().cluster).join("secrets")
     }
 }
 
 /// Whether a path, or the nearest directory above it that exists, is in memory.
-fn is_memory(path: &Path) -> bool {
+fn is_memory_backed(path: &Path) -> bool {
     let existing = path.ancestors().find(|path| path.exists());
     let kind = existing.and_then(|path| rustix::fs::statfs(path).ok());
     kind.is_some_and(|kind| MEMORY_FILE_SYSTEMS.contains(&kind.f_type))
 }
 
 /// Any user can create any directory in shared memory, so this one must be owned exclusively.
-fn own(root: &Path) -> io::Result<()> {
+fn create_private_directory(root: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(root)?;
-    if is_ours(root) { Ok(()) } else { Err(io::Error::other("it belongs to another user")) }
+    if is_own_directory(root) { Ok(()) } else { Err(io::Error::other("it belongs to another user")) }
 }
 
 /// Whether a directory exists and belongs to this user. Symbolic links are rejected, because any user could have
 /// created them.
-fn is_ours(root: &Path) -> bool {
-    fs::symlink_metadata(root).is_ok_and(|found| found.is_dir() && found.uid() == rustix::process::getuid().as_raw())
+fn is_own_directory(root: &Path) -> bool {
+    fs::symlink_metadata(root)
+        .is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == rustix::process::getuid().as_raw())
 }
 
 /// Creates a directory with this mode, regardless of the umask.
@@ -280,12 +305,12 @@ fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// The directory for the files of a replica that are not its secrets.
-fn files_of(replica: ReplicaId) -> String {
+fn files_directory_name(replica: ReplicaId) -> String {
     format!("{replica}-files")
 }
 
 /// Applies a file's specified mode and owner. Only root can change the owner.
-fn give(written: &fs::File, File { mode, owner, .. }: &File) -> io::Result<()> {
+fn apply_owner_and_mode(written: &fs::File, File { mode, owner, .. }: &File) -> io::Result<()> {
     if *owner != Owner::default() {
         std::os::unix::fs::fchown(written, Some(owner.user), Some(owner.group))?;
     }
@@ -293,7 +318,7 @@ fn give(written: &fs::File, File { mode, owner, .. }: &File) -> io::Result<()> {
 }
 
 /// Writes a file atomically, replacing any existing one.
-fn write_whole(
+fn write_atomically(
     directory: &Path,
     name: &str,
     content: &[u8],
@@ -304,9 +329,11 @@ fn write_whole(
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
+
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o400).open(&temporary)?;
     file.write_all(content)?;
     file.set_permissions(fs::Permissions::from_mode(0o444))?;
     finish(&file)?;
+
     fs::rename(&temporary, directory.join(name))
 }

@@ -33,7 +33,7 @@ impl Docker {
     pub async fn directory_of(&self, location: &Location) -> Result<PathBuf, Error> {
         match location {
             Location::Docker(name) => match self.inspect_volume(name).await? {
-                Some(found) if self.owns(&found) => Ok(PathBuf::from(found.mountpoint)),
+                Some(volume) if self.owns(&volume) => Ok(PathBuf::from(volume.mountpoint)),
                 Some(_) => Err(Error::Refused(format!("the {location} does not belong to this cluster"))),
                 None => Err(Error::Refused(format!("there is no {location} on this node"))),
             },
@@ -49,12 +49,13 @@ impl Docker {
 
     /// Creates an empty Docker volume for a new copy: under the plain name if that is free, else with a suffix.
     pub async fn create_volume(&self, volume: &VolumeName) -> Result<Location, Error> {
-        let plain = name(&volume.project, &volume.volume);
+        let plain_name = name(&volume.project, &volume.volume);
         for number in 1..=COPY_NAMES_MAX {
-            let name = if number == 1 { plain.clone() } else { format!("{plain}.copy{number}") };
+            let name = if number == 1 { plain_name.clone() } else { format!("{plain_name}.copy{number}") };
             if self.inspect_volume(&name).await?.is_some() {
                 continue;
             }
+
             let labels = HashMap::from([
                 (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
                 (LABEL_COPY.to_owned(), volume.to_string()),
@@ -89,8 +90,8 @@ impl Docker {
     pub async fn volume_directories(&self) -> Result<Vec<PathBuf>, Error> {
         let filters = HashMap::from([("label", vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)])]);
         let options = ListVolumesOptionsBuilder::default().filters(&filters).build();
-        let found = self.client()?.list_volumes(Some(options)).await.map_err(|error| self.cause(error))?;
-        Ok(found.volumes.into_iter().flatten().map(|volume| PathBuf::from(volume.mountpoint)).collect())
+        let listed = self.client()?.list_volumes(Some(options)).await.map_err(|error| self.cause(error))?;
+        Ok(listed.volumes.into_iter().flatten().map(|volume| PathBuf::from(volume.mountpoint)).collect())
     }
 
     /// Fails if a container has the volume, running or not.

@@ -8,13 +8,13 @@ use orca_model::id::ReplicaId;
 use orca_model::report::replica::ProbeFailure;
 use tokio::time::timeout;
 
-use super::{Exec, ExecControl, ExecRequest, ExecResult, PROBE_OUTPUT_KEPT, kill, not_started};
+use super::{Exec, ExecControl, ExecRequest, ExecResult, PROBE_OUTPUT_RETAINED, kill, start_error_reason};
 use crate::docker::{Docker, Error};
 
 /// An engine that needs longer to start or inspect a command counts as unavailable.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a command has no exit code.
+/// The reason that a command has no exit code.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RunError {
     /// This implies nothing about the container.
@@ -79,12 +79,12 @@ async fn read_result(exec: &mut Exec) -> Result<ExecResult, RunError> {
     while let Some(chunk) = exec.output.next().await {
         let chunk = chunk.map_err(|error| RunError::EngineUnavailable(error.to_string()))?;
         tail.extend_from_slice(&chunk.bytes);
-        tail.drain(..tail.len().saturating_sub(PROBE_OUTPUT_KEPT));
+        tail.drain(..tail.len().saturating_sub(PROBE_OUTPUT_RETAINED));
     }
 
     let code = exec.control.code().await?;
     let output = String::from_utf8_lossy(&tail).trim().to_owned();
-    match not_started(&output) {
+    match start_error_reason(&output) {
         Some(reason) if code != 0 => Err(RunError::Failed(reason.to_owned())),
         _ => Ok(ExecResult { code, output }),
     }
@@ -98,7 +98,7 @@ async fn inspect_started(control: &ExecControl) -> Result<ExecInspectResponse, R
         if inspected.exit_code.is_some() || inspected.pid.is_some_and(|pid| pid > 0) {
             return Ok(inspected);
         }
-        tokio::time::sleep(super::CODE_PAUSE).await;
+        tokio::time::sleep(super::EXIT_CODE_POLL_INTERVAL).await;
     }
 }
 

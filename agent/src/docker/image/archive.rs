@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::sha256;
 
-const BLOCK: usize = 512;
+const BLOCK_SIZE: usize = 512;
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 /// An image has at most 127 layers, with a few entries each.
 const ENTRIES_MAX: usize = 10_000;
@@ -66,66 +66,79 @@ impl Index {
     /// Reads only the headers and the manifest. `digests` are those of the uncompressed layers.
     pub fn read(file: &File, digests: &[String]) -> io::Result<Index> {
         let entries = read_entries(file)?;
-        let find = |name: &str| {
-            entries.iter().position(|entry| entry.name == name).ok_or_else(|| invalid(&format!("{name} is missing")))
-        };
-        let entry = &entries[find("manifest.json")?];
+
+        let entry = &entries[find_entry(&entries, "manifest.json")?];
         let mut text = vec![0; entry.size.min(MANIFEST_BYTES_MAX) as usize];
-        file.read_exact_at(&mut text, entry.range.start + BLOCK as u64)?;
+        file.read_exact_at(&mut text, entry.range.start + BLOCK_SIZE as u64)?;
         let [manifest]: [Manifest; 1] = serde_json::from_slice(&text)?;
+
         let mut layers = Vec::new();
         for name in &manifest.layers {
-            let layer = find(name)?;
+            let layer = find_entry(&entries, name)?;
             // Docker 20.10 writes a repeated layer as a link to `../ID/layer.tar`.
             layers.push(match &entries[layer].link {
-                Some(target) => find(target.trim_start_matches("../"))?,
+                Some(target) => find_entry(&entries, target.trim_start_matches("../"))?,
                 None => layer,
             });
         }
+
         let mut layout = Vec::new();
-        if find("oci-layout").is_err() {
+        if find_entry(&entries, "oci-layout").is_err() {
             let config = format!("sha256:{}", manifest.config.trim_end_matches(".json"));
             let sizes = layers.iter().map(|layer| entries[*layer].size);
-            layout = oci_layout((config.as_str(), entries[find(&manifest.config)?].size), digests.iter().zip(sizes));
+            layout = oci_layout(
+                (config.as_str(), entries[find_entry(&entries, &manifest.config)?].size),
+                digests.iter().zip(sizes),
+            );
         }
+
         Ok(Index { entries, layers, layout })
     }
 
     /// The archive without the lowest `skip` layers, except for those that are also higher layers.
     pub fn select(&self, skip: usize) -> Vec<Part> {
         let (lower, upper) = self.layers.split_at(skip.min(self.layers.len()));
-        let kept = self.entries.iter().enumerate().filter(|(at, _)| !lower.contains(at) || upper.contains(at));
+        let kept = self.entries.iter().enumerate().filter(|(index, _)| !lower.contains(index) || upper.contains(index));
         let mut parts: Vec<Part> = kept.map(|(_, entry)| Part::Saved(entry.range.clone())).collect();
-        parts.push(Part::Added([self.layout.as_slice(), &[0; 2 * BLOCK]].concat()));
+        parts.push(Part::Added([self.layout.as_slice(), &[0; 2 * BLOCK_SIZE]].concat()));
         parts
     }
 }
 
+fn find_entry(entries: &[Entry], name: &str) -> io::Result<usize> {
+    entries.iter().position(|entry| entry.name == name).ok_or_else(|| invalid(&format!("{name} is missing")))
+}
+
 fn read_entries(file: &File) -> io::Result<Vec<Entry>> {
-    let text =
-        |field: &[u8]| String::from_utf8_lossy(field.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned();
-    let (mut entries, mut start, mut header) = (Vec::new(), 0_u64, [0_u8; BLOCK]);
+    let mut entries = Vec::new();
+    let mut start = 0_u64;
+    let mut header = [0_u8; BLOCK_SIZE];
+
     while entries.len() < ENTRIES_MAX {
         file.read_exact_at(&mut header, start)?;
-        if header == [0; BLOCK] {
+        if header == [0; BLOCK_SIZE] {
             return Ok(entries);
         }
+
         // Sizes from 8 GiB need an extended header or base 256.
-        let size = u64::from_str_radix(text(&header[124..136]).trim(), 8).ok().filter(|_| header[156] != b'x');
+        let size = u64::from_str_radix(field_text(&header[124..136]).trim(), 8).ok().filter(|_| header[156] != b'x');
         let size = size.ok_or_else(|| invalid("a header has an unsupported format"))?;
-        let end = start + BLOCK as u64 + size.next_multiple_of(BLOCK as u64);
-        let link = (header[156] == b'2').then(|| text(&header[157..257]));
-        entries.push(Entry { name: text(&header[..100]), link, range: start..end, size });
+        let end = start + BLOCK_SIZE as u64 + size.next_multiple_of(BLOCK_SIZE as u64);
+        let link = (header[156] == b'2').then(|| field_text(&header[157..257]));
+        entries.push(Entry { name: field_text(&header[..100]), link, range: start..end, size });
         start = end;
     }
+
     Err(invalid("it has too many files"))
+}
+
+/// The text of a NUL-terminated header field.
+fn field_text(field: &[u8]) -> String {
+    String::from_utf8_lossy(field.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
 }
 
 /// The entries that describe an image, given the digest and size of its configuration and of its layers.
 fn oci_layout<'a>(config: (&str, u64), layers: impl Iterator<Item = (&'a String, u64)>) -> Vec<u8> {
-    let media_type = |kind: &str| format!("application/vnd.oci.image.{kind}");
-    let descriptor =
-        |kind: &str, digest: &str, size: u64| json!({"mediaType": media_type(kind), "digest": digest, "size": size});
     let layers: Vec<_> = layers.map(|(digest, size)| descriptor("layer.v1.tar", digest, size)).collect();
     let manifest = json!({
         "schemaVersion": 2,
@@ -134,9 +147,11 @@ fn oci_layout<'a>(config: (&str, u64), layers: impl Iterator<Item = (&'a String,
         "layers": layers,
     })
     .to_string();
+
     let digest = sha256(&manifest);
     let manifests = [descriptor("manifest.v1+json", &digest, manifest.len() as u64)];
     let index = json!({"schemaVersion": 2, "manifests": manifests}).to_string();
+
     [
         file_entry(&format!("blobs/{}", digest.replace(':', "/")), manifest.as_bytes()),
         file_entry("index.json", index.as_bytes()),
@@ -145,18 +160,30 @@ fn oci_layout<'a>(config: (&str, u64), layers: impl Iterator<Item = (&'a String,
     .concat()
 }
 
+fn media_type(kind: &str) -> String {
+    format!("application/vnd.oci.image.{kind}")
+}
+
+fn descriptor(kind: &str, digest: &str, size: u64) -> serde_json::Value {
+    json!({"mediaType": media_type(kind), "digest": digest, "size": size})
+}
+
 /// A regular file in the ustar format. Its name has at most 100 bytes.
 fn file_entry(name: &str, data: &[u8]) -> Vec<u8> {
-    let mut bytes = vec![0_u8; BLOCK];
+    let mut bytes = vec![0_u8; BLOCK_SIZE];
     let size = format!("{:011o}", data.len());
     // The checksum field counts as spaces.
-    for (at, field) in [(0, name), (100, "0000644"), (124, size.as_str()), (148, "        0"), (257, "ustar\u{0}00")] {
-        bytes[at..at + field.len()].copy_from_slice(field.as_bytes());
+    for (offset, field) in
+        [(0, name), (100, "0000644"), (124, size.as_str()), (148, "        0"), (257, "ustar\u{0}00")]
+    {
+        bytes[offset..offset + field.len()].copy_from_slice(field.as_bytes());
     }
+
     let checksum: u32 = bytes.iter().map(|byte| u32::from(*byte)).sum();
     bytes[148..155].copy_from_slice(format!("{checksum:06o}\0").as_bytes());
+
     bytes.extend_from_slice(data);
-    bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
+    bytes.resize(bytes.len().next_multiple_of(BLOCK_SIZE), 0);
     bytes
 }
 
@@ -177,11 +204,11 @@ mod tests {
     fn select(archive: &[u8], skip: usize) -> Vec<u8> {
         let digests = ["sha256:a", "sha256:b", "sha256:b"].map(str::to_owned);
         let parts = Index::read(&file(archive), &digests).unwrap().select(skip);
-        let bytes = |part: Part| match part {
+        let contents = parts.into_iter().flat_map(|part| match part {
             Part::Saved(range) => archive[range.start as usize..range.end as usize].to_vec(),
             Part::Added(bytes) => bytes,
-        };
-        parts.into_iter().flat_map(bytes).collect()
+        });
+        contents.collect()
     }
 
     fn names(archive: &[u8]) -> Vec<String> {
@@ -201,8 +228,9 @@ mod tests {
             link,
             file_entry("1.json", b"{}"),
             file_entry("manifest.json", manifest),
-            vec![0; 2 * BLOCK],
+            vec![0; 2 * BLOCK_SIZE],
         ];
+
         let partial = select(&entries.concat(), 2);
         let expected = ["b/layer.tar", "c/layer.tar", "1.json", "manifest.json", "index.json", "oci-layout"];
         assert_eq!(names(&partial), expected);
@@ -215,7 +243,7 @@ mod tests {
 
     #[test]
     fn invalid_archives_are_errors() {
-        for archive in [&[b'z'; BLOCK][..], &[0; BLOCK], &file_entry("manifest.json", b"[]")] {
+        for archive in [&[b'z'; BLOCK_SIZE][..], &[0; BLOCK_SIZE], &file_entry("manifest.json", b"[]")] {
             assert!(Index::read(&file(archive), &[]).is_err());
         }
     }

@@ -1,4 +1,4 @@
-//! Removes the images that Orca brought and no longer needs. Only Orca's own tags are removed, and never by force: the
+//! Removes the images that Orca added and no longer needs. Only Orca's own tags are removed, and never by force: the
 //! engine deletes an image with its last tag. Any other image only loses the tags of this cluster.
 
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ static EMPTY_ARCHIVE: [u8; 1024] = [0; 1024];
 enum Removal {
     /// The markers are removed after the names, so that an interrupted removal is found again.
     Image { names: Vec<String>, markers: Vec<String> },
-    /// The image stays. `has_name` means that it has another tag.
+    /// The image stays. `has_name` means that it has a tag other than these markers.
     Markers { markers: Vec<String>, has_name: bool },
 }
 
@@ -38,16 +38,18 @@ impl Docker {
 
     async fn remove_unused(&self, cleanup: &Cleanup, report: &mut NodeCleanup) -> Result<(), Cause> {
         let client = self.client()?;
-        let all = ListContainersOptionsBuilder::default().all(true).build();
-        let containers = client.list_containers(Some(all)).await.map_err(|error| self.cause(error))?;
+        let options = ListContainersOptionsBuilder::default().all(true).build();
+        let containers = client.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
         let mut keep: BTreeSet<String> = containers.into_iter().filter_map(|container| container.image_id).collect();
         keep.extend(cleanup.keep.iter().flat_map(|kept| [kept.clone(), name_digest(kept)]));
+
         for image in self.list_images().await? {
             let Some(removal) = removal(&image, &self.config().cluster, &keep) else { continue };
             let Some(inspected) = self.inspect_image(&image.id).await? else { continue };
-            if changed_at(&inspected).is_some_and(|at| now().since(at) < cleanup.age_min) {
+            if changed_at(&inspected).is_some_and(|changed| now().since(changed) < cleanup.age_min) {
                 continue;
             }
+
             let result = match &removal {
                 _ if cleanup.dry_run => Ok(()),
                 Removal::Image { names, markers } => self.untag(&[names.clone(), markers.clone()].concat()).await,
@@ -98,74 +100,90 @@ impl Docker {
 /// [`None`] for an image that is needed or has no tag of this cluster. `keep` has IDs, digests, content IDs and the
 /// digests of names.
 fn removal(image: &ImageSummary, cluster: &str, keep: &BTreeSet<String>) -> Option<Removal> {
-    let marked = |marker: Marker| -> BTreeSet<String> {
-        image.repo_tags.iter().filter_map(|tag| marker.digest_in(cluster, tag)).collect()
-    };
     let kinds = [Marker::Content, Marker::Used, Marker::Pulled, Marker::Name];
     let is_marker = |tag: &String| kinds.iter().any(|marker| marker.digest_in(cluster, tag).is_some());
     let (markers, mut names): (Vec<String>, Vec<String>) = image.repo_tags.iter().cloned().partition(is_marker);
+
     // The containerd store lists a reference by digest among the tags, and not always among the digests.
-    let pinned =
-        names.iter().chain(&image.repo_digests).filter(|it| it.contains('@') && !it.starts_with(MARKER_PREFIX));
+    let pinned = names
+        .iter()
+        .chain(&image.repo_digests)
+        .filter(|reference| reference.contains('@') && !reference.starts_with(MARKER_PREFIX));
     let pinned: BTreeSet<String> = pinned.cloned().collect();
     names.retain(|name| !name.contains('@'));
+
     let name_digests: BTreeSet<String> = names.iter().map(|name| name_digest(name)).collect();
     let is_needed = keep.contains(&image.id)
         || !keep.is_disjoint(&name_digests)
-        || !keep.is_disjoint(&marked(Marker::Content))
-        || !keep.is_disjoint(&marked(Marker::Used))
-        || pinned.iter().any(|it| it.split_once('@').is_some_and(|(_, digest)| keep.contains(digest)));
+        || !keep.is_disjoint(&marked_digests(image, cluster, Marker::Content))
+        || !keep.is_disjoint(&marked_digests(image, cluster, Marker::Used))
+        || pinned.iter().any(|reference| reference.split_once('@').is_some_and(|(_, digest)| keep.contains(digest)));
     if markers.is_empty() || is_needed {
         return None;
     }
-    let is_pulled = !marked(Marker::Pulled).is_empty();
+
+    let is_pulled = !marked_digests(image, cluster, Marker::Pulled).is_empty();
     // Of two builds with the same content, only the later one has the content marker.
-    let is_built = !marked(Marker::Name).is_empty() && marked(Marker::Used).is_empty();
-    let is_brought = is_pulled || is_built || !marked(Marker::Content).is_empty();
+    let is_built = !marked_digests(image, cluster, Marker::Name).is_empty()
+        && marked_digests(image, cluster, Marker::Used).is_empty();
+    let is_added_by_orca = is_pulled || is_built || !marked_digests(image, cluster, Marker::Content).is_empty();
     // The tags of another cluster count as names that Orca did not set.
-    if !is_brought || !name_digests.is_subset(&marked(Marker::Name)) {
+    if !is_added_by_orca || !name_digests.is_subset(&marked_digests(image, cluster, Marker::Name)) {
         return Some(Removal::Markers { markers, has_name: !names.is_empty() });
     }
+
     if is_pulled {
         names.extend(pinned);
     }
     Some(Removal::Image { names, markers })
 }
 
+/// The digests in the image's tags of this kind.
+fn marked_digests(image: &ImageSummary, cluster: &str, marker: Marker) -> BTreeSet<String> {
+    image.repo_tags.iter().filter_map(|tag| marker.digest_in(cluster, tag)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_unneeded_images_that_orca_brought_are_removed() {
-        let marker = |marker: Marker, digest: &str| marker.reference("one", digest);
-        let markers = vec![marker(Marker::Pulled, "sha256:1"), marker(Marker::Name, &name_digest("docker.io/web:1"))];
-        let image = |tags: &[String], names: &[&str]| ImageSummary {
+    fn image(tags: &[String], names: &[&str]) -> ImageSummary {
+        ImageSummary {
             id: "sha256:1".to_owned(),
             repo_tags: tags.iter().cloned().chain(names.iter().map(|name| (*name).to_owned())).collect(),
             repo_digests: vec!["web@sha256:2".to_owned()],
             ..ImageSummary::default()
-        };
-        let (pulled, nothing) = (image(&markers, &["web:1"]), BTreeSet::new());
+        }
+    }
+
+    #[test]
+    fn only_unneeded_images_that_orca_added_are_removed() {
+        let marker = |marker: Marker, digest: &str| marker.reference("one", digest);
+        let markers = vec![marker(Marker::Pulled, "sha256:1"), marker(Marker::Name, &name_digest("docker.io/web:1"))];
+        let pulled = image(&markers, &["web:1"]);
+        let keep_none = BTreeSet::new();
+
         let names = vec!["web:1".to_owned(), "web@sha256:2".to_owned()];
-        assert_eq!(removal(&pulled, "one", &nothing), Some(Removal::Image { names, markers: markers.clone() }));
+        assert_eq!(removal(&pulled, "one", &keep_none), Some(Removal::Image { names, markers: markers.clone() }));
         for kept in ["sha256:1".to_owned(), "sha256:2".to_owned(), name_digest("web:1")] {
             assert_eq!(removal(&pulled, "one", &[kept].into()), None);
         }
-        assert_eq!(removal(&pulled, "another", &nothing), None);
-        assert_eq!(removal(&image(&[], &[]), "one", &nothing), None);
+        assert_eq!(removal(&pulled, "another", &keep_none), None);
+        assert_eq!(removal(&image(&[], &[]), "one", &keep_none), None);
+
         for foreign in ["mine:1".to_owned(), Marker::Pulled.reference("another", "sha256:1")] {
             let expected = Removal::Markers { markers: markers.clone(), has_name: true };
-            assert_eq!(removal(&image(&markers, &["web:1", foreign.as_str()]), "one", &nothing), Some(expected));
+            assert_eq!(removal(&image(&markers, &["web:1", foreign.as_str()]), "one", &keep_none), Some(expected));
         }
 
-        let (copied, used) = (vec![marker(Marker::Content, "sha256:3")], vec![marker(Marker::Used, "sha256:3")]);
+        let copied = vec![marker(Marker::Content, "sha256:3")];
+        let used = vec![marker(Marker::Used, "sha256:3")];
         for (markers, expected) in [
             (copied.clone(), Removal::Image { names: Vec::new(), markers: copied }),
             (used.clone(), Removal::Markers { markers: used, has_name: false }),
         ] {
             assert_eq!(removal(&image(&markers, &[]), "one", &["sha256:3".to_owned()].into()), None);
-            assert_eq!(removal(&image(&markers, &[]), "one", &nothing), Some(expected));
+            assert_eq!(removal(&image(&markers, &[]), "one", &keep_none), Some(expected));
         }
     }
 }

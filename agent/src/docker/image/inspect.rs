@@ -11,7 +11,7 @@ use bollard::query_parameters::{CreateContainerOptions, RemoveContainerOptionsBu
 use orca_model::report::replica::Cause;
 use tracing::warn;
 
-use crate::docker::{ANSWER_MAX, Docker, error};
+use crate::docker::{Docker, RESPONSE_TIMEOUT, error};
 
 /// Marks a container that exists only to be inspected. Its value is the cluster's ID.
 const LABEL_INSPECTION: &str = "orca.inspection";
@@ -37,7 +37,8 @@ impl Docker {
             Err(EngineError::JsonDataError { .. }) => {}
             result => return result,
         }
-        let mut image = self.get_json(&format!("/images/{name}/json"), ANSWER_MAX).await?;
+
+        let mut image = self.get_json(&format!("/images/{name}/json"), RESPONSE_TIMEOUT).await?;
         if !image["RootFS"]["Type"].is_string()
             && let Some(fields) = image.as_object_mut()
         {
@@ -59,8 +60,10 @@ impl Docker {
             let config = image.config.unwrap_or_default();
             return Ok(Some(config.entrypoint.into_iter().chain(command.or(config.cmd)).flatten().collect()));
         }
+
         // The task removes the container even if the caller is cancelled.
-        let (docker, name) = (self.clone(), name.to_owned());
+        let docker = self.clone();
+        let name = name.to_owned();
         let task = tokio::spawn(async move { docker.container_command_line(name, command).await });
         task.await.map_err(|error| Cause::Refused { reason: format!("cannot read the image's command: {error}") })?
     }
@@ -78,17 +81,20 @@ impl Docker {
             host_config: Some(HostConfig { network_mode: Some("none".to_owned()), ..Default::default() }),
             ..Default::default()
         };
+
         let client = self.client()?;
         let id = match Box::pin(client.create_container(None::<CreateContainerOptions>, body)).await {
             Ok(created) => created.id,
             Err(error) if error::status(&error) == Some(404) => return Ok(None),
             Err(error) => return Err(self.cause(error)),
         };
-        let config = self.inspect(&id).await.map(|found| found.and_then(|found| found.config));
+
+        let config = self.inspect(&id).await.map(|inspected| inspected.and_then(|inspected| inspected.config));
         let options = RemoveContainerOptionsBuilder::default().v(true).build();
         if let Err(error) = client.remove_container(&id, Some(options)).await {
             warn!(container = id, error = error::message(&error), "cannot remove a temporary container");
         }
+
         let config = config?.ok_or(Cause::Vanished)?;
         Ok(Some(config.entrypoint.into_iter().chain(config.cmd).flatten().collect()))
     }
@@ -128,6 +134,7 @@ mod tests {
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
             }
         });
+
         let config = Config {
             socket,
             cluster: "c".to_owned(),
@@ -147,6 +154,7 @@ mod tests {
         if head.method != Method::GET {
             changes.send(head.method.clone()).unwrap();
         }
+
         let responses = [
             ("/images/web:1/json", 200_u16, INCOMPLETE),
             ("/images/web:2/json", 200, COMPLETE),

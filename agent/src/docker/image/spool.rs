@@ -23,7 +23,7 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 
 #[derive(Debug)]
 pub struct Spool {
-    /// It has no name, so not even a crash leaves it behind.
+    /// The file is unlinked, so even a crash does not leave it behind.
     file: Arc<File>,
     length: u64,
     /// [`None`] if the archive is not understood, and must be sent complete.
@@ -39,7 +39,8 @@ impl Spool {
     }
 
     pub async fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-        let (file, mut bytes) = (Arc::clone(&self.file), vec![0; length]);
+        let file = Arc::clone(&self.file);
+        let mut bytes = vec![0; length];
         spawn_blocking(move || file.read_exact_at(&mut bytes, offset).map(|()| bytes)).await?
     }
 }
@@ -47,40 +48,49 @@ impl Spool {
 impl Docker {
     /// An archive that is saved by ID has no names, so loading it changes none.
     pub(super) async fn spool(&self, id: &str, size: u64, layers: Vec<String>) -> Result<Spool, TransferError> {
-        // `/tmp` can be in memory.
-        let temporary = || std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
-        let directory = self.config().state_directories.first().cloned().unwrap_or_else(temporary);
-        let failed = |error: io::Error| {
+        let directory = self.config().state_directories.first().cloned().unwrap_or_else(temporary_directory);
+        let write_error = |error: io::Error| {
             TransferError::Failed(format!(
                 "cannot write a temporary copy of the image to {}: {error}",
                 directory.display()
             ))
         };
-        let mut writer = BufWriter::with_capacity(WRITE_LENGTH, create(&directory, size).await.map_err(failed)?);
-        let client = self.client_within(SILENCE_MAX)?;
-        let (mut chunks, mut length) = (Box::pin(client.export_image(id)), 0);
+
+        let mut writer =
+            BufWriter::with_capacity(WRITE_LENGTH, create_unlinked_file(&directory, size).await.map_err(write_error)?);
+        let client = self.client_with_timeout(SILENCE_MAX)?;
+        let mut chunks = Box::pin(client.export_image(id));
+        let mut length = 0;
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.map_err(|error| self.cause(error))?;
-            writer.write_all(&chunk).await.map_err(failed)?;
+            writer.write_all(&chunk).await.map_err(write_error)?;
             length += chunk.len() as u64;
         }
-        writer.flush().await.map_err(failed)?;
+        writer.flush().await.map_err(write_error)?;
+
         let file = writer.into_inner().into_std().await;
-        let index = move || {
+        let indexing = spawn_blocking(move || {
             let index = Index::read(&file, &layers).inspect_err(|error| debug!(%error, "sending all layers")).ok();
             Spool { file: Arc::new(file), length, index }
-        };
-        spawn_blocking(index).await.map_err(|error| failed(error.into()))
+        });
+        indexing.await.map_err(|error| write_error(error.into()))
     }
 }
 
-async fn create(directory: &Path, size: u64) -> io::Result<tokio::fs::File> {
+/// The default is not `/tmp`, which can be in memory.
+fn temporary_directory() -> PathBuf {
+    std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from)
+}
+
+/// Creates an unlinked file, if the file system has room for `size` bytes.
+async fn create_unlinked_file(directory: &Path, size: u64) -> io::Result<tokio::fs::File> {
     let owned = directory.to_owned();
     let disk = spawn_blocking(move || rustix::fs::statvfs(&owned)).await??;
     let needed = size.saturating_add(FREE_BYTES_MIN);
     if disk.f_bavail.saturating_mul(disk.f_frsize) < needed {
         return Err(io::Error::other(format!("it needs {} MB of free space", needed / 1_000_000)));
     }
+
     let path = directory.join(format!("orca-image-{:x}", rand::random::<u64>()));
     let file = tokio::fs::OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path).await?;
     tokio::fs::remove_file(&path).await?;

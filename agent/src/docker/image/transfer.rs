@@ -23,9 +23,9 @@ use super::{Marker, content_id, layers, name_digest};
 use crate::docker::reference::Reference;
 use crate::docker::{Docker, words};
 
-/// The chunks, of at most 64 KiB, that wait for the engine.
-const CHUNKS_QUEUED: usize = 16;
-/// A partial archive, and then a complete one.
+/// The number of chunks, of at most 64 KiB each, that can be queued for the engine.
+const QUEUE_CAPACITY: usize = 16;
+/// A receiver may request a partial archive, and then a complete one.
 const ARCHIVES_MAX: usize = 2;
 const READ_LENGTH: u64 = 512 << 10;
 /// How long a saved image is kept after a transfer. The replicas of a rolling update request it one after another.
@@ -56,7 +56,8 @@ pub struct Export {
 /// Shared by the concurrent receivers of one image.
 #[derive(Debug, Default)]
 pub(super) struct Download {
-    turn: Mutex<()>,
+    /// Held by the receiver that is loading the image. The others forward its progress while they wait.
+    lock: Mutex<()>,
     progress: watch::Sender<Option<Pulling>>,
 }
 
@@ -81,9 +82,11 @@ impl From<ImageMessage> for TransferError {
 impl Export {
     fn of(image: Option<ImageInspect>) -> Result<Export, TransferError> {
         let image = image.ok_or(TransferError::Missing)?;
-        let incomplete =
+        let incomplete_error =
             || TransferError::Failed("the engine lacks the image's layers; build or pull it again".to_owned());
-        let (content, layers) = (content_id(&image).ok_or_else(incomplete)?, layers(&image).to_vec());
+        let content = content_id(&image).ok_or_else(incomplete_error)?;
+        let layers = layers(&image).to_vec();
+
         let offer = Offer { content, architecture: image.architecture.unwrap_or_default(), layers };
         let size = image.size.and_then(|size| u64::try_from(size).ok()).unwrap_or_default();
         Ok(Export { id: image.id.unwrap_or_default(), size, offer })
@@ -92,7 +95,7 @@ impl Export {
 
 impl Docker {
     pub async fn export_named(&self, name: &str) -> Result<Export, TransferError> {
-        Export::of(self.inspect_image(&Reference::parse(name).whole()).await?)
+        Export::of(self.inspect_image(&Reference::parse(name).normalized()).await?)
     }
 
     pub async fn export_content(&self, content: &str) -> Result<Export, TransferError> {
@@ -108,6 +111,7 @@ impl Docker {
     ) -> Result<u64, TransferError> {
         stream.may_rest();
         stream.send(&ImageMessage::Offer(export.offer.clone())).await?;
+
         let mut sent = 0;
         for _ in 0..=ARCHIVES_MAX {
             match stream.next_within(SILENCE_MAX).await? {
@@ -127,11 +131,13 @@ impl Docker {
         progress: &mut (dyn FnMut(Pulling) + Send),
     ) -> Result<u64, TransferError> {
         let cell = self.inner.images.spools.get(&export.id);
-        let save = || Box::pin(self.spool(&export.id, export.size, export.offer.layers.clone()));
-        let spool = cell.get_or_try_init(save).await?;
+        let save_image = || Box::pin(self.spool(&export.id, export.size, export.offer.layers.clone()));
+        let spool = cell.get_or_try_init(save_image).await?;
+
         let parts = spool.select(skip);
         let total = Some(parts.iter().map(Part::length).sum::<u64>());
         stream.send(&ImageMessage::Archive { bytes: total }).await?;
+
         let mut bytes = 0;
         for part in parts {
             match part {
@@ -154,6 +160,7 @@ impl Docker {
             }
         }
         stream.send(&ImageMessage::End).await?;
+
         let retained = Arc::clone(&cell);
         tokio::spawn(async move {
             sleep(SPOOL_RETENTION).await;
@@ -174,12 +181,13 @@ impl Docker {
             ImageMessage::Offer(offer) => offer,
             other => return Err(other.into()),
         };
+
         let download = self.inner.images.downloads.get(&offer.content);
         let mut updates = download.progress.subscribe();
-        let mut turn = std::pin::pin!(download.turn.lock());
-        let _turn = loop {
+        let mut acquiring = std::pin::pin!(download.lock.lock());
+        let _guard = loop {
             tokio::select! {
-                guard = &mut turn => break guard,
+                guard = &mut acquiring => break guard,
                 Ok(()) = updates.changed() => {
                     let update = *updates.borrow_and_update();
                     if let Some(pulling) = update {
@@ -188,6 +196,7 @@ impl Docker {
                 }
             }
         };
+
         let mut report = |pulling: Pulling| {
             download.progress.send_replace(Some(pulling));
             progress(pulling);
@@ -196,14 +205,16 @@ impl Docker {
             Some(image) => (image, 0),
             None => Box::pin(self.download(&offer, stream, &mut report)).await?,
         };
+
         if let Some(name) = name {
             let is_named = self.inspect_image(name).await?.is_some_and(|named| named.id == image.id);
-            // Also if it has the name: a deploy chooses the image that was tagged last.
+            // It is tagged even if it already has the name, because a deploy chooses the image that was tagged last.
             self.tag(&image, name).await?;
             if !is_named {
                 self.mark(&image, Marker::Name, &name_digest(name)).await?;
             }
         }
+
         stream.send(&ImageMessage::Loaded).await?;
         Ok(received)
     }
@@ -214,9 +225,11 @@ impl Docker {
         stream: &mut Stream,
         progress: &mut (dyn FnMut(Pulling) + Send),
     ) -> Result<(ImageInspect, u64), TransferError> {
-        let (started, mut bytes) = (Instant::now(), 0_u64);
+        let started = Instant::now();
+        let mut bytes = 0_u64;
         let local = self.newest_images().await?;
-        let mut skip = local.iter().map(|image| shared(&image.layers, &offer.layers)).max().unwrap_or(0);
+        let mut skip = local.iter().map(|image| shared_layer_count(&image.layers, &offer.layers)).max().unwrap_or(0);
+
         let image = loop {
             stream.send(&ImageMessage::Request { skip }).await?;
             match self.load(offer, stream, &mut bytes, progress).await? {
@@ -228,7 +241,9 @@ impl Docker {
             skip = 0;
         };
         self.mark(&image, Marker::Content, &offer.content).await?;
-        let (content, layers) = (offer.content.as_str(), offer.layers.len());
+
+        let content = offer.content.as_str();
+        let layers = offer.layers.len();
         let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         info!(content, bytes, layers, layers_skipped = skip, millis, "received an image");
         Ok((image, bytes))
@@ -246,10 +261,12 @@ impl Docker {
             ImageMessage::Archive { bytes } => bytes,
             other => return Err(other.into()),
         };
-        let (queue, mut queued) = mpsc::channel::<Bytes>(CHUNKS_QUEUED);
+
+        let (sender, mut receiver) = mpsc::channel::<Bytes>(QUEUE_CAPACITY);
         let body = futures_util::stream::poll_fn(move |context| {
-            queued.poll_recv(context).map(|chunk| chunk.map(Ok::<Bytes, io::Error>))
+            receiver.poll_recv(context).map(|chunk| chunk.map(Ok::<Bytes, io::Error>))
         });
+
         let forward = async move {
             let mut bytes = 0;
             loop {
@@ -258,8 +275,8 @@ impl Docker {
                     Item::Bytes(chunk) => {
                         bytes += chunk.len() as u64;
                         progress(Pulling { bytes, total });
-                        // An engine that stops reading has the reason in its response.
-                        let _ = queue.send(chunk).await;
+                        // If the engine stops reading, its response contains the reason.
+                        let _ = sender.send(chunk).await;
                     }
                     Item::Message(ImageMessage::End) => {
                         progress(Pulling { bytes, total: Some(bytes) });
@@ -269,8 +286,9 @@ impl Docker {
                 }
             }
         };
+
         // The response starts only when the whole archive has arrived, however slow the connection is.
-        let client = self.client_within(SILENCE_MAX * 48)?;
+        let client = self.client_with_timeout(SILENCE_MAX * 48)?;
         let import = async {
             let mut lines = Box::pin(client.import_image_stream(ImportImageOptions::default(), body, None));
             let mut output = String::new();
@@ -282,8 +300,10 @@ impl Docker {
             }
             Ok::<_, TransferError>(loaded_id(&output))
         };
+
         let (bytes, id) = tokio::try_join!(forward, import)?;
         *received += bytes;
+
         let image = match id {
             Ok(id) => self.inspect_image(&id).await?,
             Err(reason) => return Ok(Err(reason)),
@@ -294,8 +314,8 @@ impl Docker {
 }
 
 /// The number of lowest layers that two images share. An engine reuses a layer only together with all below it.
-fn shared(one: &[String], other: &[String]) -> usize {
-    one.iter().zip(other).take_while(|(one, other)| one == other).count()
+fn shared_layer_count(left: &[String], right: &[String]) -> usize {
+    left.iter().zip(right).take_while(|(left, right)| left == right).count()
 }
 
 /// The containerd store reports a failure to unpack as ordinary output, after the line of success.
@@ -314,8 +334,8 @@ mod tests {
     #[test]
     fn a_layer_is_shared_only_with_all_layers_below_it() {
         let layers = |names: [&str; 3]| names.map(str::to_owned);
-        assert_eq!(shared(&layers(["a", "b", "c"]), &layers(["a", "x", "c"])), 1);
-        assert_eq!(shared(&[], &layers(["a", "b", "c"])), 0);
+        assert_eq!(shared_layer_count(&layers(["a", "b", "c"]), &layers(["a", "x", "c"])), 1);
+        assert_eq!(shared_layer_count(&[], &layers(["a", "b", "c"])), 0);
     }
 
     #[test]

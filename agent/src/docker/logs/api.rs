@@ -15,12 +15,12 @@ use tokio::sync::mpsc;
 
 use super::record::{Limits, Piece, Record, Source};
 
-/// The tails that are tried before the whole log, which Docker has to decode from its start.
-const TAILS: [u32; 2] = [32, 1024];
+/// The tail lengths that are tried before reading the whole log, which Docker has to decode from its start.
+const TAIL_LENGTHS: [u32; 2] = [32, 1024];
 /// A longer tail is counted in records: finding its first line would take too long when a container is removed.
 const LINE_TAIL_MAX: u32 = 10_000;
 /// Limits the request rate for a busy container.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The bytes that the JSON syntax, the stream and the time add to the text of a record.
 const RECORD_OVERHEAD: u64 = 70;
 
@@ -60,6 +60,7 @@ impl<'a> Reader<'a> {
         {
             self.send(Piece::Gap(None)).await;
         }
+
         // An empty tail still needs a position to continue from.
         let mut records = pin!(records(self.client, self.container, since, tail.map(|tail| tail.max(1)), false));
         while let Some(record) = records.try_next().await? {
@@ -96,14 +97,12 @@ impl<'a> Reader<'a> {
             // Docker's own `follow` only signals that there is a new record.
             let is_running = {
                 let mut records = pin!(records(self.client, self.container, None, Some(1), true));
-                let is_old = |record: &Record| {
-                    self.last.is_some_and(|last| last.is_of(record)) || since.is_some_and(|since| record.at() < since)
-                };
                 match records.try_next().await? {
-                    Some(record) if is_old(&record) => records.try_next().await?.is_some(),
+                    Some(record) if self.is_already_read(&record, since) => records.try_next().await?.is_some(),
                     first => first.is_some(),
                 }
             };
+
             match self.last {
                 Some(last) => self.read_after(last).await?,
                 None => self.read(since, None, None).await?,
@@ -111,17 +110,19 @@ impl<'a> Reader<'a> {
             if !is_running {
                 return Ok(());
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Sends the records after `last`, preceded by a gap if that record no longer exists.
     async fn read_after(&mut self, last: Position) -> Result<(), Error> {
-        for tail in TAILS {
+        for tail in TAIL_LENGTHS {
             let records: Vec<_> = records(self.client, self.container, None, Some(tail), false).try_collect().await?;
             // A tail that starts with the line may lack its first records.
-            let is_whole = records.len() < tail as usize || records.first().is_some_and(|first| !last.is_of(first));
-            let mut of_last = records.iter().enumerate().filter(|(_, record)| last.is_of(record));
-            if let Some((index, _)) = of_last.nth(last.count - 1).filter(|_| is_whole) {
+            let has_whole_line =
+                records.len() < tail as usize || records.first().is_some_and(|first| !last.is_same_line(first));
+            let mut last_line_records = records.iter().enumerate().filter(|(_, record)| last.is_same_line(record));
+            if let Some((index, _)) = last_line_records.nth(last.count - 1).filter(|_| has_whole_line) {
                 for record in records.into_iter().skip(index + 1) {
                     self.advance(&record);
                     self.send(Piece::Record(record)).await;
@@ -129,20 +130,22 @@ impl<'a> Reader<'a> {
                 return Ok(());
             }
         }
+
         let since = Timestamp(u64::try_from(last.time.as_millisecond()).unwrap_or_default());
         let mut records = pin!(records(self.client, self.container, Some(since), None, false));
         let mut to_skip = last.count;
         while let Some(record) = records.try_next().await? {
             if to_skip > 0 {
                 // The two streams may be slightly out of order.
-                let slack = if record.source == last.source { 0 } else { 1 };
-                if record.time.duration_since(last.time) <= jiff::SignedDuration::from_secs(slack) {
-                    to_skip -= usize::from(last.is_of(&record));
+                let tolerance_secs = if record.source == last.source { 0 } else { 1 };
+                if record.time.duration_since(last.time) <= jiff::SignedDuration::from_secs(tolerance_secs) {
+                    to_skip -= usize::from(last.is_same_line(&record));
                     continue;
                 }
                 to_skip = 0;
                 self.send(Piece::Gap(None)).await;
             }
+
             self.advance(&record);
             self.send(Piece::Record(record)).await;
         }
@@ -151,23 +154,29 @@ impl<'a> Reader<'a> {
 
     /// Whether the log starts after `since` and fills all of its files. The API does not show whether one was deleted.
     async fn may_be_incomplete(&self, since: Option<Timestamp>, limits: Limits) -> Result<bool, Error> {
-        let full = limits.file_bytes.saturating_mul(u64::from(limits.files.saturating_sub(1).max(1)));
-        let (mut records, mut bytes) = (pin!(records(self.client, self.container, None, None, false)), 0);
+        let full_bytes = limits.file_bytes.saturating_mul(u64::from(limits.files.saturating_sub(1).max(1)));
+        let mut records = pin!(records(self.client, self.container, None, None, false));
+        let mut bytes = 0;
         while let Some(record) = records.try_next().await? {
             if since.is_some_and(|since| record.at() <= since) {
                 break;
             }
             bytes += record.bytes.len() as u64 + RECORD_OVERHEAD;
-            if bytes >= full {
+            if bytes >= full_bytes {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
+    /// Whether a record belongs to the last line that was read, or precedes `since`.
+    fn is_already_read(&self, record: &Record, since: Option<Timestamp>) -> bool {
+        self.last.is_some_and(|last| last.is_same_line(record)) || since.is_some_and(|since| record.at() < since)
+    }
+
     fn advance(&mut self, record: &Record) {
-        let before = self.last.filter(|last| last.is_of(record)).map_or(0, |last| last.count);
-        self.last = Some(Position { time: record.time, source: record.source, count: before + 1 });
+        let previous_count = self.last.filter(|last| last.is_same_line(record)).map_or(0, |last| last.count);
+        self.last = Some(Position { time: record.time, source: record.source, count: previous_count + 1 });
     }
 
     async fn send(&self, piece: Piece) {
@@ -177,12 +186,12 @@ impl<'a> Reader<'a> {
 }
 
 impl Position {
-    fn is_of(&self, record: &Record) -> bool {
+    fn is_same_line(&self, record: &Record) -> bool {
         (self.time, self.source) == (record.time, record.source)
     }
 }
 
-/// One request. `since` is rounded down to a whole second.
+/// Streams the records of one log request. `since` is rounded down to a whole second.
 pub fn records(
     client: &bollard::Docker,
     container: &str,
@@ -206,6 +215,7 @@ fn record(output: LogOutput) -> Record {
     let frame = output.into_bytes();
     let end = frame.iter().position(u8::is_ascii_whitespace).unwrap_or(frame.len());
     let time = std::str::from_utf8(&frame[..end]).ok().and_then(|time| time.parse::<jiff::Timestamp>().ok());
+
     let bytes: &[u8] = match (time, frame.get(end)) {
         (None, _) => &frame,
         (Some(_), Some(b' ')) => &frame[end + 1..],

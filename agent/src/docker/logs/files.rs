@@ -23,7 +23,7 @@ use super::record::{Limits, PART_LENGTH, Piece, Record, Source};
 /// The disk space and the file descriptors that a slow consumer may hold, unless the log's own limits are higher.
 const BACKLOG_BYTES_MAX: u64 = 256 << 20;
 const BACKLOG_FILES_MAX: u64 = 128;
-const CHUNK: usize = 64 << 10;
+const CHUNK_SIZE: usize = 64 << 10;
 /// A record has at most 16 KiB of text, which escaping makes up to six times longer. Anything longer is corrupt.
 const RECORD_LENGTH_MAX: usize = 1 << 20;
 /// A listing is repeated if a rotation completes during it.
@@ -44,7 +44,7 @@ pub struct Backlog {
 #[derive(Debug)]
 struct State {
     /// Kept open, so that no other file gets its inode number.
-    newest: Opened,
+    newest: OpenFile,
     /// The gap before the first of `files`: `Some(None)` if its size is unknown.
     gap: Option<Option<u64>>,
     /// Oldest first. `None` stands for files that were never opened.
@@ -52,7 +52,7 @@ struct State {
 }
 
 #[derive(Debug, Clone)]
-struct Opened {
+struct OpenFile {
     file: Arc<File>,
     inode: u64,
 }
@@ -74,7 +74,7 @@ struct Cursor {
 }
 
 #[derive(Deserialize)]
-struct Json {
+struct JsonRecord {
     #[serde(default)]
     log: String,
     #[serde(default)]
@@ -85,23 +85,22 @@ struct Json {
 impl Reader {
     /// Starts at the last `tail` lines, or at the oldest. Files that were last written before `since` are skipped.
     pub fn open(path: PathBuf, limits: Limits, since: Option<Duration>, tail: Option<u32>) -> io::Result<Reader> {
-        let all = list(&path, limits, None)?.0;
-        let newest = all.last().ok_or(io::ErrorKind::NotFound)?.clone();
-        let is_too_old = |opened: &&Opened| {
-            let written = opened.file.metadata().and_then(|metadata| metadata.modified());
-            since.zip(written.ok()).is_some_and(|(since, written)| written + TICK_MAX < UNIX_EPOCH + since)
-        };
-        let skipped = all[..all.len() - 1].iter().take_while(is_too_old).count();
+        let log_files = list(&path, limits, None)?.0;
+        let newest = log_files.last().ok_or(io::ErrorKind::NotFound)?.clone();
+
+        let skipped =
+            log_files[..log_files.len() - 1].iter().take_while(|opened| was_last_written_before(opened, since)).count();
         let start = match tail {
-            Some(lines) => find_tail(&all[skipped..], lines)?.map(|(index, offset)| (skipped + index, offset)),
+            Some(lines) => find_tail(&log_files[skipped..], lines)?.map(|(index, offset)| (skipped + index, offset)),
             None => None,
         };
-        let starts_with_gap = start.is_none() && skipped == 0 && is_incomplete(&all, limits);
+        let starts_with_gap = start.is_none() && skipped == 0 && is_incomplete(&log_files, limits);
         let (index, offset) = start.unwrap_or((skipped, 0));
-        let files = all[index + 1..].iter().map(|opened| Some(Arc::clone(&opened.file))).collect();
+
+        let files = log_files[index + 1..].iter().map(|opened| Some(Arc::clone(&opened.file))).collect();
         let state = Mutex::new(State { newest, gap: None, files });
         let backlog = Arc::new(Backlog { path, limits, state, changed: Notify::new() });
-        Ok(Reader { backlog, current: Cursor::at(Arc::clone(&all[index].file), offset), starts_with_gap })
+        Ok(Reader { backlog, current: Cursor::at(Arc::clone(&log_files[index].file), offset), starts_with_gap })
     }
 
     /// The next records and gaps; none if everything written so far has been read.
@@ -109,13 +108,15 @@ impl Reader {
         if std::mem::take(&mut self.starts_with_gap) {
             return Ok(vec![Piece::Gap(None)]);
         }
+
         loop {
-            // Checked before reading: a file is complete once it has a successor.
+            // This is checked before reading, because a file is complete once it has a successor.
             let is_complete = !self.backlog.state().files.is_empty();
             let pieces = self.current.read()?;
             if !pieces.is_empty() || !is_complete {
                 return Ok(pieces);
             }
+
             let mut state = self.backlog.state();
             if let Some(lines) = state.gap.take() {
                 return Ok(vec![Piece::Gap(lines)]);
@@ -132,18 +133,19 @@ impl Backlog {
     /// Opens the files that are new. `created` is the number of files created since the last call, if that is known.
     pub fn scan(&self, created: Option<usize>) -> io::Result<()> {
         let mut state = self.state();
-        let (new, is_connected) = list(&self.path, self.limits, Some(state.newest.inode))?;
-        if !is_connected && created.map_or(!new.is_empty(), |created| created != new.len()) {
+        let (new_files, found_known_file) = list(&self.path, self.limits, Some(state.newest.inode))?;
+        if !found_known_file && created.map_or(!new_files.is_empty(), |created| created != new_files.len()) {
             state.files.push_back(None);
         }
-        for opened in new {
+        for opened in new_files {
             state.files.push_back(Some(Arc::clone(&opened.file)));
             state.newest = opened;
         }
+
         let files_max = (BACKLOG_BYTES_MAX / self.limits.file_bytes.max(1)).min(BACKLOG_FILES_MAX);
         while state.files.len() as u64 > files_max.max(u64::from(self.limits.files) + 1) {
             let lines = state.files.pop_front().flatten().and_then(|file| count_lines(file).ok());
-            state.gap = Some(state.gap.unwrap_or(Some(0)).zip(lines).map(|(before, lines)| before + lines));
+            state.gap = Some(state.gap.unwrap_or(Some(0)).zip(lines).map(|(lost, lines)| lost + lines));
         }
         Ok(())
     }
@@ -160,18 +162,20 @@ impl Cursor {
 
     /// The next complete records; none at the end of the file.
     fn read(&mut self) -> io::Result<Vec<Piece>> {
-        let mut chunk = vec![0; CHUNK];
+        let mut chunk = vec![0; CHUNK_SIZE];
         loop {
             let length = self.file.read_at(&mut chunk, self.offset)?;
             if length == 0 {
                 // With `max-file=1`, old versions of Docker truncate the file.
                 if self.file.metadata()?.len() < self.offset {
-                    (self.offset, self.partial) = (0, Vec::new());
+                    self.offset = 0;
+                    self.partial = Vec::new();
                     return Ok(vec![Piece::Gap(None)]);
                 }
                 return Ok(Vec::new());
             }
             self.offset += length as u64;
+
             let mut pieces = Vec::new();
             let mut rest = &chunk[..length];
             while rest.read_until(b'\n', &mut self.partial)? > 0 {
@@ -180,6 +184,7 @@ impl Cursor {
                     self.partial.clear();
                 }
             }
+
             self.partial.truncate(RECORD_LENGTH_MAX);
             if !pieces.is_empty() {
                 return Ok(pieces);
@@ -188,15 +193,21 @@ impl Cursor {
     }
 }
 
+fn was_last_written_before(opened: &OpenFile, since: Option<Duration>) -> bool {
+    let written = opened.file.metadata().and_then(|metadata| metadata.modified());
+    since.zip(written.ok()).is_some_and(|(since, written)| written + TICK_MAX < UNIX_EPOCH + since)
+}
+
 fn parse(record: &[u8]) -> Option<Record> {
-    let Json { log, stream, time } = serde_json::from_slice(record).ok()?;
+    let JsonRecord { log, stream, time } = serde_json::from_slice(record).ok()?;
     let source = if stream == "stderr" { Source::Stderr } else { Source::Stdout };
     Some(Record { time: time.parse().ok()?, source, bytes: log.into_bytes() })
 }
 
 /// The number of lines that end in this file.
 fn count_lines(file: Arc<File>) -> io::Result<u64> {
-    let (mut cursor, mut lines) = (Cursor::at(file, 0), 0);
+    let mut cursor = Cursor::at(file, 0);
+    let mut lines = 0;
     loop {
         let pieces = cursor.read()?;
         if pieces.is_empty() {
@@ -211,54 +222,66 @@ fn count_lines(file: Arc<File>) -> io::Result<u64> {
     }
 }
 
-/// Opens the files that are newer than `known`, oldest first, and reports whether `known` still exists.
-fn list(path: &Path, limits: Limits, known: Option<u64>) -> io::Result<(Vec<Opened>, bool)> {
-    let open = |number: u32| -> io::Result<Option<Opened>> {
-        let mut name = path.as_os_str().to_owned();
-        name.push(if number == 0 { String::new() } else { format!(".{number}") });
-        match File::open(name) {
-            Ok(file) => Ok(Some(Opened { inode: file.metadata()?.ino(), file: Arc::new(file) })),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
-    };
-    let inode = |opened: &Option<Opened>| opened.as_ref().map(|opened| opened.inode);
+/// Opens the files that are newer than `known_inode`, oldest first, and reports whether `known_inode` still exists.
+fn list(path: &Path, limits: Limits, known_inode: Option<u64>) -> io::Result<(Vec<OpenFile>, bool)> {
+    let inode = |opened: &Option<OpenFile>| opened.as_ref().map(|opened| opened.inode);
     for _ in 0..LISTINGS_MAX {
-        let first = open(0)?;
-        let (mut files, mut is_connected): (Vec<Opened>, _) = (Vec::new(), false);
+        let first = open_numbered(path, 0)?;
+        let rotated = (1..limits.files.max(2)).map(|number| open_numbered(path, number));
+        let mut files: Vec<OpenFile> = Vec::new();
+        let mut found_known_file = false;
+
         // A rotation moves files in the direction of this loop, so it may see a file twice but misses none. Docker 20.10 keeps
         // `NAME.1` even with `max-file=1`.
-        for opened in [Ok(first.clone())].into_iter().chain((1..limits.files.max(2)).map(open)) {
+        for opened in [Ok(first.clone())].into_iter().chain(rotated) {
             let Some(opened) = opened? else { continue };
-            is_connected = Some(opened.inode) == known;
-            if is_connected {
+            found_known_file = Some(opened.inode) == known_inode;
+            if found_known_file {
                 break;
             }
             if files.iter().all(|other| other.inode != opened.inode) {
                 files.push(opened);
             }
         }
-        if inode(&open(0)?) == inode(&first) {
+
+        if inode(&open_numbered(path, 0)?) == inode(&first) {
             files.reverse();
-            return Ok((files, is_connected));
+            return Ok((files, found_known_file));
         }
     }
     Err(io::Error::other("the log files are rotated faster than they can be listed"))
 }
 
+/// Opens `NAME` if `number` is 0, and otherwise `NAME.number`. Returns `None` if the file does not exist.
+fn open_numbered(path: &Path, number: u32) -> io::Result<Option<OpenFile>> {
+    let mut name = path.as_os_str().to_owned();
+    name.push(if number == 0 { String::new() } else { format!(".{number}") });
+    match File::open(name) {
+        Ok(file) => Ok(Some(OpenFile { inode: file.metadata()?.ino(), file: Arc::new(file) })),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// The file and the offset at which the last `lines` lines start; `None` if there are no more than that.
-fn find_tail(files: &[Opened], lines: u32) -> io::Result<Option<(usize, u64)>> {
-    let (mut remaining, mut chunk) = (lines, vec![0; CHUNK]);
-    for (index, Opened { file, .. }) in files.iter().enumerate().rev() {
-        let (mut end, mut next_boundary) = (file.metadata()?.len(), None);
+fn find_tail(files: &[OpenFile], lines: u32) -> io::Result<Option<(usize, u64)>> {
+    let mut remaining = lines;
+    let mut chunk = vec![0; CHUNK_SIZE];
+
+    for (index, OpenFile { file, .. }) in files.iter().enumerate().rev() {
+        let mut end = file.metadata()?.len();
+        let mut next_boundary = None;
         while end > 0 {
-            let start = end.saturating_sub(CHUNK as u64);
+            let start = end.saturating_sub(CHUNK_SIZE as u64);
             let chunk = &mut chunk[..(end - start) as usize];
             file.read_exact_at(chunk, start)?;
-            let (mut rest, mut ends) = (&chunk[..], Vec::new());
+
+            let mut rest = &chunk[..];
+            let mut ends = Vec::new();
             while rest.skip_until(b'\n')? > 0 {
                 ends.extend(Some(chunk.len() - rest.len()).filter(|end| chunk[end - 1] == b'\n'));
             }
+
             for boundary in ends.iter().rev().map(|end| start + *end as u64).chain((start == 0).then_some(0)) {
                 let Some(record_end) = next_boundary.replace(boundary) else { continue };
                 // The newest line may be unfinished.
@@ -281,6 +304,7 @@ fn ends_line(file: &File, position: Range<u64>) -> io::Result<bool> {
     if !(PART_LENGTH..=RECORD_LENGTH_MAX).contains(&length) {
         return Ok(true);
     }
+
     let mut record = vec![0; length];
     file.read_exact_at(&mut record, position.start)?;
     Ok(parse(&record).is_none_or(|record| record.ends_line()))
@@ -288,13 +312,15 @@ fn ends_line(file: &File, position: Range<u64>) -> io::Result<bool> {
 
 /// Whether the first file of the log has been deleted. Docker creates that file before the container starts, and every other
 /// file in order to write a record that it has already received and timestamped.
-fn is_incomplete(files: &[Opened], limits: Limits) -> bool {
+fn is_incomplete(files: &[OpenFile], limits: Limits) -> bool {
     // During a rotation one file is missing.
-    let Some(Opened { file, .. }) = files.first().filter(|_| files.len() + 1 >= limits.files as usize) else {
+    let Some(OpenFile { file, .. }) = files.first().filter(|_| files.len() + 1 >= limits.files as usize) else {
         return false;
     };
+
     let pieces = Cursor::at(Arc::clone(file), 0).read().unwrap_or_default();
     let Some(Piece::Record(first)) = pieces.first() else { return false };
+
     match statx(&**file, "", AtFlags::EMPTY_PATH, StatxFlags::BTIME) {
         Ok(status) if status.stx_mask & StatxFlags::BTIME.bits() != 0 => {
             let created = i128::from(status.stx_btime.tv_sec) * 1_000_000_000 + i128::from(status.stx_btime.tv_nsec);
@@ -336,11 +362,12 @@ mod tests {
             File::options().append(true).open(self.path(0)).unwrap().write_all(bytes).unwrap();
         }
 
-        /// The first line is written long after its file was created, and all others before theirs.
+        /// The first line is dated long after its file was created, and every other line before its file was created.
         fn write(&mut self, count: u64) {
             for _ in 0..count {
                 self.lines += 1;
-                let (line, year) = (self.lines, if self.lines == 1 { 9000 } else { 2000 });
+                let line = self.lines;
+                let year = if self.lines == 1 { 9000 } else { 2000 };
                 let record = format!(r#"{{"log":"{line}\n","stream":"stdout","time":"{year}-01-01T00:00:00.5Z"}}"#);
                 self.append(format!("{record}\n").as_bytes());
             }
@@ -362,6 +389,19 @@ mod tests {
             }
         }
 
+        /// Fills `count` more files, and lets the reader scan after each rotation.
+        fn fill_and_scan(&mut self, reader: &Reader, count: usize) {
+            for _ in 0..count {
+                self.fill(1);
+                reader.backlog.scan(Some(1)).unwrap();
+            }
+        }
+
+        fn append_record(&self, text: &str) {
+            let record = serde_json::json!({"log": text, "stream": "stdout", "time": "2000-01-01T00:00:00Z"});
+            self.append(format!("{record}\n").as_bytes());
+        }
+
         fn reader(&self, tail: Option<u32>) -> Reader {
             Reader::open(self.path(0), Limits { file_bytes: 64 << 20, files: self.files }, None, tail).unwrap()
         }
@@ -369,12 +409,12 @@ mod tests {
 
     fn read(reader: &mut Reader) -> String {
         let pieces = std::iter::from_fn(|| Some(reader.read().unwrap()).filter(|pieces| !pieces.is_empty()));
-        let words = pieces.flatten().map(|piece| match piece {
+        let entries = pieces.flatten().map(|piece| match piece {
             Piece::Record(record) => String::from_utf8(record.bytes).unwrap().trim().to_owned(),
             Piece::Gap(Some(lines)) => format!("[{lines} lost]"),
             Piece::Gap(None) => "[lost]".to_owned(),
         });
-        words.collect::<Vec<_>>().join(" ")
+        entries.collect::<Vec<_>>().join(" ")
     }
 
     #[test]
@@ -383,15 +423,10 @@ mod tests {
             let mut writer = Writer::new(files);
             writer.write(2);
             let mut reader = writer.reader(None);
-            let mut rotate = |reader: &Reader, count| {
-                for _ in 0..count {
-                    writer.fill(1);
-                    reader.backlog.scan(Some(1)).unwrap();
-                }
-            };
-            rotate(&reader, 4);
+
+            writer.fill_and_scan(&reader, 4);
             assert_eq!(read(&mut reader), "1 2 3 4 5 6 7 8 9 10");
-            rotate(&reader, 7);
+            writer.fill_and_scan(&reader, 7);
             assert_eq!(read(&mut reader), "[6 lost] 17 18 19 20 21 22 23 24");
         }
     }
@@ -401,9 +436,11 @@ mod tests {
         let mut writer = Writer::new(2);
         writer.write(2);
         let mut reader = writer.reader(None);
+
         writer.fill(2);
         reader.backlog.scan(Some(2)).unwrap();
         assert_eq!(read(&mut reader), "1 2 3 4 5 6");
+
         writer.fill(3);
         reader.backlog.scan(Some(3)).unwrap();
         assert_eq!(read(&mut reader), "[lost] 9 10 11 12");
@@ -425,14 +462,11 @@ mod tests {
         let mut writer = Writer::new(3);
         writer.write(2);
         let part = "x".repeat(PART_LENGTH);
-        let append = |text: &str| {
-            let record = serde_json::json!({"log": text, "stream": "stdout", "time": "2000-01-01T00:00:00Z"});
-            writer.append(format!("{record}\n").as_bytes());
-        };
-        append(&part);
+        writer.append_record(&part);
         writer.rotate();
-        append(&part);
-        append("end\n");
+        writer.append_record(&part);
+        writer.append_record("end\n");
+
         let tails = [1, 2].map(|tail| read(&mut writer.reader(Some(tail))).replace(&part, "part"));
         assert_eq!(tails, ["part part end", "2 part part end"]);
     }

@@ -73,8 +73,15 @@ impl Record {
         self.bytes.ends_with(b"\n") || self.bytes.len() < PART_LENGTH
     }
 
+    /// Returns `None` for a line before `since`.
+    fn into_line_since(self, since: Option<Timestamp>) -> Option<LogEntry> {
+        since.is_none_or(|since| self.at() >= since).then(|| self.into_line())
+    }
+
     fn into_line(self) -> LogEntry {
-        let (at, Record { source, mut bytes, .. }) = (self.at(), self);
+        let at = self.at();
+        let Record { source, mut bytes, .. } = self;
+
         bytes.truncate(bytes.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1));
         let text = String::from_utf8(bytes);
         let text = text.unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
@@ -115,14 +122,12 @@ impl Assembler {
                 return Vec::new();
             }
         };
+
         self.last = record.at();
         let mut entries = Vec::from_iter(self.close_gap(self.last));
-        let (since, ends_line) = (self.since, record.ends_line());
-        let mut emit = |line: Record| {
-            if since.is_none_or(|since| line.at() >= since) {
-                entries.push(line.into_line());
-            }
-        };
+        let since = self.since;
+        let ends_line = record.ends_line();
+
         let unfinished = &mut self.unfinished[record.source as usize];
         let line = match unfinished.take() {
             Some(mut line) if line.time == record.time => {
@@ -131,13 +136,14 @@ impl Assembler {
             }
             // The process exited exactly at the end of a part, and this record is from its next start.
             Some(line) => {
-                emit(line);
+                entries.extend(line.into_line_since(since));
                 record
             }
             None => record,
         };
+
         if ends_line || line.bytes.len() > LINE_LENGTH_MAX {
-            emit(line);
+            entries.extend(line.into_line_since(since));
         } else {
             *unfinished = Some(line);
         }
@@ -146,9 +152,10 @@ impl Assembler {
 
     /// Ends the log. Text without a final newline is a line too.
     pub fn finish(&mut self, now: Timestamp) -> Vec<LogEntry> {
-        let (since, gap) = (self.since, self.close_gap(now));
+        let since = self.since;
+        let gap = self.close_gap(now);
         let lines = std::mem::take(&mut self.unfinished).into_iter().flatten();
-        lines.filter(|line| since.is_none_or(|since| line.at() >= since)).map(Record::into_line).chain(gap).collect()
+        lines.filter_map(|line| line.into_line_since(since)).chain(gap).collect()
     }
 
     fn close_gap(&mut self, until: Timestamp) -> Option<LogEntry> {
@@ -176,13 +183,14 @@ mod tests {
         let mut assembler = Assembler::new(Timestamp(0), since.map(Timestamp));
         let mut entries: Vec<_> = pieces.into_iter().flat_map(|piece| assembler.add(piece)).collect();
         entries.extend(assembler.finish(Timestamp(99)));
-        let words = entries.into_iter().map(|entry| match entry {
+
+        let descriptions = entries.into_iter().map(|entry| match entry {
             LogEntry::Line(line) => format!("{}:{}", line.at.0, line.text.replace('_', "")),
             LogEntry::Lost(Loss { lines, is_count_incomplete, from, until }) => {
                 format!("{}-{}:{lines}{} lost", from.0, until.0, if is_count_incomplete { "+" } else { "" })
             }
         });
-        assert_eq!(words.collect::<Vec<_>>().join(", "), expected);
+        assert_eq!(descriptions.collect::<Vec<_>>().join(", "), expected);
     }
 
     #[test]
@@ -194,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_words_of_a_process_are_not_joined_to_its_next_start() {
+    fn an_unterminated_last_line_is_not_joined_to_the_output_of_the_next_start() {
         check([record(1, b"fatal"), record(2, b"starting\n")], None, "1:fatal, 2:starting");
         check([record(1, b"fatal"), record(2, b"starting\n")], Some(2), "2:starting");
         check([part(1, b"fatal"), record(2, b"starting\n")], None, "1:fatal, 2:starting");

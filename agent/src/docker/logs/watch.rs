@@ -14,9 +14,9 @@ use tracing::warn;
 use super::files::Backlog;
 
 /// Holds the kernel's whole default queue of 16,384 events, so that one read counts all rotations.
-const BUFFER: usize = 2 << 20;
+const BUFFER_SIZE: usize = 2 << 20;
 /// Lets the kernel merge the events of a busy writer.
-const PAUSE: Duration = Duration::from_millis(2);
+const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 static WATCHER: Mutex<Watcher> = Mutex::new(Watcher { inotify: None, readers: BTreeMap::new() });
 
@@ -45,10 +45,12 @@ impl Watch {
                 Arc::clone(watcher.inotify.insert(instance))
             }
         };
+
         let directory = backlog.path.parent().ok_or(io::ErrorKind::NotFound)?;
         let descriptor = inotify::add_watch(&*instance, directory, WatchFlags::CREATE | WatchFlags::MODIFY)?;
         watcher.readers.entry(descriptor).or_default().push(Arc::clone(&backlog));
         drop(watcher);
+
         let watch = Watch { descriptor, backlog };
         // A rotation may have happened before the watch was added.
         watch.backlog.scan(None)?;
@@ -70,10 +72,12 @@ impl Drop for Watch {
 }
 
 fn run(instance: &OwnedFd) {
-    let mut buffer = Vec::<u8>::with_capacity(BUFFER);
+    let mut buffer = Vec::<u8>::with_capacity(BUFFER_SIZE);
     let mut events = inotify::Reader::new(instance, buffer.spare_capacity_mut());
+
     // The number of log files created in each directory that had events.
-    let (mut created, mut has_overflowed) = (BTreeMap::<i32, usize>::new(), false);
+    let mut created = BTreeMap::<i32, usize>::new();
+    let mut has_overflowed = false;
     loop {
         match events.next() {
             Ok(event) if event.events().contains(ReadFlags::QUEUE_OVERFLOW) => has_overflowed = true,
@@ -83,9 +87,10 @@ fn run(instance: &OwnedFd) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return warn!(%error, "cannot watch container logs; new lines are not followed"),
         }
+
         if events.is_buffer_empty() {
             notify(&std::mem::take(&mut created), std::mem::take(&mut has_overflowed));
-            thread::sleep(PAUSE);
+            thread::sleep(BATCH_DELAY);
         }
     }
 }
@@ -98,6 +103,7 @@ fn notify(created: &BTreeMap<i32, usize>, has_overflowed: bool) {
             affected.extend(readers.iter().map(|backlog| (Arc::clone(backlog), created.filter(|_| !has_overflowed))));
         }
     }
+
     for (backlog, created) in affected {
         // After a failure, the next scan opens the files or reports the gap.
         if created != Some(0)

@@ -27,12 +27,13 @@ impl Docker {
 /// The guard's main function. Its standard input closes when the server exits.
 pub fn guard() -> ExitCode {
     let mut arguments = std::env::args_os().skip(2);
-    let (Some(socket), Some(cluster), Some(runtime_directory)) = (arguments.next(), arguments.next(), arguments.next())
-    else {
-        return ExitCode::FAILURE;
-    };
-    // A read error also means that the server is gone.
+    let Some(socket) = arguments.next() else { return ExitCode::FAILURE };
+    let Some(cluster) = arguments.next() else { return ExitCode::FAILURE };
+    let Some(runtime_directory) = arguments.next() else { return ExitCode::FAILURE };
+
+    // A read error also means that the server has exited.
     let _ = io::copy(&mut io::stdin().lock(), &mut io::sink());
+
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return ExitCode::FAILURE;
     };
@@ -44,9 +45,10 @@ pub fn guard() -> ExitCode {
             state_directories: Vec::new(),
             restore_journal: PathBuf::new(),
         });
+
         // The next server deletes the list when it takes over.
-        let note = docker.note();
-        docker.resume_when_paused(docker.noted_pauses(), || note.exists()).await;
+        let pause_list_path = docker.pause_list_path();
+        docker.resume_when_paused(docker.noted_pauses(), || pause_list_path.exists()).await;
     });
     ExitCode::SUCCESS
 }

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::clock::now;
 use crate::docker;
-use crate::docker::create::PIDS_MAX;
+use crate::docker::create::{PIDS_MAX, saturating_i64};
 use crate::docker::volume::{LABEL_COPY, name};
 use crate::docker::{Docker, LABEL_CLUSTER, error, words};
 
@@ -44,16 +44,18 @@ impl Docker {
     /// Runs the command with the restored copies in place of the volumes. The caller [removes](Docker::remove_checks) the
     /// container, which may still be running.
     pub async fn check_restored(&self, check: &Check, copies: &BTreeMap<VolumeName, Location>) -> Result<(), String> {
-        let not_run = |cause: Cause| format!("the check command did not run: {}", words(&cause));
-        let id = self.start_check(check, copies).await.map_err(not_run)?;
-        let client = self.client_within(check.timeout * 2).map_err(not_run)?;
+        let id = self.start_check(check, copies).await.map_err(not_run_message)?;
+        let client = self.client_with_timeout(check.timeout * 2).map_err(not_run_message)?;
+
         let mut exits = std::pin::pin!(client.wait_container(&id, None::<WaitContainerOptions>));
         // The exit code is read from the container, because the client reports a failed command as an error.
-        let has_ended = timeout(check.timeout, exits.next()).await.is_ok();
-        if !has_ended {
+        let has_exited = timeout(check.timeout, exits.next()).await.is_ok();
+        if !has_exited {
             return Err(format!("the check command did not finish within {:?}", check.timeout));
         }
-        let inspected = self.inspect(&id).await.map_err(not_run)?.ok_or_else(|| not_run(Cause::Vanished))?;
+
+        let inspected =
+            self.inspect(&id).await.map_err(not_run_message)?.ok_or_else(|| not_run_message(Cause::Vanished))?;
         let state = inspected.state.as_ref().filter(|state| state.running == Some(false));
         match state.and_then(|state| state.exit_code) {
             Some(0) => Ok(()),
@@ -68,28 +70,11 @@ impl Docker {
     async fn start_check(&self, check: &Check, copies: &BTreeMap<VolumeName, Location>) -> Result<String, Cause> {
         let missing = || Cause::Refused { reason: format!("the image {} is not on this node", check.container.image) };
         let image = self.local_id(&check.container).await?.ok_or_else(missing)?;
-        let mount = |(path, volume): (&String, &VolumeName)| match copies.get(volume)? {
-            Location::Docker(name) => Some(Mount {
-                target: Some(path.clone()),
-                source: Some(name.clone()),
-                typ: Some(MountType::VOLUME),
-                volume_options: Some(MountVolumeOptions {
-                    no_copy: Some(true),
-                    subpath: check
-                        .container
-                        .volumes
-                        .iter()
-                        .find(|it| it.path == *path)
-                        .and_then(|it| it.subpath.clone()),
-                    ..Default::default()
-                }),
-                ..Default::default()
-            }),
-            Location::Host(_) => None,
-        };
+
+        let mounts =
+            check.mounts.iter().filter_map(|(path, volume)| copy_mount(check, path, copies.get(volume)?)).collect();
         let options = &check.container.options;
-        let limit = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
-        let memory = check.resources.memory.map(|memory| limit(memory.0));
+        let memory = check.resources.memory.map(|memory| saturating_i64(memory.0));
         let body = ContainerCreateBody {
             image: Some(image),
             entrypoint: Some(check.command.clone()),
@@ -100,18 +85,19 @@ impl Docker {
             host_config: Some(HostConfig {
                 init: Some(true),
                 network_mode: Some("none".to_owned()),
-                mounts: Some(check.mounts.iter().filter_map(mount).collect()),
+                mounts: Some(mounts),
                 memory,
                 memory_swap: memory,
                 nano_cpus: check.resources.cpu.map(|cpu| i64::from(cpu.0) * 1_000_000),
                 pids_limit: Some(PIDS_MAX),
-                shm_size: options.shm_size.map(|size| limit(size.0)),
+                shm_size: options.shm_size.map(|size| saturating_i64(size.0)),
                 cap_drop: Some(options.cap_drop.iter().cloned().collect()),
                 security_opt: Some(vec!["no-new-privileges:true".to_owned()]),
                 ..Default::default()
             }),
             ..Default::default()
         };
+
         let client = self.client()?;
         let created = client.create_container(None::<CreateContainerOptions>, body).await;
         let id = created.map_err(|error| self.cause(error))?.id;
@@ -124,8 +110,9 @@ impl Docker {
         let filters = HashMap::from([("label", vec![format!("{LABEL_CHECK}={}", self.config().cluster)])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let client = self.client()?;
-        let found = client.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
-        for id in found.into_iter().filter_map(|container| container.id) {
+        let containers = client.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
+
+        for id in containers.into_iter().filter_map(|container| container.id) {
             let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
             match client.remove_container(&id, Some(options)).await {
                 Err(error) if error::status(&error) != Some(404) => return Err(self.cause(error)),
@@ -134,4 +121,26 @@ impl Docker {
         }
         Ok(())
     }
+}
+
+fn not_run_message(cause: Cause) -> String {
+    format!("the check command did not run: {}", words(&cause))
+}
+
+/// Mounts a restored copy at `path`, with the service's subpath. Returns `None` for a host directory.
+fn copy_mount(check: &Check, path: &str, copy: &Location) -> Option<Mount> {
+    let name = match copy {
+        Location::Docker(name) => name,
+        Location::Host(_) => return None,
+    };
+    let volume = check.container.volumes.iter().find(|volume| volume.path == path);
+    let subpath = volume.and_then(|volume| volume.subpath.clone());
+
+    Some(Mount {
+        target: Some(path.to_owned()),
+        source: Some(name.clone()),
+        typ: Some(MountType::VOLUME),
+        volume_options: Some(MountVolumeOptions { no_copy: Some(true), subpath, ..Default::default() }),
+        ..Default::default()
+    })
 }

@@ -33,11 +33,12 @@ struct Entry {
 pub fn apply(journal: &Path, renames: Vec<Rename>) -> Result<(), String> {
     let _lock = lock(journal)?;
     undo_locked(journal)?;
-    let entries = begin(journal, renames)?;
+
+    let entries = write_journal(journal, renames)?;
     let renamed = entries.iter().try_for_each(|entry| entry.rename.run(&entry.rename.from, &entry.rename.to));
-    renamed.and_then(|()| finish(journal, &entries)).map_err(|why| match undo_locked(journal) {
-        Ok(()) => why,
-        Err(undo) => format!("{why}; {undo}"),
+    renamed.and_then(|()| finish(journal, &entries)).map_err(|reason| match undo_locked(journal) {
+        Ok(()) => reason,
+        Err(undo_error) => format!("{reason}; {undo_error}"),
     })
 }
 
@@ -58,39 +59,41 @@ impl Rename {
     }
 }
 
-/// Also excludes the other process of a handover.
+/// Locks the journal. A file lock also excludes the other process of a handover.
 fn lock(journal: &Path) -> Result<fs::File, String> {
     let path = journal.with_extension("lock");
-    let locked = fs::File::create(&path).map_err(|error| failure(&path, &error))?;
-    flock(&locked, FlockOperation::LockExclusive).map_err(|error| failure(&path, &io::Error::from(error)))?;
+    let locked = fs::File::create(&path).map_err(|error| path_error(&path, &error))?;
+    flock(&locked, FlockOperation::LockExclusive).map_err(|error| path_error(&path, &io::Error::from(error)))?;
     Ok(locked)
 }
 
-fn begin(journal: &Path, renames: Vec<Rename>) -> Result<Vec<Entry>, String> {
+fn write_journal(journal: &Path, renames: Vec<Rename>) -> Result<Vec<Entry>, String> {
     let mut entries = Vec::new();
     for rename in renames {
-        let inode = fs::symlink_metadata(&rename.from).map_err(|error| failure(&rename.from, &error))?.ino();
+        let inode = fs::symlink_metadata(&rename.from).map_err(|error| path_error(&rename.from, &error))?.ino();
         entries.push(Entry { rename, inode });
     }
+
     let text = serde_json::to_vec(&entries).map_err(|error| error.to_string())?;
     file::replace(journal, &text).map_err(|error| chain(&error))?;
     Ok(entries)
 }
 
-/// The deletion must be durable too: a later undo would discard the writes of the service.
+/// Makes the renames durable and deletes the journal. The deletion must be durable too, because
+/// a later undo would discard the writes of the service.
 fn finish(journal: &Path, entries: &[Entry]) -> Result<(), String> {
     for Entry { rename, .. } in entries {
         sync_parent(&rename.from)?;
         sync_parent(&rename.to)?;
     }
-    fs::remove_file(journal).map_err(|error| failure(journal, &error))?;
+    fs::remove_file(journal).map_err(|error| path_error(journal, &error))?;
     sync_parent(journal)
 }
 
 fn undo_locked(journal: &Path) -> Result<(), String> {
-    revert(journal).map_err(|why| {
+    revert(journal).map_err(|reason| {
         format!(
-            "an interrupted restore has replaced only some volumes and cannot be undone ({why}); mount the missing \
+            "an interrupted restore has replaced only some volumes and cannot be undone ({reason}); mount the missing \
              disk, or stop the service, delete {} and restore it again",
             journal.display()
         )
@@ -101,29 +104,34 @@ fn revert(journal: &Path) -> Result<(), String> {
     let text = match fs::read(journal) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(failure(journal, &error)),
+        Err(error) => return Err(path_error(journal, &error)),
     };
     let entries: Vec<Entry> = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
+
     for Entry { rename, inode } in entries.iter().rev() {
-        let is_at = |path: &Path| fs::symlink_metadata(path).is_ok_and(|found| found.ino() == *inode);
-        if is_at(&rename.from) {
+        if has_inode(&rename.from, *inode) {
             continue;
         }
-        if !is_at(&rename.to) {
+        if !has_inode(&rename.to, *inode) {
             return Err(format!("the restored data for {} is missing", rename.to.display()));
         }
+
         rename.run(&rename.to, &rename.from)?;
         warn!(directory = %rename.to.display(), "an incomplete restore was undone");
     }
     finish(journal, &entries)
 }
 
-pub fn sync_parent(path: &Path) -> Result<(), String> {
-    let parent = path.parent().unwrap_or(path);
-    fs::File::open(parent).and_then(|opened| opened.sync_all()).map_err(|error| failure(parent, &error))
+fn has_inode(path: &Path, inode: u64) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|metadata| metadata.ino() == inode)
 }
 
-fn failure(path: &Path, error: &io::Error) -> String {
+pub fn sync_parent(path: &Path) -> Result<(), String> {
+    let parent = path.parent().unwrap_or(path);
+    fs::File::open(parent).and_then(|opened| opened.sync_all()).map_err(|error| path_error(parent, &error))
+}
+
+fn path_error(path: &Path, error: &io::Error) -> String {
     format!("{}: {error}", path.display())
 }
 
@@ -132,29 +140,34 @@ mod tests {
     use super::*;
 
     /// Replaces the directories `a` and `b`, and creates `c`.
-    fn renames(place: &Path) -> Vec<Rename> {
-        let create = |path: &Path, text: &str| {
-            fs::create_dir(path).unwrap();
-            fs::write(path.join("row"), text).unwrap();
-        };
-        let rename = |name: &str| {
-            let (from, to, is_exchange) = (place.join(format!("staged-{name}")), place.join(name), name != "c");
-            create(&from, "new");
-            if is_exchange {
-                create(&to, "old");
-            }
-            Rename { from, to, is_exchange }
-        };
-        ["a", "b", "c"].into_iter().map(rename).collect()
+    fn renames(root: &Path) -> Vec<Rename> {
+        ["a", "b", "c"].into_iter().map(|name| stage_rename(root, name)).collect()
     }
 
-    fn rows(place: &Path) -> [String; 3] {
-        ["a", "b", "c"].map(|name| fs::read_to_string(place.join(name).join("row")).unwrap_or_default())
+    fn stage_rename(root: &Path, name: &str) -> Rename {
+        let from = root.join(format!("staged-{name}"));
+        let to = root.join(name);
+        let is_exchange = name != "c";
+
+        create_with_row(&from, "new");
+        if is_exchange {
+            create_with_row(&to, "old");
+        }
+        Rename { from, to, is_exchange }
+    }
+
+    fn create_with_row(path: &Path, text: &str) {
+        fs::create_dir(path).unwrap();
+        fs::write(path.join("row"), text).unwrap();
+    }
+
+    fn rows(root: &Path) -> [String; 3] {
+        ["a", "b", "c"].map(|name| fs::read_to_string(root.join(name).join("row")).unwrap_or_default())
     }
 
     /// The state after a crash that follows this number of renames.
-    fn interrupt(place: &Path, journal: &Path, done: usize) {
-        for Entry { rename, .. } in begin(journal, renames(place)).unwrap().iter().take(done) {
+    fn interrupt(root: &Path, journal: &Path, done: usize) {
+        for Entry { rename, .. } in write_journal(journal, renames(root)).unwrap().iter().take(done) {
             rename.run(&rename.from, &rename.to).unwrap();
         }
     }
@@ -163,10 +176,12 @@ mod tests {
     fn a_crash_after_any_rename_is_undone() {
         for done in 0..=3 {
             let directory = tempfile::tempdir().unwrap();
-            let (place, journal) = (directory.path(), directory.path().join("journal"));
-            interrupt(place, &journal, done);
+            let root = directory.path();
+            let journal = directory.path().join("journal");
+            interrupt(root, &journal, done);
+
             undo(&journal).unwrap();
-            assert_eq!(rows(place), ["old", "old", ""], "after {done} renames");
+            assert_eq!(rows(root), ["old", "old", ""], "after {done} renames");
             assert!(!journal.exists());
         }
     }
@@ -174,33 +189,40 @@ mod tests {
     #[test]
     fn completed_renames_stay_and_keep_the_replaced_data() {
         let directory = tempfile::tempdir().unwrap();
-        let (place, journal) = (directory.path(), directory.path().join("journal"));
-        apply(&journal, renames(place)).unwrap();
+        let root = directory.path();
+        let journal = directory.path().join("journal");
+
+        apply(&journal, renames(root)).unwrap();
         undo(&journal).unwrap();
-        assert_eq!(rows(place), ["new", "new", "new"]);
-        assert_eq!(fs::read_to_string(place.join("staged-a/row")).unwrap(), "old");
+        assert_eq!(rows(root), ["new", "new", "new"]);
+        assert_eq!(fs::read_to_string(root.join("staged-a/row")).unwrap(), "old");
     }
 
     #[test]
     fn a_failed_rename_undoes_the_earlier_ones() {
         let directory = tempfile::tempdir().unwrap();
-        let (place, journal) = (directory.path(), directory.path().join("journal"));
-        let planned = renames(place);
-        fs::create_dir(place.join("c")).unwrap();
-        fs::write(place.join("c/row"), "other").unwrap();
+        let root = directory.path();
+        let journal = directory.path().join("journal");
+        let planned = renames(root);
+        fs::create_dir(root.join("c")).unwrap();
+        fs::write(root.join("c/row"), "other").unwrap();
+
         assert!(apply(&journal, planned).unwrap_err().contains("cannot replace"));
-        assert_eq!(rows(place), ["old", "old", "other"]);
+        assert_eq!(rows(root), ["old", "old", "other"]);
     }
 
     #[test]
     fn an_undo_fails_until_all_directories_are_present() {
         let directory = tempfile::tempdir().unwrap();
-        let (place, journal) = (directory.path(), directory.path().join("journal"));
-        interrupt(place, &journal, 2);
-        fs::rename(place.join("a"), place.join("unmounted")).unwrap();
+        let root = directory.path();
+        let journal = directory.path().join("journal");
+        interrupt(root, &journal, 2);
+
+        fs::rename(root.join("a"), root.join("unmounted")).unwrap();
         assert!(undo(&journal).unwrap_err().contains("cannot be undone"));
-        fs::rename(place.join("unmounted"), place.join("a")).unwrap();
+
+        fs::rename(root.join("unmounted"), root.join("a")).unwrap();
         undo(&journal).unwrap();
-        assert_eq!(rows(place), ["old", "old", ""]);
+        assert_eq!(rows(root), ["old", "old", ""]);
     }
 }

@@ -39,12 +39,13 @@ impl AnonymousVolumes {
 
     fn note(&self, volume: &str, leftover: &Leftover) -> Result<(), Cause> {
         let path = self.directory.join(volume);
-        let failed = |error: &(dyn std::error::Error + 'static)| Cause::DiskFull {
+        let write_error = |error: &(dyn std::error::Error + 'static)| Cause::DiskFull {
             reason: format!("{}: {}", path.display(), chain(error)),
         };
-        fs::create_dir_all(&self.directory).map_err(|error| failed(&error))?;
-        let text = serde_json::to_vec(leftover).map_err(|error| failed(&error))?;
-        file::replace(&path, &text).map_err(|error| failed(&error))
+
+        fs::create_dir_all(&self.directory).map_err(|error| write_error(&error))?;
+        let text = serde_json::to_vec(leftover).map_err(|error| write_error(&error))?;
+        file::replace(&path, &text).map_err(|error| write_error(&error))
     }
 
     /// The notes by the names of their volumes.
@@ -80,11 +81,13 @@ impl Docker {
                 undeletable.insert(name.clone(), words(&cause));
             }
         }
+
         // In this order, each volume of a note or of a container is in the list of volumes unless it was deleted.
         let notes = leftovers.read();
         let containers = self.list(&[]).await?;
         let listed =
             self.client()?.list_volumes(None::<ListVolumesOptions>).await.map_err(|error| self.cause(error))?;
+
         let owned = listed.volumes.into_iter().flatten().filter(|volume| self.owns(volume));
         let volumes: HashMap<String, Volume> = owned.map(|volume| (volume.name.clone(), volume)).collect();
         let mounts = containers.into_iter().filter_map(|container| {
@@ -93,6 +96,7 @@ impl Docker {
             let service: ServiceName = labels.get(LABEL_SERVICE)?.parse().ok()?;
             Some((replica, (service, container.mounts.unwrap_or_default())))
         });
+
         let scan = Scan { desired, undeletable, notes, mounts: mounts.collect(), volumes };
         let leftovers = leftovers.clone();
         // A host directory may be on a network file system that does not respond.
@@ -111,16 +115,18 @@ impl Docker {
     ) -> ActionResult {
         let mut disposable = Vec::new();
         if !erase {
-            match self.set_volumes_aside((replica, service), desired.and_then(|it| container(it).ok()), leftovers).await
-            {
+            let spec = desired.and_then(|desired| container(desired).ok());
+            match self.retain_anonymous_volumes((replica, service), spec, leftovers).await {
                 Ok(volumes) => disposable = volumes,
                 Err(cause) => return ActionResult::Failed(cause),
             }
         }
+
         let removed = match desired {
             Some(desired) => self.remove(replica, desired, erase).await,
             None => self.remove_found(replica, service).await,
         };
+
         for volume in disposable.iter().filter(|_| removed == ActionResult::Removed) {
             if let Err(cause) = self.erase_volume(volume).await {
                 warn!(%replica, volume, error = words(&cause), "cannot delete an empty anonymous volume");
@@ -131,7 +137,7 @@ impl Docker {
 
     /// Notes the anonymous volumes of a replica's stopped container that hold data. Returns the others, which may be
     /// deleted after the container.
-    async fn set_volumes_aside(
+    async fn retain_anonymous_volumes(
         &self,
         (replica, service): (ReplicaId, &ServiceName),
         desired: Option<&Container>,
@@ -139,13 +145,16 @@ impl Docker {
     ) -> Result<Vec<String>, Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(Vec::new()) };
         let mounts = self.inspect(&id).await?.and_then(|inspected| inspected.mounts).unwrap_or_default();
+
         let mut disposable = Vec::new();
         for MountPoint { name, source, destination, .. } in mounts {
-            let (Some(name), Some(path)) = (name.filter(|name| is_anonymous(name)), destination) else { continue };
+            let Some(name) = name.filter(|name| is_anonymous(name)) else { continue };
+            let Some(path) = destination else { continue };
             let location = Location::Docker(name.clone());
             if desired.is_some_and(|desired| desired.mounts.values().any(|mount| mount.location == location)) {
                 continue;
             }
+
             let is_ephemeral = desired.is_some_and(|desired| desired.options.ephemeral_paths.contains(&path));
             if is_ephemeral || source.is_some_and(|source| content(Path::new(&source)) == Content::Empty) {
                 disposable.push(name);
@@ -157,7 +166,7 @@ impl Docker {
     }
 }
 
-/// The engine's part of a scan.
+/// The state that a scan reads from the engine, before it examines the file system.
 struct Scan {
     desired: DesiredVolumes,
     undeletable: BTreeMap<String, String>,
@@ -171,12 +180,14 @@ impl Scan {
         let recorded: BTreeSet<&Location> = self.desired.copies.iter().map(|copy| &copy.location).collect();
         let mut report = VolumeReport { rescan: self.desired.rescan.clone(), ..VolumeReport::default() };
         report.copies = self.desired.copies.iter().map(|copy| (copy.clone(), self.presence(copy))).collect();
+
         for (replica, (service, mounts)) in &self.mounts {
             let paths: BTreeMap<_, _> = mounts.iter().filter_map(|mount| self.data_path(service, mount)).collect();
             if !paths.is_empty() {
                 report.paths.insert(*replica, paths);
             }
         }
+
         for (name, leftover) in &self.notes {
             if recorded.contains(&leftover.location) || !self.volumes.contains_key(name) {
                 leftovers.forget(name);
@@ -184,6 +195,7 @@ impl Scan {
                 report.leftovers.push(leftover.clone());
             }
         }
+
         let unrecorded = self.volumes.values().filter_map(|volume| {
             let name = plain_name(volume).filter(|name| !recorded.contains(&Location::named(name)))?;
             (content(Path::new(&volume.mountpoint)) == Content::Data).then_some(name)
@@ -206,15 +218,16 @@ impl Scan {
         }
     }
 
+    /// Whether this is the image volume at `path`, which a move or a restore has given a name.
+    fn is_image_copy(&self, name: &str, service: &ServiceName, path: &str) -> bool {
+        let label = self.volumes.get(name).and_then(|volume| volume.labels.get(LABEL_COPY));
+        label.and_then(|label| label.parse::<VolumeName>().ok()) == Some(VolumeName::of_image(service, path))
+    }
+
     fn data_path(&self, service: &ServiceName, mount: &MountPoint) -> Option<(String, DataPath)> {
         let path = mount.destination.clone().filter(|_| mount.rw != Some(false))?;
-        // A move or a restore has given this image volume a name.
-        let is_image_copy = |name: &String| {
-            let label = self.volumes.get(name).and_then(|volume| volume.labels.get(LABEL_COPY));
-            label.and_then(|label| label.parse::<VolumeName>().ok()) == Some(VolumeName::of_image(service, &path))
-        };
-        let found = match mount.name.as_ref().filter(|name| !name.is_empty()) {
-            Some(name) if is_anonymous(name) || is_image_copy(name) => {
+        let data_path = match mount.name.as_ref().filter(|name| !name.is_empty()) {
+            Some(name) if is_anonymous(name) || self.is_image_copy(name, service, &path) => {
                 let content = content(Path::new(&self.volumes.get(name)?.mountpoint));
                 DataPath { location: Location::Docker(name.clone()), content }
             }
@@ -232,11 +245,11 @@ impl Scan {
                 DataPath { location: Location::Host(source), content }
             }
         };
-        Some((path, found))
+        Some((path, data_path))
     }
 }
 
-/// A directory that cannot be read may hold anything.
+/// A directory that cannot be read is assumed to hold data.
 fn content(directory: &Path) -> Content {
     match fs::read_dir(directory).map(|mut entries| entries.next().is_none()) {
         Ok(true) => Content::Empty,
@@ -261,7 +274,8 @@ mod tests {
     fn a_moved_image_volume_is_reported_as_a_data_path_and_a_moved_named_volume_is_not() {
         let directory = tempfile::tempdir().unwrap();
         let service: ServiceName = "shop/db".parse().unwrap();
-        let (mut volumes, mut mounts) = (HashMap::new(), Vec::new());
+        let mut volumes = HashMap::new();
+        let mut mounts = Vec::new();
         for (name, path, copy_of) in [
             ("image", "/image", VolumeName::of_image(&service, "/image").to_string()),
             ("named", "/named", "shop/data".to_owned()),
@@ -275,6 +289,7 @@ mod tests {
                 ..MountPoint::default()
             });
         }
+
         let scan = Scan {
             desired: DesiredVolumes::default(),
             undeletable: BTreeMap::new(),
@@ -282,6 +297,7 @@ mod tests {
             mounts: BTreeMap::from([(ReplicaId(1), (service, mounts))]),
             volumes,
         };
+
         let report = scan.report(&AnonymousVolumes::in_directory(directory.path().to_owned()));
         let paths: Vec<&str> = report.paths_of(ReplicaId(1)).map(|(path, _)| path.as_str()).collect();
         assert_eq!(paths, ["/image"]);

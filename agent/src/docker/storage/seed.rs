@@ -22,13 +22,14 @@ impl Docker {
         let location = Location::Docker(name.to_owned());
         self.check_unmounted(&location).await?;
         let root = self.source_directory(&location).await?;
-        let refused = |error: io::Error| Error::Refused(format!("cannot read {}: {error}", root.display()));
-        let real = fs::canonicalize(&root).map_err(refused)?;
-        match fs::canonicalize(real.join(subpath)) {
-            Ok(part) if part.starts_with(&real) => Ok(Some(part)),
+
+        let read_error = |error: io::Error| Error::Refused(format!("cannot read {}: {error}", root.display()));
+        let real_root = fs::canonicalize(&root).map_err(read_error)?;
+        match fs::canonicalize(real_root.join(subpath)) {
+            Ok(part) if part.starts_with(&real_root) => Ok(Some(part)),
             Ok(_) => Err(Error::Refused(format!("{subpath} is outside the {location}"))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(refused(error)),
+            Err(error) => Err(read_error(error)),
         }
     }
 
@@ -36,12 +37,14 @@ impl Docker {
     pub async fn writer_of(&self, directory: &Path) -> Result<Option<String>, Error> {
         let running =
             self.client()?.list_containers(None::<ListContainersOptions>).await.map_err(|error| self.cause(error))?;
+
         let is_within = |source: &String| fs::canonicalize(source).is_ok_and(|real| real.starts_with(directory));
         let writer = running.into_iter().find(|container| {
             let mut mounts = container.mounts.iter().flatten();
             mounts.any(|mount| mount.rw != Some(false) && mount.source.as_ref().is_some_and(is_within))
         });
-        let name = writer.map(|it| it.names.into_iter().flatten().next().or(it.id).unwrap_or_default());
+        let name =
+            writer.map(|container| container.names.into_iter().flatten().next().or(container.id).unwrap_or_default());
         Ok(name.map(|name| name.trim_start_matches('/').to_owned()))
     }
 }

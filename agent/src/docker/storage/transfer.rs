@@ -19,9 +19,9 @@ const NAMES_MAX: u32 = 1_000;
 impl Docker {
     /// A name for a copy of the volume that is neither `taken` nor in use on this node.
     pub async fn unused_location(&self, volume: &VolumeName, taken: &BTreeSet<Location>) -> Result<Location, Error> {
-        let plain = name(&volume.project, &volume.volume);
+        let plain_name = name(&volume.project, &volume.volume);
         for number in 1..=NAMES_MAX {
-            let name = if number == 1 { plain.clone() } else { format!("{plain}.copy{number}") };
+            let name = if number == 1 { plain_name.clone() } else { format!("{plain_name}.copy{number}") };
             let location = Location::Docker(name.clone());
             if !taken.contains(&location) && self.inspect_volume(&name).await?.is_none() {
                 return Ok(location);
@@ -35,6 +35,7 @@ impl Docker {
         if self.inspect_volume(docker_name(location)?).await?.is_some() {
             return Err(Error::Refused(format!("the {location} already exists")));
         }
+
         let request = VolumeCreateRequest {
             name: Some(docker_name(location)?.to_owned()),
             labels: Some(HashMap::from([
@@ -48,14 +49,14 @@ impl Docker {
     }
 
     pub async fn source_directory(&self, location: &Location) -> Result<PathBuf, Error> {
-        let found = self.client()?.inspect_volume(docker_name(location)?).await.map_err(|error| self.cause(error))?;
+        let volume = self.client()?.inspect_volume(docker_name(location)?).await.map_err(|error| self.cause(error))?;
         // The directory of such a volume is empty unless a container has it mounted.
-        if found.driver != "local" || found.options.contains_key("device") {
+        if volume.driver != "local" || volume.options.contains_key("device") {
             return Err(Error::Refused(format!(
                 "the {location} is stored by a volume driver, not on this node's disk"
             )));
         }
-        Ok(PathBuf::from(found.mountpoint))
+        Ok(PathBuf::from(volume.mountpoint))
     }
 
     /// Fails if any container runs with the volume, also one that Orca did not create.
@@ -63,6 +64,7 @@ impl Docker {
         let filters = HashMap::from([("volume", vec![docker_name(location)?])]);
         let options = ListContainersOptionsBuilder::default().filters(&filters).build();
         let running = self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
+
         let Some(user) = running.into_iter().next() else { return Ok(()) };
         let name = user.names.into_iter().flatten().next().or(user.id).unwrap_or_default();
         Err(Error::Refused(format!("the container {} still uses the {location}", name.trim_start_matches('/'))))
