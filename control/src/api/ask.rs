@@ -11,7 +11,7 @@ use orca_config::generate::Draft;
 use orca_config::toml::{SourceFile, render};
 use orca_config::{generate, toml};
 use orca_diagnose::ask::{self, Facts, Line, QUESTION_LENGTH_MAX, cite, prompt};
-use orca_model::diagnosis::answer::Answer as Found;
+use orca_model::diagnosis::answer::Answer as Diagnosis;
 use orca_model::id::ServiceName;
 use orca_model::state::State;
 use orca_wire::message::client::{
@@ -25,43 +25,47 @@ use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
 
 /// The number and maximum age of the log lines examined for a service.
-const LINES: u32 = 200;
-const LINES_SINCE: Duration = Duration::from_secs(30 * 60);
-/// An answer without log lines is better than none.
-const LOGS_WITHIN: Duration = Duration::from_secs(3);
+const LOG_LINES: u32 = 200;
+const LOG_AGE_MAX: Duration = Duration::from_secs(30 * 60);
+/// The timeout for reading logs. A diagnosis without log lines is better than none.
+const LOGS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of conversation turns sent to the model.
 const TURNS_MAX: usize = 8;
 const TURN_LENGTH_MAX: usize = 4_000;
-/// How often a model may correct its file.
+/// The number of attempts that a model has to write a valid file.
 const TRIES_MAX: u32 = 3;
 /// The timeout for all attempts together.
-const GENERATED_WITHIN: Duration = Duration::from_secs(80);
+const GENERATION_TIMEOUT: Duration = Duration::from_secs(80);
 
 pub async fn ask(core: &Arc<Core>, caller: &Caller, ask: Ask) -> ApiResult {
     core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
     let Ask { question, before, without_model } = ask;
     check_length(&question)?;
+
     if stale::is_active() {
-        let answered = Answered { answer: stale::answer(core), prose: None, model_failed: None };
-        return Ok(Response::Answered(Box::new(answered)));
+        let response = Answered { answer: stale::diagnosis(core), prose: None, model_failed: None };
+        return Ok(Response::Answered(Box::new(response)));
     }
-    let (answer, turns) = match before {
-        Some(Conversation { answer, turns }) => (answer, turns),
-        None => (look(core, caller, &question).await?, Vec::new()),
+
+    let (diagnosis, turns) = match before {
+        Some(Conversation { answer: diagnosis, turns }) => (diagnosis, turns),
+        None => (diagnose(core, caller, &question).await?, Vec::new()),
     };
+
     let state = core.raft.state();
-    let mut answered = Answered { answer, prose: None, model_failed: None };
+    let mut response = Answered { answer: diagnosis, prose: None, model_failed: None };
     if let Some(ai) = state.settings.ai.as_ref().filter(|_| !without_model) {
-        let written = async {
+        let summarizing = async {
             let model = Model::open(ai, &state, &core.vault).await?;
-            write(&model, &answered.answer, &question, &turns).await
+            summarize(&model, &response.answer, &question, &turns).await
         };
-        match written.await {
-            Ok(prose) => answered.prose = Some(prose),
-            Err(error) => answered.model_failed = Some(format!("{}: {error}", ai.model)),
+        match summarizing.await {
+            Ok(prose) => response.prose = Some(prose),
+            Err(error) => response.model_failed = Some(format!("{}: {error}", ai.model)),
         }
     }
-    Ok(Response::Answered(Box::new(answered)))
+
+    Ok(Response::Answered(Box::new(response)))
 }
 
 fn check_length(text: &str) -> Result<(), Refused> {
@@ -75,101 +79,124 @@ fn check_length(text: &str) -> Result<(), Refused> {
 }
 
 /// Examines all data that the caller may read.
-async fn look(core: &Arc<Core>, caller: &Caller, question: &str) -> Result<Found, Refused> {
+async fn diagnose(core: &Arc<Core>, caller: &Caller, question: &str) -> Result<Diagnosis, Refused> {
     let disk = health::probe_disk(core).await;
     let overview = core.overview().await?;
-    let sees = |project: Option<&_>| match project {
+
+    let is_visible = |project: Option<&_>| match project {
         Some(project) => caller.sees(overview.state.owner(project)),
         None => caller.project.is_none(),
     };
-    let mut facts = Facts::of(overview.view(steady()), &overview.waiting, sees);
-    facts.health = health::within(core, &overview, health::scope(caller), disk).await;
-    let wanted = ask::logs_wanted(&facts, question);
-    let read = join_all(wanted.into_iter().map(|service| lines(core, caller, service)));
-    facts.lines = read.await.into_iter().collect();
+    let mut facts = Facts::of(overview.view(steady()), &overview.waiting, is_visible);
+    facts.health = health::evaluate_scope(core, &overview, health::scope(caller), disk).await;
+
+    let services = ask::logs_wanted(&facts, question);
+    let reading = join_all(services.into_iter().map(|service| recent_log_lines(core, caller, service)));
+    facts.lines = reading.await.into_iter().collect();
     if caller.project.is_none() {
         facts.findings = doctor::local(core);
     }
+
     Ok(ask::ask(&facts, question))
 }
 
 /// The latest log lines of a service's replicas, as far as they can be read within the timeout.
-pub(super) async fn lines(core: &Arc<Core>, caller: &Caller, service: ServiceName) -> (ServiceName, Vec<Line>) {
-    let (replica, since, tail) = (None, Some(now() - LINES_SINCE), Some(LINES));
-    let query = LogsQuery { service: service.clone(), replica, since, tail, follow: false, grep: None };
-    let mut found = Vec::new();
+pub(super) async fn recent_log_lines(
+    core: &Arc<Core>,
+    caller: &Caller,
+    service: ServiceName,
+) -> (ServiceName, Vec<Line>) {
+    let since = Some(now() - LOG_AGE_MAX);
+    let query =
+        LogsQuery { service: service.clone(), replica: None, since, tail: Some(LOG_LINES), follow: false, grep: None };
+
+    let mut lines = Vec::new();
     let reading = async {
         let Ok(mut items) = logs::logs(core, caller, query).await else { return };
         while let Some(Ok(line)) = items.recv().await {
-            found.push(Line { at: line.at, replica: Some(line.replica), text: line.text });
+            lines.push(Line { at: line.at, replica: Some(line.replica), text: line.text });
         }
     };
     // On timeout, use the lines received so far.
-    let _ = timeout(LOGS_WITHIN, reading).await;
-    (service, found)
+    let _ = timeout(LOGS_TIMEOUT, reading).await;
+
+    (service, lines)
 }
 
 /// The model's summary of the findings, with citations for each claim.
-async fn write(model: &Model, answer: &Found, question: &str, turns: &[(String, String)]) -> Result<Prose, ModelError> {
-    let told = Message::system(format!("{}\n\n{}", prompt::RULES, prompt::evidence(answer)));
-    let mut messages = vec![told.at_most(prompt::RULES.len() + prompt::SHOWN_MAX)];
-    for (asked, said) in turns.iter().skip(turns.len().saturating_sub(TURNS_MAX)) {
-        messages.extend([Message::user(asked), Message::assistant(said)].map(|turn| turn.at_most(TURN_LENGTH_MAX)));
+async fn summarize(
+    model: &Model,
+    diagnosis: &Diagnosis,
+    question: &str,
+    turns: &[(String, String)],
+) -> Result<Prose, ModelError> {
+    let instructions = Message::system(format!("{}\n\n{}", prompt::RULES, prompt::evidence(diagnosis)));
+    let mut messages = vec![instructions.at_most(prompt::RULES.len() + prompt::SHOWN_MAX)];
+    for (earlier_question, reply) in turns.iter().skip(turns.len().saturating_sub(TURNS_MAX)) {
+        messages.extend(
+            [Message::user(earlier_question), Message::assistant(reply)]
+                .map(|message| message.at_most(TURN_LENGTH_MAX)),
+        );
     }
+
     let question = if question.trim().is_empty() { "What is wrong in the cluster now?" } else { question };
     messages.push(Message::user(question));
+
     let text = model.ask(&messages).await?;
-    Ok(Prose { model: model.name().to_owned(), claims: cite::claims(&text, answer.evidence.len()) })
+    Ok(Prose { model: model.name().to_owned(), claims: cite::claims(&text, diagnosis.evidence.len()) })
 }
 
 pub async fn generate(core: &Core, caller: &Caller, generate: Generate) -> ApiResult {
-    let Generate { wanted, project, without_model } = generate;
+    let Generate { wanted: description, project, without_model } = generate;
     core.authorise(caller, Verb::Plan, Object::Project(&project))?;
-    check_length(&wanted)?;
-    let draft = generate::draft(&wanted, &project);
+    check_length(&description)?;
+
+    let draft = generate::draft(&description, &project);
     let state = core.raft.state();
     let Some(ai) = state.settings.ai.as_ref().filter(|_| !without_model) else {
-        return generated(draft, None);
+        return draft_response(draft, None);
     };
-    let written = timeout(GENERATED_WITHIN, compose(core, &state, &wanted, &project, &draft)).await;
-    let failed = match written {
+
+    let result = timeout(GENERATION_TIMEOUT, generate_with_model(core, &state, &description, &project, &draft)).await;
+    let reason = match result {
         Ok(Ok(generated)) => return Ok(Response::Generated(generated)),
-        Ok(Err(why)) => why,
-        Err(_) => format!("it did not write a valid file within {} s", GENERATED_WITHIN.as_secs()),
+        Ok(Err(reason)) => reason,
+        Err(_) => format!("it did not write a valid file within {} s", GENERATION_TIMEOUT.as_secs()),
     };
-    generated(draft, Some(format!("{}: {failed}", ai.model)))
+    draft_response(draft, Some(format!("{}: {reason}", ai.model)))
 }
 
 /// The response for a draft generated from templates.
-fn generated(draft: Draft, model_failed: Option<String>) -> ApiResult {
+fn draft_response(draft: Draft, model_failed: Option<String>) -> ApiResult {
     let Draft { file, notes } = draft;
     let Some(file) = file else {
         let hint =
             "name what should run, for example \"postgres and a web app on example.com\"; `orca init` lists templates";
-        let why = model_failed.map(|why| format!("; {why}")).unwrap_or_default();
-        return Err(invalid(format!("nothing in this is known{why}"), Some(hint)));
+        let reason = model_failed.map(|reason| format!("; {reason}")).unwrap_or_default();
+        return Err(invalid(format!("nothing in this is known{reason}"), Some(hint)));
     };
     Ok(Response::Generated(Generated { file, notes, model: None, model_failed }))
 }
 
-/// Has the model write a file, and correct it while the parser rejects it.
-async fn compose(
+/// Requests a file from the model, and then corrections for as long as the parser rejects it.
+async fn generate_with_model(
     core: &Core,
     state: &State,
-    wanted: &str,
+    description: &str,
     project: &orca_model::id::Label,
     draft: &Draft,
 ) -> Result<Generated, String> {
-    let ai = state.settings.ai.as_ref().expect("it is asked because there is one");
+    let ai = state.settings.ai.as_ref().expect("the caller checked that a model is configured");
     let model = Model::open(ai, state, &core.vault).await.map_err(|error| error.to_string())?;
-    let mut messages = vec![Message::system(generate::rules()), Message::user(generate::request(wanted, draft))];
-    let mut last = String::new();
+
+    let mut messages = vec![Message::system(generate::rules()), Message::user(generate::request(description, draft))];
+    let mut last_error = String::new();
     for _ in 0..TRIES_MAX {
-        let said = model.ask(&messages).await.map_err(|error| error.to_string())?;
-        let file = SourceFile { name: "service.toml".to_owned(), text: generate::file_in(&said) };
+        let reply = model.ask(&messages).await.map_err(|error| error.to_string())?;
+        let file = SourceFile { name: "service.toml".to_owned(), text: generate::file_in(&reply) };
         match toml::project(&file, project) {
-            Ok(read) if !read.services.is_empty() => {
-                let notes = generate::steps(&read);
+            Ok(parsed) if !parsed.services.is_empty() => {
+                let notes = generate::steps(&parsed);
                 return Ok(Generated {
                     file: file.text,
                     notes,
@@ -177,14 +204,16 @@ async fn compose(
                     model_failed: None,
                 });
             }
-            Ok(_) => last = "the file has no service".to_owned(),
-            Err(problems) => last = problems.iter().map(|problem| render(problem, &file.text, false)).collect(),
+            Ok(_) => last_error = "the file has no service".to_owned(),
+            Err(problems) => last_error = problems.iter().map(|problem| render(problem, &file.text, false)).collect(),
         }
-        messages.push(Message::assistant(said));
+
+        messages.push(Message::assistant(reply));
         messages.push(Message::user(format!(
-            "Orca refuses this file. Correct it, and answer with the whole file:\n\n{last}"
+            "Orca refuses this file. Correct it, and answer with the whole file:\n\n{last_error}"
         )));
     }
-    let first = last.lines().next().unwrap_or_default();
-    Err(format!("its file was refused {TRIES_MAX} times, at last for this: {first}"))
+
+    let first_line = last_error.lines().next().unwrap_or_default();
+    Err(format!("its file was refused {TRIES_MAX} times, at last for this: {first_line}"))
 }

@@ -39,7 +39,7 @@ use tokio::time::timeout;
 pub use self::checkout::{Checkout, WantedCommit};
 use self::node::Candidate;
 use super::git::Tree;
-use super::{Core, conflict, failed, image, invalid, plain, secret, version};
+use super::{Core, conflict, failed, image, invalid, new_refusal, secret, version};
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::steady;
 
@@ -70,10 +70,11 @@ pub async fn serve(core: &Core, caller: &Caller, request: BuildRequest, mut clie
     let building = Box::pin(async {
         let mut build = Build::new(core, caller, request, Some(&mut client)).await?;
         match build.request.manifest.take() {
-            Some(manifest) => build.context(manifest, None).await,
+            Some(manifest) => build.build_context(manifest, None).await,
             None => build.repository().await,
         }
     });
+
     let result = tokio::select! {
         result = building => result,
         () = closed => return Err(StreamError::Cancelled),
@@ -85,7 +86,8 @@ pub async fn serve(core: &Core, caller: &Caller, request: BuildRequest, mut clie
 pub async fn complete(core: &Core, caller: &Caller, put: &mut PutServices) -> Result<(), Refused> {
     for service in put.services.values_mut() {
         let Some(mut build) = Build::of(core, caller, &put.project, service, false).await? else { continue };
-        let (state, name) = (core.raft.state(), build.request.service.clone());
+        let state = core.raft.state();
+        let name = build.request.service.clone();
         if let Source::Image(image) = &service.source
             && is_built(image)
         {
@@ -98,6 +100,7 @@ pub async fn complete(core: &Core, caller: &Caller, put: &mut PutServices) -> Re
                 continue;
             }
         }
+
         if build.request.spec.repo.is_none() {
             let message = format!("{name} is built from a directory, and no reachable node has its image");
             return Err(invalid(message, Some("run `orca deploy` in that directory, or set `repo` in its build")));
@@ -115,7 +118,7 @@ pub fn check_images(caller: &Caller, state: &State, put: &PutServices) -> Result
             && ![&put.project, state.owner(&put.project)].into_iter().any(|project| is_built_for(image, project))
         {
             let message = format!("service {label}: {image} was built for another project");
-            return Err(plain(Reason::Unauthorised, message, Some("give the service its own [service.build]")));
+            return Err(new_refusal(Reason::Unauthorised, message, Some("give the service its own [service.build]")));
         }
     }
     Ok(())
@@ -175,6 +178,7 @@ impl<'a> Build<'a> {
         let has_credential = request.spec.repo.as_ref().is_some_and(|repo| repo.credential.is_some());
         let verb = if request.dry_run && !has_credential { Verb::Plan } else { Verb::Deploy };
         core.authorise(caller, verb, Object::Project(&request.service.project))?;
+
         version::require(core, BUILDS).await?;
         request.spec.check().map_err(|reason| invalid(format!("{}: {reason}", request.service), None))?;
         Ok(Build { core, caller, request, client })
@@ -187,14 +191,15 @@ impl<'a> Build<'a> {
     }
 
     /// Fetches a commit of the repository's branch, or its head.
-    pub async fn check_out(&self, wanted: WantedCommit<'_>) -> Result<Checkout, Refused> {
+    pub async fn check_out(&self, selector: WantedCommit<'_>) -> Result<Checkout, Refused> {
         let BuildRequest { service, spec, .. } = &self.request;
         let Some(repo) = &spec.repo else {
             return Err(invalid(format!("{service} is built from a directory, not from a repository"), None));
         };
-        Box::pin(Checkout::fetch(self.core, &service.project, repo, wanted, self.may_reach_host())).await
+        Box::pin(Checkout::fetch(self.core, &service.project, repo, selector, self.may_reach_host())).await
     }
 
+    /// Builds a commit that is checked out.
     pub async fn commit(&mut self, checkout: &Checkout) -> Result<Built, Refused> {
         self.log(format!("Commit {}: {}", checkout.commit.short(), checkout.commit.subject)).await?;
         let built = Box::pin(self.directory(&checkout.tree, checkout.tree.root.clone())).await?;
@@ -203,7 +208,10 @@ impl<'a> Build<'a> {
 
     /// Builds from a checkout. The build's `path` is relative to `directory`.
     pub async fn directory(&mut self, tree: &Arc<Tree>, directory: PathBuf) -> Result<Built, Refused> {
-        let (service, spec, tree) = (self.request.service.clone(), self.request.spec.clone(), Arc::clone(tree));
+        let service = self.request.service.clone();
+        let spec = self.request.spec.clone();
+        let tree = Arc::clone(tree);
+
         let reading = spawn_blocking(move || {
             let within = Some(tree.root.as_path());
             let request = orca_source::Request { service: &service, build: &spec, directory: &directory, within };
@@ -213,15 +221,17 @@ impl<'a> Build<'a> {
                 invalid(message, error.fix.first().map(String::as_str))
             })
         });
+
         let context = Arc::new(reading.await.map_err(|error| failed(format!("reading the files failed: {error}")))??);
-        Box::pin(self.context(context.manifest.clone(), Some(&context))).await
+        Box::pin(self.build_context(context.manifest.clone(), Some(&context))).await
     }
 
     /// Builds a context, unless the cluster has its image. Without `files`, the client has them. The name is always computed
     /// here, and the node verifies each file, so a caller cannot choose the name of an image.
-    async fn context(&mut self, manifest: Manifest, files: Option<&Arc<Context>>) -> Result<Built, Refused> {
+    async fn build_context(&mut self, manifest: Manifest, files: Option<&Arc<Context>>) -> Result<Built, Refused> {
         manifest.check().map_err(|reason| invalid(format!("{}: {reason}", self.request.service), None))?;
         let image = image_name(&self.request.service, &fingerprint(&self.request.spec, &manifest));
+
         let outcome = if !self.request.rebuild && self.is_available(&image).await? {
             BuildOutcome::Unchanged
         } else if self.request.dry_run {
@@ -239,11 +249,12 @@ impl<'a> Build<'a> {
     /// Whether a node has the image, for an architecture that the service can use.
     async fn is_available(&self, image: &str) -> Result<bool, Refused> {
         let (state, candidates) = self.candidates().await?;
-        let found = image::look_up(self.core, &state, &BTreeSet::from([image.to_owned()])).await;
-        let copies: Vec<&LocalImage> = found.values().filter_map(|images| images.get(image)).collect();
+        let node_images = image::look_up(self.core, &state, &BTreeSet::from([image.to_owned()])).await;
+        let copies: Vec<&LocalImage> = node_images.values().filter_map(|images| images.get(image)).collect();
         if let Some(copy) = newest(&copies).filter(|copy| copy.content.is_some()) {
             return Ok(node::accepts(&candidates, copy.architecture.as_deref().unwrap_or_default()));
         }
+
         // Only the node that built an image has its name. The copies are found by their content.
         let record = current_record(&state, &self.request.service, image);
         let Some(local) = record.and_then(|record| record.local.as_ref()) else { return Ok(false) };
@@ -256,6 +267,7 @@ impl<'a> Build<'a> {
         let informed = overviews.wait_for(|overview| overview.view(steady()).is_informed());
         // After the timeout, the nodes without a report count as unreachable.
         let _ = timeout(REPORTS_WAIT_MAX, informed).await;
+
         let overview = self.core.overview().await?;
         let BuildRequest { service, placement, .. } = &self.request;
         let candidates = node::candidates((&*overview.state, &*overview.inventory), service, placement, steady());
@@ -263,20 +275,27 @@ impl<'a> Build<'a> {
     }
 
     async fn run(&mut self, image: String, manifest: Manifest, files: Option<&Arc<Context>>) -> Result<(), Refused> {
-        let (service, state) = (self.request.service.clone(), self.core.read().await?);
+        let service = self.request.service.clone();
+        let state = self.core.read().await?;
+
         let mut secrets = BTreeMap::new();
         for (id, name) in &self.request.spec.secrets {
             let value = secret::of_project(self.core, &state, &service.project, name)?;
             secrets.insert(id.clone(), Opaque(value.expose().to_vec()));
         }
-        let (spec, rebuild, may_reach_host) = (self.request.spec.clone(), self.request.rebuild, self.may_reach_host());
+
+        let spec = self.request.spec.clone();
+        let rebuild = self.request.rebuild;
+        let may_reach_host = self.may_reach_host();
         let job = Job { service: service.clone(), image, spec, manifest, secrets, may_reach_host, rebuild };
-        let (name, mut node) = self.open_node().await?;
-        self.send(BuildMessage::Started { node: name.clone() }).await?;
+
+        let (node_name, mut node) = self.open_node().await?;
+        self.send(BuildMessage::Started { node: node_name.clone() }).await?;
+
         let mut last_lines = VecDeque::new();
         let result = Box::pin(self.relay(&job, files, &mut node, &mut last_lines)).await;
         result.map_err(|reason| {
-            last_lines.push_front(format!("the build of {service} failed on {name}: {reason}"));
+            last_lines.push_front(format!("the build of {service} failed on {node_name}: {reason}"));
             failed(Vec::from(last_lines).join("\n"))
         })
     }
@@ -284,20 +303,19 @@ impl<'a> Build<'a> {
     /// Opens a build on the first suitable node that has a usable `docker` program.
     async fn open_node(&self) -> Result<(String, Stream), Refused> {
         let service = &self.request.service;
-        let refusal = |reason: String| {
-            conflict(format!("no node can build {service}: {reason}"), "`orca doctor` checks the nodes")
-        };
         let (state, candidates) = self.candidates().await?;
         let mut reasons = Vec::new();
-        for node in node::rank(&candidates, service).map_err(refusal)? {
+        for node in node::rank(&candidates, service).map_err(|reason| no_builder(service, &reason))? {
             match self.core.sessions.builder(&state, node, BuildRpc::Run).await {
                 Ok(stream) => return Ok((state.node_name(node), stream)),
                 Err(reason) => reasons.push(format!("{}: {reason}", state.node_name(node))),
             }
         }
-        Err(refusal(reasons.join("; ")))
+
+        Err(no_builder(service, &reasons.join("; ")))
     }
 
+    /// Sends the job to the node, then relays the files that it lacks and its output until the build finishes.
     async fn relay(
         &mut self,
         job: &Job,
@@ -305,10 +323,16 @@ impl<'a> Build<'a> {
         node: &mut Stream,
         last_lines: &mut VecDeque<String>,
     ) -> Result<(), String> {
-        node.send(job).await.map_err(lost)?;
+        node.send(job).await.map_err(connection_lost)?;
+
         loop {
             // The node enforces the time limit.
-            match node.next::<NodeMessage>().await.and_then(|next| next.ok_or(StreamError::Ended)).map_err(lost)? {
+            match node
+                .next::<NodeMessage>()
+                .await
+                .and_then(|next| next.ok_or(StreamError::Ended))
+                .map_err(connection_lost)?
+            {
                 NodeMessage::Ready => {}
                 NodeMessage::Missing { paths } => {
                     let sent = match files {
@@ -336,16 +360,19 @@ impl<'a> Build<'a> {
     }
 
     async fn relay_files(&mut self, manifest: &Manifest, paths: Vec<String>, node: &mut Stream) -> Result<(), String> {
-        let mut left = manifest.size_of(&paths);
+        let mut remaining_bytes = manifest.size_of(&paths);
         self.send(BuildMessage::Missing { paths }).await.map_err(|refused| refused.message)?;
         let client = self.client().map_err(|refused| refused.message)?;
-        while left > 0 {
+
+        while remaining_bytes > 0 {
             let next = timeout(TRANSFER_PAUSE_MAX, client.next_bytes()).await;
             let next = next.unwrap_or(Err(StreamError::Deadline(TRANSFER_PAUSE_MAX)));
             let chunk = next.and_then(|next| next.ok_or(StreamError::Ended));
             let chunk = chunk.map_err(|error| format!("the upload was interrupted: {}", chain(&error)))?;
-            left = left.checked_sub(chunk.len() as u64).ok_or("the client sent more than the size of the files")?;
-            node.send_bytes(&chunk).await.map_err(lost)?;
+            remaining_bytes = remaining_bytes
+                .checked_sub(chunk.len() as u64)
+                .ok_or("the client sent more than the size of the files")?;
+            node.send_bytes(&chunk).await.map_err(connection_lost)?;
         }
         Ok(())
     }
@@ -368,6 +395,10 @@ impl<'a> Build<'a> {
     }
 }
 
+fn no_builder(service: &ServiceName, reason: &str) -> Refused {
+    conflict(format!("no node can build {service}: {reason}"), "`orca doctor` checks the nodes")
+}
+
 /// Sends the contents of these files of a checkout.
 async fn send_files(context: Arc<Context>, paths: Vec<String>, node: &mut Stream) -> Result<(), String> {
     let (sender, mut chunks) = mpsc::channel::<Vec<u8>>(CHUNKS_QUEUED);
@@ -385,13 +416,14 @@ async fn send_files(context: Arc<Context>, paths: Vec<String>, node: &mut Stream
         }
         Ok::<(), String>(())
     });
+
     while let Some(chunk) = chunks.recv().await {
-        node.send_bytes(&chunk).await.map_err(lost)?;
+        node.send_bytes(&chunk).await.map_err(connection_lost)?;
     }
     reading.await.map_err(|error| error.to_string())?
 }
 
-fn lost(error: StreamError) -> String {
+fn connection_lost(error: StreamError) -> String {
     format!("the connection to the node was interrupted: {}", chain(&error))
 }
 
@@ -409,6 +441,7 @@ mod tests {
             let url = "https://example.com/shop/api".parse().unwrap();
             BuildSpec { repo: Some(BuildRepo { url, branch: branch.parse().unwrap(), credential: None }), ..local() }
         };
+
         assert!(needs_build(&local(), &BuildSpec { target: Some("test".to_owned()), ..local() }));
         assert!(needs_build(&remote("main"), &remote("next")));
         assert!(!needs_build(&remote("main"), &BuildSpec { timeout: Duration::ZERO, ..remote("main") }));
@@ -421,14 +454,20 @@ mod tests {
             let file = Entry::File { mode, size: 1, sha256: "0".repeat(64) };
             Manifest { dockerfile: "Dockerfile".to_owned(), entries: [("Dockerfile".to_owned(), file)].into() }
         };
-        let of = |spec: BuildSpec| fingerprint(&spec, &manifest(0o644));
-        let (base, pair) = (BuildSpec::default, || BTreeMap::from([("a".to_owned(), "B".to_owned())]));
-        assert_eq!(of(base()), of(BuildSpec { path: "api".to_owned(), timeout: Duration::ZERO, ..base() }));
+        let fingerprint_of = |spec: BuildSpec| fingerprint(&spec, &manifest(0o644));
+        let base = BuildSpec::default;
+        let pair = || BTreeMap::from([("a".to_owned(), "B".to_owned())]);
+
+        assert_eq!(
+            fingerprint_of(base()),
+            fingerprint_of(BuildSpec { path: "api".to_owned(), timeout: Duration::ZERO, ..base() })
+        );
+
         let different = BTreeSet::from([
-            of(base()),
-            of(BuildSpec { target: Some("test".to_owned()), ..base() }),
-            of(BuildSpec { args: pair(), ..base() }),
-            of(BuildSpec { secrets: pair(), ..base() }),
+            fingerprint_of(base()),
+            fingerprint_of(BuildSpec { target: Some("test".to_owned()), ..base() }),
+            fingerprint_of(BuildSpec { args: pair(), ..base() }),
+            fingerprint_of(BuildSpec { secrets: pair(), ..base() }),
             fingerprint(&base(), &manifest(0o755)),
         ]);
         assert_eq!(different.len(), 5);

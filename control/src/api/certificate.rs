@@ -30,17 +30,21 @@ pub type PendingSecrets<'a> = BTreeMap<&'a SecretName, &'a str>;
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
     let state = core.read().await?;
-    let mut certificates = visible(&state, caller);
+    let mut certificates = visible_certificates(&state, caller);
+
     for certificate in certificates.iter_mut().filter(|certificate| certificate.origin == Origin::Own) {
         let name = certificate.services.iter().find(|name| {
             state.services.get(name).is_some_and(|service| matches!(service.spec().edge.tls, Tls::Own { .. }))
         });
         let Some(name) = name else { continue };
         let service = state.services[name].spec();
-        if let Some((Ok(chain), _)) = own(core, &state, &name.project, service, &PendingSecrets::new()) {
-            (certificate.issuer, certificate.not_after) = (Some(chain.issuer), Some(chain.not_after));
+        if let Some((Ok(chain), _)) = load_own_certificate(core, &state, &name.project, service, &PendingSecrets::new())
+        {
+            certificate.issuer = Some(chain.issuer);
+            certificate.not_after = Some(chain.not_after);
         }
     }
+
     let authority = state.certificates.own.as_ref().map(|own| own.authority.clone());
     let api_authority = state.cluster.as_ref().map(|cluster| cluster.ca_certificate.clone());
     Ok(Response::Certificates { certificates, authority, api_authority })
@@ -48,11 +52,11 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 
 /// The expiry time of a service's own certificate, if it can be read.
 pub fn own_expiry(core: &Core, state: &State, project: &Label, service: &Service) -> Option<Timestamp> {
-    let (parsed, _) = own(core, state, project, service, &PendingSecrets::new())?;
+    let (parsed, _) = load_own_certificate(core, state, project, service, &PendingSecrets::new())?;
     parsed.ok().map(|parsed| parsed.not_after)
 }
 
-fn visible(state: &State, caller: &Caller) -> Vec<CertificateStatus> {
+fn visible_certificates(state: &State, caller: &Caller) -> Vec<CertificateStatus> {
     let mut certificates = certificates(state);
     for certificate in &mut certificates {
         certificate.services.retain(|service| caller.sees(state.owner(&service.project)));
@@ -65,13 +69,15 @@ fn visible(state: &State, caller: &Caller) -> Vec<CertificateStatus> {
 pub async fn retry(core: &Core, caller: &Caller, host: Option<String>) -> ApiResult {
     core.authorise(caller, Verb::Operate, caller.project.as_ref().into())?;
     let state = core.read().await?;
-    let visible = visible(&state, caller);
+    let visible = visible_certificates(&state, caller);
+
     let hosts: Vec<&CertificateStatus> = match &host {
         Some(host) => {
-            let named = |name: &str| visible.iter().find(|certificate| certificate.host == name);
-            let found = named(host).or_else(|| named(&wildcard_of(host)?));
-            let none = || not_found(format!("no service has the domain {host}"), Some("`orca certs` lists all hosts"));
-            let certificate = ordered(found.ok_or_else(none)?)?;
+            let find_host = |name: &str| visible.iter().find(|certificate| certificate.host == name);
+            let found = find_host(host).or_else(|| find_host(&wildcard_of(host)?));
+            let unknown_host =
+                || not_found(format!("no service has the domain {host}"), Some("`orca certs` lists all hosts"));
+            let certificate = check_orderable(found.ok_or_else(unknown_host)?)?;
             if protected_until(&state, &certificate.host).is_some_and(|until| now() < until) {
                 return Err(conflict(
                     format!("{host} has a trusted certificate, and `acme_directory` is a staging environment"),
@@ -82,22 +88,23 @@ pub async fn retry(core: &Core, caller: &Caller, host: Option<String>) -> ApiRes
         }
         None => visible.iter().filter(|certificate| certificate.failure.is_some()).collect(),
     };
-    let mut last = Response::Unchanged { generation: state.generation };
+
+    let mut response = Response::Unchanged { generation: state.generation };
     for host in hosts.into_iter().filter(|host| !host.ordering) {
         // The CA's rate limits are shared by all users.
         if host.failure.is_none() && host.issuer.is_some() {
             core.authorise(caller, Verb::ChangeSettings, Object::Cluster)?;
         }
         let update = CertificateUpdate::Retry { host: host.host.clone() };
-        last = core.propose(caller, Command::Certificate(Box::new(update))).await?.response();
+        response = core.propose(caller, Command::Certificate(Box::new(update))).await?.response();
     }
-    Ok(last)
+    Ok(response)
 }
 
 /// Fails if the certificate cannot be ordered from a CA.
-fn ordered(certificate: &CertificateStatus) -> Result<&CertificateStatus, Refused> {
+fn check_orderable(certificate: &CertificateStatus) -> Result<&CertificateStatus, Refused> {
     let host = &certificate.host;
-    let refuse = |why: String, hint| Err(conflict(why, hint));
+    let refuse = |message: String, hint| Err(conflict(message, hint));
     match (certificate.origin, certificate.untrusted) {
         (Origin::Acme, _) => Ok(certificate),
         (Origin::Own, _) => refuse(
@@ -133,33 +140,34 @@ pub fn check_services(
             before.edge.tls == service.edge.tls && before.routes == service.routes
         });
         if !is_known {
-            check(core, state, &name, service, &PendingSecrets::new())?;
+            check_certificate(core, state, &name, service, &PendingSecrets::new())?;
         }
     }
     Ok(())
 }
 
 /// Validates the certificates of existing services against secrets that are about to be set.
-pub fn check_secrets(core: &Core, state: &State, new: &PendingSecrets<'_>) -> Result<(), Refused> {
-    let using = state.services.iter().filter(|(name, deployed)| {
+pub fn check_secrets(core: &Core, state: &State, pending: &PendingSecrets<'_>) -> Result<(), Refused> {
+    let affected = state.services.iter().filter(|(name, deployed)| {
         let Tls::Own { certificate, key } = &deployed.spec().edge.tls else { return false };
         let mut used = certificate.secrets().chain(key.secrets());
-        deployed.removal.is_none() && used.any(|secret| meaning(state, &name.project, secret, new).1)
+        deployed.removal.is_none() && used.any(|secret| resolve_secret_name(state, &name.project, secret, pending).1)
     });
-    for (name, deployed) in using {
-        check(core, state, name, deployed.spec(), new)?;
+    for (name, deployed) in affected {
+        check_certificate(core, state, name, deployed.spec(), pending)?;
     }
     Ok(())
 }
 
-fn check(
+fn check_certificate(
     core: &Core,
     state: &State,
     name: &ServiceName,
     service: &Service,
-    new: &PendingSecrets<'_>,
+    pending: &PendingSecrets<'_>,
 ) -> Result<(), Refused> {
-    let Some((chain, key)) = own(core, state, &name.project, service, new) else { return Ok(()) };
+    let Some((chain, key)) = load_own_certificate(core, state, &name.project, service, pending) else { return Ok(()) };
+
     let checked = chain.and_then(|chain| {
         chain.check_key(key.as_bytes())?;
         let hosts = service.routes.iter().filter_map(|route| match &route.host {
@@ -170,6 +178,7 @@ fn check(
         });
         hosts.into_iter().try_for_each(|host| chain.check(&host, now()))
     });
+
     checked.map_err(|error| {
         let hint = match error {
             ChainError::OtherKey => Some(
@@ -189,33 +198,45 @@ fn check(
 
 /// The service's `tls` values with secrets resolved. `None` if it provides no certificate, or if a secret is missing,
 /// which is reported elsewhere.
-fn own(
+fn load_own_certificate(
     core: &Core,
     state: &State,
     project: &Label,
     service: &Service,
-    new: &PendingSecrets<'_>,
+    pending: &PendingSecrets<'_>,
 ) -> Option<(Result<Chain, ChainError>, Zeroizing<String>)> {
     let Tls::Own { certificate, key } = &service.edge.tls else { return None };
-    let value = |secret: &str| value(core, state, project, secret, new);
-    let chain = Zeroizing::new(certificate.resolve(value).ok()?);
-    Some((Chain::parse(&chain), Zeroizing::new(key.resolve(value).ok()?)))
+    let lookup = |secret: &str| secret_value(core, state, project, secret, pending);
+    let chain = Zeroizing::new(certificate.resolve(lookup).ok()?);
+    Some((Chain::parse(&chain), Zeroizing::new(key.resolve(lookup).ok()?)))
 }
 
 /// The secret that this name resolves to in a project, and whether it is about to be set.
-fn meaning<'a>(state: &State, project: &Label, secret: &str, new: &PendingSecrets<'a>) -> (Option<SecretName>, bool) {
+fn resolve_secret_name(
+    state: &State,
+    project: &Label,
+    secret: &str,
+    pending: &PendingSecrets<'_>,
+) -> (Option<SecretName>, bool) {
     let scopes = [Some(project.clone()), None];
     let names = scopes.into_iter().filter_map(|scope| SecretName::new(scope, secret).ok());
-    let meant = names.into_iter().find(|name| new.contains_key(name) || state.secrets.contains_key(name));
-    let is_new = meant.as_ref().is_some_and(|name| new.contains_key(name));
-    (meant, is_new)
+    let resolved = names.into_iter().find(|name| pending.contains_key(name) || state.secrets.contains_key(name));
+    let is_pending = resolved.as_ref().is_some_and(|name| pending.contains_key(name));
+    (resolved, is_pending)
 }
 
-fn value(core: &Core, state: &State, project: &Label, secret: &str, new: &PendingSecrets<'_>) -> Option<String> {
-    let name = meaning(state, project, secret, new).0?;
-    if let Some(value) = new.get(&name) {
+fn secret_value(
+    core: &Core,
+    state: &State,
+    project: &Label,
+    secret: &str,
+    pending: &PendingSecrets<'_>,
+) -> Option<String> {
+    let name = resolve_secret_name(state, project, secret, pending).0?;
+    if let Some(value) = pending.get(&name) {
         return Some((*value).to_owned());
     }
+
     let record = state.secrets.get(&name)?;
     let key = state.data_keys.get(&record.value.key)?;
     match core.vault.open_value(&key.key, &SealContext::secret(&name, record.version), &record.value) {

@@ -35,25 +35,30 @@ pub(super) const LOOKS_MAX: u32 = 20;
 
 pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     core.authorise(caller, Verb::Plan, Object::Project(&deploy.project.name))?;
-    let is_picked = !deploy.only.is_empty();
+    let has_selection = !deploy.only.is_empty();
     version::require(core, deploy.requirement()).await?;
+
     let allow_host = deploy.allow_host.clone();
     let intent = guard::intent_of(&deploy);
-    let mut put = put(deploy)?;
+    let mut put = build_command(deploy)?;
+
     let state = core.read().await?;
     state
         .check_not_preview(&put.project, caller.project.is_some())
-        .map_err(|unable| refused(Refusal::Preview(unable)))?;
+        .map_err(|error| refused(Refusal::Preview(error)))?;
+
     let has_settings = put.settings.is_some();
-    let settings = allowing(&state, put.settings.take().map(|settings| *settings), &allow_host);
-    put.settings = new_settings(core, caller, &state, settings)?.map(Box::new);
-    look_at_images(core, &state, &mut put).await;
-    let previewed = preview(&state, &put, reach(caller));
-    let mut outcome = allowed(core, caller, &state, &put, previewed)?.0;
+    let settings = add_allowed_hosts(&state, put.settings.take().map(|settings| *settings), &allow_host);
+    put.settings = changed_settings(core, caller, &state, settings)?.map(Box::new);
+    resolve_node_images(core, &state, &mut put).await;
+
+    let previewed = preview(&state, &put, caller_scope(caller));
+    let mut outcome = authorise_put(core, caller, &state, &put, previewed)?.0;
     certificate::check_services(core, &state, &put.project, &put.services)?;
+
     outcome.warnings = guard::preview(core, &Command::PutServices(put.clone()), &intent).await?;
     outcome.warnings.extend(image_warnings::of_plan(core, &state, &put).await);
-    outcome.warnings.extend(warning::of_services(&state, &put, reach(caller), !is_picked));
+    outcome.warnings.extend(warning::of_services(&state, &put, caller_scope(caller), !has_selection));
     outcome.warnings.extend(put.settings.iter().flat_map(|new| warning::of_settings(&state.settings, new)));
     outcome
         .warnings
@@ -66,20 +71,22 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
         outcome.warnings.extend(warning::ineffective::of_settings(settings));
         outcome.warnings.extend(orca_cluster::plan::certificate::warnings(&state, settings));
     }
+
     let overview = core.overview().await?;
     let view = overview.view(steady());
     outcome.warnings.extend(warning::of_replicas(view, &put));
     if view.is_informed() {
         outcome.unplaced = unplaced(view, &put, &outcome);
     }
+
     check_planned_limits(core, &state, put, &outcome)?;
-    Ok(Response::Planned { generation: state.generation, outcome: told(outcome, is_picked) })
+    Ok(Response::Planned { generation: state.generation, outcome: keep_selected_services(outcome, has_selection) })
 }
 
 /// Tries the put on a copy of the state. Settled services add no usage, and are omitted unless that would prune them.
 fn check_planned_limits(core: &Core, state: &State, mut put: PutServices, outcome: &PutOutcome) -> Result<(), Refused> {
     if !put.prune {
-        for (name, _) in outcome.services.iter().filter(|(_, what)| what.is_settled()) {
+        for (name, _) in outcome.services.iter().filter(|(_, outcome)| outcome.is_settled()) {
             put.services.remove(&name.service);
         }
     }
@@ -88,67 +95,79 @@ fn check_planned_limits(core: &Core, state: &State, mut put: PutServices, outcom
 
 pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     core.authorise(caller, Verb::Deploy, Object::Project(&deploy.project.name))?;
-    let is_picked = !deploy.only.is_empty();
+
+    let has_selection = !deploy.only.is_empty();
     let allow_host = deploy.allow_host.clone();
-    let intent = Intent { is_partial: is_picked && deploy.omitted.is_none(), ..guard::intent_of(&deploy) };
-    let mut put = put(deploy)?;
+    let intent = Intent { is_partial: has_selection && deploy.omitted.is_none(), ..guard::intent_of(&deploy) };
+    let mut put = build_command(deploy)?;
     let settings = put.settings.take().map(|settings| *settings);
+
     check_modules(core, &put.services)?;
     Box::pin(build::complete(core, caller, &mut put)).await?;
+
     // Modules that a revision already references were replicated before it was acknowledged.
     let new_modules = {
         let state = core.raft.state();
-        let kept = referenced_modules(&state);
-        let named = put.services.values().filter_map(|service| service.source.module_digest());
-        named.filter(|digest| !kept.contains(digest)).map(str::to_owned).collect()
+        let referenced = referenced_modules(&state);
+        let digests = put.services.values().filter_map(|service| service.source.module_digest());
+        digests.filter(|digest| !referenced.contains(digest)).map(str::to_owned).collect()
     };
-    replication::spread(core, &new_modules).await?;
-    let mut looks = 0;
+    replication::replicate_to_majority(core, &new_modules).await?;
+
+    let mut attempts = 0;
     let (outcome, changed) = loop {
-        looks += 1;
+        attempts += 1;
         let state = core.read().await?;
         state
             .check_not_preview(&put.project, caller.project.is_some())
-            .map_err(|unable| refused(Refusal::Preview(unable)))?;
-        let wanted = allowing(&state, settings.clone(), &allow_host);
-        put.settings = new_settings(core, caller, &state, wanted)?.map(Box::new);
-        look_at_images(core, &state, &mut put).await;
-        let previewed = preview(&state, &put, reach(caller));
-        let (outcome, reaches_host) = allowed(core, caller, &state, &put, previewed)?;
+            .map_err(|error| refused(Refusal::Preview(error)))?;
+
+        let desired = add_allowed_hosts(&state, settings.clone(), &allow_host);
+        put.settings = changed_settings(core, caller, &state, desired)?.map(Box::new);
+        resolve_node_images(core, &state, &mut put).await;
+
+        let previewed = preview(&state, &put, caller_scope(caller));
+        let (outcome, has_host_access) = authorise_put(core, caller, &state, &put, previewed)?;
         certificate::check_services(core, &state, &put.project, &put.services)?;
         if !outcome.changes_anything() {
-            return Ok(Response::Deployed { generation: state.generation, outcome: told(outcome, is_picked) });
+            return Ok(Response::Deployed {
+                generation: state.generation,
+                outcome: keep_selected_services(outcome, has_selection),
+            });
         }
-        let mut bound = put.clone();
-        let named = put.services.values().any(|service| !service.routes.is_empty());
-        let is_limited = reach(caller) == CallerScope::Project && named;
-        if reaches_host || is_limited || !allow_host.is_empty() {
+
+        let mut guarded_put = put.clone();
+        let has_routes = put.services.values().any(|service| !service.routes.is_empty());
+        let is_scoped_with_routes = caller_scope(caller) == CallerScope::Project && has_routes;
+        if has_host_access || is_scoped_with_routes || !allow_host.is_empty() {
             // The authorization holds only for this generation of the state.
-            bound.if_generation = Some(state.generation);
+            guarded_put.if_generation = Some(state.generation);
         }
-        let ours = bound.if_generation != put.if_generation;
-        let command = Command::PutServices(bound);
-        let _mounts = guard::admit(core, &command, &intent).await?;
+        let retry_on_conflict = guarded_put.if_generation != put.if_generation;
+
+        let command = Command::PutServices(guarded_put);
+        let _mount_guard = guard::admit(core, &command, &intent).await?;
         match core.propose(caller, command).await {
             Ok(changed) => break (outcome, changed),
             // The state changed for an unrelated reason, and the caller did not request a conflict check.
-            Err(Refused { reason: Reason::Conflict, .. }) if ours && looks < LOOKS_MAX => {}
+            Err(Refused { reason: Reason::Conflict, .. }) if retry_on_conflict && attempts < LOOKS_MAX => {}
             Err(refused) => return Err(refused),
         }
     };
+
     let outcome = match changed.detail {
         Some(Detail::Put(outcome)) => outcome,
         // Another caller deployed the same change between the read and the proposal.
-        None => unchanged(outcome),
+        None => mark_unchanged(outcome),
         Some(Detail::None | Detail::Node(_) | Detail::Revision(_) | Detail::Attempt(_)) => {
             return Err(failed("the deploy returned an unexpected result; this is a bug in Orca".to_owned()));
         }
     };
-    Ok(Response::Deployed { generation: changed.generation, outcome: told(outcome, is_picked) })
+    Ok(Response::Deployed { generation: changed.generation, outcome: keep_selected_services(outcome, has_selection) })
 }
 
 /// The requested settings, or else the current ones, with these additions to `[policy] allow_host`.
-fn allowing(state: &State, settings: Option<Settings>, entries: &BTreeSet<Allowance>) -> Option<Settings> {
+fn add_allowed_hosts(state: &State, settings: Option<Settings>, entries: &BTreeSet<Allowance>) -> Option<Settings> {
     if entries.is_empty() {
         return settings;
     }
@@ -157,15 +176,18 @@ fn allowing(state: &State, settings: Option<Settings>, entries: &BTreeSet<Allowa
     Some(settings)
 }
 
-fn told(outcome: PutOutcome, is_picked: bool) -> PutOutcome {
-    if is_picked { outcome.of_picked() } else { outcome }
+/// Reduces the outcome to the services that the caller named, if it named any.
+fn keep_selected_services(outcome: PutOutcome, has_selection: bool) -> PutOutcome {
+    if has_selection { outcome.of_picked() } else { outcome }
 }
 
-pub(super) fn reach(caller: &Caller) -> CallerScope {
+/// The scope of the caller's token: one project or the whole cluster.
+pub(super) fn caller_scope(caller: &Caller) -> CallerScope {
     if caller.project.is_some() { CallerScope::Project } else { CallerScope::Cluster }
 }
 
-fn unchanged(mut outcome: PutOutcome) -> PutOutcome {
+/// Converts a planned outcome to that of a deploy whose changes were already in effect.
+fn mark_unchanged(mut outcome: PutOutcome) -> PutOutcome {
     let services = std::mem::take(&mut outcome.services).into_iter().filter_map(|(name, outcome)| {
         let outcome = match outcome {
             ServiceOutcome::Created { revision, .. } | ServiceOutcome::Changed { revision, .. } => {
@@ -176,13 +198,14 @@ fn unchanged(mut outcome: PutOutcome) -> PutOutcome {
         };
         Some((name, outcome))
     });
+
     let PutOutcome { services: _, settings: _, unlisted, taken_away: _, untrusted: _, unplaced: _, warnings: _ } =
         outcome;
     PutOutcome { services: services.collect(), unlisted, ..PutOutcome::default() }
 }
 
 /// Converts a deploy to its command. Its services were validated individually when they were decoded.
-fn put(deploy: Deploy) -> Result<PutServices, Refused> {
+fn build_command(deploy: Deploy) -> Result<PutServices, Refused> {
     let Deploy {
         project,
         only,
@@ -199,12 +222,14 @@ fn put(deploy: Deploy) -> Result<PutServices, Refused> {
             "--prune cannot be used when services are named: it removes services that are not named".to_owned();
         return Err(invalid(message, Some("use only one of the two")));
     }
+
     let only: BTreeSet<Label> = only.into_iter().collect();
     if let Some(unknown) = only.iter().find(|name| !project.services.contains_key(*name)) {
         return Err(not_found(format!("project {} has no service {unknown}", project.name), None));
     }
     let mut services = project.services;
     services.retain(|name, _| only.is_empty() || only.contains(name));
+
     Ok(PutServices {
         project: project.name,
         services,
@@ -222,7 +247,7 @@ fn put(deploy: Deploy) -> Result<PutServices, Refused> {
 
 /// Queries the nodes for the current images of existing services, since another image may have been built or pulled
 /// under the same name. Nothing is assumed about a node that does not respond.
-pub(super) async fn look_at_images(core: &Core, state: &State, put: &mut PutServices) {
+pub(super) async fn resolve_node_images(core: &Core, state: &State, put: &mut PutServices) {
     put.images.clear();
     let mut names: BTreeSet<String> = put.images_that_may_have_moved(state).into_iter().map(str::to_owned).collect();
     let copies_images = state.version >= ClusterVersion::V2;
@@ -237,11 +262,13 @@ pub(super) async fn look_at_images(core: &Core, state: &State, put: &mut PutServ
     if names.is_empty() {
         return;
     }
+
     put.images = image::look_up(core, state, &names).await;
     // The images become part of the log entry.
     for image in put.images.values_mut().flat_map(BTreeMap::values_mut) {
         image.data_paths = None;
     }
+
     put.note_built();
     if copies_images {
         put.resolve_images(state);
@@ -251,7 +278,7 @@ pub(super) async fn look_at_images(core: &Core, state: &State, put: &mut PutServ
 
 /// Returns the settings if they differ from the current ones, which requires permission to change them. Deploying files
 /// with unchanged settings requires none.
-pub fn new_settings(
+pub fn changed_settings(
     core: &Core,
     caller: &Caller,
     state: &State,
@@ -268,9 +295,11 @@ pub fn new_settings(
             ..refused
         }
     })?;
-    if let Some(fault) = check::settings(&settings).first() {
-        return Err(invalid(fault.to_string(), fault.hint.as_deref()));
+
+    if let Some(problem) = check::settings(&settings).first() {
+        return Err(invalid(problem.to_string(), problem.hint.as_deref()));
     }
+
     if let Some(domain) = settings.domain.as_ref().filter(|_| settings.domain != state.settings.domain)
         && let Some((name, _)) = state.services.iter().find(|(_, deployed)| {
             let has_host = |route: &Route| matches!(&route.host, Host::Exact(name) if name == domain);
@@ -282,6 +311,7 @@ pub fn new_settings(
             Some("give the API its own domain, such as orca.example.com"),
         ));
     }
+
     check_network(core, state, &settings)?;
     Ok(Some(settings))
 }
@@ -289,50 +319,52 @@ pub fn new_settings(
 /// Checks changed network settings against the cluster and the nodes' latest reports.
 pub(super) fn check_network(core: &Core, state: &State, settings: &Settings) -> Result<(), Refused> {
     let inventory = Arc::clone(&core.overview.borrow().inventory);
-    network::check_settings(state, &inventory, settings).map_err(conflicting)
+    network::check_settings(state, &inventory, settings).map_err(network_refusal)
 }
 
-fn conflicting(conflict: network::Conflict) -> Refused {
+fn network_refusal(conflict: network::Conflict) -> Refused {
     invalid(conflict.message, Some(conflict.hint))
 }
 
 /// Returns the outcome of the put if its host access is authorized, and whether any of its services, changed or not,
 /// has host access. Other conflicts are reported together with authorization errors.
-pub(super) fn allowed(
+pub(super) fn authorise_put(
     core: &Core,
     caller: &Caller,
     state: &State,
     put: &PutServices,
     previewed: Result<PutOutcome, Refusal>,
 ) -> Result<(PutOutcome, bool), Refused> {
-    let mut demands_any = false;
+    let mut has_host_access = false;
     for (label, _) in put.services.iter().filter(|(_, service)| !service.host_demands().is_empty()) {
-        // Allowed only because it is already deployed. If it changed before the proposal, it would be restored without
-        // authorization.
-        demands_any = true;
+        // An unchanged service counts too. It needs no permission only because it is already deployed, so if it changed
+        // before the proposal, it would be restored without authorization.
+        has_host_access = true;
         let name = ServiceName::new(put.project.clone(), label.clone());
-        let is_there = previewed
+        let is_unchanged = previewed
             .as_ref()
             .is_ok_and(|outcome| matches!(outcome.services.get(&name), Some(ServiceOutcome::Unchanged { .. })));
-        if !is_there {
+        if !is_unchanged {
             core.authorise(caller, Verb::ReachHost, Object::Cluster)?;
         }
     }
+
     build::check_images(caller, state, put)?;
-    network::check_aliases(state, put).map_err(conflicting)?;
-    let mut unfit = forbidden(state, put);
+    network::check_aliases(state, put).map_err(network_refusal)?;
+
+    let mut conflicts = forbidden(state, put);
     match previewed {
-        Ok(outcome) if unfit.is_empty() => Ok((outcome, demands_any)),
-        Ok(_) => Err(refused(several(unfit))),
+        Ok(outcome) if conflicts.is_empty() => Ok((outcome, has_host_access)),
+        Ok(_) => Err(refused(combine_refusals(conflicts))),
         Err(refusal) if conflicts_of(&refusal).is_empty() => Err(refused(refusal)),
         Err(refusal) => {
-            unfit.extend(conflicts_of(&refusal).iter().cloned());
-            Err(refused(several(unfit)))
+            conflicts.extend(conflicts_of(&refusal).iter().cloned());
+            Err(refused(combine_refusals(conflicts)))
         }
     }
 }
 
-fn several(mut refusals: Vec<Refusal>) -> Refusal {
+fn combine_refusals(mut refusals: Vec<Refusal>) -> Refusal {
     if refusals.len() == 1 { refusals.remove(0) } else { Refusal::Several(refusals) }
 }
 
@@ -350,7 +382,7 @@ pub fn check_service(
     core.authorise(caller, Verb::ReachHost, Object::Cluster)?;
     match settings.forbids(service).into_iter().next() {
         None => Ok(()),
-        Some(wanted) => Err(refused(Refusal::HostForbidden { service: name.clone(), wanted: wanted.into() })),
+        Some(demand) => Err(refused(Refusal::HostForbidden { service: name.clone(), wanted: demand.into() })),
     }
 }
 
@@ -371,6 +403,7 @@ fn check_modules(core: &Core, services: &BTreeMap<Label, Service>) -> Result<(),
             missing.push(format!("{} of service {label} (sha256:{digest})", module.path));
         }
     }
+
     if missing.is_empty() {
         return Ok(());
     }
@@ -386,6 +419,7 @@ pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> Ap
             None,
         ));
     }
+
     let mut missing = Vec::new();
     for digest in digests {
         if !core.blobs.has(&digest).map_err(blob)? {
@@ -405,13 +439,16 @@ pub async fn receive_module(core: &Core, caller: &Caller, digest: &str, size: u6
 /// Stores an uploaded module and removes unreferenced ones.
 pub async fn keep_module(core: &Core, upload: Upload) -> ApiResult {
     upload.finish().await.map_err(blob)?;
+
     let state = core.raft.state();
-    let (blobs, swept) = (core.blobs.clone(), state.clone());
-    let sweep = tokio::task::spawn_blocking(move || blobs.sweep(&referenced_modules(&swept)));
+    let blobs = core.blobs.clone();
+    let sweep_state = state.clone();
+    let sweep = tokio::task::spawn_blocking(move || blobs.sweep(&referenced_modules(&sweep_state)));
     match sweep.await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => warn!(error = chain(&error), "old modules could not be removed"),
         Err(error) => warn!(%error, "old modules could not be removed"),
     }
+
     Ok(Response::Done { generation: state.generation })
 }

@@ -13,7 +13,7 @@ use orca_model::report::replica::{Engine, Observed};
 use orca_model::resource::Memory;
 use orca_model::version::ClusterVersion;
 use orca_wire::message::build::BuildRpc;
-use orca_wire::message::client::{Refused, Request, Response};
+use orca_wire::message::client::{Request, Response};
 use tokio::time::timeout;
 
 use super::forward::{check_quorum, query};
@@ -35,58 +35,63 @@ const BUILDER_WAIT_MAX: Duration = Duration::from_secs(2);
 
 pub async fn doctor(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::Diagnose, Object::Cluster)?;
-    // First, because it waits for an election to finish.
+
+    // This check comes first, because it waits for an election to finish.
     let quorum = Box::pin(check_quorum(core, caller)).await;
-    let raft = Box::pin(raft(core)).await;
-    let replicates = raft.ok;
+    let raft = Box::pin(check_raft(core)).await;
+    let is_replicating = raft.ok;
+
     let mut findings = Vec::new();
     if let Err(refused) = &quorum {
         findings.push(Finding::bad("quorum", format!("this server has no quorum: {refused}"), RESTORE_QUORUM));
     }
     findings.push(raft);
     findings.extend(local(core));
+
     let cluster = match quorum {
-        Ok(()) => Box::pin(cluster(core, caller)).await,
+        Ok(()) => Box::pin(check_cluster(core, caller)).await,
         Err(_) => Err("there is no quorum".to_owned()),
     };
     findings.extend(cluster.unwrap_or_else(|reason| {
         vec![Finding::unknown("cluster health", format!("nodes and services were not checked: {reason}"))]
     }));
-    // That check counts spare servers by their agents, which may respond while Raft does not.
-    findings.retain(|finding| replicates || finding.subject != "servers" || finding.fix.is_some());
+
+    // The `servers` check counts spare servers by their agents, which may respond while Raft does not.
+    findings.retain(|finding| is_replicating || finding.subject != "servers" || finding.fix.is_some());
     Ok(Response::Doctor { findings })
 }
 
 /// The checks that need only this server's files and state.
 pub fn local(core: &Core) -> Vec<Finding> {
-    let mut findings = vec![store(core)];
-    findings.extend(disk(core));
-    findings.extend(unseal(core));
+    let mut findings = vec![check_store(core)];
+    findings.extend(check_disk(core));
+    findings.extend(check_unseal_key(core));
     findings.extend(doctor::rotations(&core.raft.state()));
     findings.extend(doctor::global_credentials(&core.raft.state()));
     findings
 }
 
 /// The findings about nodes and services. Only the leader has their reports.
-async fn cluster(core: &Core, caller: &Caller) -> Result<Vec<Finding>, String> {
-    let reason = |refused: Refused| refused.message;
-    if let LeaderLocation::At(leader) = core.leader().await.map_err(reason)? {
-        return from_leader(core, caller, &leader).await;
+async fn check_cluster(core: &Core, caller: &Caller) -> Result<Vec<Finding>, String> {
+    if let LeaderLocation::At(leader) = core.leader().await.map_err(|refused| refused.message)? {
+        return query_leader(core, caller, &leader).await;
     }
-    let health = evaluate(core).await.map_err(reason)?;
-    let overview = core.overview().await.map_err(reason)?;
+
+    let health = evaluate(core).await.map_err(|refused| refused.message)?;
+    let overview = core.overview().await.map_err(|refused| refused.message)?;
     let mut findings = doctor::nodes(&overview.state, &overview.inventory, steady());
-    findings.extend(Box::pin(builders(core, &overview)).await);
+    findings.extend(Box::pin(check_builders(core, &overview)).await);
     findings.extend(present::doctor(&health));
     Ok(findings)
 }
 
 /// Checks the `docker` program of the nodes that have an engine. Other checks report nodes that do not respond.
-async fn builders(core: &Core, overview: &Overview) -> Vec<Finding> {
-    let (state, connected) = (&*overview.state, core.sessions.connected());
+async fn check_builders(core: &Core, overview: &Overview) -> Vec<Finding> {
+    let state = &*overview.state;
+    let connected = core.sessions.connected();
+
     let mut checks = Vec::new();
     for node in connected.into_iter().filter(|node| state.version >= ClusterVersion::V2 && !state.is_witness(*node)) {
-        let has_engine = |seen: &Observed| matches!(seen.facts.containers, Engine::Ready { .. });
         if overview.inventory.observed(node).is_some_and(has_engine) && !overview.inventory.is_silent(node, steady()) {
             checks.push(async move {
                 let result = timeout(BUILDER_WAIT_MAX, core.sessions.builder(state, node, BuildRpc::Check)).await;
@@ -94,18 +99,24 @@ async fn builders(core: &Core, overview: &Overview) -> Vec<Finding> {
             });
         }
     }
+
     let results: Vec<(String, Option<String>)> = join_all(checks).await.into_iter().flatten().collect();
     let is_needed = state.services.values().any(|deployed| deployed.spec().build.is_some());
     doctor::builders(&results, is_needed).into_iter().collect()
 }
 
-/// Of the leader's checks of its own machine, only the failures are kept.
-async fn from_leader(core: &Core, caller: &Caller, leader: &Member) -> Result<Vec<Finding>, String> {
+fn has_engine(observed: &Observed) -> bool {
+    matches!(observed.facts.containers, Engine::Ready { .. })
+}
+
+/// The leader's findings. Of its checks of its own machine, only the failures are kept.
+async fn query_leader(core: &Core, caller: &Caller, leader: &Member) -> Result<Vec<Finding>, String> {
     let findings = match query(core, caller, leader, Request::Doctor).await? {
         Response::Doctor { findings } => findings,
         Response::Refused(refused) => return Err(refused.message),
         _ => return Err(format!("the leader, {}, sent an unexpected response", leader.name)),
     };
+
     let kept = findings.into_iter().filter_map(|finding| match finding.subject.as_str() {
         // These are the same on every server.
         "raft" | "secrets" => None,
@@ -118,10 +129,11 @@ async fn from_leader(core: &Core, caller: &Caller, leader: &Member) -> Result<Ve
     Ok(kept.collect())
 }
 
-async fn raft(core: &Core) -> Finding {
+async fn check_raft(core: &Core) -> Finding {
     let report = health::report(&core.raft, &core.peers).await;
     let metrics = core.raft.metrics();
     let behind = metrics.committed_index.unwrap_or(0).saturating_sub(metrics.applied_index.unwrap_or(0));
+
     let details = [
         ("term", metrics.term.0),
         ("last_index", metrics.last_index.unwrap_or(0)),
@@ -129,6 +141,7 @@ async fn raft(core: &Core) -> Finding {
         ("voters", metrics.voters.len() as u64),
     ];
     let details = details.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+
     let finding = match (report, metrics.leader) {
         (Some(_), _) if behind > 0 => {
             Finding::bad("raft", format!("this node is {behind} entries behind"), "check the disk it writes to")
@@ -160,6 +173,7 @@ fn replication_finding(report: &ReplicationReport) -> Finding {
         report.voters,
         report.spare_voters()
     );
+
     let (problems, fixes): (Vec<String>, Vec<String>) = report.servers.iter().filter_map(server_problem).unzip();
     if problems.is_empty() {
         return Finding::good("raft", summary);
@@ -167,22 +181,22 @@ fn replication_finding(report: &ReplicationReport) -> Finding {
     Finding::bad("raft", format!("{}; {summary}", problems.join("; ")), fixes.join("; "))
 }
 
-fn store(core: &Core) -> Finding {
+fn check_store(core: &Core) -> Finding {
     let path = core.data_dir.join("raft").join(store::FILE_NAME);
-    let size = std::fs::metadata(&path).map(|data| Memory(data.len())).map_err(|error| error.to_string());
+    let size = std::fs::metadata(&path).map(|metadata| Memory(metadata.len())).map_err(|error| error.to_string());
     doctor::store(&path, size)
 }
 
 /// Checks the disk of the server's data directory, regardless of where the client runs.
-fn disk(core: &Core) -> Vec<Finding> {
+fn check_disk(core: &Core) -> Vec<Finding> {
     const SUBJECT: &str = "server disk";
     match rustix::fs::statvfs(&core.data_dir) {
-        Ok(data) => {
-            let free = Memory(data.f_bavail.saturating_mul(data.f_frsize));
-            let place = core.data_dir.display();
+        Ok(metadata) => {
+            let free = Memory(metadata.f_bavail.saturating_mul(metadata.f_frsize));
+            let directory = core.data_dir.display();
             vec![
-                doctor::disk(SUBJECT, free, &format!("{free} free for {place}")),
-                doctor::files("server files", data.f_favail, data.f_files),
+                doctor::disk(SUBJECT, free, &format!("{free} free for {directory}")),
+                doctor::files("server files", metadata.f_favail, metadata.f_files),
             ]
         }
         Err(error) => {
@@ -191,20 +205,20 @@ fn disk(core: &Core) -> Vec<Finding> {
     }
 }
 
-fn unseal(core: &Core) -> [Finding; 2] {
+fn check_unseal_key(core: &Core) -> [Finding; 2] {
     const SUBJECT: &str = "unseal key";
-    let place = match &core.unseal {
+    let location = match &core.unseal {
         Origin::Variable => Finding::good(SUBJECT, "it comes from the environment"),
         Origin::Server => Finding::good(SUBJECT, "this server has its own; keep a copy of the first server's key"),
         Origin::File(path) => {
-            let mode = std::fs::metadata(path).map(|data| data.permissions().mode());
-            let told = format!("{} is outside the data directory, and only its owner can read it", path.display());
-            doctor::unseal_key(path, mode.map_err(|error| error.to_string()), &told)
+            let mode = std::fs::metadata(path).map(|metadata| metadata.permissions().mode());
+            let message = format!("{} is outside the data directory, and only its owner can read it", path.display());
+            doctor::unseal_key(path, mode.map_err(|error| error.to_string()), &message)
         }
     };
-    let copy = "Orca cannot check that you keep a copy elsewhere; without one, the secrets in a backup cannot be \
+    let copy_reminder = "Orca cannot check that you keep a copy elsewhere; without one, the secrets in a backup cannot be \
                 decrypted";
-    [place, Finding::unknown(SUBJECT, copy)]
+    [location, Finding::unknown(SUBJECT, copy_reminder)]
 }
 
 #[cfg(test)]
@@ -227,13 +241,14 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_does_not_replicate_is_named_and_is_no_spare() {
+    fn a_voter_that_does_not_replicate_is_named_and_not_counted_as_spare() {
         let check = |third: ServerReplication| {
             let servers = vec![server(1), server(2), third];
             replication_finding(&ReplicationReport { leader: NodeId(1), term: 4, voters: 3, servers })
         };
         let healthy = check(server(3));
         assert_eq!((healthy.ok, healthy.message.as_str()), (true, "n1 is the leader; term 4, voters: 3, spare: 1"));
+
         for (third, cause) in [
             (ServerReplication { lag: 101, ..server(3) }, "n3 does not replicate: it is 101 entries behind"),
             (ServerReplication { silent: Some(Duration::from_secs(9)), ..server(3) }, "not responded for 9 s"),
@@ -245,6 +260,7 @@ mod tests {
                 "{finding:?}"
             );
         }
+
         let differs = check(ServerReplication { state_mismatch: Some(7), ..server(3) });
         assert!(!differs.ok && differs.message.starts_with("the state of n3 differs"), "{differs:?}");
     }

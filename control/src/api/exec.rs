@@ -23,7 +23,7 @@ use crate::auth::{Caller, Object, Verb};
 const QUOTED_MAX: usize = 200;
 
 pub async fn exec(core: &Arc<Core>, caller: &Caller, exec: Exec, stream: Stream) -> Result<(), StreamError> {
-    match open(core, caller, exec).await {
+    match start_command(core, caller, exec).await {
         Ok(rpc) => bridge(stream, rpc).await,
         Err(refused) => stream.answer(&Response::Refused(refused)).await,
     }
@@ -33,7 +33,7 @@ pub async fn exec(core: &Arc<Core>, caller: &Caller, exec: Exec, stream: Stream)
 pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream: Stream) -> Result<(), StreamError> {
     let Connect { service, replica, port } = connect;
     let opened = async {
-        let (replica, node) = running(core, caller, &service, replica).await?;
+        let (replica, node) = find_running_replica(core, caller, &service, replica).await?;
         core.call_agent(node, &AgentRpc::Connect { replica, port }).await.map_err(|error| failed(chain(&error)))
     };
     match opened.await {
@@ -42,29 +42,32 @@ pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream
     }
 }
 
-async fn open(core: &Arc<Core>, caller: &Caller, exec: Exec) -> Result<Stream, Refused> {
+async fn start_command(core: &Arc<Core>, caller: &Caller, exec: Exec) -> Result<Stream, Refused> {
     let Exec { service, replica, command, terminal, stdin } = exec;
-    let (id, node) = running(core, caller, &service, replica).await?;
+    let (id, node) = find_running_replica(core, caller, &service, replica).await?;
     if command.is_empty() {
         return Err(invalid("there is no command to run".to_owned(), Some("orca exec SERVICE -- COMMAND")));
     }
+
     // Only the executable: arguments may contain secrets, and every viewer can read events.
     let program: String = command[0].chars().take(QUOTED_MAX).collect();
     let text = format!("in {id}: {program}");
     let announcement = Announcement { kind: EventKind::Executed, service: Some(service), replica: Some(id), text };
     core.propose(caller, Command::Announce(vec![announcement])).await?;
+
     let rpc = AgentRpc::Exec(ExecRpc { replica: id, command, terminal, stdin });
     core.call_agent(node, &rpc).await.map_err(|error| failed(chain(&error)))
 }
 
 /// A replica that the caller may access, and its node: the specified replica, or a ready one.
-async fn running(
+async fn find_running_replica(
     core: &Arc<Core>,
     caller: &Caller,
     service: &ServiceName,
     replica: Option<ReplicaId>,
 ) -> Result<(ReplicaId, NodeId), Refused> {
     core.authorise(caller, Verb::Exec, Object::Project(&service.project))?;
+
     let overview = core.overview().await?;
     let deployed = overview.state.services.get(service).ok_or_else(|| no_service(service))?;
     // Entering a service with host access is equivalent to accessing the host. The replica may run an earlier revision,
@@ -74,19 +77,21 @@ async fn running(
         let message = format!("{service} is a Wasm module, so it has no container to connect to");
         return Err(invalid(message, None));
     }
+
     // Prefer a ready replica that is not being removed, then any running one.
     let mut running: Vec<(bool, bool, ReplicaId, NodeId)> = overview
         .state
         .placements_of(service)
-        .filter(|(id, _)| replica.is_none_or(|wanted| wanted == *id))
+        .filter(|(id, _)| replica.is_none_or(|requested| requested == *id))
         .filter_map(|(id, placement)| {
             let report = overview.inventory.replica(placement.node, id)?;
-            let runs = matches!(report.phase, Phase::Starting | Phase::Ready | Phase::Unready);
-            let stays = placement.state == PlacementState::Serve;
-            runs.then_some((!stays, report.phase != Phase::Ready, id, placement.node))
+            let is_running = matches!(report.phase, Phase::Starting | Phase::Ready | Phase::Unready);
+            let is_serving = placement.state == PlacementState::Serve;
+            is_running.then_some((!is_serving, report.phase != Phase::Ready, id, placement.node))
         })
         .collect();
     running.sort_unstable();
+
     let Some(&(_, _, id, node)) = running.first() else {
         return Err(match replica {
             Some(id) => not_found(format!("{service} has no running replica {id}"), Some("`orca ps` lists them")),
@@ -102,29 +107,31 @@ async fn running(
 }
 
 /// Relays both directions until the command's exit has been reported or one side disconnects.
-async fn bridge(mut person: Stream, agent: Stream) -> Result<(), StreamError> {
-    person.may_rest();
-    let gone = person.closed();
-    let Stream { sender: mut screen, receiver: mut keyboard } = person;
-    let Stream { sender: mut input, receiver: mut output } = agent;
-    let typing = async {
-        while let Some(typed) = keyboard.next::<ExecInput>().await? {
-            input.send(&typed).await?;
+async fn bridge(mut client: Stream, agent: Stream) -> Result<(), StreamError> {
+    client.may_rest();
+    let client_closed = client.closed();
+    let Stream { sender: mut client_sender, receiver: mut client_receiver } = client;
+    let Stream { sender: mut agent_sender, receiver: mut agent_receiver } = agent;
+
+    let relay_input = async {
+        while let Some(message) = client_receiver.next::<ExecInput>().await? {
+            agent_sender.send(&message).await?;
         }
-        input.finish().await?;
+        agent_sender.finish().await?;
         // An exec finishes when the command exits.
         std::future::pending::<Result<(), StreamError>>().await
     };
-    let printing = async {
-        while let Some(printed) = output.next::<ExecOutput>().await? {
-            screen.send(&printed).await?;
+    let relay_output = async {
+        while let Some(message) = agent_receiver.next::<ExecOutput>().await? {
+            client_sender.send(&message).await?;
         }
-        screen.finish().await
+        client_sender.finish().await
     };
+
     tokio::select! {
-        ended = typing => ended,
-        ended = printing => ended,
-        () = gone => Ok(()),
+        result = relay_input => result,
+        result = relay_output => result,
+        () = client_closed => Ok(()),
     }
 }
 
@@ -138,36 +145,38 @@ mod tests {
     use crate::session::tests::{SOON, connections};
 
     #[tokio::test]
-    async fn a_person_who_rests_gets_all_a_command_prints() {
+    async fn a_client_that_pauses_receives_all_output_of_a_command() {
         // In total, more than can be in flight unread.
-        const PIECES: usize = 80;
-        let (agent, ours, _endpoints) = connections().await;
-        let mut rpc = ours.open(&()).await.unwrap();
+        const CHUNK_COUNT: usize = 80;
+        let (agent, server, _endpoints) = connections().await;
+        let mut rpc = server.open(&()).await.unwrap();
         rpc.may_rest();
-        let mut printing = agent.accept().await.unwrap();
-        printing.next_within::<()>(SOON).await.unwrap();
-        printing.may_rest();
-        let mut person = agent.open(&()).await.unwrap();
-        let mut screen = ours.accept().await.unwrap();
-        screen.next_within::<()>(SOON).await.unwrap();
-        screen.sender.set_stall(Duration::from_millis(1));
+        let mut agent_stream = agent.accept().await.unwrap();
+        agent_stream.next_within::<()>(SOON).await.unwrap();
+        agent_stream.may_rest();
+
+        let mut client = agent.open(&()).await.unwrap();
+        let mut client_stream = server.accept().await.unwrap();
+        client_stream.next_within::<()>(SOON).await.unwrap();
+        client_stream.sender.set_stall(Duration::from_millis(1));
 
         let printing = tokio::spawn(async move {
-            for _ in 0..PIECES {
-                let piece = ExecOutput::Stdout(orca_model::secret::Opaque(vec![b'x'; 64 << 10]));
-                printing.send(&piece).await.unwrap();
+            for _ in 0..CHUNK_COUNT {
+                let chunk = ExecOutput::Stdout(orca_model::secret::Opaque(vec![b'x'; 64 << 10]));
+                agent_stream.send(&chunk).await.unwrap();
             }
-            printing.finish().await.unwrap();
-            printing
+            agent_stream.finish().await.unwrap();
+            agent_stream
         });
-        let mut bridging = tokio::spawn(bridge(screen, rpc));
+        let mut bridging = tokio::spawn(bridge(client_stream, rpc));
         let early = timeout(Duration::from_millis(500), &mut bridging).await;
-        assert!(early.is_err(), "it gave up on somebody who rests: {early:?}");
+        assert!(early.is_err(), "the stream to a paused client timed out: {early:?}");
+
         let mut count = 0;
-        while person.next::<ExecOutput>().await.unwrap().is_some() {
+        while client.next::<ExecOutput>().await.unwrap().is_some() {
             count += 1;
         }
-        assert_eq!(count, PIECES);
+        assert_eq!(count, CHUNK_COUNT);
         printing.await.unwrap();
         bridging.await.unwrap().unwrap();
     }

@@ -2,7 +2,7 @@
 //! relays messages in both directions.
 //!
 //! The leader starts only when the follower confirms the request. If the leader is lost before that, the request goes
-//! to its successor without the client noticing. After that, the client is told that the change may have been applied.
+//! to its successor without the client noticing. After that, the client learns that the change may have been applied.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use orca_wire::stream::{RelayError, StreamError};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::{Core, answer_shown, plain, version};
+use super::{Core, execute_with_token, new_refusal, version};
 use crate::auth::Caller;
 use crate::raft::{LeaderLocation, Member};
 
@@ -26,36 +26,37 @@ use crate::raft::{LeaderLocation, Member};
 const DEADLINE: Duration = Duration::from_secs(3);
 
 /// The delay before retrying an unreachable leader.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How long a leader may take to accept a request. Accepting does not block on anything.
-const TAKEN_MAX: Duration = Duration::from_millis(1_500);
+const ACCEPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// How long the forwarding server may take to confirm the request.
-const GO_MAX: Duration = Duration::from_secs(5);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the leader may take to respond to a query of another server.
-const QUERY_MAX: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a leader that transfers leadership may take to finish requests in progress.
-const GRACE: Duration = Duration::from_secs(1);
+const LEADER_CHANGE_GRACE: Duration = Duration::from_secs(1);
 
 /// The result of forwarding a request to a leader.
 enum ForwardOutcome {
-    Answered,
+    /// The leader's response was relayed to the client.
+    Completed,
     /// The leader executed no part of the request.
     Refused(String),
     /// The leader may have executed the request, but did not confirm it.
     Lost(String),
     /// The leader's version is too old for the request, which was not sent.
-    Older(Refused),
-    /// The client disconnected.
-    Unwanted(StreamError),
+    LeaderTooOld(Refused),
+    /// The client disconnected, or the response was interrupted after a part of it was sent.
+    Aborted(StreamError),
 }
 
 /// Serves a client's request locally if this server is the leader or the subject of the request. Otherwise forwards it
 /// to the leader.
-pub async fn answer(
+pub async fn route_request(
     core: &Arc<Core>,
     token: &TokenId,
     source: SocketAddr,
@@ -63,82 +64,86 @@ pub async fn answer(
     request: Request,
     mut stream: Stream,
 ) -> Result<(), StreamError> {
-    let until = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + DEADLINE;
     loop {
         let location = if request.is_local() { Ok(LeaderLocation::Here) } else { core.leader().await };
         let leader = match location {
             Ok(LeaderLocation::Here) => {
-                return Box::pin(answer_shown(core, token, source, client_version, request, stream)).await;
+                return Box::pin(execute_with_token(core, token, source, client_version, request, stream)).await;
             }
             Ok(LeaderLocation::At(leader)) => leader,
             Err(refused) => return stream.answer(&Response::Refused(refused)).await,
         };
+
         let forward = Forward { token: token.clone(), source, request: request.clone(), client_version };
-        let refused = match pass(core, &leader, forward, &mut stream).await {
-            ForwardOutcome::Answered => return Ok(()),
-            ForwardOutcome::Unwanted(error) => return Err(error),
-            ForwardOutcome::Refused(why) if Instant::now() < until => {
-                debug!(leader = leader.name, why, "the leader did not accept a request");
-                sleep(PAUSE).await;
+        let refused = match relay_request(core, &leader, forward, &mut stream).await {
+            ForwardOutcome::Completed => return Ok(()),
+            ForwardOutcome::Aborted(error) => return Err(error),
+            ForwardOutcome::Refused(reason) if Instant::now() < deadline => {
+                debug!(leader = leader.name, why = reason, "the leader did not accept a request");
+                sleep(RETRY_DELAY).await;
                 continue;
             }
-            ForwardOutcome::Lost(why) if !request.may_change() && Instant::now() < until => {
-                debug!(leader = leader.name, why, "lost the connection to the leader; retrying the request");
-                sleep(PAUSE).await;
+            ForwardOutcome::Lost(reason) if !request.may_change() && Instant::now() < deadline => {
+                debug!(leader = leader.name, why = reason, "lost the connection to the leader; retrying the request");
+                sleep(RETRY_DELAY).await;
                 continue;
             }
-            ForwardOutcome::Older(refused) => refused,
-            ForwardOutcome::Refused(why) => unreachable(&leader, &why),
-            ForwardOutcome::Lost(why) => lost(&leader, &why),
+            ForwardOutcome::LeaderTooOld(refused) => refused,
+            ForwardOutcome::Refused(reason) => unreachable(&leader, &reason),
+            ForwardOutcome::Lost(reason) => lost(&leader, &reason),
         };
         return stream.answer(&Response::Refused(refused)).await;
     }
 }
 
 /// The error for a request that cannot reach the leader.
-pub fn unreachable(leader: &Member, why: &str) -> Refused {
+pub fn unreachable(leader: &Member, reason: &str) -> Refused {
     let message =
-        format!("{} is the leader, but this server cannot reach it at {}: {why}", leader.name, leader.address);
-    plain(Reason::NoQuorum, message, Some("`orca doctor` shows which servers are reachable"))
+        format!("{} is the leader, but this server cannot reach it at {}: {reason}", leader.name, leader.address);
+    new_refusal(Reason::NoQuorum, message, Some("`orca doctor` shows which servers are reachable"))
 }
 
 /// The error for a request that the leader received but reported no result for.
-pub fn lost(leader: &Member, why: &str) -> Refused {
+pub fn lost(leader: &Member, reason: &str) -> Refused {
     let message = format!(
-        "lost the connection to the leader {} before it responded ({why}); the request may have been applied",
+        "lost the connection to the leader {} before it responded ({reason}); the request may have been applied",
         leader.name
     );
-    plain(Reason::TimedOut, message, Some("check with `orca status` before you repeat it"))
+    new_refusal(Reason::TimedOut, message, Some("check with `orca status` before you repeat it"))
 }
 
 /// Checks that this server leads or that a leader accepts its requests. A follower remembers its last leader
 /// indefinitely, so knowing a leader is not evidence of a quorum.
 pub async fn check_quorum(core: &Core, caller: &Caller) -> Result<(), Refused> {
-    let until = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + DEADLINE;
     loop {
         let LeaderLocation::At(leader) = core.leader().await? else { return Ok(()) };
-        let (token, source) = (caller.token.clone(), caller.source);
+        let token = caller.token.clone();
+        let source = caller.source;
         let forward = Forward { token, source, request: Request::UpdateSource, client_version: ClusterVersion::NEWEST };
-        let why = match submit(core, &leader, forward).await {
-            Ok(mut stream) => match stream.next_within::<Response>(TAKEN_MAX).await {
+        let reason = match submit(core, &leader, forward).await {
+            Ok(mut stream) => match stream.next_within::<Response>(ACCEPT_TIMEOUT).await {
                 Ok(_) => return Ok(()),
                 Err(error) => chain(&error),
             },
-            Err(why) => why,
+            Err(reason) => reason,
         };
-        if Instant::now() >= until {
-            return Err(unreachable(&leader, &why));
+
+        if Instant::now() >= deadline {
+            return Err(unreachable(&leader, &reason));
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
 /// Runs a read-only request on the leader with the caller's token.
 pub async fn query(core: &Core, caller: &Caller, leader: &Member, request: Request) -> Result<Response, String> {
-    let (token, source) = (caller.token.clone(), caller.source);
+    let token = caller.token.clone();
+    let source = caller.source;
     let forward = Forward { token, source, request, client_version: ClusterVersion::NEWEST };
     let mut stream = submit(core, leader, forward).await?;
-    stream.next_within(QUERY_MAX).await.map_err(|error| chain(&error))
+    stream.next_within(QUERY_TIMEOUT).await.map_err(|error| chain(&error))
 }
 
 /// Sends a request to the leader and confirms it. After an error, the leader has not started the request.
@@ -148,79 +153,87 @@ async fn submit(core: &Core, leader: &Member, forward: Forward) -> Result<Stream
         opened = core.peers.ask(leader, &request) => opened.map_err(|error| error.to_string())?,
         () = core.raft.left(leader.id) => return Err("the leader changed".to_owned()),
     };
-    let taken = tokio::select! {
-        taken = timeout(TAKEN_MAX, stream.next::<Forwarded>()) => taken.unwrap_or(Err(StreamError::Deadline(TAKEN_MAX))),
+
+    let acceptance = tokio::select! {
+        acceptance = timeout(ACCEPT_TIMEOUT, stream.next::<Forwarded>()) => acceptance.unwrap_or(Err(StreamError::Deadline(ACCEPT_TIMEOUT))),
         () = core.raft.left(leader.id) => return Err("the leader changed".to_owned()),
     };
-    match taken.map_err(|error| chain(&error))? {
+    match acceptance.map_err(|error| chain(&error))? {
         Some(Forwarded::Taken) => {}
         Some(Forwarded::NotLeader) => return Err("it is no longer the leader".to_owned()),
         None => return Err("it did not respond".to_owned()),
     }
+
     stream.send(&Go).await.map_err(|error| chain(&error))?;
     Ok(stream)
 }
 
-async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Stream) -> ForwardOutcome {
+async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &mut Stream) -> ForwardOutcome {
     match version::older_leader(core, leader, forward.request.requirement()).await {
         Ok(None) => {}
-        Ok(Some(refused)) => return ForwardOutcome::Older(refused),
+        Ok(Some(refused)) => return ForwardOutcome::LeaderTooOld(refused),
         Err(error) => return ForwardOutcome::Refused(error.to_string()),
     }
-    let is_lasting = forward.request.is_lasting();
+
+    let is_long_lived = forward.request.is_lasting();
     let mut stream = match submit(core, leader, forward).await {
         Ok(stream) => stream,
-        Err(why) => return ForwardOutcome::Refused(why),
+        Err(reason) => return ForwardOutcome::Refused(reason),
     };
-    if is_lasting {
+    if is_long_lived {
         // The client may pause reading, for example in a pager.
         stream.may_rest();
         client.may_rest();
     }
-    let gone = client.closed();
-    let mut has_answered = false;
-    let down = async {
-        match Stream::pass_on(&mut stream.receiver, &mut client.sender, &mut has_answered).await {
-            Ok(()) => ForwardOutcome::Answered,
+
+    let client_closed = client.closed();
+    let mut has_responded = false;
+    let relay_response = async {
+        match Stream::pass_on(&mut stream.receiver, &mut client.sender, &mut has_responded).await {
+            Ok(()) => ForwardOutcome::Completed,
             Err(RelayError::From(error)) => ForwardOutcome::Lost(chain(&error)),
-            Err(RelayError::To(error)) => ForwardOutcome::Unwanted(error),
+            Err(RelayError::To(error)) => ForwardOutcome::Aborted(error),
         }
     };
-    let up = async {
-        let mut any = false;
-        if let Err(error) = Stream::pass_on(&mut client.receiver, &mut stream.sender, &mut any).await {
+
+    let relay_input = async {
+        let mut has_sent = false;
+        if let Err(error) = Stream::pass_on(&mut client.receiver, &mut stream.sender, &mut has_sent).await {
             // The other direction determines the outcome.
             debug!(error = chain(&error), "a client request was interrupted");
         }
         std::future::pending().await
     };
-    let lost = async {
+
+    let leader_changed = async {
         core.raft.left(leader.id).await;
-        sleep(GRACE).await;
+        sleep(LEADER_CHANGE_GRACE).await;
         "the leader changed".to_owned()
     };
-    let passed = {
-        let mut gone = std::pin::pin!(gone);
-        let mut down = std::pin::pin!(down);
-        let passed = tokio::select! {
-            passed = &mut down => passed,
-            never = up => never,
-            () = &mut gone => ForwardOutcome::Unwanted(StreamError::Cancelled),
-            why = lost => ForwardOutcome::Lost(why),
+
+    let outcome = {
+        let mut client_closed = std::pin::pin!(client_closed);
+        let mut relay_response = std::pin::pin!(relay_response);
+        let outcome = tokio::select! {
+            outcome = &mut relay_response => outcome,
+            never = relay_input => never,
+            () = &mut client_closed => ForwardOutcome::Aborted(StreamError::Cancelled),
+            reason = leader_changed => ForwardOutcome::Lost(reason),
         };
-        if matches!(passed, ForwardOutcome::Answered) {
+        if matches!(outcome, ForwardOutcome::Completed) {
             // Closing the connection earlier would discard the response.
-            let _ = timeout(DEADLINE, gone).await;
+            let _ = timeout(DEADLINE, client_closed).await;
         }
-        passed
+        outcome
     };
-    match passed {
+
+    match outcome {
         // A partially sent response cannot be restarted.
-        ForwardOutcome::Lost(why) if has_answered => {
-            debug!(why, "a response from the leader was interrupted");
-            ForwardOutcome::Unwanted(StreamError::Ended)
+        ForwardOutcome::Lost(reason) if has_responded => {
+            debug!(why = reason, "a response from the leader was interrupted");
+            ForwardOutcome::Aborted(StreamError::Ended)
         }
-        passed => passed,
+        outcome => outcome,
     }
 }
 
@@ -230,7 +243,8 @@ pub async fn forwarded(core: &Arc<Core>, forward: Forward, mut stream: Stream) -
     if !matches!(core.leader().await, Ok(LeaderLocation::Here)) {
         return stream.answer(&Forwarded::NotLeader).await;
     }
+
     stream.send(&Forwarded::Taken).await?;
-    let Go = stream.next_within(GO_MAX).await?;
-    Box::pin(answer_shown(core, &token, source, client_version, request, stream)).await
+    let Go = stream.next_within(CONFIRM_TIMEOUT).await?;
+    Box::pin(execute_with_token(core, &token, source, client_version, request, stream)).await
 }

@@ -23,7 +23,7 @@ const BRIEF_DISK_WAIT: Duration = Duration::from_millis(100);
 pub async fn evaluate(core: &Core) -> Result<Health, Refused> {
     let disk = probe_disk(core).await;
     let overview = core.overview().await?;
-    Ok(within(core, &overview, Scope::Cluster, disk).await)
+    Ok(evaluate_scope(core, &overview, Scope::Cluster, disk).await)
 }
 
 /// The part of the cluster that a caller may see.
@@ -43,16 +43,19 @@ pub async fn probe_disk_briefly(core: &Core) -> DiskProbe {
     timeout(BRIEF_DISK_WAIT, probe_disk(core)).await.unwrap_or(DiskProbe::Pending)
 }
 
-pub async fn within(core: &Core, overview: &Overview, scope: Scope<'_>, disk: DiskProbe) -> Health {
+/// The health of a part of the cluster.
+pub async fn evaluate_scope(core: &Core, overview: &Overview, scope: Scope<'_>, disk: DiskProbe) -> Health {
     if stale::is_active() {
         return without_quorum(core);
     }
+
     let replication = Box::pin(raft::health::report(&core.raft, &core.peers)).await;
     let state = &*overview.state;
     let services = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let own = services.filter(|(_, deployed)| matches!(deployed.spec().edge.tls, Tls::Own { .. }));
-    let expiries = own
+    let with_own_certificate = services.filter(|(_, deployed)| matches!(deployed.spec().edge.tls, Tls::Own { .. }));
+    let expiries = with_own_certificate
         .map(|(name, deployed)| (name.clone(), certificate::own_expiry(core, state, &name.project, deployed.spec())));
+
     health::evaluate(&Inputs {
         view: overview.view(steady()),
         waiting: &overview.waiting,
@@ -66,21 +69,22 @@ pub async fn within(core: &Core, overview: &Overview, scope: Scope<'_>, disk: Di
 /// Only the leader receives measurements, so the missing quorum is the only possible finding.
 fn without_quorum(core: &Core) -> Health {
     const CODE: &str = "no-quorum";
-    let answer = stale::answer(core);
-    let check = |name: &str, outcome| HealthCheck { name: name.to_owned(), outcome, detail: answer.summary.clone() };
+    let diagnosis = stale::diagnosis(core);
+    let check = |name: &str, outcome| HealthCheck { name: name.to_owned(), outcome, detail: diagnosis.summary.clone() };
     let checks = vec![
         check("quorum", CheckOutcome::Failed),
         check("nodes", CheckOutcome::Unknown),
         check("services", CheckOutcome::Unknown),
     ];
+
     let finding = HealthFinding {
         key: CODE.to_owned(),
         code: CODE.to_owned(),
         severity: HealthSeverity::Critical,
         services: Vec::new(),
         nodes: Vec::new(),
-        cause: answer.summary,
-        evidence: answer.evidence.into_iter().map(|evidence| evidence.text).collect(),
+        cause: diagnosis.summary,
+        evidence: diagnosis.evidence.into_iter().map(|evidence| evidence.text).collect(),
         fix: Some(stale::RESTORE_QUORUM.to_owned()),
     };
     Health { findings: vec![finding], checks }

@@ -48,25 +48,27 @@ struct Transfer<'a> {
 
 impl Transfer<'_> {
     /// Copies the image concurrently to those of `nodes` that are `users`. If none of them stores it, the others are
-    /// tried in turn. Returns the nodes that have stored it.
+    /// tried one at a time. Returns the nodes that have stored it.
     async fn distribute(&self, nodes: Vec<NodeId>, users: &BTreeSet<NodeId>) -> Result<Vec<NodeId>, String> {
-        let (first, others): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(|node| users.contains(node));
-        let mut rounds = vec![first];
+        let (user_nodes, others): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(|node| users.contains(node));
+        let mut rounds = vec![user_nodes];
         rounds.extend(others.into_iter().map(|node| vec![node]));
-        let (mut stored, mut error) = (Vec::new(), None);
+
+        let mut stored = Vec::new();
+        let mut last_error = None;
         for round in rounds {
             let copies: Vec<_> = round.into_iter().map(|node| self.copy(node)).collect();
             for result in join_all(copies).await {
                 match result {
                     Ok(node) => stored.push(node),
-                    Err(reason) => error = Some(reason),
+                    Err(reason) => last_error = Some(reason),
                 }
             }
             if !stored.is_empty() {
                 return Ok(stored);
             }
         }
-        error.map_or(Ok(stored), Err)
+        last_error.map_or(Ok(stored), Err)
     }
 
     async fn copy(&self, to: NodeId) -> Result<NodeId, String> {
@@ -80,29 +82,34 @@ impl Transfer<'_> {
 
 /// The images that these names refer to on each node. Nodes that do not respond are omitted.
 pub async fn look_up(core: &Core, state: &State, names: &BTreeSet<String>) -> BTreeMap<NodeId, NodeImages> {
-    let asked = core.sessions.workers().await.into_iter().map(|node| {
+    let requests = core.sessions.workers().await.into_iter().map(|node| {
         let names = names.clone();
         async move { (node, timeout(IMAGES_WAIT_MAX, images_on(core, node, names)).await) }
     });
-    let mut found = BTreeMap::new();
-    for (node, answer) in join_all(asked).await {
-        match answer {
-            Ok(Ok(images)) => drop(found.insert(node, images)),
+
+    let mut node_images = BTreeMap::new();
+    for (node, result) in join_all(requests).await {
+        match result {
+            Ok(Ok(images)) => drop(node_images.insert(node, images)),
             Ok(Err(reason)) => warn!(node = %state.node_name(node), reason, "cannot list the node's images"),
             Err(_) => warn!(node = %state.node_name(node), "cannot list the node's images: the request timed out"),
         }
     }
-    let is_complete = state.nodes.iter().all(|(id, node)| node.witness || found.contains_key(id));
-    for (name, image) in found.values_mut().flatten() {
+
+    let is_complete = state.nodes.iter().all(|(id, node)| node.witness || node_images.contains_key(id));
+    for (name, image) in node_images.values_mut().flatten() {
         if state.version < ClusterVersion::V2 {
             // Servers of the previous release must get the same result from a log entry that has the image.
-            (image.content, image.architecture, image.changed_at) = (None, None, None);
+            image.content = None;
+            image.architecture = None;
+            image.changed_at = None;
         } else if !is_complete && let Some(local) = successor(state, name, image) {
-            let (content, architecture) = (Some(local.content.clone()), Some(local.architecture.clone()));
+            let content = Some(local.content.clone());
+            let architecture = Some(local.architecture.clone());
             *image = LocalImage { id: local.content.clone(), content, architecture, ..LocalImage::default() };
         }
     }
-    found
+    node_images
 }
 
 async fn images_on(core: &Core, node: NodeId, names: BTreeSet<String>) -> Result<NodeImages, String> {
@@ -122,8 +129,8 @@ pub async fn redeploy_command(core: &Core, state: &State, service: &ServiceName)
         && can_move(name)
         && state.version >= ClusterVersion::V2
     {
-        let found = look_up(core, state, &BTreeSet::from([name.clone()])).await;
-        let copies: Vec<&LocalImage> = found.values().filter_map(|images| images.get(name)).collect();
+        let node_images = look_up(core, state, &BTreeSet::from([name.clone()])).await;
+        let copies: Vec<&LocalImage> = node_images.values().filter_map(|images| images.get(name)).collect();
         if let Some(ResolvedImage::Local(local)) = resolve(&copies) {
             return Command::Image(ImageCommand::Redeploy { service: service.clone(), local });
         }
@@ -133,17 +140,19 @@ pub async fn redeploy_command(core: &Core, state: &State, service: &ServiceName)
 
 /// Receives an image from a client, and stores it on at least two nodes.
 pub async fn push(core: &Core, caller: &Caller, name: &str, mut client: Stream) -> Result<(), StreamError> {
-    let last = match store(core, caller, name, &mut client).await {
+    let result = match store(core, caller, name, &mut client).await {
         Ok(nodes) => ImageMessage::Stored { nodes },
         Err(refused) => ImageMessage::Refused(Box::new(refused)),
     };
-    client.answer(&last).await
+    client.answer(&result).await
 }
 
+/// Returns the names of the nodes that have stored the image.
 async fn store(core: &Core, caller: &Caller, name: &str, client: &mut Stream) -> Result<Vec<String>, Refused> {
     // Image names are shared by all projects, also by services with host access.
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     version::require(core, IMAGE_COMMANDS).await?;
+
     check(name).map_err(|error| invalid(error.to_string(), None))?;
     if !can_move(name) {
         return Err(invalid("a pushed image is named by a tag, not by a digest".to_owned(), None));
@@ -151,17 +160,20 @@ async fn store(core: &Core, caller: &Caller, name: &str, client: &mut Stream) ->
     if name.starts_with("orca.invalid/") {
         return Err(invalid("names below `orca.invalid/` are reserved; tag the image differently".to_owned(), None));
     }
-    let interrupted = |error: StreamError| failed(format!("the push was interrupted: {}", chain(&error)));
-    let ImageMessage::Offer(offer) = client.next_within(OFFER_WAIT_MAX).await.map_err(interrupted)? else {
+
+    let ImageMessage::Offer(offer) = client.next_within(OFFER_WAIT_MAX).await.map_err(push_interrupted)? else {
         return Err(invalid("a push must start with an offer".to_owned(), None));
     };
+
     let state = core.read().await?;
     let connected = core.sessions.workers().await;
     let mut nodes = candidates(core, &state, &offer.architecture);
     nodes.retain(|node| connected.contains(node));
+
     // A node with an earlier version needs the fewest layers.
     let earlier = look_up(core, &state, &BTreeSet::from([name.to_owned()])).await;
-    let mut users = nodes_running(&state, |record| matches!(&record.spec.source, Source::Image(it) if it == name));
+    let mut users =
+        nodes_running(&state, |record| matches!(&record.spec.source, Source::Image(image) if image == name));
     users.extend(earlier.iter().filter(|(_, images)| !images.is_empty()).map(|(node, _)| *node));
     nodes.sort_by_key(|node| !users.contains(node));
     let Some((&first, others)) = nodes.split_first() else {
@@ -171,18 +183,24 @@ async fn store(core: &Core, caller: &Caller, name: &str, client: &mut Stream) ->
             Some("build it with `docker build --platform` for the architecture of the nodes"),
         ));
     };
+
     let content = offer.content.clone();
     let mut receiver = open_receiver(core, first, Some(name)).await.map_err(failed)?;
     let first_name = state.node_name(first);
     relay(offer, client, &mut receiver).await.map_err(|reason| failed(format!("{first_name}: {reason}")))?;
-    let copied = others.iter().filter(|node| users.contains(*node)).count().max(1);
-    for node in others.iter().take(copied) {
-        client.send(&ImageMessage::Copying { node: state.node_name(*node) }).await.map_err(interrupted)?;
+
+    let copy_count = others.iter().filter(|node| users.contains(*node)).count().max(1);
+    for node in others.iter().take(copy_count) {
+        client.send(&ImageMessage::Copying { node: state.node_name(*node) }).await.map_err(push_interrupted)?;
     }
     let transfer = Transfer { core, state: &state, content: &content, name: Some(name), from: first };
     let copies = Box::pin(transfer.distribute(others.to_vec(), &users)).await;
     let copies = copies.map_err(|reason| failed(format!("{name} is on {first_name} only: {reason}")))?;
     Ok(std::iter::once(first).chain(copies).map(|node| state.node_name(node)).collect())
+}
+
+fn push_interrupted(error: StreamError) -> Refused {
+    failed(format!("the push was interrupted: {}", chain(&error)))
 }
 
 /// Copies an image to a second node, unless no other can run it. The nodes that run its service all get it now, so that
@@ -197,9 +215,11 @@ pub async fn replicate(core: &Core, local: &LocalSource) -> Result<(), String> {
         [holder] => holder,
         _ => return Ok(()),
     };
+
     let mut nodes = candidates(core, &state, &local.architecture);
     nodes.retain(|node| *node != from);
-    let users = nodes_running(&state, |record| record.local.as_ref().is_some_and(|it| it.content == local.content));
+    let users =
+        nodes_running(&state, |record| record.local.as_ref().is_some_and(|source| source.content == local.content));
     let transfer = Transfer { core, state: &state, content: &local.content, name: None, from };
     Box::pin(transfer.distribute(nodes, &users)).await.map(drop)
 }
@@ -217,8 +237,9 @@ fn nodes_running(state: &State, matches: impl Fn(&RevisionRecord) -> bool) -> BT
 fn candidates(core: &Core, state: &State, architecture: &str) -> Vec<NodeId> {
     let overview = core.overview.borrow();
     let is_suitable = |node: &NodeId| {
-        overview.inventory.observed(*node).is_none_or(|seen| {
-            seen.facts.architecture == architecture && !matches!(seen.facts.containers, Engine::Unreachable { .. })
+        overview.inventory.observed(*node).is_none_or(|observed| {
+            observed.facts.architecture == architecture
+                && !matches!(observed.facts.containers, Engine::Unreachable { .. })
         })
     };
     let serving =
@@ -234,8 +255,10 @@ async fn open_receiver(core: &Core, node: NodeId, name: Option<&str>) -> Result<
 pub async fn cleanup(core: &Core, caller: &Caller, dry_run: bool, recent: bool) -> Result<Items<NodeCleanup>, Refused> {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     version::require(core, IMAGE_COMMANDS).await?;
+
     let age_min = if recent { Duration::ZERO } else { CLEANUP_AGE_MIN };
     let reports = remove_unused(core, age_min, age_min, dry_run).await?;
+
     let (sender, items) = mpsc::channel(reports.len().max(1));
     for report in reports {
         sender.try_send(Ok(report)).expect("the channel has room for every report");
@@ -254,6 +277,7 @@ pub async fn remove_unused(
     let state = core.read().await?;
     let rpc = AgentRpc::Image(ImageRpc::Cleanup(Cleanup { keep: state.needed_images(), age_min, dry_run }));
     let builds = BuildCleanup { keep: state.services.keys().cloned().collect(), age_min: build_age_min, dry_run };
+
     let mut requests = Vec::new();
     for (id, _) in state.nodes.iter().filter(|(_, node)| !node.witness) {
         requests.push(clean_node(core, *id, state.node_name(*id), &rpc, builds.clone()));
@@ -270,6 +294,7 @@ async fn clean_node(core: &Core, id: NodeId, node: String, rpc: &AgentRpc, build
         Ok(report) => NodeCleanup { node, ..report },
         Err(error) => NodeCleanup { node, errors: vec![error], ..NodeCleanup::default() },
     };
+
     // After the images, so that the size includes the layers that they shared with the cache.
     core.sessions.clean_builds(id, builds, &mut report).await;
     report

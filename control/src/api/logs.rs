@@ -29,7 +29,7 @@ const REORDER_WINDOW: Duration = Duration::from_millis(150);
 const LINES_QUEUED: usize = 64;
 
 /// Maximum buffered lines. Further lines are forwarded immediately, in arrival order.
-const HELD_MAX: usize = 10_000;
+const BUFFERED_LINES_MAX: usize = 10_000;
 
 /// Maximum lines for `tail`, which are held in memory until the last is known.
 const TAIL_MAX: u32 = 100_000;
@@ -38,13 +38,13 @@ const TAIL_MAX: u32 = 100_000;
 const TAIL_BYTES_MAX: usize = 64 << 20;
 
 /// The delay before reopening a followed replica's log after it closes. Its container may not exist yet.
-const AGAIN: Duration = Duration::from_secs(1);
+const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
 /// The timeout for nodes to list the replicas whose logs they still have.
-const PAST_WAIT_MAX: Duration = Duration::from_secs(5);
+const PAST_LOGS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Consecutive read failures of a followed log that are not reported, because a restarting node is soon back.
-const FAILURES_UNTOLD: u32 = 1;
+const UNREPORTED_FAILURES_MAX: u32 = 1;
 
 /// The reason that a replica's log is incomplete.
 #[derive(Debug)]
@@ -63,40 +63,44 @@ impl fmt::Display for LogReadError {
 }
 
 /// A replica's log line, or the error that terminates the current read.
-type Read = Result<LogLine, LogReadError>;
+type ReadResult = Result<LogLine, LogReadError>;
 
 pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Result<Items<LogLine>, Refused> {
     core.authorise(caller, Verb::Logs, Object::Project(&query.service.project))?;
     if query.tail.is_some_and(|tail| tail > TAIL_MAX) {
         return Err(invalid(format!("at most the last {TAIL_MAX} lines can be requested"), Some("use --since")));
     }
+
     let state = core.read().await?;
     let service = state.services.get(&query.service);
     let module = service.ok_or_else(|| no_service(&query.service))?.spec().is_module();
-    let mut sources = sources(core, &state, &query);
+    let mut sources = current_sources(core, &state, &query);
+
     // A client that only follows does not receive the logs of removed replicas.
     if !query.follow || query.since.is_some() {
-        let past = past(core, &query).await;
+        let past = past_sources(core, &query).await;
         // Nodes keep these logs by name, so they can be those of an earlier project.
-        if caller.project.is_some() && past.iter().any(|(gone, _)| !state.placements.contains_key(gone)) {
+        if caller.project.is_some() && past.iter().any(|(removed, _)| !state.placements.contains_key(removed)) {
             query.since = query.since.max(state.history_start(&query.service.project));
         }
         if let Some(replica) = query.replica
             && sources.is_empty()
-            && past.iter().any(|(gone, _)| *gone == replica)
+            && past.iter().any(|(removed, _)| *removed == replica)
         {
             query.follow = false;
         }
-        sources.extend(past.into_iter().filter(|(gone, _)| !state.placements.contains_key(gone)));
+        sources.extend(past.into_iter().filter(|(removed, _)| !state.placements.contains_key(removed)));
     }
+
     if let Some(replica) = query.replica.filter(|_| sources.is_empty()) {
         // The replica's project is no longer known, so this requires cluster-wide read access.
         if caller.project.is_none() && !state.placements.contains_key(&replica) {
-            sources = remembered(core, &query.service, replica, module).await?;
+            sources = find_log_holders(core, &query.service, replica, module).await?;
         }
-        // The replica is gone and writes no more lines.
+        // The replica was removed and writes no more lines.
         query.follow = false;
     }
+
     if sources.is_empty() {
         match query.replica {
             Some(replica) => {
@@ -112,6 +116,7 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
             None => {}
         }
     }
+
     let connected = core.sessions.connected();
     if !query.follow
         && let Some((_, node)) = sources.iter().find(|(_, node)| !connected.contains(node))
@@ -121,16 +126,16 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
         return Err(failed(format!("the logs are on {node}, which is not connected")));
     }
 
-    let (send, lines) = mpsc::channel(LINES_QUEUED);
+    let (sender, lines) = mpsc::channel(LINES_QUEUED);
     let core = core.clone();
     tokio::spawn(async move {
-        let job = LogQueryTask { core, query, module };
-        let closed = send.clone();
+        let task = LogQueryTask { core, query, module };
+        let closed = sender.clone();
         tokio::select! {
             () = async {
-                match job.query.follow {
-                    true => job.follow(sources, send).await,
-                    false => job.read(sources, send).await,
+                match task.query.follow {
+                    true => task.follow(sources, sender).await,
+                    false => task.read(sources, sender).await,
                 }
             } => {}
             () = closed.closed() => {}
@@ -140,25 +145,25 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
 }
 
 /// The replicas to read and their nodes: those that are placed, and those that a node still reports.
-fn sources(core: &Core, state: &State, query: &LogsQuery) -> BTreeSet<(ReplicaId, NodeId)> {
+fn current_sources(core: &Core, state: &State, query: &LogsQuery) -> BTreeSet<(ReplicaId, NodeId)> {
     let placed = state.placements_of(&query.service).map(|(replica, placement)| (replica, placement.node));
-    let wanted = |replica: ReplicaId| query.replica.is_none_or(|wanted| wanted == replica);
-    let mut sources: BTreeSet<(ReplicaId, NodeId)> = placed.filter(|(replica, _)| wanted(*replica)).collect();
+    let is_selected = |replica: ReplicaId| query.replica.is_none_or(|requested| requested == replica);
+    let mut sources: BTreeSet<(ReplicaId, NodeId)> = placed.filter(|(replica, _)| is_selected(*replica)).collect();
     let overview = core.overview.borrow();
-    for (node, seen) in overview.inventory.all() {
-        let of_service = seen.replicas.iter().filter(|(_, report)| report.service == query.service);
-        sources.extend(of_service.filter(|(replica, _)| wanted(**replica)).map(|(replica, _)| (*replica, node)));
+    for (node, observed) in overview.inventory.all() {
+        let of_service = observed.replicas.iter().filter(|(_, report)| report.service == query.service);
+        sources.extend(of_service.filter(|(replica, _)| is_selected(**replica)).map(|(replica, _)| (*replica, node)));
     }
     sources
 }
 
 /// The removed replicas of a service, and the nodes that still have their logs. A node that does not respond is treated
 /// as having none: its other replicas cannot be read either, which is reported.
-async fn past(core: &Arc<Core>, query: &LogsQuery) -> BTreeSet<(ReplicaId, NodeId)> {
-    let asked = core.sessions.workers().await.into_iter().map(|node| async move {
+async fn past_sources(core: &Arc<Core>, query: &LogsQuery) -> BTreeSet<(ReplicaId, NodeId)> {
+    let requests = core.sessions.workers().await.into_iter().map(|node| async move {
         let rpc = AgentRpc::PastLogs(query.service.clone());
-        let answer = async { core.call_agent(node, &rpc).await.ok()?.next::<PastLogs>().await.ok()? };
-        match timeout(PAST_WAIT_MAX, answer).await {
+        let response = async { core.call_agent(node, &rpc).await.ok()?.next::<PastLogs>().await.ok()? };
+        match timeout(PAST_LOGS_TIMEOUT, response).await {
             Ok(Some(PastLogs::Here(replicas))) => replicas.into_iter().map(|replica| (replica, node)).collect(),
             Ok(Some(PastLogs::Failed { failed })) => {
                 warn!(node = %core.raft.state().node_name(node), failed, "the logs of removed replicas cannot be read");
@@ -167,12 +172,13 @@ async fn past(core: &Arc<Core>, query: &LogsQuery) -> BTreeSet<(ReplicaId, NodeI
             Ok(None) | Err(_) => Vec::new(),
         }
     });
-    let all = futures_util::future::join_all(asked).await.into_iter().flatten();
-    all.filter(|(replica, _)| query.replica.is_none_or(|wanted| wanted == *replica)).collect()
+
+    let all = futures_util::future::join_all(requests).await.into_iter().flatten();
+    all.filter(|(replica, _)| query.replica.is_none_or(|requested| requested == *replica)).collect()
 }
 
 /// The nodes that still have logs of a removed replica. Each is queried for the last line.
-async fn remembered(
+async fn find_log_holders(
     core: &Arc<Core>,
     service: &ServiceName,
     replica: ReplicaId,
@@ -180,34 +186,39 @@ async fn remembered(
 ) -> Result<BTreeSet<(ReplicaId, NodeId)>, Refused> {
     let service = service.clone();
     let rpc = LogsRpc { replica, service, module, since: None, tail: Some(1), follow: false };
-    let mut asked = JoinSet::new();
+
+    let mut requests = JoinSet::new();
     for node in core.sessions.workers().await {
-        let (core, rpc) = (core.clone(), rpc.clone());
-        asked.spawn(async move {
+        let core = core.clone();
+        let rpc = rpc.clone();
+        requests.spawn(async move {
             // The receiver stays open, and the queue has room for one line.
-            let (line, _lines) = mpsc::channel(LINES_QUEUED);
-            let (last, ended) = pass_on(&core, node, rpc, &line).await;
-            ended.map(|()| last.map(|_| (replica, node)))
+            let (sender, _receiver) = mpsc::channel(LINES_QUEUED);
+            let (last, result) = forward_lines(&core, node, rpc, &sender).await;
+            result.map(|()| last.map(|_| (replica, node)))
         });
     }
-    let (mut found, mut broken) = (BTreeSet::new(), Vec::new());
-    while let Some(answer) = asked.join_next().await {
-        match answer {
-            Ok(Ok(source)) => found.extend(source),
-            Ok(Err(why)) => broken.push(why),
+
+    let mut holders = BTreeSet::new();
+    let mut errors = Vec::new();
+    while let Some(result) = requests.join_next().await {
+        match result {
+            Ok(Ok(source)) => holders.extend(source),
+            Ok(Err(error)) => errors.push(error),
             // A task that panicked has no result.
             Err(_) => {}
         }
     }
-    if found.is_empty() && !broken.is_empty() {
-        return Err(incomplete(&broken));
+
+    if holders.is_empty() && !errors.is_empty() {
+        return Err(incomplete(&errors));
     }
-    Ok(found)
+    Ok(holders)
 }
 
-fn incomplete(broken: &[LogReadError]) -> Refused {
-    let told: Vec<String> = broken.iter().map(ToString::to_string).collect();
-    failed(told.join("; "))
+fn incomplete(errors: &[LogReadError]) -> Refused {
+    let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    failed(messages.join("; "))
 }
 
 struct LogQueryTask {
@@ -218,110 +229,117 @@ struct LogQueryTask {
 
 impl LogQueryTask {
     /// Sends all stored lines in order, followed by any read errors.
-    async fn read(&self, sources: BTreeSet<(ReplicaId, NodeId)>, send: mpsc::Sender<Result<LogLine, Refused>>) {
+    async fn read(&self, sources: BTreeSet<(ReplicaId, NodeId)>, sender: mpsc::Sender<Result<LogLine, Refused>>) {
         // With `grep`, the tail must be taken after filtering.
         let tail = self.query.tail.filter(|_| self.query.grep.is_none());
         let mut readers = JoinSet::new();
         let mut queues = Vec::new();
         for (replica, node) in sources {
-            let (line, lines) = mpsc::channel(LINES_QUEUED);
+            let (line_sender, lines) = mpsc::channel(LINES_QUEUED);
             let rpc = self.rpc(replica, self.query.since, tail, false);
             let core = self.core.clone();
             readers.spawn(async move {
-                if let (_, Err(broken)) = pass_on(&core, node, rpc, &line).await {
-                    // Fails only if the receiver is gone.
-                    let _ = line.send(Err(broken)).await;
+                if let (_, Err(error)) = forward_lines(&core, node, rpc, &line_sender).await {
+                    // This fails only if the receiver was dropped.
+                    let _ = line_sender.send(Err(error)).await;
                 }
             });
             queues.push(lines);
         }
-        let mut broken = Vec::new();
+
+        let mut errors = Vec::new();
         let mut heads: Vec<Option<LogLine>> = Vec::new();
         for queue in &mut queues {
-            heads.push(next_line(queue, &mut broken).await);
+            heads.push(next_line(queue, &mut errors).await);
         }
-        let last = self.query.tail.map(|tail| usize::try_from(tail).unwrap_or(usize::MAX));
-        let (mut kept, mut bytes) = (VecDeque::<LogLine>::new(), 0);
+
+        let tail_length = self.query.tail.map(|tail| usize::try_from(tail).unwrap_or(usize::MAX));
+        let mut tail_lines = VecDeque::<LogLine>::new();
+        let mut tail_bytes = 0;
         // The newest line of the tail that was dropped because of its size.
         let mut dropped = None;
         loop {
-            let earliest = heads.iter().enumerate().filter_map(|(at, head)| Some((head.as_ref()?.at, at))).min();
-            let Some((_, at)) = earliest else { break };
-            let next = next_line(&mut queues[at], &mut broken).await;
-            let Some(line) = std::mem::replace(&mut heads[at], next) else { break };
+            let earliest = heads.iter().enumerate().filter_map(|(index, head)| Some((head.as_ref()?.at, index))).min();
+            let Some((_, index)) = earliest else { break };
+            let next = next_line(&mut queues[index], &mut errors).await;
+            let Some(line) = std::mem::replace(&mut heads[index], next) else { break };
             if !self.matches(&line) {
                 continue;
             }
-            match last {
+            match tail_length {
                 None => {
-                    if send.send(Ok(line)).await.is_err() {
+                    if sender.send(Ok(line)).await.is_err() {
                         return;
                     }
                 }
-                Some(last) => {
-                    bytes += line.text.len();
-                    kept.push_back(line);
-                    while (kept.len() > last || bytes > TAIL_BYTES_MAX)
-                        && let Some(oldest) = kept.pop_front()
+                Some(tail_length) => {
+                    tail_bytes += line.text.len();
+                    tail_lines.push_back(line);
+                    while (tail_lines.len() > tail_length || tail_bytes > TAIL_BYTES_MAX)
+                        && let Some(oldest) = tail_lines.pop_front()
                     {
-                        bytes -= oldest.text.len();
-                        dropped = (kept.len() < last).then_some(oldest);
+                        tail_bytes -= oldest.text.len();
+                        dropped = (tail_lines.len() < tail_length).then_some(oldest);
                     }
                 }
             }
         }
+
         let notice = dropped.map(|line| {
             let limit = TAIL_BYTES_MAX >> 20;
             let text =
                 format!("orca: lines were lost before this one; a tail is limited to {limit} MiB, so use --since");
             LogLine { stream: LogStream::Stderr, text, ..line }
         });
-        for line in notice.into_iter().chain(kept) {
-            if send.send(Ok(line)).await.is_err() {
+        for line in notice.into_iter().chain(tail_lines) {
+            if sender.send(Ok(line)).await.is_err() {
                 return;
             }
         }
-        if !broken.is_empty() {
-            // Fails only if the receiver is gone.
-            let _ = send.send(Err(incomplete(&broken))).await;
+
+        if !errors.is_empty() {
+            // This fails only if the receiver was dropped.
+            let _ = sender.send(Err(incomplete(&errors))).await;
         }
     }
 
     /// Streams live lines from current and future replicas.
-    async fn follow(&self, mut sources: BTreeSet<(ReplicaId, NodeId)>, send: mpsc::Sender<Result<LogLine, Refused>>) {
-        let (line, mut lines) = mpsc::channel(LINES_QUEUED);
+    async fn follow(&self, mut sources: BTreeSet<(ReplicaId, NodeId)>, sender: mpsc::Sender<Result<LogLine, Refused>>) {
+        let (line_sender, mut lines) = mpsc::channel(LINES_QUEUED);
         let mut readers = JoinSet::new();
-        let start = |readers: &mut JoinSet<()>, replica, node, first| {
+        let start_reader = |readers: &mut JoinSet<()>, replica, node, is_initial| {
             // A replica that appears later is read from the start of its log.
-            let (since, tail) = if first { (self.query.since, self.query.tail) } else { (None, None) };
+            let (since, tail) = if is_initial { (self.query.since, self.query.tail) } else { (None, None) };
             let rpc = self.rpc(replica, since, tail, true);
-            readers.spawn(keep_following(self.core.clone(), node, rpc, line.clone()));
+            readers.spawn(keep_following(self.core.clone(), node, rpc, line_sender.clone()));
         };
+
         for (replica, node) in &sources {
-            start(&mut readers, *replica, *node, true);
+            start_reader(&mut readers, *replica, *node, true);
         }
+
         let mut states = self.core.raft.watch();
-        let mut held: Vec<LogLine> = Vec::new();
-        let mut due: Option<Instant> = None;
+        let mut buffered: Vec<LogLine> = Vec::new();
+        let mut flush_at: Option<Instant> = None;
         loop {
             tokio::select! {
                 Some(read) = lines.recv() => {
                     // Orca's own notices bypass the filter.
-                    let line = read.map_or_else(|broken| Some(broken.line()), |line| self.matches(&line).then_some(line));
+                    let line = read.map_or_else(|error| Some(error.line()), |line| self.matches(&line).then_some(line));
                     if let Some(line) = line {
-                        held.push(line);
-                        due.get_or_insert_with(|| Instant::now() + REORDER_WINDOW);
+                        buffered.push(line);
+                        flush_at.get_or_insert_with(|| Instant::now() + REORDER_WINDOW);
                     }
-                    if held.len() >= HELD_MAX {
-                        due = Some(Instant::now());
+                    if buffered.len() >= BUFFERED_LINES_MAX {
+                        flush_at = Some(Instant::now());
                     }
                 }
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    due = None;
+                () = sleep_until(flush_at.unwrap_or_else(Instant::now)), if flush_at.is_some() => {
+                    flush_at = None;
                     // A stable sort: lines with equal timestamps keep their arrival order.
-                    held.sort_by_key(|line| line.at);
-                    for line in held.drain(..) {
-                        if send.send(Ok(line)).await.is_err() {
+                    buffered.sort_by_key(|line| line.at);
+                    for line in buffered.drain(..) {
+                        if sender.send(Ok(line)).await.is_err() {
                             return;
                         }
                     }
@@ -334,12 +352,12 @@ impl LogQueryTask {
                     if self.query.replica.is_none() {
                         for (replica, placement) in state.placements_of(&self.query.service) {
                             if sources.insert((replica, placement.node)) {
-                                start(&mut readers, replica, placement.node, false);
+                                start_reader(&mut readers, replica, placement.node, false);
                             }
                         }
                     }
                 }
-                // A reader exits when its replica is gone.
+                // A reader exits when its replica is removed.
                 Some(_) = readers.join_next() => {}
             }
         }
@@ -347,7 +365,7 @@ impl LogQueryTask {
 
     fn matches(&self, line: &LogLine) -> bool {
         // The missing lines may have matched.
-        line.is_gap_notice() || self.query.grep.as_ref().is_none_or(|wanted| line.text.contains(wanted.as_str()))
+        line.is_gap_notice() || self.query.grep.as_ref().is_none_or(|pattern| line.text.contains(pattern.as_str()))
     }
 
     fn rpc(&self, replica: ReplicaId, since: Option<Timestamp>, tail: Option<u32>, follow: bool) -> LogsRpc {
@@ -364,62 +382,65 @@ impl LogReadError {
     }
 }
 
-/// A replica's next line. A read error is saved in `broken` and reported last.
-async fn next_line(queue: &mut mpsc::Receiver<Read>, broken: &mut Vec<LogReadError>) -> Option<LogLine> {
-    queue.recv().await?.map_err(|why| broken.push(why)).ok()
+/// A replica's next line. A read error is saved in `errors` and reported last.
+async fn next_line(queue: &mut mpsc::Receiver<ReadResult>, errors: &mut Vec<LogReadError>) -> Option<LogLine> {
+    queue.recv().await?.map_err(|error| errors.push(error)).ok()
 }
 
 /// Forwards all lines of one replica. Returns the time of the last line and the result of the read.
-async fn pass_on(
+async fn forward_lines(
     core: &Core,
     node: NodeId,
     rpc: LogsRpc,
-    to: &mpsc::Sender<Read>,
+    sender: &mpsc::Sender<ReadResult>,
 ) -> (Option<Timestamp>, Result<(), LogReadError>) {
     let replica = rpc.replica;
-    let broken = |reason| Err(LogReadError { replica, node, node_name: core.raft.state().node_name(node), reason });
-    let mut last = None;
+    let read_error = |reason| Err(LogReadError { replica, node, node_name: core.raft.state().node_name(node), reason });
+    let mut last_line_at = None;
     let mut stream = match core.call_agent(node, &AgentRpc::Logs(rpc)).await {
         Ok(stream) => stream,
-        Err(error) => return (last, broken(chain(&error))),
+        Err(error) => return (last_line_at, read_error(chain(&error))),
     };
+
     loop {
         match stream.next::<LogRead>().await {
             Ok(Some(LogRead::Line(line))) => {
-                last = Some(line.at);
-                if to.send(Ok(line)).await.is_err() {
-                    return (last, Ok(()));
+                last_line_at = Some(line.at);
+                if sender.send(Ok(line)).await.is_err() {
+                    return (last_line_at, Ok(()));
                 }
             }
-            Ok(Some(LogRead::Failed { failed })) => return (last, broken(failed)),
-            Ok(None) => return (last, Ok(())),
-            Err(error) => return (last, broken(chain(&error))),
+            Ok(Some(LogRead::Failed { failed })) => return (last_line_at, read_error(failed)),
+            Ok(None) => return (last_line_at, Ok(())),
+            Err(error) => return (last_line_at, read_error(chain(&error))),
         }
     }
 }
 
-/// Repeats [`pass_on`] while the replica is placed, since its container may restart or its node may be unreachable.
-async fn keep_following(core: Arc<Core>, node: NodeId, mut rpc: LogsRpc, to: mpsc::Sender<Read>) {
+/// Repeats [`forward_lines`] while the replica is placed, since its container may restart or its node may be unreachable.
+async fn keep_following(core: Arc<Core>, node: NodeId, mut rpc: LogsRpc, sender: mpsc::Sender<ReadResult>) {
     let mut failures = 0;
     loop {
         let replica = rpc.replica;
-        let (last, ended) = pass_on(&core, node, rpc.clone(), &to).await;
-        if let Some(last) = last {
-            rpc.since = Some(last + Duration::from_millis(1));
+        let (last_line_at, result) = forward_lines(&core, node, rpc.clone(), &sender).await;
+        if let Some(last_line_at) = last_line_at {
+            rpc.since = Some(last_line_at + Duration::from_millis(1));
             rpc.tail = None;
         }
-        if ended.is_ok() || last.is_some() {
+
+        if result.is_ok() || last_line_at.is_some() {
             failures = 0;
         }
-        if let Err(broken) = ended {
+        if let Err(error) = result {
             failures += 1;
-            if failures == FAILURES_UNTOLD + 1 && to.send(Err(broken)).await.is_err() {
+            if failures == UNREPORTED_FAILURES_MAX + 1 && sender.send(Err(error)).await.is_err() {
                 return;
             }
         }
+
         if !core.raft.state().placements.contains_key(&replica) {
             return;
         }
-        sleep(AGAIN).await;
+        sleep(REOPEN_DELAY).await;
     }
 }

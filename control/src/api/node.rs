@@ -23,21 +23,21 @@ use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use tracing::info;
 
-use super::{ApiResult, Core, failed, invalid, not_found, plain};
+use super::{ApiResult, Core, failed, invalid, new_refusal, not_found};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
 use crate::pki::cluster_ca::open_authority;
 use crate::session::servers_of;
 
 /// Maximum clock skew between a machine and this server. Certificates and schedules depend on the clock.
-const CLOCK_OFF_MAX: Duration = Duration::from_secs(5 * 60);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// A node enables or disables kernel forwarding in a fraction of this time.
-const TURN_MAX: Duration = Duration::from_secs(10);
+const DATAPLANE_SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of probes of a server's address, each with a timeout of [`ECHO_MAX`].
-const ECHOES: u32 = 10;
-const ECHO_MAX: Duration = Duration::from_millis(300);
+/// The number of probes of a server's address, each with a timeout of [`PROBE_TIMEOUT`].
+const PROBE_ATTEMPTS: u32 = 10;
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Admits a machine that presents a join token as a node.
 pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) -> ApiResult {
@@ -46,34 +46,43 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     let Join { name, address, role, witness, key, sealing_key, version, clock } = join;
     super::version::require(core, requirement::witness(witness)).await?;
     let role = if witness { Some(NodeRole::Server) } else { role };
-    let here = now();
-    let off = clock.since(here).max(here.since(clock));
-    if off > CLOCK_OFF_MAX {
+
+    let server_clock = now();
+    let skew = clock.since(server_clock).max(server_clock.since(clock));
+    if skew > CLOCK_SKEW_MAX {
         let message = format!(
             "the clock of this machine shows {}, but the cluster's shows {}; set the clock before joining",
             clock.to_minute(),
-            here.to_minute()
+            server_clock.to_minute()
         );
         return Err(invalid(message, Some("`timedatectl set-ntp true` keeps it synchronized")));
     }
+
     let record = state.join_tokens.get(token);
     let role = match (record.and_then(|record| record.role), role) {
-        (Some(given), Some(asked)) if given != asked => {
-            let message = format!("this token joins a machine as {}, not as {}", a_role(given), a_role(asked));
+        (Some(token_role), Some(requested_role)) if token_role != requested_role => {
+            let message = format!(
+                "this token joins a machine as {}, not as {}",
+                role_with_article(token_role),
+                role_with_article(requested_role)
+            );
             return Err(invalid(message, Some("create another with `orca token create --join`")));
         }
-        (given, asked) => {
-            given.or(asked).unwrap_or_else(|| match record.and_then(|record| state.nodes.get(&record.used?)) {
-                // A repeated request keeps the role that was assigned.
-                Some(node) => node.role,
-                None => state.next_role(),
+        (token_role, requested_role) => {
+            token_role.or(requested_role).unwrap_or_else(|| {
+                match record.and_then(|record| state.nodes.get(&record.used?)) {
+                    // A repeated request keeps the role that was assigned.
+                    Some(node) => node.role,
+                    None => state.next_role(),
+                }
             })
         }
     };
+
     let root = match role {
         NodeRole::Server => {
-            echoes(&address).await.map_err(|why| {
-                let message = format!("other servers cannot reach this machine at {address} over UDP: {why}");
+            probe_address(&address).await.map_err(|reason| {
+                let message = format!("other servers cannot reach this machine at {address} over UDP: {reason}");
                 let hint = match witness {
                     true => "open that port, or specify the correct address with --advertise HOST:PORT",
                     false => {
@@ -90,27 +99,31 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
         NodeRole::Server => address,
         NodeRole::Agent => source.ip().to_canonical().to_string(),
     };
-    let new = NewNode { name: name.clone(), address, sealing_key, role, token: Some(token.clone()), root, witness };
+
+    let new_node =
+        NewNode { name: name.clone(), address, sealing_key, role, token: Some(token.clone()), root, witness };
     let caller =
         Caller { token: token.clone(), name: "join".to_owned(), role: Role::Admin, project: None, source, push: None };
-    let changed = core.propose(&caller, Command::Admit(new)).await?;
+    let changed = core.propose(&caller, Command::Admit(new_node)).await?;
     let Some(Detail::Node(node)) = changed.detail else {
         return Err(failed("the node was admitted without an ID; this is a bug in Orca".to_owned()));
     };
     core.inbox.admitted(node, steady());
+
     let state = core.raft.state();
     // A repeated request keeps the assigned role, even if it requests another.
     let role = state.nodes.get(&node).map_or(role, |node| node.role);
-    let raft = (role == NodeRole::Server).then_some(node.0);
-    let authority = open_authority(&state, &core.vault).map_err(|error| failed(chain(&error)))?;
-    let issued = authority.issue_node(&key.0, node, raft, now()).map_err(|error| invalid(chain(&error), None))?;
+    let raft_id = (role == NodeRole::Server).then_some(node.0);
+    let ca = open_authority(&state, &core.vault).map_err(|error| failed(chain(&error)))?;
+    let issued = ca.issue_node(&key.0, node, raft_id, now()).map_err(|error| invalid(chain(&error), None))?;
+
     info!(node = %name, version, %source, ?role, "node joined");
     let cluster = state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default();
     let witness = state.is_witness(node);
     Ok(Response::Joined(Box::new(Joined { node, role, witness, issued, cluster, servers: servers_of(&state) })))
 }
 
-fn a_role(role: NodeRole) -> &'static str {
+fn role_with_article(role: NodeRole) -> &'static str {
     match role {
         NodeRole::Server => "a server",
         NodeRole::Agent => "an agent",
@@ -118,34 +131,35 @@ fn a_role(role: NodeRole) -> &'static str {
 }
 
 /// Checks that the joining machine responds at this address. It runs an echo service until it has joined.
-async fn echoes(address: &str) -> Result<(), String> {
-    let found = tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
-    let found = found.ok_or("the name does not resolve to an address")?;
-    let any: IpAddr = match found {
+async fn probe_address(address: &str) -> Result<(), String> {
+    let target = tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
+    let target = target.ok_or("the name does not resolve to an address")?;
+    let local_ip: IpAddr = match target {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let socket = UdpSocket::bind((any, 0)).await.map_err(|error| error.to_string())?;
-    socket.connect(found).await.map_err(|error| error.to_string())?;
-    let sent: [u8; 16] = rand::random();
-    let mut fault = "no response".to_owned();
-    for _ in 0..ECHOES {
+    let socket = UdpSocket::bind((local_ip, 0)).await.map_err(|error| error.to_string())?;
+    socket.connect(target).await.map_err(|error| error.to_string())?;
+
+    let nonce: [u8; 16] = rand::random();
+    let mut last_error = "no response".to_owned();
+    for _ in 0..PROBE_ATTEMPTS {
         let mut echo = [0; 17];
         let exchange = async {
-            socket.send(&sent).await?;
+            socket.send(&nonce).await?;
             socket.recv(&mut echo).await
         };
-        match timeout(ECHO_MAX, exchange).await {
-            Ok(Ok(length)) if echo.get(..length) == Some(&sent[..]) => return Ok(()),
-            Ok(Ok(_)) => fault = "a different process responds at that address".to_owned(),
+        match timeout(PROBE_TIMEOUT, exchange).await {
+            Ok(Ok(length)) if echo.get(..length) == Some(&nonce[..]) => return Ok(()),
+            Ok(Ok(_)) => last_error = "a different process responds at that address".to_owned(),
             Ok(Err(error)) => {
-                fault = error.to_string();
-                tokio::time::sleep(ECHO_MAX).await;
+                last_error = error.to_string();
+                tokio::time::sleep(PROBE_TIMEOUT).await;
             }
             Err(_) => {}
         }
     }
-    Err(fault)
+    Err(last_error)
 }
 
 pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRole>, expires: Timestamp) -> ApiResult {
@@ -154,6 +168,7 @@ pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRo
     if expires <= created {
         return Err(invalid("the token would expire before it is created".to_owned(), None));
     }
+
     let token = Token::create(core.authority);
     let record = JoinToken { hash: token.secret.hash(), role, created, expires, used: None };
     core.propose(caller, Command::CreateJoinToken { id: token.id.clone(), token: record }).await?;
@@ -166,24 +181,30 @@ pub async fn set_duty(core: &Core, caller: &Caller, node: &str, duty: Availabili
     Ok(core.propose(caller, Command::SetNodeDuty { node, duty }).await?.response())
 }
 
-pub async fn turn_dataplane(core: &Core, caller: &Caller, node: &str, on: bool) -> ApiResult {
+pub async fn switch_dataplane(core: &Core, caller: &Caller, node: &str, on: bool) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     let state = core.read().await?;
     let id = named(&state, node)?;
-    let turned = async {
+
+    let switching = async {
         let mut stream = core.call_agent(id, &AgentRpc::TurnDataPlane { on }).await.map_err(|error| chain(&error))?;
-        stream.next_within::<DataPlaneSwitched>(TURN_MAX).await.map_err(|error| chain(&error))
+        stream.next_within::<DataPlaneSwitched>(DATAPLANE_SWITCH_TIMEOUT).await.map_err(|error| chain(&error))
     };
-    let why = match turned.await {
+    let reason = match switching.await {
         Ok(DataPlaneSwitched::Done { how }) => {
             info!(node = state.node_name(id), on, by = caller.name, "eBPF forwarding setting changed");
             return Ok(Response::DataPlane { how });
         }
         Ok(DataPlaneSwitched::Failed { failed }) | Err(failed) => failed,
     };
-    let word = if on { "on" } else { "off" };
-    let hint = format!("on the machine itself, `sudo orca dataplane {word}` works without the cluster");
-    Err(plain(Reason::Failed, format!("{} could not change the setting: {why}", state.node_name(id)), Some(&hint)))
+
+    let setting = if on { "on" } else { "off" };
+    let hint = format!("on the machine itself, `sudo orca dataplane {setting}` works without the cluster");
+    Err(new_refusal(
+        Reason::Failed,
+        format!("{} could not change the setting: {reason}", state.node_name(id)),
+        Some(&hint),
+    ))
 }
 
 pub async fn remove(core: &Core, caller: &Caller, node: &str) -> ApiResult {
@@ -195,7 +216,7 @@ pub async fn remove(core: &Core, caller: &Caller, node: &str) -> ApiResult {
 /// Finds a node by name, or else by ID.
 pub fn named(state: &State, text: &str) -> Result<NodeId, Refused> {
     let by_name = state.nodes.iter().find(|(_, node)| node.name == text).map(|(id, _)| *id);
-    let by_number = || text.parse().ok().filter(|id| state.nodes.contains_key(id));
+    let by_id = || text.parse().ok().filter(|id| state.nodes.contains_key(id));
     let hint = Some("`orca nodes` lists all nodes");
-    by_name.or_else(by_number).ok_or_else(|| not_found(format!("there is no node {text}"), hint))
+    by_name.or_else(by_id).ok_or_else(|| not_found(format!("there is no node {text}"), hint))
 }

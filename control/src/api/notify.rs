@@ -16,15 +16,19 @@ pub async fn test(core: &Core, caller: &Caller) -> ApiResult {
     let state = core.read().await?;
     let notifier = Notifier { raft: core.raft.clone(), vault: core.vault.clone(), overview: core.overview.clone() };
     let results = notifier.test(&state).await;
-    let working = targets(&state.settings).zip(&results).filter(|(_, (_, why))| why.is_none());
+
+    let working = targets(&state.settings).zip(&results).filter(|(_, (_, error))| error.is_none());
     let positions: DeliveryCursors =
         working.filter_map(|(target, _)| Some((target.key(), position_after_test(&state, target)?))).collect();
     if !positions.is_empty() {
         core.propose(caller, Command::Notified(positions)).await?;
     }
-    let results = results.into_iter().map(|(to, why)| match why {
-        None => Finding::good(to, "test message delivered"),
-        Some(why) => Finding::bad(to, why, "correct `[[notify]]` or `[observability]` in cluster.toml, and deploy"),
+
+    let results = results.into_iter().map(|(channel, error)| match error {
+        None => Finding::good(channel, "test message delivered"),
+        Some(error) => {
+            Finding::bad(channel, error, "correct `[[notify]]` or `[observability]` in cluster.toml, and deploy")
+        }
     });
     Ok(Response::Doctor { findings: results.collect() })
 }

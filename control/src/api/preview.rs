@@ -23,7 +23,7 @@ use orca_model::time::Timestamp;
 use orca_wire::message::client::{PreviewInfo, PreviewRequest, Reason, Refused, Response};
 use tokio::time::timeout;
 
-use super::deploy::{LOOKS_MAX, allowed, look_at_images, reach};
+use super::deploy::{LOOKS_MAX, authorise_put, caller_scope, resolve_node_images};
 use super::volume::copy::Copies;
 use super::{ApiResult, Core, certificate, conflict, failed, refused, version};
 use crate::auth::{Caller, Object, Verb};
@@ -43,8 +43,8 @@ struct Plan {
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
     let state = core.read().await?;
-    let seen = state.previews.iter().filter(|(_, preview)| caller.sees(&preview.from));
-    let previews = seen.map(|(project, preview)| info(&state, project, preview)).collect();
+    let visible = state.previews.iter().filter(|(_, preview)| caller.sees(&preview.from));
+    let previews = visible.map(|(project, preview)| info(&state, project, preview)).collect();
     Ok(Response::Previews { previews })
 }
 
@@ -54,8 +54,10 @@ pub async fn put(core: &Arc<Core>, caller: &Caller, request: PreviewRequest) -> 
     if !request.with_data {
         return Box::pin(commit(core, caller, &request, &Copies::default())).await;
     }
+
     // A separate task, so that a client that disconnects leaves no unused copies.
-    let (core, caller) = (core.clone(), caller.clone());
+    let core = core.clone();
+    let caller = caller.clone();
     let task = tokio::spawn(async move { Box::pin(put_with_data(&core, &caller, &request)).await });
     task.await.map_err(|error| failed(format!("copying the volumes failed: {error}")))?
 }
@@ -65,6 +67,7 @@ async fn put_with_data(core: &Core, caller: &Caller, request: &PreviewRequest) -
     wait_for_removal(core, from, name).await?;
     // Nothing is copied for a preview that would be refused.
     let Plan { command, .. } = Box::pin(plan(core, caller, request)).await?;
+
     let mut copies = Copies::default();
     let result = async {
         if find(&core.raft.state(), from, name).is_none() {
@@ -73,24 +76,29 @@ async fn put_with_data(core: &Core, caller: &Caller, request: &PreviewRequest) -
         commit(core, caller, request, &copies).await
     };
     let result = Box::pin(result).await;
+
     if result.is_err() {
         copies.discard(core, caller).await;
     }
     result
 }
 
-/// Waits until an earlier preview of this name is gone, if it is being removed.
+/// Waits until an earlier preview of this name no longer exists, if it is being removed.
 pub async fn wait_for_removal(core: &Core, from: &Label, name: &Label) -> Result<(), Refused> {
-    let is_ending =
-        |state: &State| find(state, from, name).is_some_and(|(project, it)| info(state, project, it).ending);
     let mut states = core.raft.watch();
-    match timeout(REMOVAL_MAX, async { states.wait_for(|state| !is_ending(state)).await.is_ok() }).await {
+    match timeout(REMOVAL_MAX, async { states.wait_for(|state| !is_being_removed(state, from, name)).await.is_ok() })
+        .await
+    {
         Ok(_) => Ok(()),
         Err(_) => {
             let message = format!("preview {name} of {from} is still being removed");
             Err(conflict(message, "try again when `orca env list` no longer shows it"))
         }
     }
+}
+
+fn is_being_removed(state: &State, from: &Label, name: &Label) -> bool {
+    find(state, from, name).is_some_and(|(project, preview)| info(state, project, preview).ending)
 }
 
 /// The project and the record of a preview.
@@ -100,16 +108,18 @@ pub fn find<'a>(state: &'a State, from: &Label, name: &Label) -> Option<(&'a Lab
 
 /// Derives and validates the preview from the current state.
 async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<Plan, Refused> {
-    let PreviewRequest { wish, secrets: own, inherit, with_data } = request;
+    let PreviewRequest { wish: params, secrets: own_secrets, inherit, with_data } = request;
     let accepted = inherit.iter().cloned().collect();
     let state = core.read().await?;
     let PreviewServices { project, mut notes } =
-        preview::copy(&state, wish).map_err(|unable| refused(Refusal::Preview(unable)))?;
-    // The first value creates a data key. A put that is bound to the generation is then repeated.
-    let secrets = secrets::seal(core, caller, &project.name, own).await?;
+        preview::copy(&state, params).map_err(|error| refused(Refusal::Preview(error)))?;
+
+    // The first value creates a data key. A put that is bound to the generation is then retried.
+    let secrets = secrets::seal(core, caller, &project.name, own_secrets).await?;
     if !secrets.is_empty() && state.previews.contains_key(&project.name) {
         notes.push("running replicas keep the previous values of changed secrets until `orca restart`".to_owned());
     }
+
     let mut put = PutServices {
         project: project.name,
         services: project.services,
@@ -124,9 +134,10 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
         built: BTreeMap::new(),
         resolved: BTreeMap::new(),
     };
-    look_at_images(core, &state, &mut put).await;
+    resolve_node_images(core, &state, &mut put).await;
+
     // Validate with the preview's permissions.
-    let mut linked = linked(&state, &put.project, wish);
+    let mut preview_state = state_with_preview(&state, &put.project, params);
     for (name, value) in secrets.clone() {
         let record = SecretRecord {
             version: value.version,
@@ -135,46 +146,53 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
             by: caller.actor(),
             last_replica: None,
         };
-        linked.secrets.insert(name, record);
+        preview_state.secrets.insert(name, record);
     }
-    linked.data_keys.clone_from(&core.raft.state().data_keys);
-    let addresses = Addresses::new(&state, &wish.from, &wish.name, &put.project);
-    let inherited = secrets::check(core, &linked, &put.project, &put.services, &addresses, &accepted)?;
+    preview_state.data_keys.clone_from(&core.raft.state().data_keys);
+
+    let addresses = Addresses::new(&state, &params.from, &params.name, &put.project);
+    let inherited = secrets::check(core, &preview_state, &put.project, &put.services, &addresses, &accepted)?;
     notes.extend(inherited.warnings);
-    let previewed = preview_within(&linked, &put, reach(caller), &Limits::OURS);
-    let (outcome, _) = allowed(core, caller, &linked, &put, previewed)?;
-    certificate::check_services(core, &linked, &put.project, &put.services)?;
+
+    let previewed = preview_within(&preview_state, &put, caller_scope(caller), &Limits::OURS);
+    let (outcome, _) = authorise_put(core, caller, &preview_state, &put, previewed)?;
+    certificate::check_services(core, &preview_state, &put.project, &put.services)?;
     if *with_data && state.previews.contains_key(&put.project) {
         notes.push(format!("the preview keeps its data; to copy it again, first run `orca env rm {}`", put.project));
     }
-    let (name, from, lifetime) = (wish.name.clone(), wish.from.clone(), wish.lifetime);
+
+    let name = params.name.clone();
+    let from = params.from.clone();
+    let lifetime = params.lifetime;
     let command = PutPreview { name, from, lifetime, limit: PREVIEWS_MAX, put, secrets, volumes: BTreeMap::new() };
     Ok(Plan { command, outcome, notes, inherited_secrets: Vec::from_iter(inherited.names) })
 }
 
 async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: &Copies) -> ApiResult {
-    let mut looks = 0;
+    let mut attempts = 0;
     let (planned, mut notes, inherited_secrets, changed) = loop {
-        looks += 1;
+        attempts += 1;
         let Plan { command, outcome, notes, inherited_secrets } = Box::pin(plan(core, caller, request)).await?;
-        let is_bound = command.put.if_generation.is_some();
+        let retry_on_conflict = command.put.if_generation.is_some();
         let command = Command::PutPreview(Box::new(PutPreview { volumes: copies.0.clone(), ..command }));
         match core.propose(caller, command).await {
             Ok(changed) => break (outcome, notes, inherited_secrets, changed),
             // The state changed for an unrelated reason, and the caller did not request a conflict check.
-            Err(Refused { reason: Reason::Conflict, .. }) if is_bound && looks < LOOKS_MAX => {}
+            Err(Refused { reason: Reason::Conflict, .. }) if retry_on_conflict && attempts < LOOKS_MAX => {}
             Err(refused) => return Err(refused),
         }
     };
-    let wish = &request.wish;
-    notes.extend(copies.0.keys().map(|volume| format!("{volume} is a copy of {}/{}", wish.from, volume.volume)));
+
+    let params = &request.wish;
+    notes.extend(copies.0.keys().map(|volume| format!("{volume} is a copy of {}/{}", params.from, volume.volume)));
     let outcome = match changed.detail {
         Some(Detail::Put(outcome)) => outcome,
         Some(Detail::None | Detail::Node(_) | Detail::Revision(_) | Detail::Attempt(_)) | None => planned,
     };
+
     let state = core.raft.state();
-    let Some((project, record)) = find(&state, &wish.from, &wish.name) else {
-        return Err(refused(Refusal::Preview(PreviewError::Absent(wish.name.clone()))));
+    let Some((project, record)) = find(&state, &params.from, &params.name) else {
+        return Err(refused(Refusal::Preview(PreviewError::Absent(params.name.clone()))));
     };
     let preview = info(&state, project, record);
     Ok(Response::Previewed { generation: changed.generation, preview, outcome, notes, inherited_secrets })
@@ -186,11 +204,11 @@ pub async fn remove(core: &Core, caller: &Caller, project: Label) -> ApiResult {
 }
 
 /// The state as if the preview already existed.
-fn linked(state: &State, project: &Label, wish: &PreviewParams) -> State {
-    let PreviewParams { name, from, lifetime, .. } = wish.clone();
-    let mut linked = state.clone();
-    linked.previews.insert(project.clone(), Preview { name, from, since: steady(), lifetime, announced: false });
-    linked
+fn state_with_preview(state: &State, project: &Label, params: &PreviewParams) -> State {
+    let PreviewParams { name, from, lifetime, .. } = params.clone();
+    let mut preview_state = state.clone();
+    preview_state.previews.insert(project.clone(), Preview { name, from, since: steady(), lifetime, announced: false });
+    preview_state
 }
 
 fn info(state: &State, project: &Label, preview: &Preview) -> PreviewInfo {
@@ -200,6 +218,7 @@ fn info(state: &State, project: &Label, preview: &Preview) -> PreviewInfo {
         routes.filter(|route| route.host != Host::Any).map(|route| route.host.to_string()).collect();
     hosts.sort();
     hosts.dedup();
+
     PreviewInfo {
         name: preview.name.clone(),
         from: preview.from.clone(),

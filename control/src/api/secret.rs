@@ -43,11 +43,13 @@ async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)
     if secrets.iter().any(|(_, secret)| str::from_utf8(secret.expose()).is_err()) {
         version::require(core, BINARY_SECRET).await?;
     }
+
     let state = core.read().await?;
     // A binary value is as invalid for a certificate as an empty one.
-    let new =
+    let pending =
         secrets.iter().map(|(name, secret)| (name, str::from_utf8(secret.expose()).unwrap_or_default())).collect();
-    certificate::check_secrets(core, &state, &new)?;
+    certificate::check_secrets(core, &state, &pending)?;
+
     let mut generation = state.generation;
     for (name, secret) in secrets {
         // A new version would mark the replicas that have this value as outdated.
@@ -67,7 +69,7 @@ pub(super) fn authorise_change(core: &Core, caller: &Caller, name: &SecretName) 
 
 /// The version is an input to sealing, so it is chosen first. The loser of a race retries with a new version.
 async fn set_one(core: &Core, caller: &Caller, name: SecretName, secret: &Secret) -> Result<Changed, Refused> {
-    let mut last = None;
+    let mut last_conflict = None;
     for _ in 0..TRIES_MAX {
         let key = data_key(core, caller, name.scope()).await?;
         let version = core.raft.state().secrets.get(&name).map_or(0, |record| record.version) + 1;
@@ -76,11 +78,12 @@ async fn set_one(core: &Core, caller: &Caller, name: SecretName, secret: &Secret
         match core.apply(caller, command).await? {
             Ok(changed) => return Ok(changed),
             // A concurrent rotation may have finished and removed the key.
-            Err(moved @ (Refusal::SecretMoved { .. } | Refusal::NoDataKey(_))) => last = Some(moved),
+            Err(refusal @ (Refusal::SecretMoved { .. } | Refusal::NoDataKey(_))) => last_conflict = Some(refusal),
             Err(other) => return Err(refused(other)),
         }
     }
-    Err(last.map_or_else(|| failed(format!("secret {name} could not be set")), refused))
+
+    Err(last_conflict.map_or_else(|| failed(format!("secret {name} could not be set")), refused))
 }
 
 /// Whether the secret that a project reads under this name is set, and its value is not valid in this part of a URL.
@@ -89,7 +92,7 @@ pub(super) fn breaks_url(core: &Core, state: &State, project: &Label, name: &str
     value.is_some_and(|value| !part.accepts(value.expose()))
 }
 
-/// The value that a reference in this project means, for a build.
+/// The value of the secret that this name resolves to in a project, for a build.
 pub(super) fn of_project(core: &Core, state: &State, project: &Label, name: &str) -> Result<Secret, Refused> {
     let Some((secret, _)) = state.secret(project, name) else {
         let hint = format!("orca secrets set {name} --project {project}");
@@ -106,16 +109,19 @@ fn open(core: &Core, state: &State, name: &SecretName) -> Option<Secret> {
 
 /// The scope's data key for new values. Creates one if there is none or the latest is due for replacement.
 pub(super) async fn data_key(core: &Core, caller: &Caller, scope: Scope) -> Result<SealedDataKey, Refused> {
-    let (state, now) = (core.raft.state(), now());
+    let state = core.raft.state();
+    let now = now();
     if let Some(key) = state.sealing_key(&scope, now) {
         return Ok(key.clone());
     }
-    let made = core.vault.new_data_key(scope.clone(), state.next_data_key(&scope), now);
-    match core.apply(caller, Command::NewDataKey { key: made, rotates: false }).await? {
+
+    let new_key = core.vault.new_data_key(scope.clone(), state.next_data_key(&scope), now);
+    match core.apply(caller, Command::NewDataKey { key: new_key, rotates: false }).await? {
         // If two keys are created concurrently, the first wins.
         Ok(_) | Err(Refusal::DataKeyTaken(_)) => {}
         Err(other) => return Err(refused(other)),
     }
+
     let state = core.raft.state();
     let key = state.sealing_key(&scope, now);
     Ok(key.ok_or_else(|| failed(format!("{scope} has no data key, although one was created")))?.clone())
@@ -125,11 +131,12 @@ pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiRe
     let project = project.or_else(|| caller.project.clone());
     core.authorise(caller, Verb::ListSecrets, Object::from(project.as_ref()))?;
     let state = core.read().await?;
-    // Without a project: all of them. With one: its own, and the global ones it may use.
+
+    // A project's list has its own secrets and the global ones that it may use. Without a project, all are listed.
     let visible = state.secrets.iter().filter(|(name, _)| match (&project, name.project()) {
         (None, _) => true,
         (Some(_), None) => name.is_global(),
-        (Some(wanted), Some(own)) => wanted == own,
+        (Some(requested), Some(owner)) => requested == owner,
     });
     let secrets = visible.map(|(name, record)| SecretInfo {
         name: name.clone(),
@@ -143,6 +150,7 @@ pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiRe
             .collect(),
         settings: state.secret_settings(name),
     });
+
     let (settings_secrets, secrets) = secrets.partition(|secret| secret.name.is_in_settings());
     Ok(Response::Secrets { secrets, settings_secrets })
 }
@@ -173,23 +181,26 @@ pub async fn rotate(core: &Core, caller: &Caller, project: Option<Label>) -> Api
 }
 
 async fn rotate_scope(core: &Core, caller: &Caller, scope: Scope) -> ApiResult {
-    let (mut last, mut tries) = (None, 0);
-    while tries < TRIES_MAX {
-        let command = next_of_rotation(&core.raft.state(), &core.vault, &scope).map_err(vault)?;
-        let ends = matches!(command, Command::FinishRotation { .. });
+    let mut last_conflict = None;
+    let mut conflict_count = 0;
+    while conflict_count < TRIES_MAX {
+        let command = next_rotation_command(&core.raft.state(), &core.vault, &scope).map_err(vault)?;
+        let is_last_step = matches!(command, Command::FinishRotation { .. });
         match core.apply(caller, command).await? {
-            Ok(changed) if ends => return Ok(changed.response()),
+            Ok(changed) if is_last_step => return Ok(changed.response()),
             Ok(_) => {}
-            Err(moved @ (Refusal::SecretMoved { .. } | Refusal::DataKeyTaken(_) | Refusal::NoDataKey(_))) => {
-                (last, tries) = (Some(moved), tries + 1);
+            Err(refusal @ (Refusal::SecretMoved { .. } | Refusal::DataKeyTaken(_) | Refusal::NoDataKey(_))) => {
+                last_conflict = Some(refusal);
+                conflict_count += 1;
             }
             Err(other) => return Err(refused(other)),
         }
     }
-    Err(last.map_or_else(|| failed("the secrets could not be rotated".to_owned()), refused))
+
+    Err(last_conflict.map_or_else(|| failed("the secrets could not be rotated".to_owned()), refused))
 }
 
-fn next_of_rotation(state: &State, vault: &Vault, scope: &Scope) -> Result<Command, VaultError> {
+fn next_rotation_command(state: &State, vault: &Vault, scope: &Scope) -> Result<Command, VaultError> {
     let now = now();
     Ok(match state.next_of_rotation(scope, now, RESEALED_BYTES_MAX) {
         RotationStep::NewKey { version } => {
@@ -198,8 +209,8 @@ fn next_of_rotation(state: &State, vault: &Vault, scope: &Scope) -> Result<Comma
         RotationStep::Reseal { key, secrets } => {
             let reseal = |(name, record): (&SecretName, &SecretRecord)| {
                 let old = &record.value.key;
-                let unknown = || VaultError::NoKey { key: old.clone(), name: name.clone() };
-                let old = &state.data_keys.get(old).ok_or_else(unknown)?.key;
+                let missing_key = || VaultError::NoKey { key: old.clone(), name: name.clone() };
+                let old = &state.data_keys.get(old).ok_or_else(missing_key)?.key;
                 let value = vault.reseal(old, key, &SealContext::secret(name, record.version), &record.value)?;
                 Ok((name.clone(), value))
             };

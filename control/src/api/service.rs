@@ -16,7 +16,7 @@ use orca_wire::message::client::{Reason, Response};
 use tokio::time::timeout;
 
 use super::volume::guard;
-use super::{ApiResult, Core, deploy, invalid, plain, refused, version};
+use super::{ApiResult, Core, deploy, invalid, new_refusal, refused, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
 use crate::leader::Overview;
@@ -29,7 +29,8 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
     core.authorise(caller, Verb::Plan, Object::Cluster)?;
     version::require(core, requirement::spec::settings(&settings)).await?;
     let state = core.read().await?;
-    let settings = deploy::new_settings(core, caller, &state, Some(settings))?;
+    let settings = deploy::changed_settings(core, caller, &state, Some(settings))?;
+
     let ineffective = warning::ineffective::of_settings(settings.as_ref().unwrap_or(&state.settings));
     let acme = orca_cluster::plan::certificate::warnings(&state, settings.as_ref().unwrap_or(&state.settings));
     let outcome = settings.map(|settings| PutOutcome {
@@ -39,6 +40,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
         warnings: warning::of_settings(&state.settings, &settings),
         ..PutOutcome::default()
     });
+
     let mut outcome = outcome.unwrap_or_default();
     outcome.warnings.extend(ineffective);
     outcome.warnings.extend(acme);
@@ -47,8 +49,8 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
 
 pub async fn set_settings(core: &Core, caller: &Caller, settings: Settings) -> ApiResult {
     core.authorise(caller, Verb::ChangeSettings, Object::Cluster)?;
-    if let Some(fault) = check::settings(&settings).first() {
-        return Err(invalid(fault.to_string(), fault.hint.as_deref()));
+    if let Some(problem) = check::settings(&settings).first() {
+        return Err(invalid(problem.to_string(), problem.hint.as_deref()));
     }
     deploy::check_network(core, &core.raft.state(), &settings)?;
     Ok(core.propose(caller, Command::SetSettings(Box::new(settings))).await?.response())
@@ -81,25 +83,28 @@ pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName,
     core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
     let changed = core.propose(caller, Command::SetMaintenance { service: service.clone(), enabled }).await?;
     let generation = changed.generation;
+
     // A repeated command changes no tables, but the nodes may not have applied the earlier one yet.
-    let awaited = changed.detail.is_some().then_some(generation);
+    let awaited_generation = changed.detail.is_some().then_some(generation);
     let is_applied = |overview: &Arc<Overview>| {
         overview.term.is_some()
             && overview.state.generation >= generation
-            && overview.view(steady()).nodes_behind(awaited).is_empty()
+            && overview.view(steady()).nodes_behind(awaited_generation).is_empty()
     };
+
     let mut overviews = core.overview.clone();
     let is_confirmed = matches!(timeout(CONFIRMATION_TIMEOUT, overviews.wait_for(is_applied)).await, Ok(Ok(_)));
     if is_confirmed {
         return Ok(changed.response());
     }
+
     let overview = Arc::clone(&core.overview.borrow());
-    let behind = overview.view(steady()).nodes_behind(awaited);
+    let behind = overview.view(steady()).nodes_behind(awaited_generation);
     let names: Vec<String> = behind.into_iter().map(|node| overview.state.node_name(node)).collect();
     let nodes = if names.is_empty() { "all nodes".to_owned() } else { names.join(", ") };
     let mode = if enabled { "on" } else { "off" };
     let message = format!("maintenance mode is {mode} for {service}, but is not yet confirmed by {nodes}");
-    Err(plain(Reason::TimedOut, message, Some("check the nodes with `orca nodes`, then repeat the command")))
+    Err(new_refusal(Reason::TimedOut, message, Some("check the nodes with `orca nodes`, then repeat the command")))
 }
 
 pub async fn restart(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
@@ -133,16 +138,19 @@ pub async fn run_once(
 ) -> ApiResult {
     let verb = if command.is_empty() { Verb::Operate } else { Verb::Exec };
     core.authorise(caller, verb, Object::Project(&service.project))?;
+
     let state = core.read().await?;
     if let Some(deployed) = state.services.get(&service).filter(|_| !command.is_empty()) {
         deploy::reaches_host(core, caller, deployed)?;
     }
+
     // A job is retried, and its input could not be repeated.
     let input = input.filter(|_| !command.is_empty());
-    // A terminal is optional, but a command must not take missing input for empty input.
+    // A terminal is optional, but a command must not mistake missing input for empty input.
     if input == Some(InputMode::Pipe) {
         version::require(core, requirement::ATTACH).await?;
     }
+
     let command = match attach && requirement::ATTACH.check(state.version).is_ok() {
         true => Command::RunAttached { service, command, input },
         false => Command::RunOnce { service, command },
@@ -185,7 +193,7 @@ pub async fn rollback(
 
 async fn propose_guarded(core: &Core, caller: &Caller, command: Command, allow_empty_volumes: bool) -> ApiResult {
     let intent = Intent { allow_empty_volumes, ..Intent::default() };
-    let _mounts = guard::admit(core, &command, &intent).await?;
+    let _mount_guard = guard::admit(core, &command, &intent).await?;
 
     Ok(core.propose(caller, command).await?.response())
 }

@@ -55,6 +55,7 @@ pub fn overview(core: &Core) -> Overview {
     for (node, at) in core.inbox.contacts() {
         inventory.note_contact(node, at);
     }
+
     let published = Overview::clone(&core.overview.borrow());
     Overview { state: core.raft.state(), inventory: Arc::new(inventory), ..published }
 }
@@ -84,20 +85,25 @@ pub fn mask_service(service: &mut ServiceStatus) {
 }
 
 /// The result of every diagnosis: the missing quorum is the only problem that this server can establish.
-pub fn answer(core: &Core) -> Answer {
-    let (state, connected, own) = (core.raft.state(), connected(core), own_name(core));
-    let text = format!("{own} cannot reach a quorum of servers, so the health of the services is unknown");
-    let mut answer =
+pub fn diagnosis(core: &Core) -> Answer {
+    let state = core.raft.state();
+    let connected = connected(core);
+    let server_name = own_name(core);
+
+    let text = format!("{server_name} cannot reach a quorum of servers, so the health of the services is unknown");
+    let mut diagnosis =
         Answer { at: now(), summary: text.clone(), services: Vec::new(), causes: Vec::new(), evidence: Vec::new() };
+
     let absent = state.nodes.iter().filter(|(id, node)| node.role == NodeRole::Server && !connected.contains(*id));
     let mut evidence = Vec::new();
     for (_, node) in absent {
-        let text = format!("server {} at {} is not connected to {own}", node.name, node.address);
-        evidence.push(answer.number(Evidence { number: 0, kind: Kind::Seen, at: None, service: None, text }));
+        let text = format!("server {} at {} is not connected to {server_name}", node.name, node.address);
+        evidence.push(diagnosis.number(Evidence { number: 0, kind: Kind::Seen, at: None, service: None, text }));
     }
+
     let fix = Some(RESTORE_QUORUM.to_owned());
-    answer.causes.push(Cause { text, confidence: Confidence::Certain, service: None, fix, evidence });
-    answer
+    diagnosis.causes.push(Cause { text, confidence: Confidence::Certain, service: None, fix, evidence });
+    diagnosis
 }
 
 #[cfg(test)]

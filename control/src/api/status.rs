@@ -26,13 +26,13 @@ use crate::leader::Overview;
 use crate::raft::RaftId;
 
 /// The pause between scans of a watch, per watched service. When hundreds are rolling out, changes are continuous.
-const LOOK_PAUSE: Duration = Duration::from_micros(100);
+const SCAN_DELAY_PER_SERVICE: Duration = Duration::from_micros(100);
 /// Maximum services that one watch may name.
 const WATCHED_MAX: usize = 500;
 /// The minimum pause between scans of a watch of all services, whose usage is measured continuously.
-const LOOK_PAUSE_ALL: Duration = Duration::from_millis(200);
+const SCAN_DELAY_ALL: Duration = Duration::from_millis(200);
 /// The minimum interval between updates to a watch of all services when only counters have changed.
-const COUNTED_EVERY: Duration = Duration::from_secs(5);
+const COUNTER_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) -> ApiResult {
     let object = match &service {
@@ -40,6 +40,7 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
         None => caller.project.as_ref().into(),
     };
     core.authorise(caller, Verb::See, object)?;
+
     let disk = health::probe_disk_briefly(core).await;
     let overview = core.overview().await?;
     let mut status = status::status(overview.view(steady()), &overview.waiting);
@@ -47,16 +48,19 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
     if stale::is_active() {
         status.services.iter_mut().for_each(stale::mask_service);
     }
-    status.services.retain(|one| match &service {
-        Some(wanted) => one.name == *wanted,
-        None => caller.sees(overview.state.owner(&one.name.project)),
+
+    status.services.retain(|candidate| match &service {
+        Some(requested) => candidate.name == *requested,
+        None => caller.sees(overview.state.owner(&candidate.name.project)),
     });
+
     let scope = service.as_ref().map_or_else(|| health::scope(caller), Scope::Service);
-    let health = health::within(core, &overview, scope, disk).await;
+    let health = health::evaluate_scope(core, &overview, scope, disk).await;
     for service in &mut status.services {
         service.why = present::diagnosis(&health, &service.name, service.why.take());
     }
     status.health = Some(health);
+
     match service {
         Some(service) if status.services.is_empty() => Err(no_service(&service)),
         Some(_) | None => Ok(Response::Status(Box::new(status))),
@@ -65,30 +69,34 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
 
 pub async fn why(core: &Arc<Core>, caller: &Caller, service: ServiceName) -> ApiResult {
     core.authorise(caller, Verb::See, Object::Project(&service.project))?;
+
     let disk = health::probe_disk(core).await;
     let overview = core.overview().await?;
-    let mut found = service_status(&overview, &service).ok_or_else(|| no_service(&service))?;
-    let health = health::within(core, &overview, Scope::Service(&service), disk).await;
+    let mut status = service_status(&overview, &service).ok_or_else(|| no_service(&service))?;
+    let health = health::evaluate_scope(core, &overview, Scope::Service(&service), disk).await;
     if stale::is_active() {
-        stale::mask_service(&mut found);
+        stale::mask_service(&mut status);
     }
+
     if !stale::is_active()
-        && let Some(symptom) = found.why.take_if(|found| why::needs_logs(found))
+        && let Some(symptom) = status.why.take_if(|diagnosis| why::needs_logs(diagnosis))
     {
-        let (_, lines) = super::ask::lines(core, caller, service.clone()).await;
+        let (_, lines) = super::ask::recent_log_lines(core, caller, service.clone()).await;
         let lines: Vec<String> = lines.into_iter().map(|line| line.text).collect();
-        found.why = Some(why::with_logs(overview.view(steady()), &service, symptom, &lines));
+        status.why = Some(why::with_logs(overview.view(steady()), &service, symptom, &lines));
     }
-    let mut diagnosis = found.why.clone();
+
+    let mut diagnosis = status.why.clone();
     diagnosis = present::diagnosis(&health, &service, diagnosis);
-    found.why.clone_from(&diagnosis);
-    Ok(Response::Why { service: Box::new(found), diagnosis, checks: health.checks })
+    status.why.clone_from(&diagnosis);
+    Ok(Response::Why { service: Box::new(status), diagnosis, checks: health.checks })
 }
 
 pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
     core.authorise(caller, Verb::See, Object::Project(&service.project))?;
     let state = core.read().await?;
     let deployed = state.services.get(&service).ok_or_else(|| no_service(&service))?;
+
     let revisions = deployed.revisions.iter().map(|(revision, record)| RevisionInfo {
         revision: *revision,
         at: record.at,
@@ -107,6 +115,7 @@ pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> ApiR
         is_settled: deployed.settled == Some(*revision),
         rescale_of: trace::rescale_of(deployed, *revision),
     });
+
     let revisions = revisions.collect();
     Ok(Response::History { service, revisions, receipts: deployed.receipts.iter().map(Receipt::told).collect() })
 }
@@ -126,17 +135,20 @@ pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>
         None => caller.project.as_ref().into(),
     };
     core.authorise(caller, Verb::See, object)?;
+
     let overview = core.overview().await?;
     let view = overview.view(steady());
-    let is_wanted = |name: &ServiceName, deployed: &Deployed| match &service {
-        Some(wanted) => name == wanted,
+
+    let is_selected = |name: &ServiceName, deployed: &Deployed| match &service {
+        Some(requested) => name == requested,
         None => {
             caller.sees(overview.state.owner(&name.project))
                 && (deployed.spec().job.is_some() || !deployed.attempts.is_empty())
         }
     };
-    let wanted = overview.state.services.iter().filter(|(name, deployed)| is_wanted(name, deployed));
-    let services: Vec<_> = wanted.map(|(name, deployed)| status::attempt::attempts(view, name, deployed)).collect();
+    let selected = overview.state.services.iter().filter(|(name, deployed)| is_selected(name, deployed));
+    let services: Vec<_> = selected.map(|(name, deployed)| status::attempt::attempts(view, name, deployed)).collect();
+
     match service {
         Some(service) if services.is_empty() => Err(no_service(&service)),
         Some(_) | None => Ok(Response::Attempts { services }),
@@ -173,7 +185,7 @@ fn complete_nodes(core: &Core, nodes: &mut [NodeStatus]) {
 /// The services that a watch covers.
 #[derive(Debug)]
 enum WatchTarget {
-    These(Vec<ServiceName>),
+    Named(Vec<ServiceName>),
     /// All services visible to the caller, including those created later.
     All {
         project: Option<Label>,
@@ -183,7 +195,7 @@ enum WatchTarget {
 impl WatchTarget {
     fn names(&self, overview: &Overview) -> Vec<ServiceName> {
         match self {
-            WatchTarget::These(names) => names.clone(),
+            WatchTarget::Named(names) => names.clone(),
             WatchTarget::All { project } => {
                 let names = overview.state.services.keys();
                 names.filter(|name| project.as_ref().is_none_or(|own| *own == name.project)).cloned().collect()
@@ -191,21 +203,21 @@ impl WatchTarget {
         }
     }
 
-    fn pause(&self) -> Duration {
+    fn scan_delay(&self) -> Duration {
         match self {
-            WatchTarget::These(names) => LOOK_PAUSE * u32::try_from(names.len()).unwrap_or(u32::MAX),
-            WatchTarget::All { .. } => LOOK_PAUSE_ALL,
+            WatchTarget::Named(names) => SCAN_DELAY_PER_SERVICE * u32::try_from(names.len()).unwrap_or(u32::MAX),
+            WatchTarget::All { .. } => SCAN_DELAY_ALL,
         }
     }
 }
 
 /// Sends the status of these services, or of all if none is named, and again on every change: in full, or only the
-/// differences with `changes`.
+/// differences with `only_changes`.
 pub async fn watch(
     core: &Arc<Core>,
     caller: &Caller,
     services: Vec<ServiceName>,
-    changes: bool,
+    only_changes: bool,
 ) -> Result<Items<Progress>, Refused> {
     if services.len() > WATCHED_MAX {
         return Err(invalid(
@@ -213,23 +225,25 @@ pub async fn watch(
             None,
         ));
     }
+
     for service in &services {
         core.authorise(caller, Verb::See, Object::Project(&service.project))?;
     }
-    let watched = match services.is_empty() {
+    let target = match services.is_empty() {
         true => {
             core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
             WatchTarget::All { project: caller.project.clone() }
         }
-        false => WatchTarget::These(services),
+        false => WatchTarget::Named(services),
     };
     core.overview().await?;
-    let (send, progress) = mpsc::channel(STREAM_QUEUE);
+
+    let (sender, progress) = mpsc::channel(STREAM_QUEUE);
     let core = core.clone();
     tokio::spawn(async move {
         tokio::select! {
-            () = report(&core, &watched, changes, &send) => {}
-            () = send.closed() => {}
+            () = send_updates(&core, &target, only_changes, &sender) => {}
+            () = sender.closed() => {}
             // Only a leader has reports. The end of the stream makes the client reconnect.
             () = core.given_up() => {}
         }
@@ -237,27 +251,40 @@ pub async fn watch(
     Ok(progress)
 }
 
-async fn report(core: &Core, watched: &WatchTarget, changes: bool, send: &mpsc::Sender<Result<Progress, Refused>>) {
+async fn send_updates(
+    core: &Core,
+    target: &WatchTarget,
+    only_changes: bool,
+    sender: &mpsc::Sender<Result<Progress, Refused>>,
+) {
     let mut overviews = core.overview.clone();
-    let mut told = SentProgress { counts: matches!(watched, WatchTarget::All { .. }), ..SentProgress::default() };
-    let mut newest = None;
+    let mut sent =
+        SentProgress { tracks_counters: matches!(target, WatchTarget::All { .. }), ..SentProgress::default() };
+    let mut last_event_index = None;
+
     loop {
         let overview = Overview::clone(&overviews.borrow_and_update());
         // There is nothing to send right after an election. The last status sent remains accurate enough.
         if overview.term.is_some() {
-            let services = watched.names(&overview);
-            let (found, gone, is_news) = told.look(&overview, &services, changes, now());
-            let events = news(&overview, &services, newest);
-            newest = overview.state.events.back().map(|event| event.index).or(newest);
-            if is_news || !events.is_empty() {
-                let gone = changes.then_some(gone);
-                let progress =
-                    Progress { generation: overview.state.generation, at: now(), services: found, events, gone };
-                if send.send(Ok(progress)).await.is_err() {
+            let services = target.names(&overview);
+            let (statuses, removed, has_changes) = sent.scan(&overview, &services, only_changes, now());
+            let events = new_events(&overview, &services, last_event_index);
+            last_event_index = overview.state.events.back().map(|event| event.index).or(last_event_index);
+
+            if has_changes || !events.is_empty() {
+                let removed = only_changes.then_some(removed);
+                let progress = Progress {
+                    generation: overview.state.generation,
+                    at: now(),
+                    services: statuses,
+                    events,
+                    gone: removed,
+                };
+                if sender.send(Ok(progress)).await.is_err() {
                     return;
                 }
             }
-            sleep(watched.pause()).await;
+            sleep(target.scan_delay()).await;
         }
         if overviews.changed().await.is_err() {
             return;
@@ -269,86 +296,99 @@ async fn report(core: &Core, watched: &WatchTarget, changes: bool, send: &mpsc::
 #[derive(Debug, Default)]
 struct SentProgress {
     services: BTreeMap<ServiceName, ServiceStatus>,
-    anything: bool,
+    has_scanned: bool,
     /// Whether changed counters also trigger a periodic update.
-    counts: bool,
-    counted: BTreeMap<ServiceName, (Timestamp, Window)>,
+    tracks_counters: bool,
+    /// The counters last sent for each service, and the time at which they were sent.
+    sent_counters: BTreeMap<ServiceName, (Timestamp, Window)>,
 }
 
 impl SentProgress {
     /// Returns the services to send, those removed since the last scan, and whether anything changed. The last minute's
     /// counters change constantly, so they are sent only with other changes.
-    fn look(
+    fn scan(
         &mut self,
         overview: &Overview,
         services: &[ServiceName],
-        changes: bool,
+        only_changes: bool,
         now: Timestamp,
     ) -> (Vec<ServiceStatus>, Vec<ServiceName>, bool) {
-        let mut is_news = !std::mem::replace(&mut self.anything, true);
-        let (mut found, mut gone) = (Vec::new(), Vec::new());
-        if self.counts {
+        let mut has_changes = !std::mem::replace(&mut self.has_scanned, true);
+        let mut statuses = Vec::new();
+        let mut removed = Vec::new();
+
+        if self.tracks_counters {
             // Removed services are no longer in the list.
-            gone = self.services.keys().filter(|name| services.binary_search(name).is_err()).cloned().collect();
-            is_news |= !gone.is_empty();
-            for name in &gone {
+            removed = self.services.keys().filter(|name| services.binary_search(name).is_err()).cloned().collect();
+            has_changes |= !removed.is_empty();
+            for name in &removed {
                 self.services.remove(name);
-                self.counted.remove(name);
+                self.sent_counters.remove(name);
             }
         }
+
         for name in services {
             let Some(mut status) = service_status(overview, name) else {
                 if self.services.remove(name).is_some() {
-                    is_news = true;
-                    gone.push(name.clone());
+                    has_changes = true;
+                    removed.push(name.clone());
                 }
                 continue;
             };
+
             let recent = std::mem::take(&mut status.recent);
             let mut is_changed = self.services.get(name) != Some(&status);
             if is_changed {
                 self.services.insert(name.clone(), status.clone());
             }
-            if self.counts {
-                is_changed |= self.are_counts_due(name, &recent, now);
+            if self.tracks_counters {
+                is_changed |= self.are_counters_due(name, &recent, now);
                 if is_changed {
-                    self.counted.insert(name.clone(), (now, recent.clone()));
+                    self.sent_counters.insert(name.clone(), (now, recent.clone()));
                 }
             }
-            is_news |= is_changed;
-            if is_changed || !changes {
+
+            has_changes |= is_changed;
+            if is_changed || !only_changes {
                 status.recent = recent;
-                found.push(status);
+                statuses.push(status);
             }
         }
-        (found, gone, is_news)
+
+        (statuses, removed, has_changes)
     }
 
     /// Whether the service's counters differ from those last sent, and enough time has passed since.
-    fn are_counts_due(&self, name: &ServiceName, recent: &Window, now: Timestamp) -> bool {
-        let numbers = |window: &Window| (window.requests, window.errors, window.cut, window.p99_us);
-        self.counted
+    fn are_counters_due(&self, name: &ServiceName, recent: &Window, now: Timestamp) -> bool {
+        self.sent_counters
             .get(name)
-            .is_none_or(|(at, told)| numbers(told) != numbers(recent) && now.since(*at) >= COUNTED_EVERY)
+            .is_none_or(|(at, sent)| counters_differ(sent, recent) && now.since(*at) >= COUNTER_UPDATE_INTERVAL)
     }
 }
 
+fn counters_differ(old: &Window, new: &Window) -> bool {
+    (old.requests, old.errors, old.cut, old.p99_us) != (new.requests, new.errors, new.cut, new.p99_us)
+}
+
 /// The services' events after the last one sent. Initially, the events of their current rollouts.
-fn news(overview: &Overview, services: &[ServiceName], told: Option<(u64, u32)>) -> Vec<Event> {
-    let is_wanted = |event: &&Event| {
-        let Some(service) = event.service.as_ref().filter(|service| services.contains(service)) else { return false };
-        told.is_some() || {
-            let deployed = overview.state.services.get(service);
-            let rollout = deployed.and_then(|deployed| deployed.rollout.as_ref());
-            rollout.is_some_and(|rollout| event.at >= rollout.started)
-        }
+fn new_events(overview: &Overview, services: &[ServiceName], last_sent: Option<(u64, u32)>) -> Vec<Event> {
+    let is_relevant = |event: &&Event| {
+        let service = event.service.as_ref().filter(|service| services.contains(service));
+        service.is_some_and(|service| last_sent.is_some() || is_in_current_rollout(overview, service, event))
     };
+
     // Thousands of events are stored in order, and only a few are new.
     let newest = overview.state.events.iter().rev().map(|event| &**event);
-    let newest = newest.take_while(|event| told.is_none_or(|told| event.index > told));
-    let mut news: Vec<Event> = newest.filter(is_wanted).cloned().collect();
-    news.reverse();
-    news
+    let newest = newest.take_while(|event| last_sent.is_none_or(|last_sent| event.index > last_sent));
+    let mut events: Vec<Event> = newest.filter(is_relevant).cloned().collect();
+    events.reverse();
+    events
+}
+
+fn is_in_current_rollout(overview: &Overview, service: &ServiceName, event: &Event) -> bool {
+    let deployed = overview.state.services.get(service);
+    let rollout = deployed.and_then(|deployed| deployed.rollout.as_ref());
+    rollout.is_some_and(|rollout| event.at >= rollout.started)
 }
 
 fn service_status(overview: &Overview, name: &ServiceName) -> Option<ServiceStatus> {

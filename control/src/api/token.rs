@@ -19,10 +19,11 @@ pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiRes
     let now = now();
     let hint = Some("name the person or pipeline that will use it: ci, anna, shop.deploys");
     let name = TokenName::new(&name).map_err(|error| invalid(error.to_string(), hint))?;
+
     let state = core.read().await?;
     if let Some((id, token)) = state.tokens.iter().find(|(_, token)| token.name == name.as_str()) {
         let message = format!("a token named `{}` already exists", name.as_str());
-        let hint = match sees(caller, token) {
+        let hint = match is_visible_to(caller, token) {
             true => format!("choose another name, or revoke that token first: orca token revoke {id}"),
             false => "choose another name; that token belongs to another project".to_owned(),
         };
@@ -31,6 +32,7 @@ pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiRes
     if expires.is_some_and(|expires| expires <= now) {
         return Err(invalid("the token would expire before it is created".to_owned(), None));
     }
+
     let token = Token::create(core.authority);
     let record =
         TokenRecord { name: name.as_str().to_owned(), hash: token.secret.hash(), role, project, created: now, expires };
@@ -39,14 +41,14 @@ pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiRes
 }
 
 /// A caller bound to a project sees the tokens of that project only.
-fn sees(caller: &Caller, token: &TokenRecord) -> bool {
+fn is_visible_to(caller: &Caller, token: &TokenRecord) -> bool {
     caller.project.as_ref().is_none_or(|own| token.project.as_ref() == Some(own))
 }
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::ListTokens, caller.project.as_ref().into())?;
     let state = core.read().await?;
-    let visible = state.tokens.iter().filter(|(_, token)| sees(caller, token));
+    let visible = state.tokens.iter().filter(|(_, token)| is_visible_to(caller, token));
     let tokens = visible.map(|(id, token)| TokenInfo {
         id: id.clone(),
         name: token.name.clone(),

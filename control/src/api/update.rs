@@ -20,30 +20,33 @@ use super::{ApiResult, Core, node, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::raft::Metrics;
 
-/// Shorter than the CLI's timeout, so that the CLI can tell an unreachable node from an unreachable server.
-const RESPONSE_MAX: Duration = Duration::from_secs(10);
-/// For transferring and unpacking an archive.
-const UPLOAD_MAX: Duration = Duration::from_secs(30 * 60);
-/// For a healthy server to respond to the leader and to receive the committed entries.
-const REPLICATION_MAX: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(50);
+/// This is shorter than the CLI's timeout, so that the CLI can distinguish an unreachable node from an unreachable server.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for transferring and unpacking an archive.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// The time within which a healthy server is expected to respond to the leader and to receive the committed entries.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const EVENT_LENGTH_MAX: usize = 500;
 
 pub async fn handle(core: &Core, caller: &Caller, request: UpdateRequest, client: &mut Stream) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     version::require(core, Requirement::new(ClusterVersion::V2, "`orca update`")).await?;
+
     let is_upload = request.is_upload();
     let (name, rpc) = match request {
         UpdateRequest::Node { node, rpc } => (node, rpc),
-        UpdateRequest::Record(event) => return record(core, caller, event).await,
+        UpdateRequest::Record(event) => return record_event(core, caller, event).await,
     };
     let id = node::named(&*core.read().await?, &name)?;
-    let deadline = if is_upload { UPLOAD_MAX } else { RESPONSE_MAX };
+
+    let deadline = if is_upload { UPLOAD_TIMEOUT } else { RESPONSE_TIMEOUT };
     let mut response = match timeout(deadline, relay(core, id, rpc, is_upload.then_some(client))).await {
         Ok(Ok(response)) => response,
         Ok(Err(cause)) => UpdateResponse::Unreachable { cause },
         Err(_) => UpdateResponse::Unreachable { cause: format!("no response within {} s", deadline.as_secs()) },
     };
+
     if let UpdateResponse::Status(status) = &mut response {
         status.replication_error = replication_error(core, id).await;
     }
@@ -64,7 +67,7 @@ async fn relay(
             Err(error @ RelayError::From(_)) => return Err(chain(&error)),
         }
     }
-    agent.next_within(UPLOAD_MAX).await.map_err(|error| chain(&error))
+    agent.next_within(UPLOAD_TIMEOUT).await.map_err(|error| chain(&error))
 }
 
 /// A server whose control plane has failed still reports as an agent, but does not count for a quorum.
@@ -72,31 +75,34 @@ async fn replication_error(core: &Core, node: NodeId) -> Option<String> {
     if core.raft.state().nodes.get(&node)?.role != NodeRole::Server {
         return None;
     }
-    let (committed, deadline) = (core.raft.metrics().committed_index, Instant::now() + REPLICATION_MAX);
+
+    let committed = core.raft.metrics().committed_index;
+    let deadline = Instant::now() + REPLICATION_TIMEOUT;
     while Instant::now() < deadline {
-        if replicates(&core.raft.metrics(), node, committed) {
+        if is_replicating(&core.raft.metrics(), node, committed) {
             return None;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     Some("its control plane does not replicate the Raft log".to_owned())
 }
 
 /// A server that has replaced its store is briefly no member, and then a member with a higher Raft ID.
-fn replicates(metrics: &Metrics, node: NodeId, committed: Option<u64>) -> bool {
+fn is_replicating(metrics: &Metrics, node: NodeId, committed: Option<u64>) -> bool {
     let Some(id) = metrics.voters.union(&metrics.learners).filter(|id| id.node() == node).max() else { return false };
-    let responds = metrics.silent.get(id).is_some_and(|silent| *silent < REPLICATION_MAX);
+    let responds = metrics.silent.get(id).is_some_and(|since_contact| *since_contact < REPLICATION_TIMEOUT);
     *id == metrics.id || (responds && metrics.matched.get(id).copied().flatten() >= committed)
 }
 
-async fn record(core: &Core, caller: &Caller, event: UpdateEvent) -> ApiResult {
+async fn record_event(core: &Core, caller: &Caller, event: UpdateEvent) -> ApiResult {
     let text = match event {
         UpdateEvent::Started { version } => format!("update to Orca {version} started"),
         UpdateEvent::Completed { version } => format!("update to Orca {version} completed"),
         UpdateEvent::Failed { cause } => format!("update of Orca failed: {cause}"),
     };
     let text = text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(EVENT_LENGTH_MAX).collect();
-    // An existing kind, which every CLI can decode.
+
+    // An existing event kind is reused, because every CLI can decode it.
     let announcement = Announcement { kind: EventKind::SettingsChanged, service: None, replica: None, text };
     Ok(core.propose(caller, Command::Announce(vec![announcement])).await?.response())
 }
@@ -108,7 +114,8 @@ mod tests {
 
     #[test]
     fn a_server_replicates_only_as_a_member_with_its_newest_raft_id() {
-        let (leader, old) = (RaftId(1), RaftId(2));
+        let leader = RaftId(1);
+        let old = RaftId(2);
         let metrics = |learners: &[RaftId], matched| Metrics {
             id: leader,
             term: Term(1),
@@ -123,9 +130,10 @@ mod tests {
             matched: [(old, Some(9)), (old.next(), Some(matched))].into(),
             silent: [(old, Duration::ZERO), (old.next(), Duration::ZERO)].into(),
         };
-        assert!(replicates(&metrics(&[], 9), leader.node(), Some(9)));
-        assert!(!replicates(&metrics(&[], 9), old.node(), Some(9)));
-        assert!(!replicates(&metrics(&[old, old.next()], 3), old.node(), Some(9)));
-        assert!(replicates(&metrics(&[old, old.next()], 9), old.node(), Some(9)));
+
+        assert!(is_replicating(&metrics(&[], 9), leader.node(), Some(9)));
+        assert!(!is_replicating(&metrics(&[], 9), old.node(), Some(9)));
+        assert!(!is_replicating(&metrics(&[old, old.next()], 3), old.node(), Some(9)));
+        assert!(is_replicating(&metrics(&[old, old.next()], 9), old.node(), Some(9)));
     }
 }

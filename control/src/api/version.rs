@@ -15,19 +15,19 @@ pub async fn require(core: &Core, requirement: Requirement) -> Result<(), Refuse
     if requirement.check(core.raft.state().version).is_ok() {
         return Ok(());
     }
-    // A new leader may not have applied the raise yet.
+    // A new leader may not have applied the new cluster version yet.
     requirement.check(core.read().await?.version).map_err(|error| unsupported(core, error))
 }
 
-/// Names the nodes that prevent the raise.
+/// The refusal of a feature that needs a higher cluster version. It names the nodes that prevent the upgrade.
 pub fn unsupported(core: &Core, error: Unsupported) -> Refused {
     let overview = core.overview.borrow().clone();
     let Explanation { cause, next_step } = explain(overview.view(steady()), error.required.version);
     conflict(format!("{error}: {cause}"), &next_step)
 }
 
-/// The refusal of a request that an older leader would carry out without the parts that it does not know. A leader that
-/// knows them decides itself, since it also knows which nodes prevent the raise.
+/// The refusal of a request that an older leader would execute without the parts that it does not know. A leader that
+/// knows them decides itself, since it also knows which nodes prevent the upgrade.
 pub async fn older_leader(
     core: &Core,
     leader: &Member,
@@ -41,10 +41,11 @@ pub async fn older_leader(
     Ok(Some(conflict(format!("{error}: an older orca runs on {}", leader.name), &hint)))
 }
 
-/// Refuses a machine that asks to join with a binary that is too old. The server that the machine is connected to
+/// Refuses a machine that tries to join with a binary that is too old. The server that the machine is connected to
 /// checks this, because only that server has seen its handshake.
 pub fn admit(core: &Core, connection: &Connection, request: &Request) -> Result<(), Refused> {
-    let (supported, current) = (connection.agreed().cluster_version(), core.raft.state().version);
+    let supported = connection.agreed().cluster_version();
+    let current = core.raft.state().version;
     match matches!(request, Request::Join(_)) && supported < current {
         true => Err(conflict(too_old(supported, current), "install the current orca on this machine and join again")),
         false => Ok(()),

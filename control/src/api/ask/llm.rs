@@ -18,7 +18,7 @@ pub use self::redact::Redactor;
 use crate::pki::vault::{SealContext, Vault, VaultError};
 
 /// The limits for one model response. The CLI waits slightly longer than the total for one request.
-const ANSWER: Limits = Limits { within: Duration::from_secs(45), bytes: 1 << 20 };
+const RESPONSE_LIMITS: Limits = Limits { within: Duration::from_secs(45), bytes: 1 << 20 };
 /// The maximum length quoted from an endpoint's error message.
 const QUOTED_MAX: usize = 300;
 
@@ -31,11 +31,11 @@ pub enum ModelError {
     #[error("cannot redact secrets from the log lines, so nothing was sent: {0}")]
     Sealed(#[from] VaultError),
     #[error("{}", chain(.0))]
-    Unanswered(#[from] RequestError),
-    #[error("{host} responded with {status}: {said}")]
-    Refused { host: String, status: StatusCode, said: String },
-    #[error("the response from {host} is not a chat completion: {said}")]
-    Strange { host: String, said: String },
+    Transport(#[from] RequestError),
+    #[error("{host} responded with {status}: {body}")]
+    Refused { host: String, status: StatusCode, body: String },
+    #[error("the response from {host} is not a chat completion: {body}")]
+    InvalidResponse { host: String, body: String },
     #[error("the endpoint `{0}` is not a valid URL")]
     Address(String),
 }
@@ -115,12 +115,14 @@ impl Model {
     pub async fn open(ai: &Ai, state: &State, vault: &Vault) -> Result<Model, ModelError> {
         let redactor = Redactor::of(state, vault)?;
         let key = match ai.key.as_ref().and_then(|key| key.as_secret()) {
-            Some(name) => Some(bearer(name, state, vault)?),
+            Some(name) => Some(authorization_header(name, state, vault)?),
             None => None,
         };
+
         // Creating the client reads this machine's trusted certificates.
         let client =
             tokio::task::spawn_blocking(|| Client::new(None)).await.expect("reading certificates does not panic");
+
         let url = ai.url();
         let address: hyper::Uri = url.parse().map_err(|_| ModelError::Address(url.clone()))?;
         let host = address.authority().map(ToString::to_string).ok_or_else(|| ModelError::Address(url.clone()))?;
@@ -133,41 +135,53 @@ impl Model {
 
     /// Returns the model's next message. All redaction happens here, so that no message is missed.
     pub async fn ask(&self, messages: &[Message]) -> Result<String, ModelError> {
-        let clean = |message: &Message| {
-            let mut content = self.redactor.clean(&message.content);
-            content.truncate(content.floor_char_boundary(message.length_max));
-            Message::new(message.role, content)
-        };
-        let messages: Vec<Message> = messages.iter().map(clean).collect();
+        let messages: Vec<Message> = messages.iter().map(|message| self.redact(message)).collect();
         let body = serde_json::to_vec(&CompletionRequest { model: &self.name, messages: &messages })
-            .expect("text has a form in JSON");
+            .expect("strings can be encoded as JSON");
+
         let mut request = Request::post(&self.url).header(CONTENT_TYPE, "application/json");
         if let Some(key) = &self.key {
             request = request.header(AUTHORIZATION, key);
         }
         let request = request.body(Bytes::from(body)).map_err(|_| ModelError::Address(self.url.clone()))?;
-        let response = self.client.send(request, ANSWER).await?;
-        let quoted = || {
-            let text = String::from_utf8_lossy(response.body());
-            let text = self.redactor.clean(text.trim());
-            text[..text.floor_char_boundary(QUOTED_MAX)].to_owned()
-        };
+
+        let response = self.client.send(request, RESPONSE_LIMITS).await?;
         if response.status() != StatusCode::OK {
-            return Err(ModelError::Refused { host: self.host.clone(), status: response.status(), said: quoted() });
+            return Err(ModelError::Refused {
+                host: self.host.clone(),
+                status: response.status(),
+                body: self.excerpt(response.body()),
+            });
         }
-        let completed: Option<CompletionResponse> = serde_json::from_slice(response.body()).ok();
-        let text = completed.and_then(|completed| completed.choices.into_iter().next()?.message.content);
+
+        let completion: Option<CompletionResponse> = serde_json::from_slice(response.body()).ok();
+        let text = completion.and_then(|completion| completion.choices.into_iter().next()?.message.content);
         let text = text.filter(|text| !text.trim().is_empty());
-        text.ok_or_else(|| ModelError::Strange { host: self.host.clone(), said: quoted() })
+        text.ok_or_else(|| ModelError::InvalidResponse { host: self.host.clone(), body: self.excerpt(response.body()) })
+    }
+
+    /// The message without secrets, truncated to its limit.
+    fn redact(&self, message: &Message) -> Message {
+        let mut content = self.redactor.clean(&message.content);
+        content.truncate(content.floor_char_boundary(message.length_max));
+        Message::new(message.role, content)
+    }
+
+    /// The start of a response body, without secrets, for an error message.
+    fn excerpt(&self, body: &[u8]) -> String {
+        let text = String::from_utf8_lossy(body);
+        let text = self.redactor.clean(text.trim());
+        text[..text.floor_char_boundary(QUOTED_MAX)].to_owned()
     }
 }
 
 /// The header that carries the key. It is never logged.
-fn bearer(name: &str, state: &State, vault: &Vault) -> Result<HeaderValue, ModelError> {
+fn authorization_header(name: &str, state: &State, vault: &Vault) -> Result<HeaderValue, ModelError> {
     let missing = || ModelError::NoKey(name.to_owned());
-    let (full, record) = state.settings_secret(name).ok_or_else(missing)?;
+    let (full_name, record) = state.settings_secret(name).ok_or_else(missing)?;
     let key = state.data_keys.get(&record.value.key).ok_or_else(missing)?;
-    let opened = vault.open_value(&key.key, &SealContext::secret(full, record.version), &record.value)?;
+    let opened = vault.open_value(&key.key, &SealContext::secret(full_name, record.version), &record.value)?;
+
     let header = zeroize::Zeroizing::new([b"Bearer ", opened.expose().trim_ascii()].concat());
     let mut header = HeaderValue::from_bytes(&header).map_err(|_| ModelError::Key)?;
     header.set_sensitive(true);

@@ -39,7 +39,7 @@ impl Checkout {
         core: &Core,
         project: &Label,
         repo: &BuildRepo,
-        wanted: WantedCommit<'_>,
+        selector: WantedCommit<'_>,
         may_reach_host: bool,
     ) -> Result<Checkout, Refused> {
         let BuildRepo { url, branch, credential } = repo;
@@ -47,20 +47,24 @@ impl Checkout {
         if url.scheme() == Scheme::Ssh && credential.is_none() && !may_reach_host {
             return Err(invalid(format!("{url} needs an SSH key"), Some("set `credential` in the build")));
         }
+
         let state = core.read().await?;
         let credential = credential.as_ref().map(|name| secret::of_project(core, &state, project, name)).transpose()?;
         let rules = state.settings.gitops.clone().unwrap_or_default();
         let scratch = Scratch(directory(core).join(format!("build-{:x}", rand::random::<u64>())));
         let mirror = Mirror::at(scratch.0.clone());
+
         let request = FetchRequest { repo: url, branch, credential: credential.as_ref(), rules: &rules };
-        let pushed_id = wanted.pushed.map(|(pushed, _)| pushed.id.as_str());
-        let fetched = Box::pin(mirror.fetch(request, None, pushed_id)).await.map_err(refusal)?;
-        let (mut commit, mut missing) = (fetched.commit, None);
-        if let Some((pushed, progress)) = wanted.pushed {
-            let history = Box::pin(mirror.history()).await.map_err(refusal)?;
-            commit = match choose(&history, progress, fetched.has_pushed, wanted.is_last_attempt) {
+        let pushed_id = selector.pushed.map(|(pushed, _)| pushed.id.as_str());
+        let fetched = Box::pin(mirror.fetch(request, None, pushed_id)).await.map_err(git_refusal)?;
+
+        let mut commit = fetched.commit;
+        let mut missing = None;
+        if let Some((pushed, progress)) = selector.pushed {
+            let history = Box::pin(mirror.history()).await.map_err(git_refusal)?;
+            commit = match choose_commit(&history, progress, fetched.has_pushed, selector.is_last_attempt) {
                 Some(id) if id == pushed.id => pushed.clone(),
-                Some(id) => Box::pin(mirror.commit(id)).await.map_err(refusal)?,
+                Some(id) => Box::pin(mirror.commit(id)).await.map_err(git_refusal)?,
                 None => {
                     let short = pushed.short();
                     return Err(failed(format!("the branch {branch} of {url} does not have the commit {short}")));
@@ -68,7 +72,8 @@ impl Checkout {
             };
             missing = (!fetched.has_pushed).then(|| pushed.clone());
         }
-        let tree = Arc::new(Box::pin(mirror.check_out(&commit, url)).await.map_err(refusal)?);
+
+        let tree = Arc::new(Box::pin(mirror.check_out(&commit, url)).await.map_err(git_refusal)?);
         Ok(Checkout { commit, missing, tree, _mirror: scratch })
     }
 }
@@ -78,13 +83,18 @@ impl Checkout {
 ///
 /// If the branch lacks the pushed commit, the host is late or a force push has removed it. The last attempt then builds
 /// the push that its delivery may have replaced, unless that one was built already.
-fn choose<'a>(history: &'a [String], progress: &Progress, has_pushed: bool, is_last_attempt: bool) -> Option<&'a str> {
+fn choose_commit<'a>(
+    history: &'a [String],
+    progress: &Progress,
+    has_pushed: bool,
+    is_last_attempt: bool,
+) -> Option<&'a str> {
     let latest = history.iter().find(|id| progress.commits.contains(id))?;
     let is_due = has_pushed || (is_last_attempt && progress.head.as_ref() != Some(latest));
     is_due.then_some(latest.as_str())
 }
 
-fn refusal(error: GitError) -> Refused {
+fn git_refusal(error: GitError) -> Refused {
     match error {
         GitError::Refused(_) | GitError::Private { .. } | GitError::Redirected { .. } | GitError::TooLarge => {
             invalid(chain(&error), None)
@@ -114,7 +124,7 @@ mod tests {
     }
 
     /// The progress after workflows for these commits, which all have the same time.
-    fn reported(digits: &str) -> Progress {
+    fn progress_after(digits: &str) -> Progress {
         let mut progress = Progress::default();
         for digit in digits.chars() {
             let commit = Commit::new(&digit.to_string().repeat(40), "", "", Timestamp(1)).unwrap();
@@ -128,17 +138,27 @@ mod tests {
     fn the_latest_announced_commit_is_built_in_any_order_of_deliveries() {
         let history = history();
         for order in ["123", "132", "213", "231", "312", "321", "232", "3121"] {
-            assert_eq!(choose(&history, &reported(order), true, false), Some(history[1].as_str()), "{order}");
+            assert_eq!(
+                choose_commit(&history, &progress_after(order), true, false),
+                Some(history[1].as_str()),
+                "{order}"
+            );
         }
-        assert_eq!(choose(&history[2..], &reported("232"), true, false), Some(history[2].as_str()), "after a reset");
+        assert_eq!(
+            choose_commit(&history[2..], &progress_after("232"), true, false),
+            Some(history[2].as_str()),
+            "after a reset"
+        );
     }
 
     #[test]
     fn a_commit_that_is_not_on_the_branch_does_not_discard_the_push_before_it() {
-        let (history, mut progress) = (history(), reported("39"));
-        assert_eq!(choose(&history, &progress, false, false), None, "the host may be late");
-        assert_eq!(choose(&history, &progress, false, true), Some(history[1].as_str()));
+        let history = history();
+        let mut progress = progress_after("39");
+        assert_eq!(choose_commit(&history, &progress, false, false), None, "the host may be late");
+        assert_eq!(choose_commit(&history, &progress, false, true), Some(history[1].as_str()));
+
         progress.head = Some(history[1].clone());
-        assert_eq!(choose(&history, &progress, false, true), None);
+        assert_eq!(choose_commit(&history, &progress, false, true), None);
     }
 }

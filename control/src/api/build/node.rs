@@ -21,6 +21,7 @@ pub struct Candidate {
     architecture: String,
     /// The service's placement and volumes allow it to run on this node.
     is_eligible: bool,
+    /// The reason why the node cannot build now.
     unavailable: Option<&'static str>,
 }
 
@@ -31,7 +32,7 @@ pub fn candidates(
     placement: &Placement,
     now: Timestamp,
 ) -> Vec<Candidate> {
-    let home = state.data_node(service);
+    let data_node = state.data_node(service);
     let workers = state.nodes.iter().filter(|(_, node)| !node.witness);
     let candidates = workers.map(|(id, node)| {
         let facts = inventory.observed(*id).map(|observed| &observed.facts);
@@ -46,20 +47,21 @@ pub fn candidates(
             Some(facts) if matches!(facts.containers, Engine::Unreachable { .. }) => Some("has no Docker engine"),
             Some(_) => None,
         };
+
         Candidate {
             id: *id,
             name: node.name.clone(),
             architecture: facts.map(|facts| facts.architecture.clone()).unwrap_or_default(),
             is_eligible: has_labels
                 && placement.node.as_ref().is_none_or(|name| *name == node.name)
-                && home.is_none_or(|home| home == *id),
+                && data_node.is_none_or(|data_node| data_node == *id),
             unavailable,
         }
     });
     candidates.collect()
 }
 
-/// Whether an existing image of this architecture is of use. If no node is eligible, another build would not help.
+/// Whether an existing image of this architecture is usable. If no node is eligible, another build would not help.
 pub fn accepts(candidates: &[Candidate], architecture: &str) -> bool {
     let mut eligible = candidates.iter().filter(|node| node.is_eligible).peekable();
     eligible.peek().is_none() || eligible.any(|node| node.architecture == architecture)
@@ -67,27 +69,31 @@ pub fn accepts(candidates: &[Candidate], architecture: &str) -> bool {
 
 /// The nodes to try, in order. The image is built for the architecture of most eligible nodes, on one of them if possible.
 pub fn rank(candidates: &[Candidate], service: &ServiceName) -> Result<Vec<NodeId>, String> {
-    let eligible = || candidates.iter().filter(|node| node.is_eligible);
-    let weight = |architecture: &str| {
-        let nodes = eligible().filter(|node| node.architecture == architecture);
-        (nodes.clone().filter(|node| node.unavailable.is_none()).count(), nodes.count())
-    };
-    let architectures = eligible().map(|node| node.architecture.as_str());
-    let Some(architecture) = architectures.max_by_key(|architecture| (weight(architecture), Reverse(*architecture)))
+    let architectures = candidates.iter().filter(|node| node.is_eligible).map(|node| node.architecture.as_str());
+    let Some(architecture) =
+        architectures.max_by_key(|architecture| (eligible_counts(candidates, architecture), Reverse(*architecture)))
     else {
         return Err("no reachable node matches its placement, so its architecture is unknown".to_owned());
     };
+
     let mut nodes: Vec<&Candidate> = candidates.iter().filter(|node| node.architecture == architecture).collect();
     if nodes.iter().all(|node| node.unavailable.is_some()) {
         let reasons: Vec<String> =
             nodes.iter().map(|node| format!("{} {}", node.name, node.unavailable.unwrap_or_default())).collect();
         return Err(format!("no {architecture} node is available: {}", reasons.join(", ")));
     }
+
     nodes.retain(|node| node.unavailable.is_none());
     nodes.sort_by_cached_key(|node| {
         (!node.is_eligible, digest(&SHA256, format!("{service} {}", node.name).as_bytes()).as_ref().to_vec())
     });
     Ok(nodes.iter().map(|node| node.id).collect())
+}
+
+/// The numbers of eligible nodes with this architecture: the available ones, and all of them.
+fn eligible_counts(candidates: &[Candidate], architecture: &str) -> (usize, usize) {
+    let nodes = candidates.iter().filter(|node| node.is_eligible && node.architecture == architecture);
+    (nodes.clone().filter(|node| node.unavailable.is_none()).count(), nodes.count())
 }
 
 #[cfg(test)]
@@ -116,6 +122,7 @@ mod tests {
         let mut nodes = nodes(&["amd64"; 3]);
         let chosen: BTreeSet<NodeId> = (0..50).map(|n| order(&nodes, &format!("shop/s{n}")).unwrap()[0]).collect();
         assert_eq!(chosen.len(), 3);
+
         let before = order(&nodes, "shop/api").unwrap();
         nodes.iter_mut().find(|node| node.id == before[1]).unwrap().unavailable = Some("is drained");
         assert_eq!(order(&nodes, "shop/api").unwrap(), [before[0], before[2]]);
@@ -125,15 +132,18 @@ mod tests {
     fn the_architecture_follows_the_placement() {
         let mut nodes = nodes(&["amd64", "amd64", "amd64", "arm64", "arm64"]);
         assert_eq!(order(&nodes, "shop/api").unwrap().len(), 3);
+
         for node in &mut nodes[..4] {
             node.is_eligible = false;
         }
         assert_eq!(order(&nodes, "shop/api").unwrap(), [NodeId(4), NodeId(3)]);
         assert!(accepts(&nodes, "arm64") && !accepts(&nodes, "amd64"));
 
-        (nodes[3].unavailable, nodes[4].unavailable) = (Some("is drained"), Some("is unreachable"));
+        nodes[3].unavailable = Some("is drained");
+        nodes[4].unavailable = Some("is unreachable");
         let refusal = order(&nodes, "shop/api").unwrap_err();
         assert_eq!(refusal, "no arm64 node is available: n3 is drained, n4 is unreachable");
+
         nodes[4].is_eligible = false;
         assert!(order(&nodes, "shop/api").unwrap_err().contains("placement"));
     }

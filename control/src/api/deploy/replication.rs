@@ -12,7 +12,6 @@ use orca_wire::cause::chain;
 use orca_wire::message::agent::Blob;
 use orca_wire::message::client::Refused;
 use orca_wire::message::peer::{KeepModuleResponse, PeerRequest};
-use orca_wire::stream::StreamError;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
@@ -24,35 +23,38 @@ use crate::store::blob::referenced_modules;
 const TRANSFER_MAX: Duration = Duration::from_secs(60);
 
 /// The interval between checks for missing modules.
-const PAUSE: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Has other servers fetch these modules from this one, until a majority of the voters has them.
-pub async fn spread(core: &Core, digests: &BTreeSet<String>) -> Result<(), Refused> {
+/// Requests that other servers fetch these modules from this one, and waits until a majority of the voters has them.
+pub async fn replicate_to_majority(core: &Core, digests: &BTreeSet<String>) -> Result<(), Refused> {
     let voters = core.raft.metrics().voters;
-    let others: Vec<Member> = core.raft.members().into_iter().filter(|m| m.id != core.raft.id()).collect();
+    let others: Vec<Member> = core.raft.members().into_iter().filter(|member| member.id != core.raft.id()).collect();
     let needed = voters.len() / 2;
     if digests.is_empty() || needed == 0 {
         return Ok(());
     }
-    let asked = others.iter().filter(|server| voters.contains(&server.id));
-    let mut asking: FuturesUnordered<_> = asked.map(|server| ask_to_keep(core, server, digests)).collect();
-    let (mut have, mut faults) = (0, Vec::new());
-    while let Some(ended) = asking.next().await {
-        match ended {
-            Ok(()) => have += 1,
-            Err(fault) => faults.push(fault),
+
+    let other_voters = others.iter().filter(|server| voters.contains(&server.id));
+    let mut requests: FuturesUnordered<_> = other_voters.map(|server| request_copies(core, server, digests)).collect();
+    let mut copy_count = 0;
+    let mut errors = Vec::new();
+    while let Some(result) = requests.next().await {
+        match result {
+            Ok(()) => copy_count += 1,
+            Err(error) => errors.push(error),
         }
-        if have >= needed {
+        if copy_count >= needed {
             // The remaining servers fetch them automatically.
             return Ok(());
         }
     }
-    Err(failed(format!("the modules could not be copied to a majority of the servers: {}", faults.join("; "))))
+
+    Err(failed(format!("the modules could not be copied to a majority of the servers: {}", errors.join("; "))))
 }
 
-async fn ask_to_keep(core: &Core, server: &Member, digests: &BTreeSet<String>) -> Result<(), String> {
+async fn request_copies(core: &Core, server: &Member, digests: &BTreeSet<String>) -> Result<(), String> {
     for digest in digests {
-        let asked = async {
+        let copying = async {
             let request = PeerRequest::KeepModule { digest: digest.clone() };
             let mut stream = core.peers.ask(server, &request).await.map_err(|error| error.to_string())?;
             match stream.next_within(TRANSFER_MAX).await.map_err(|error| chain(&error))? {
@@ -60,14 +62,14 @@ async fn ask_to_keep(core: &Core, server: &Member, digests: &BTreeSet<String>) -
                 KeepModuleResponse::Failed { failed } => Err(failed),
             }
         };
-        asked.await.map_err(|why| format!("{}: {why}", server.name))?;
+        copying.await.map_err(|reason| format!("{}: {reason}", server.name))?;
     }
     Ok(())
 }
 
 /// Ensures that a module is stored locally. The requesting server has it.
 pub async fn keep(core: &Core, from: RaftId, digest: &str) -> KeepModuleResponse {
-    let kept = async {
+    let storing = async {
         if core.blobs.has(digest).map_err(|error| chain(&error))? {
             return Ok(());
         }
@@ -77,7 +79,7 @@ pub async fn keep(core: &Core, from: RaftId, digest: &str) -> KeepModuleResponse
             false => Err("the requesting server does not have the module".to_owned()),
         }
     };
-    match kept.await {
+    match storing.await {
         Ok(()) => KeepModuleResponse::Here,
         Err(failed) => KeepModuleResponse::Failed { failed },
     }
@@ -86,19 +88,20 @@ pub async fn keep(core: &Core, from: RaftId, digest: &str) -> KeepModuleResponse
 /// Gets a module from another server; false if it has none.
 async fn fetch(core: &Core, from: &Member, digest: &str) -> Result<bool, String> {
     let request = PeerRequest::Module { digest: digest.to_owned() };
-    let broke = |error: StreamError| chain(&error);
     let mut stream = core.peers.ask(from, &request).await.map_err(|error| error.to_string())?;
-    let size = match stream.next_within(TRANSFER_MAX).await.map_err(broke)? {
+    let size = match stream.next_within(TRANSFER_MAX).await.map_err(|error| chain(&error))? {
         Blob::Missing => return Ok(false),
         Blob::Here { size } => size,
     };
+
     // The module is about to be referenced, so the limit on unreferenced modules does not apply.
     let referenced = BTreeSet::from([digest]);
     let mut upload = core.blobs.receive(digest, size, &referenced).await.map_err(|error| chain(&error))?;
     while !upload.is_complete() {
-        let Some(bytes) = stream.next_bytes().await.map_err(broke)? else { break };
+        let Some(bytes) = stream.next_bytes().await.map_err(|error| chain(&error))? else { break };
         upload.push(&bytes).await.map_err(|error| chain(&error))?;
     }
+
     upload.finish().await.map_err(|error| chain(&error))?;
     Ok(true)
 }
@@ -108,19 +111,20 @@ pub async fn complete(core: Arc<Core>) -> Infallible {
     let mut states = core.raft.watch();
     loop {
         let state = states.borrow_and_update().clone();
-        let others: Vec<Member> = core.raft.members().into_iter().filter(|m| m.id != core.raft.id()).collect();
-        let mut lacks = false;
+        let others: Vec<Member> =
+            core.raft.members().into_iter().filter(|member| member.id != core.raft.id()).collect();
+        let mut is_missing = false;
         if !others.is_empty() {
             for digest in referenced_modules(&state) {
                 if core.blobs.has(digest).unwrap_or(true) {
                     continue;
                 }
-                lacks = true;
+                is_missing = true;
                 for server in &others {
                     match timeout(TRANSFER_MAX, fetch(&core, server, digest)).await {
                         Ok(Ok(true)) => {
                             debug!(digest, from = server.name, "module copied");
-                            lacks = false;
+                            is_missing = false;
                             break;
                         }
                         Ok(Ok(false)) | Err(_) => {}
@@ -129,8 +133,9 @@ pub async fn complete(core: Arc<Core>) -> Infallible {
                 }
             }
         }
-        sleep(PAUSE).await;
-        if !lacks && states.changed().await.is_err() {
+
+        sleep(CHECK_INTERVAL).await;
+        if !is_missing && states.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }

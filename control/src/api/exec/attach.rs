@@ -20,7 +20,7 @@ pub async fn attach(
     mut client: Stream,
 ) -> Result<(), StreamError> {
     let opened = async {
-        let (replica, node) = container(core, caller, service, attempt, resume).await?;
+        let (replica, node) = find_container(core, caller, service, attempt, resume).await?;
         let rpc = AgentRpc::Attach { replica, resume_at: resume.map(|resume| resume.offset) };
         core.call_agent(node, &rpc).await.map_err(|error| failed(chain(&error)))
     };
@@ -28,27 +28,29 @@ pub async fn attach(
         Ok(agent) => agent,
         Err(refused) => return client.answer(&Response::Refused(refused)).await,
     };
+
     client.may_rest();
-    let gone = client.closed();
+    let client_closed = client.closed();
     let mut has_sent = false;
     let input = async {
         match Stream::pass_on(&mut client.receiver, &mut agent.sender, &mut false).await {
-            // The node stops reading when the command has exited, and the rest of the output is still on its way.
+            // The node stops reading when the command has exited, and the rest of the output is still in transit.
             Ok(()) | Err(RelayError::To(_)) => std::future::pending().await,
             Err(RelayError::From(error)) => error,
         }
     };
+
     tokio::select! {
         error = input => Err(error),
-        passed = Stream::pass_on(&mut agent.receiver, &mut client.sender, &mut has_sent) => {
-            passed.map_err(|(RelayError::From(error) | RelayError::To(error))| error)
+        result = Stream::pass_on(&mut agent.receiver, &mut client.sender, &mut has_sent) => {
+            result.map_err(|(RelayError::From(error) | RelayError::To(error))| error)
         }
-        () = gone => Ok(()),
+        () = client_closed => Ok(()),
     }
 }
 
 /// The container of an attempt, and its node. A client can block the container, so it needs the permission to start it.
-async fn container(
+async fn find_container(
     core: &Core,
     caller: &Caller,
     service: &ServiceName,
@@ -60,6 +62,7 @@ async fn container(
     let deployed = state.services.get(service).ok_or_else(|| no_service(service))?;
     let missing = || not_found(format!("attempt {number} of {service} has no container to attach to"), None);
     let attempt = deployed.attempts.get(number).filter(|attempt| attempt.attached).ok_or_else(missing)?;
+
     if !attempt.is_run() {
         core.authorise(caller, Verb::Exec, Object::Project(&service.project))?;
     }
@@ -67,6 +70,7 @@ async fn container(
     if attempt.input.is_some() {
         deploy::reaches_host(core, caller, deployed)?;
     }
+
     let replica = attempt.replica.ok_or_else(missing)?;
     let placed = state.placements.get(&replica).map(|placement| placement.node);
     Ok((replica, placed.or(resume.map(|resume| resume.node)).ok_or_else(missing)?))

@@ -18,19 +18,20 @@ use crate::leader::Overview;
 
 pub async fn plan(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, Object::Cluster)?;
-    Ok(Response::RebalancePlan(Box::new(planned(informed(core).await?).await?)))
+    Ok(Response::RebalancePlan(Box::new(compute_plan(complete_overview(core).await?).await?)))
 }
 
 /// Starts the confirmed moves, if they are still the plan.
 pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, NodeId>) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     for _ in 0..TRIES_MAX {
-        let overview = informed(core).await?;
+        let overview = complete_overview(core).await?;
         if moves::moves(overview.view(steady())).iter().any(MoveStatus::is_running) {
             return Err(conflict("another rebalance is in progress".to_owned(), "`orca rebalance` shows its progress"));
         }
+
         let parent = overview.state.generation;
-        if planned(overview).await?.targets() != targets {
+        if compute_plan(overview).await?.targets() != targets {
             break;
         }
         match core.apply(caller, Command::Rebalance { parent, targets: targets.clone() }).await? {
@@ -39,6 +40,7 @@ pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, No
             Err(refusal) => return Err(refused(refusal)),
         }
     }
+
     let message = "the cluster has changed since the plan was shown; nothing was moved".to_owned();
     Err(conflict(message, "run `orca rebalance` again"))
 }
@@ -48,8 +50,8 @@ pub async fn progress(core: &Core, caller: &Caller) -> ApiResult {
     Ok(Response::Moves { moves: moves::moves(core.overview().await?.view(steady())) })
 }
 
-/// A new leader knows no replica to be ready until the nodes have reported, and would plan no move.
-async fn informed(core: &Core) -> Result<Overview, Refused> {
+/// The overview, if all nodes have reported. Until then, a new leader knows of no ready replica and would plan no move.
+async fn complete_overview(core: &Core) -> Result<Overview, Refused> {
     let overview = core.overview().await?;
     if !overview.view(steady()).is_informed() {
         let message = "the leader has just changed, and not all nodes have reported to it yet".to_owned();
@@ -59,7 +61,7 @@ async fn informed(core: &Core) -> Result<Overview, Refused> {
 }
 
 /// Planning compares every replica with every node repeatedly, so it does not run on the runtime's threads.
-async fn planned(overview: Overview) -> Result<Rebalance, Refused> {
+async fn compute_plan(overview: Overview) -> Result<Rebalance, Refused> {
     let now = steady();
     let plan = spawn_blocking(move || rebalance::plan(overview.view(now))).await;
     plan.map_err(|error| failed(format!("planning failed, which is a bug in Orca: {error}")))

@@ -28,15 +28,17 @@ pub async fn seal(
         if !name.is_global() {
             return Err(invalid(format!("secret {name} must not include a scope"), Some("specify only its name")));
         }
+
         let name = SecretName::new(Some(project.clone()), name.name()).expect("it is the name of a secret");
         let key = data_key(core, caller, Scope::Project(project.clone())).await?;
         let state = core.raft.state();
         let record = state.secrets.get(&name);
-        if record.and_then(|record| open(core, &state, &name, record)).is_some_and(|known| *known == *value) {
+        if record.and_then(|record| open(core, &state, &name, record)).is_some_and(|stored| *stored == *value) {
             continue;
         }
-        let place = SealContext::secret(&name, record.map_or(0, |record| record.version) + 1);
-        let value = core.vault.seal(&key, &place, &Secret::new(value.as_bytes().to_vec())).map_err(vault)?;
+
+        let context = SealContext::secret(&name, record.map_or(0, |record| record.version) + 1);
+        let value = core.vault.seal(&key, &context, &Secret::new(value.as_bytes().to_vec())).map_err(vault)?;
         sealed.insert(name, value);
     }
     Ok(sealed)
@@ -65,33 +67,42 @@ pub fn check(
     addresses: &Addresses,
     accepted: &BTreeSet<String>,
 ) -> Result<Inherited, Refused> {
-    let (mut inherited, mut refusals) = (Inherited::default(), BTreeMap::new());
-    let inherit = |name: &str| Some(state.secret(project, name)?.0).filter(|full| full.project() != Some(project));
-    let value = |name: &str| state.secret(project, name).and_then(|(full, record)| open(core, state, &full, record));
+    let mut inherited = Inherited::default();
+    let mut refusals = BTreeMap::new();
+    let inherited_name =
+        |name: &str| Some(state.secret(project, name)?.0).filter(|full_name| full_name.project() != Some(project));
+    let secret_value =
+        |name: &str| state.secret(project, name).and_then(|(full_name, record)| open(core, state, &full_name, record));
+
     for spec in services.values() {
-        inherited.names.extend(spec.secrets().into_iter().filter_map(inherit));
+        inherited.names.extend(spec.secrets().into_iter().filter_map(inherited_name));
+
         // Each text with the secrets that are used with it, and whether the whole text is the address of a database.
-        let mut texts = Vec::from_iter(connections(spec).into_iter().map(|it| (it.address, it.secrets, true)));
+        let mut texts = Vec::from_iter(
+            connections(spec).into_iter().map(|connection| (connection.address, connection.secrets, true)),
+        );
         for template in texts_with_secrets(spec) {
             let secrets = template.secrets().map(str::to_owned).collect();
             texts.push((template, secrets, false));
         }
+
         for (template, secrets, is_database) in texts {
-            // A missing secret is refused with the other faults of the services.
-            let Ok(text) = template.resolve(|name| Some(value(name)?.to_string())).map(Zeroizing::new) else {
+            // A missing secret is refused with the other errors of the services.
+            let Ok(text) = template.resolve(|name| Some(secret_value(name)?.to_string())).map(Zeroizing::new) else {
                 continue;
             };
-            let (finding, stops) = if *Zeroizing::new(addresses.rewrite(&text)) != *text {
+            let (finding, is_blocking) = if *Zeroizing::new(addresses.rewrite(&text)) != *text {
                 ("an address of the original project", true)
             } else if addresses.has_external_database(&text) || (is_database && addresses.is_external(&text)) {
-                // These are the usual places of a migration.
+                // Migrations usually run in a release command or a job.
                 ("a database outside the preview", spec.release.is_some() || spec.job.is_some())
             } else {
                 continue;
             };
-            for name in secrets.iter().map(String::as_str).filter_map(inherit) {
+
+            for name in secrets.iter().map(String::as_str).filter_map(inherited_name) {
                 let text = format!("{} connects to {finding} with the inherited secret {name}", spec.name);
-                if stops && !accepted.contains(name.name()) {
+                if is_blocking && !accepted.contains(name.name()) {
                     refusals.insert(name.name().to_owned(), text);
                 } else {
                     inherited.warnings.insert(format!("warning: {text}"));
@@ -99,9 +110,11 @@ pub fn check(
             }
         }
     }
+
     if refusals.is_empty() {
         return Ok(inherited);
     }
+
     let flags: Vec<String> = refusals.keys().map(|name| format!("--inherit {name}")).collect();
     let causes: Vec<String> = refusals.into_values().collect();
     let hint = format!(

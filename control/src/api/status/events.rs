@@ -18,45 +18,38 @@ pub async fn events(core: &Arc<Core>, caller: &Caller, query: EventsQuery) -> Re
     let object = Object::from(project.or(caller.project.as_ref()));
     core.authorise(caller, Verb::See, object)?;
     let state = core.read().await?;
-    let (send, events) = mpsc::channel(STREAM_QUEUE);
-    let (core, followed, own) = (core.clone(), core.clone(), caller.project.clone());
-    let wanted = move |event: &&Event| {
-        let service = event.service.as_ref();
-        // A preview belongs to the project that it was made from.
-        let is_owned = |own: &Label| {
-            service.is_some_and(|service| {
-                let state = followed.raft.state();
-                state.owner(&service.project) == own && state.history_start(&service.project) <= Some(event.at)
-            })
-        };
-        let is_own = own.as_ref().is_none_or(is_owned);
-        let in_project =
-            query.project.as_ref().is_none_or(|project| service.is_some_and(|service| service.project == *project));
-        let of_service = query.service.as_ref().is_none_or(|wanted| service == Some(wanted));
-        is_own && in_project && of_service && query.since.is_none_or(|since| event.at >= since)
-    };
+
+    let (sender, events) = mpsc::channel(STREAM_QUEUE);
+    let core = core.clone();
+    let caller_project = caller.project.clone();
     tokio::spawn(async move {
-        let telling = async {
-            let first: Vec<Event> = state.events.iter().map(|event| &**event).filter(&wanted).cloned().collect();
-            let last = query.last.map_or(first.len(), |last| usize::try_from(last).unwrap_or(usize::MAX));
-            let skip = first.len().saturating_sub(last);
-            let mut told = newest(&state);
-            for event in first.into_iter().skip(skip) {
-                if send.send(Ok(event)).await.is_err() {
+        let is_selected =
+            |event: &&Event| is_visible_in(&core, caller_project.as_ref(), event) && matches_query(&query, event);
+        let sending = async {
+            let past_events: Vec<Event> =
+                state.events.iter().map(|event| &**event).filter(is_selected).cloned().collect();
+            let limit = query.last.map_or(past_events.len(), |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+            let skip = past_events.len().saturating_sub(limit);
+            let mut last_index = newest_event_index(&state);
+            for event in past_events.into_iter().skip(skip) {
+                if sender.send(Ok(event)).await.is_err() {
                     return;
                 }
             }
+
             if !query.follow {
                 return;
             }
+
             let mut states = core.raft.watch();
             loop {
                 let state = states.borrow_and_update().clone();
-                let new = state.events.iter().map(|event| &**event).filter(|event| Some(event.index) > told);
-                let new: Vec<Event> = new.filter(&wanted).cloned().collect();
-                told = newest(&state).max(told);
-                for event in new {
-                    if send.send(Ok(event)).await.is_err() {
+                let new_events =
+                    state.events.iter().map(|event| &**event).filter(|event| Some(event.index) > last_index);
+                let new_events: Vec<Event> = new_events.filter(is_selected).cloned().collect();
+                last_index = newest_event_index(&state).max(last_index);
+                for event in new_events {
+                    if sender.send(Ok(event)).await.is_err() {
                         return;
                     }
                 }
@@ -65,14 +58,33 @@ pub async fn events(core: &Arc<Core>, caller: &Caller, query: EventsQuery) -> Re
                 }
             }
         };
+
         tokio::select! {
-            () = telling => {}
-            () = send.closed() => {}
+            () = sending => {}
+            () = sender.closed() => {}
         }
     });
     Ok(events)
 }
 
-fn newest(state: &State) -> Option<(u64, u32)> {
+/// Whether a caller who is limited to this project, if any, may see the event.
+fn is_visible_in(core: &Core, caller_project: Option<&Label>, event: &Event) -> bool {
+    let Some(caller_project) = caller_project else { return true };
+    let Some(service) = &event.service else { return false };
+
+    // A preview belongs to the project that it was created from.
+    let state = core.raft.state();
+    state.owner(&service.project) == caller_project && state.history_start(&service.project) <= Some(event.at)
+}
+
+fn matches_query(query: &EventsQuery, event: &Event) -> bool {
+    let service = event.service.as_ref();
+    let in_project =
+        query.project.as_ref().is_none_or(|project| service.is_some_and(|service| service.project == *project));
+    let of_service = query.service.as_ref().is_none_or(|requested| service == Some(requested));
+    in_project && of_service && query.since.is_none_or(|since| event.at >= since)
+}
+
+fn newest_event_index(state: &State) -> Option<(u64, u32)> {
     state.events.back().map(|event| event.index)
 }

@@ -38,12 +38,13 @@ impl Redactor {
     }
 
     fn hide(&mut self, name: &str, value: &[u8]) {
-        let shown = format!("[secret {name}]");
+        let placeholder = format!("[secret {name}]");
         let mut add = |text: &str| {
             if !text.is_empty() && !self.values.iter().any(|(known, _)| **known == text) {
-                self.values.push((Zeroizing::new(text.to_owned()), shown.clone()));
+                self.values.push((Zeroizing::new(text.to_owned()), placeholder.clone()));
             }
         };
+
         add(&STANDARD.encode(value));
         let text = Zeroizing::new(String::from_utf8_lossy(value).into_owned());
         let whole = text.trim();
@@ -51,10 +52,11 @@ impl Redactor {
         add(&STANDARD.encode(whole));
         add(&url_encoded(value));
         add(&url_encoded(whole.as_bytes()));
-        add(serde_json::to_string(whole).expect("text has a form in JSON").trim_matches('"'));
+        add(serde_json::to_string(whole).expect("strings can be encoded as JSON").trim_matches('"'));
         for line in whole.lines().map(str::trim).filter(|line| line.len() >= PART_MIN) {
             add(line);
         }
+
         // Drivers print the password of a URL without the rest.
         if let Some((_, rest)) = whole.split_once("://")
             && let Some((user, _)) = rest.rsplit_once('@')
@@ -63,33 +65,36 @@ impl Redactor {
             add(password);
             add(&percent_decoded(password));
         }
+
         self.values.sort_by_key(|(text, _)| std::cmp::Reverse(text.len()));
     }
 
     pub fn clean(&self, text: &str) -> String {
         let mut text = text.to_owned();
-        for (value, shown) in &self.values {
+        for (value, placeholder) in &self.values {
             if text.contains(value.as_str()) {
-                text = replaced(&text, value, shown);
+                text = replace_value(&text, value, placeholder);
             }
-            text = without_beginning(&text, value, shown);
+            text = replace_truncated_value(&text, value, placeholder);
         }
-        without_tokens(&without_logins(&text))
+        redact_tokens(&redact_credentials(&text))
     }
 }
 
-fn replaced(text: &str, value: &str, shown: &str) -> String {
+fn replace_value(text: &str, value: &str, placeholder: &str) -> String {
     if value.len() >= ANYWHERE_MIN {
-        return text.replace(value, shown);
+        return text.replace(value, placeholder);
     }
-    let (mut clean, mut rest) = (String::new(), text);
+
+    let mut clean = String::new();
+    let mut rest = text;
     while let Some(at) = rest.find(value) {
         let (before, from) = rest.split_at(at);
         let after = &from[value.len()..];
-        let before_it = before.chars().next_back().or_else(|| clean.chars().next_back());
-        let is_word = !before_it.is_some_and(char::is_alphanumeric) && !after.starts_with(char::is_alphanumeric);
+        let previous_char = before.chars().next_back().or_else(|| clean.chars().next_back());
+        let is_word = !previous_char.is_some_and(char::is_alphanumeric) && !after.starts_with(char::is_alphanumeric);
         clean += before;
-        clean += if is_word { shown } else { value };
+        clean += if is_word { placeholder } else { value };
         rest = after;
     }
     clean + rest
@@ -97,43 +102,49 @@ fn replaced(text: &str, value: &str, shown: &str) -> String {
 
 /// Stored events and log lines are truncated, so a text may end within a value. Fewer than `PART_MIN` bytes of the
 /// value remain, plus the part of a URL before its password.
-fn without_beginning(text: &str, value: &str, shown: &str) -> String {
-    let login = [("://", ":"), ("%3A%2F%2F", "%3A")].into_iter().find_map(|(scheme, colon)| {
+fn replace_truncated_value(text: &str, value: &str, placeholder: &str) -> String {
+    let password_start = [("://", ":"), ("%3A%2F%2F", "%3A")].into_iter().find_map(|(scheme, colon)| {
         let user = value.find(scheme)? + scheme.len();
         Some(user + value[user..].find(colon)? + colon.len())
     });
-    let least = value.ceil_char_boundary(PART_MIN.max(login.map_or(0, |login| login + 1)));
-    let Some(beginning) = value.get(..least).filter(|_| least < value.len()) else { return text.to_owned() };
-    let (mut clean, mut rest) = (String::new(), text);
-    while let Some(at) = rest.find(beginning) {
+    let prefix_length =
+        value.ceil_char_boundary(PART_MIN.max(password_start.map_or(0, |password_start| password_start + 1)));
+    let Some(prefix) = value.get(..prefix_length).filter(|_| prefix_length < value.len()) else {
+        return text.to_owned();
+    };
+
+    let mut clean = String::new();
+    let mut rest = text;
+    while let Some(at) = rest.find(prefix) {
         let from = &rest[at..];
-        let same = from.chars().zip(value.chars()).take_while(|(one, other)| one == other);
-        let (part, after) = from.split_at(same.map(|(one, _)| one.len_utf8()).sum());
-        let is_cut = after.chars().next().is_none_or(|next| matches!(next, '\n' | '…' | '"' | '`' | '\\'));
+        let matching = from.chars().zip(value.chars()).take_while(|(left, right)| left == right);
+        let (part, after) = from.split_at(matching.map(|(c, _)| c.len_utf8()).sum());
+        let is_truncated = after.chars().next().is_none_or(|next| matches!(next, '\n' | '…' | '"' | '`' | '\\'));
         clean += &rest[..at];
-        clean += if is_cut { shown } else { part };
+        clean += if is_truncated { placeholder } else { part };
         rest = after;
     }
     clean + rest
 }
 
 /// Redacts credentials such as `postgres://app:x@db` and `password=x`, regardless of their owner.
-fn without_logins(text: &str) -> String {
+fn redact_credentials(text: &str) -> String {
     const NAMES: [&str; 10] =
         ["password", "passwd", "pwd", "secret", "token", "api_key", "apikey", "api-key", "authorization", "cookie"];
-    let is_end = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '`' | ',' | ';' | '&' | ')' | '}' | '<' | '>');
+
     let mut clean = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(c) = rest.chars().next() {
-        // A separator directly after a name, or `Bearer `.
-        let low = clean[clean.ceil_char_boundary(clean.len().saturating_sub(24))..].to_ascii_lowercase();
-        let low = low.trim_end_matches(['"', '\'']);
-        let is_value = matches!(c, '=' | ':') && NAMES.iter().any(|name| low.ends_with(name))
-            || c == ' ' && (low.ends_with("bearer") || low.ends_with("authorization: basic"));
+        // A value follows a separator directly after a name, or `Bearer `.
+        let preceding = clean[clean.ceil_char_boundary(clean.len().saturating_sub(24))..].to_ascii_lowercase();
+        let preceding = preceding.trim_end_matches(['"', '\'']);
+        let is_value = matches!(c, '=' | ':') && NAMES.iter().any(|name| preceding.ends_with(name))
+            || c == ' ' && (preceding.ends_with("bearer") || preceding.ends_with("authorization: basic"));
+
         if is_value {
             let value = rest[1..].trim_start_matches([' ', '"', '\'']);
             let skipped = rest.len() - value.len();
-            let end = value.find(is_end).unwrap_or(value.len());
+            let end = value.find(is_value_end).unwrap_or(value.len());
             clean += &rest[..skipped];
             let value_itself = &value[..end];
             let is_scheme = ["bearer", "basic"].contains(&value_itself.to_ascii_lowercase().as_str());
@@ -143,8 +154,9 @@ fn without_logins(text: &str) -> String {
             rest = &value[end..];
             continue;
         }
+
         if let Some(inner) = rest.strip_prefix("://") {
-            let end = inner.find(|c: char| is_end(c) || c == '/').unwrap_or(inner.len());
+            let end = inner.find(|c: char| is_value_end(c) || c == '/').unwrap_or(inner.len());
             if let Some((login, _)) = inner[..end].rsplit_once('@')
                 && let Some((user, password)) = login.split_once(':')
             {
@@ -156,22 +168,27 @@ fn without_logins(text: &str) -> String {
                 continue;
             }
         }
+
         clean.push(c);
         rest = &rest[c.len_utf8()..];
     }
     clean
 }
 
-/// Long runs of letters and digits: keys, session tokens, signatures.
-fn without_tokens(text: &str) -> String {
-    let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '=');
+fn is_value_end(c: char) -> bool {
+    c.is_whitespace() || matches!(c, '"' | '\'' | '`' | ',' | ';' | '&' | ')' | '}' | '<' | '>')
+}
+
+/// Redacts long runs of letters and digits: keys, session tokens, signatures.
+fn redact_tokens(text: &str) -> String {
     let mut clean = String::with_capacity(text.len());
     let mut rest = text;
     while !rest.is_empty() {
-        let end = rest.find(|c| !is_part(c)).unwrap_or(rest.len());
+        let end = rest.find(|c| !is_token_char(c)).unwrap_or(rest.len());
         let (word, after) = rest.split_at(end);
-        let has = |what: fn(&u8) -> bool| word.as_bytes().iter().any(what);
-        let is_token = word.len() >= TOKEN_MIN && has(u8::is_ascii_digit) && has(u8::is_ascii_alphabetic);
+        let is_token = word.len() >= TOKEN_MIN
+            && word.bytes().any(|byte| byte.is_ascii_digit())
+            && word.bytes().any(|byte| byte.is_ascii_alphabetic());
         clean += if is_token { HIDDEN } else { word };
         let next = after.chars().next().map_or(0, char::len_utf8);
         clean += &after[..next];
@@ -180,8 +197,13 @@ fn without_tokens(text: &str) -> String {
     clean
 }
 
+fn is_token_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '+' | '=')
+}
+
 fn percent_decoded(text: &str) -> String {
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
+    let mut bytes = Vec::new();
+    let mut rest = text.as_bytes();
     while let Some((first, after)) = rest.split_first() {
         let digits = after.get(..2).filter(|_| *first == b'%').and_then(|digits| std::str::from_utf8(digits).ok());
         let decoded = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
@@ -224,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_that_was_cut_off_is_found() {
+    fn a_secret_that_was_truncated_is_redacted() {
         let redactor = redactor(&[("KEY", "horse battery staple"), ("DB", "postgres://app:pass.word.1@db")]);
         for (text, clean) in [
             ("it said: horse battery sta", "it said: [secret KEY]"),
@@ -238,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_looks_like_a_credential_is_hidden_whoever_set_it() {
+    fn credentials_that_are_not_in_the_vault_are_redacted() {
         let redactor = redactor(&[]);
         for (line, clean) in [
             ("mysql://root:hunter2@db/x is away", "mysql://root:[hidden]@db/x is away"),
