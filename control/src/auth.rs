@@ -41,13 +41,13 @@ impl Caller {
     }
 
     /// The caller's name in messages.
-    fn shown(&self) -> String {
+    fn display_name(&self) -> String {
         shown_name(&self.name, self.token.as_str())
     }
 
     /// Whether this project is visible to the caller.
     pub fn sees(&self, project: &Label) -> bool {
-        self.project.as_ref().is_none_or(|own| own == project)
+        self.project.as_ref().is_none_or(|own_project| own_project == project)
     }
 }
 
@@ -101,7 +101,7 @@ impl Verb {
     ];
 
     /// The lowest role that is allowed this verb.
-    fn least(self) -> Role {
+    fn minimum_role(self) -> Role {
         match self {
             Verb::See | Verb::Logs | Verb::Plan | Verb::Diagnose | Verb::Whoami => Role::Viewer,
             Verb::Deploy
@@ -118,7 +118,7 @@ impl Verb {
     }
 
     /// The scope of this verb for a token that is limited to a project.
-    fn extent(self) -> Extent {
+    fn scope(self) -> Scope {
         match self {
             Verb::See
             | Verb::Logs
@@ -130,18 +130,18 @@ impl Verb {
             | Verb::ListSecrets
             | Verb::ChangeSecrets
             | Verb::ListTokens
-            | Verb::ChangeTokens => Extent::OwnProject,
+            | Verb::ChangeTokens => Scope::OwnProject,
             // A module belongs to no project until a service references it, and every caller may query its own
             // identity.
-            Verb::UploadModule | Verb::Whoami => Extent::AlsoCluster,
-            Verb::ReachHost | Verb::ChangeSettings | Verb::ChangeNodes | Verb::Diagnose => Extent::Nowhere,
+            Verb::UploadModule | Verb::Whoami => Scope::AlsoCluster,
+            Verb::ReachHost | Verb::ChangeSettings | Verb::ChangeNodes | Verb::Diagnose => Scope::Nowhere,
         }
     }
 }
 
 /// The objects that a token limited to a project may apply a verb to.
 #[derive(Debug, Clone, Copy)]
-enum Extent {
+enum Scope {
     OwnProject,
     /// Also objects that belong to no project.
     AlsoCluster,
@@ -197,10 +197,10 @@ impl fmt::Display for Object<'_> {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    #[error("`{name}` is {} and cannot {what}; this requires {}", a_role(.role), a_role(.least))]
-    Role { name: String, role: Role, least: Role, what: String },
-    #[error("`{name}` is limited to project {project} and cannot {what}")]
-    Project { name: String, project: Label, what: String },
+    #[error("`{name}` is {} and cannot {action}; this requires {}", role_with_article(.role), role_with_article(.required))]
+    Role { name: String, role: Role, required: Role, action: String },
+    #[error("`{name}` is limited to project {project} and cannot {action}")]
+    Project { name: String, project: Label, action: String },
 }
 
 fn role_name(role: &Role) -> &'static str {
@@ -211,7 +211,7 @@ fn role_name(role: &Role) -> &'static str {
     }
 }
 
-fn a_role(role: &Role) -> String {
+fn role_with_article(role: &Role) -> String {
     let name = role_name(role);
     let article = if *role == Role::Admin { "an" } else { "a" };
     format!("{article} {name}")
@@ -219,20 +219,21 @@ fn a_role(role: &Role) -> String {
 
 /// Checks that the caller may perform this action. All authorization decisions are made here.
 pub fn authorise(caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Denied> {
-    let what = || format!("{verb} {object}");
-    let least = verb.least();
-    if caller.role < least {
-        return Err(Denied::Role { name: caller.shown(), role: caller.role, least, what: what() });
+    let action = || format!("{verb} {object}");
+    let required = verb.minimum_role();
+    if caller.role < required {
+        return Err(Denied::Role { name: caller.display_name(), role: caller.role, required, action: action() });
     }
-    let Some(own) = &caller.project else { return Ok(()) };
-    let within = match (verb.extent(), object) {
-        (Extent::OwnProject | Extent::AlsoCluster, Object::Project(project)) => own == project,
-        (Extent::AlsoCluster, Object::Cluster) => true,
-        (Extent::OwnProject, Object::Cluster) | (Extent::Nowhere, Object::Cluster | Object::Project(_)) => false,
+
+    let Some(own_project) = &caller.project else { return Ok(()) };
+    let is_in_scope = match (verb.scope(), object) {
+        (Scope::OwnProject | Scope::AlsoCluster, Object::Project(project)) => own_project == project,
+        (Scope::AlsoCluster, Object::Cluster) => true,
+        (Scope::OwnProject, Object::Cluster) | (Scope::Nowhere, Object::Cluster | Object::Project(_)) => false,
     };
-    match within {
+    match is_in_scope {
         true => Ok(()),
-        false => Err(Denied::Project { name: caller.shown(), project: own.clone(), what: what() }),
+        false => Err(Denied::Project { name: caller.display_name(), project: own_project.clone(), action: action() }),
     }
 }
 
@@ -241,7 +242,7 @@ pub fn authorise(caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), 
 #[error("the token is invalid: it is unknown, revoked or expired")]
 pub struct Unauthenticated;
 
-/// The token that a caller's certificate, or its connection, names.
+/// Identifies a caller by the token ID that its certificate or connection has already proven.
 pub fn identify(state: &State, token: &TokenId, source: SocketAddr, now: Timestamp) -> Result<Caller, Unauthenticated> {
     let record = state.tokens.get(token).filter(|record| is_good(record, now)).ok_or(Unauthenticated)?;
     Ok(Caller {
@@ -274,6 +275,7 @@ pub fn may_join(state: &State, token: &TokenId, secret: &TokenSecret, now: Times
     state.join_tokens.get(token).is_some_and(|record| secret.matches(&record.hash) && now < record.expires)
 }
 
+/// Whether the token has not expired.
 pub fn is_good(token: &Token, now: Timestamp) -> bool {
     token.expires.is_none_or(|expires| now < expires)
 }
@@ -316,10 +318,10 @@ pub struct Refusals {
 
 #[derive(Debug, Default)]
 struct Window {
-    began: Timestamp,
+    started_at: Timestamp,
     failures: HashMap<IpAddr, u32>,
     /// The shared counter for sources beyond [`SOURCES_MAX`].
-    others: u32,
+    untracked_failures: u32,
     announced: BTreeMap<(IpAddr, String), u32>,
     total: u32,
 }
@@ -332,24 +334,26 @@ impl Refusals {
 
     /// Whether this source has failed so often that it is refused without checking its token.
     pub fn is_shut_out(&self, source: IpAddr, now: Timestamp) -> bool {
-        self.with(now, |window| match window.failures.get(&network(source)) {
+        self.with_window(now, |window| match window.failures.get(&network(source)) {
             Some(failures) => *failures >= FAILURES_MAX,
-            None => window.failures.len() >= SOURCES_MAX && window.others >= FAILURES_MAX,
+            None => window.failures.len() >= SOURCES_MAX && window.untracked_failures >= FAILURES_MAX,
         })
     }
 
+    /// Records a failed authentication, which counts towards blocking its source.
     pub fn unauthenticated(&self, source: SocketAddr, now: Timestamp) {
-        self.with(now, |window| {
-            let known = window.failures.len() < SOURCES_MAX || window.failures.contains_key(&network(source.ip()));
-            let count = match known {
+        self.with_window(now, |window| {
+            let is_tracked = window.failures.len() < SOURCES_MAX || window.failures.contains_key(&network(source.ip()));
+            let count = match is_tracked {
                 true => window.failures.entry(network(source.ip())).or_default(),
-                false => &mut window.others,
+                false => &mut window.untracked_failures,
             };
             *count = count.saturating_add(1);
         });
         self.announce(Actor::Orca, source, "an invalid token was used".to_owned(), now);
     }
 
+    /// Records a request that the caller's token does not permit.
     pub fn denied(&self, caller: &Caller, denied: &Denied, now: Timestamp) {
         self.announce(caller.actor(), caller.source, denied.to_string(), now);
     }
@@ -368,31 +372,33 @@ impl Refusals {
     /// Emits at most one event per source and reason in a window, up to a small total.
     fn announce(&self, actor: Actor, source: SocketAddr, text: String, now: Timestamp) {
         self.total.fetch_add(1, Ordering::Relaxed);
-        let tell = self.with(now, |window| {
+        let should_announce = self.with_window(now, |window| {
             if window.total >= ANNOUNCED_MAX {
                 return false;
             }
             let count = window.announced.entry((network(source.ip()), text.clone())).or_default();
             *count += 1;
-            let first = *count == 1;
-            window.total += u32::from(first);
-            first
+            let is_first = *count == 1;
+            window.total += u32::from(is_first);
+            is_first
         });
-        if tell {
+
+        if should_announce {
             let announcement = Announcement { kind: EventKind::Refused, service: None, replica: None, text };
             // If the queue is full, enough refusals are already being reported.
             let _ = self.announce.try_send(Refusal { actor, source, announcement });
         }
     }
 
-    fn with<T>(&self, now: Timestamp, act: impl FnOnce(&mut Window) -> T) -> T {
+    /// Runs `update` on the current window, after starting a new one if it has expired.
+    fn with_window<T>(&self, now: Timestamp, update: impl FnOnce(&mut Window) -> T) -> T {
         // The lock guards only counters, so poisoning is harmless.
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
         // Otherwise, setting the clock back would extend the window, and its blocks, by the same amount.
-        if now.since(window.began) >= WINDOW || now < window.began {
-            *window = Window { began: now, ..Window::default() };
+        if now.since(window.started_at) >= WINDOW || now < window.started_at {
+            *window = Window { started_at: now, ..Window::default() };
         }
-        act(&mut window)
+        update(&mut window)
     }
 }
 
@@ -415,30 +421,33 @@ mod tests {
         }
     }
 
-    /// This table is the specification: who may (`+`) do what, for a token of the whole cluster and for one that is
+    /// This table is the specification. A `+` marks a permitted action, for cluster-wide tokens and for tokens that are
     /// limited to project `a`.
     #[test]
-    fn who_may_do_what() {
-        let (a, b) = (Label::new("a").unwrap(), Label::new("b").unwrap());
+    fn permissions_match_the_table() {
+        let a = Label::new("a").unwrap();
+        let b = Label::new("b").unwrap();
         let callers = [Role::Viewer, Role::Deployer, Role::Admin]
             .into_iter()
             .flat_map(|role| [caller(role, None), caller(role, Some("a"))]);
         let callers: Vec<Caller> = callers.collect();
+
         let mut table = format!("{:<15} {:<9}", "", "on");
-        for who in &callers {
-            let scope = if who.project.is_some() { " of a" } else { "" };
-            table.push_str(&format!("{:>15}", format!("{}{scope}", role_name(&who.role))));
+        for caller in &callers {
+            let scope = if caller.project.is_some() { " of a" } else { "" };
+            table.push_str(&format!("{:>15}", format!("{}{scope}", role_name(&caller.role))));
         }
         for verb in Verb::ALL {
             for (name, object) in [("cluster", Object::Cluster), ("a", Object::Project(&a)), ("b", Object::Project(&b))]
             {
                 table.push_str(&format!("\n{:<15} {name:<9}", format!("{verb:?}")));
-                for who in &callers {
-                    let sign = if authorise(who, verb, object).is_ok() { "+" } else { "-" };
+                for caller in &callers {
+                    let sign = if authorise(caller, verb, object).is_ok() { "+" } else { "-" };
                     table.push_str(&format!("{sign:>15}"));
                 }
             }
         }
+
         expect![[r#"
                             on                viewer    viewer of a       deployer  deployer of a          admin     admin of a
             See             cluster                +              -              +              -              +              -
@@ -495,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_what_it_would_take() {
+    fn a_denial_names_the_required_role_or_the_project_limit() {
         let denied = authorise(&caller(Role::Viewer, None), Verb::Deploy, Object::Project(&Label::new("a").unwrap()));
         expect!["`somebody` is a viewer and cannot deploy project a; this requires a deployer"]
             .assert_eq(&denied.unwrap_err().to_string());
@@ -505,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn who_fails_often_is_shut_out_for_a_while_and_announced_once() {
+    fn a_source_with_many_failures_is_blocked_for_one_window_and_announced_once() {
         let (refusals, mut announced) = Refusals::new();
         let now = Timestamp(1_000_000);
         for _ in 0..FAILURES_MAX {
@@ -520,13 +529,13 @@ mod tests {
     }
 
     #[test]
-    fn many_sources_neither_fill_the_log_nor_the_memory() {
+    fn many_sources_fill_neither_the_log_nor_memory() {
         let (refusals, mut announced) = Refusals::new();
         let now = Timestamp(1_000_000);
         for address in 0..10_000u32 {
             refusals.unauthenticated(SocketAddr::new(IpAddr::V4(address.into()), 1), now);
         }
         assert_eq!(std::iter::from_fn(|| announced.try_recv().ok()).count(), ANNOUNCED_MAX as usize);
-        assert_eq!(refusals.with(now, |window| window.failures.len()), SOURCES_MAX);
+        assert_eq!(refusals.with_window(now, |window| window.failures.len()), SOURCES_MAX);
     }
 }

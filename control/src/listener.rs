@@ -37,7 +37,7 @@ struct Shared {
     /// Held by the active control plane.
     listener: Arc<Mutex<Listener>>,
     http: HttpPorts,
-    door: Arc<AdmissionPolicy>,
+    admission: Arc<AdmissionPolicy>,
     identity: watch::Sender<Identity>,
     quic_address: SocketAddr,
 }
@@ -59,17 +59,20 @@ impl HttpPorts {
         if !plain.ip().is_loopback() {
             return Err(StartError::PlainHttp { address: plain });
         }
+
         // A wildcard address includes loopback, and the OS does not allow two sockets on the same address.
-        let covers = config.listen_https.filter(|public| public.ip().is_unspecified());
-        let addresses = match covers {
-            Some(all) => vec![all],
+        let wildcard = config.listen_https.filter(|public| public.ip().is_unspecified());
+        let addresses = match wildcard {
+            Some(wildcard) => vec![wildcard],
             None => std::iter::once(plain).chain(config.listen_https).collect(),
         };
+
         let mut listeners = Vec::new();
         for address in addresses {
-            let taken = |source| StartError::Http { address, source };
-            listeners.push(TcpListener::bind(address).await.map_err(taken)?);
+            let bind_error = |source| StartError::Http { address, source };
+            listeners.push(TcpListener::bind(address).await.map_err(bind_error)?);
         }
+
         let bound = listeners[0].local_addr().map_err(|source| StartError::Http { address: plain, source })?;
         Ok(HttpPorts { listeners, address: SocketAddr::new(plain.ip(), bound.port()), tls: watch::Sender::new(None) })
     }
@@ -91,7 +94,7 @@ impl HttpPorts {
 #[cfg(test)]
 impl From<TcpListener> for HttpPorts {
     fn from(listener: TcpListener) -> HttpPorts {
-        let address = listener.local_addr().expect("it is bound");
+        let address = listener.local_addr().expect("the listener is bound");
         HttpPorts { listeners: vec![listener], address, tls: watch::Sender::new(None) }
     }
 }
@@ -111,35 +114,37 @@ impl ApiListener {
         if !matches!(identity.peer(), Peer::Node { raft: Some(_), .. }) {
             return Err(StartError::NoVoter { path: layout.node(), peer: identity.peer().clone() });
         }
-        let door = Arc::new(AdmissionPolicy(RwLock::new(Behind::Nothing { why: STARTING.to_owned() })));
-        let admits = door.clone();
-        let admit = move |dialer: &Dialer<'_>| admits.admit(dialer);
+
+        let admission = Arc::new(AdmissionPolicy(RwLock::new(ControlPlane::Down { reason: STARTING.to_owned() })));
+        let policy = admission.clone();
+        let admit = move |dialer: &Dialer<'_>| policy.admit(dialer);
         let quic = Endpoint::server(config.listen_quic, identity.clone(), admit);
-        let in_quic = |source| StartError::Quic { address: config.listen_quic, source };
-        let (endpoint, listener) = quic.map_err(in_quic)?;
-        let quic_address = endpoint.local_address().map_err(in_quic)?;
+        let quic_error = |source| StartError::Quic { address: config.listen_quic, source };
+        let (endpoint, listener) = quic.map_err(quic_error)?;
+        let quic_address = endpoint.local_address().map_err(quic_error)?;
+
         let listener = Arc::new(Mutex::new(listener));
         let identity = watch::Sender::new(identity);
-        let shared = Shared { endpoint, listener, http, door, identity, quic_address };
+        let shared = Shared { endpoint, listener, http, admission, identity, quic_address };
         Ok(ApiListener { shared: Arc::new(shared) })
     }
 
     /// Marks the control plane as down, with this reason.
-    pub fn say(&self, why: String) {
-        self.shared.door.put(Behind::Nothing { why });
+    pub fn say(&self, reason: String) {
+        self.shared.admission.set(ControlPlane::Down { reason });
     }
 
     /// The reason that the control plane is down, if it is.
     pub(crate) fn said(&self) -> Option<String> {
-        match &*self.shared.door.0.read().unwrap_or_else(PoisonError::into_inner) {
-            Behind::Nothing { why } => Some(why.clone()),
-            Behind::Control { .. } => None,
+        match &*self.shared.admission.0.read().unwrap_or_else(PoisonError::into_inner) {
+            ControlPlane::Down { reason } => Some(reason.clone()),
+            ControlPlane::Up { .. } => None,
         }
     }
 
     /// Starts admitting the callers that the cluster state knows.
     pub(crate) fn let_in(&self, raft: &Raft, refusals: Arc<Refusals>) {
-        self.shared.door.put(Behind::Control { states: raft.watch(), applied: raft.applied(), refusals });
+        self.shared.admission.set(ControlPlane::Up { states: raft.watch(), applied: raft.applied(), refusals });
     }
 
     /// Waits for the previous control plane to release the listener.
@@ -163,11 +168,12 @@ impl ApiListener {
             .expect("the provider has the cipher suites of TLS 1.2 and 1.3")
             .with_no_client_auth()
             .with_single_cert(chain, key);
-        let mut config = config.expect("the authority has signed this key");
+        let mut config = config.expect("the CA has signed this key");
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         self.shared.http.tls.send_replace(Some(Arc::new(config)));
     }
 
+    /// Publishes the node's renewed identity.
     pub(crate) fn renewed(&self, identity: Identity) {
         self.shared.identity.send_replace(identity);
     }
@@ -198,15 +204,16 @@ impl ApiListener {
 
 const STARTING: &str = "this control node is starting; try again";
 
-/// The index of the last entry that is applied.
-type Applied = Box<dyn Fn() -> Option<u64> + Send + Sync>;
+/// Returns the index of the last applied Raft entry.
+type AppliedIndex = Box<dyn Fn() -> Option<u64> + Send + Sync>;
 
 /// Admits or rejects connections at the handshake. Authorization is checked per request.
-struct AdmissionPolicy(RwLock<Behind>);
+struct AdmissionPolicy(RwLock<ControlPlane>);
 
-enum Behind {
-    Nothing { why: String },
-    Control { states: watch::Receiver<Arc<State>>, applied: Applied, refusals: Arc<Refusals> },
+/// The state of the control plane behind the ports.
+enum ControlPlane {
+    Down { reason: String },
+    Up { states: watch::Receiver<Arc<State>>, applied: AppliedIndex, refusals: Arc<Refusals> },
 }
 
 impl fmt::Debug for AdmissionPolicy {
@@ -216,38 +223,39 @@ impl fmt::Debug for AdmissionPolicy {
 }
 
 impl AdmissionPolicy {
-    fn put(&self, behind: Behind) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = behind;
+    fn set(&self, control_plane: ControlPlane) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = control_plane;
     }
 
     fn admit(&self, dialer: &Dialer<'_>) -> Result<(), Rejection> {
         let (applied, state, refusals) = match &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
-            Behind::Nothing { why } => return Err(Rejection::Unavailable(told(dialer, why))),
-            Behind::Control { states, applied, refusals } => {
-                // In this order: the state is then no older than the index.
+            ControlPlane::Down { reason } => return Err(Rejection::Unavailable(unavailable_reason(dialer, reason))),
+            ControlPlane::Up { states, applied, refusals } => {
+                // Read the index first, so that the state is at least as new as the index.
                 let applied = applied();
                 (applied, states.borrow().clone(), refusals.clone())
             }
         };
+
         let starting = || Err(Rejection::Unavailable(STARTING.to_owned()));
-        let known = state.cluster.is_some();
+        let has_cluster = state.cluster.is_some();
         match (dialer.plane, dialer.peer) {
             // A server that was offline does not know the nodes that joined meanwhile, and they may be the only ones
             // with the entries that admit them. A node's ID is the index of its admission entry.
             (Plane::Peer, Peer::Node { node, .. })
-                if known && !state.nodes.contains_key(node) && Some(node.0) <= applied =>
+                if has_cluster && !state.nodes.contains_key(node) && Some(node.0) <= applied =>
             {
                 not_a_member()
             }
             (Plane::Peer, Peer::Node { .. }) => Ok(()),
             (Plane::Agent, Peer::Node { node, .. }) if state.nodes.contains_key(node) => Ok(()),
             // Only a server that has applied the node's admission can know that it was removed. The node stops its replicas.
-            (Plane::Agent, Peer::Node { node, .. }) if known && Some(node.0) <= applied => {
+            (Plane::Agent, Peer::Node { node, .. }) if has_cluster && Some(node.0) <= applied => {
                 Err(Rejection::Denied(format!("{REMOVED} (it is no longer a member)")))
             }
-            (Plane::Agent, Peer::Node { .. }) if known => not_a_member(),
+            (Plane::Agent, Peer::Node { .. }) if has_cluster => not_a_member(),
             (Plane::Agent, Peer::Node { .. }) => starting(),
-            (Plane::Client, peer) if known => admit_user(&state, &refusals, peer, dialer, now()),
+            (Plane::Client, peer) if has_cluster => admit_user(&state, &refusals, peer, dialer, now()),
             (Plane::Client, _) => starting(),
             // The endpoint has refused these already.
             (Plane::Peer | Plane::Agent, Peer::User { .. } | Peer::Anonymous) | (Plane::Mesh, _) => not_a_member(),
@@ -256,10 +264,10 @@ impl AdmissionPolicy {
 }
 
 /// Without its state a node cannot verify tokens, so a remote client that presents one gets no details.
-fn told(dialer: &Dialer<'_>, why: &str) -> String {
-    let is_known = !matches!(dialer.peer, Peer::Anonymous) || dialer.address.ip().to_canonical().is_loopback();
-    if is_known {
-        why.to_owned()
+fn unavailable_reason(dialer: &Dialer<'_>, reason: &str) -> String {
+    let is_trusted = !matches!(dialer.peer, Peer::Anonymous) || dialer.address.ip().to_canonical().is_loopback();
+    if is_trusted {
+        reason.to_owned()
     } else {
         "the control plane is unavailable on that server; see that server's log".to_owned()
     }
@@ -272,23 +280,24 @@ fn admit_user(
     dialer: &Dialer<'_>,
     now: Timestamp,
 ) -> Result<(), Rejection> {
-    let found = match (peer, dialer.token) {
+    let identified = match (peer, dialer.token) {
         // The certificate is sufficient proof and cannot be guessed.
         (Peer::User { token }, _) => auth::identify(state, token, dialer.address, now),
         // The caller may only join, which is enforced per request.
         (Peer::Anonymous, Some((token, secret))) if auth::may_join(state, token, secret, now) => return Ok(()),
         (Peer::Anonymous, Some((token, secret))) => {
-            let found = auth::identify_by_secret(state, token, secret, dialer.address, now);
-            if found.is_err() && refusals.is_shut_out(dialer.address.ip(), now) {
+            let identified = auth::identify_by_secret(state, token, secret, dialer.address, now);
+            if identified.is_err() && refusals.is_shut_out(dialer.address.ip(), now) {
                 return Err(Rejection::Denied(auth::SHUT_OUT.to_owned()));
             }
-            found
+            identified
         }
         (Peer::Anonymous, None) | (Peer::Node { .. }, _) => Err(auth::Unauthenticated),
     };
-    found.map(|_| ()).map_err(|nobody| {
+
+    identified.map(|_| ()).map_err(|error| {
         refusals.unauthenticated(dialer.address, now);
-        Rejection::Denied(nobody.to_string())
+        Rejection::Denied(error.to_string())
     })
 }
 

@@ -32,7 +32,7 @@ pub struct BodyStream {
 
 impl BodyStream {
     fn new(body: Body, origin: Origin) -> BodyStream {
-        let Timeouts { body: grace, bytes_per_second, .. } = origin.patience;
+        let Timeouts { body: grace, bytes_per_second, .. } = origin.timeouts;
         // Assume the maximum size if the length is not declared.
         let length = body.size_hint().exact().unwrap_or(BODY_BYTES_MAX);
         let deadline = Instant::now() + grace + Duration::from_secs(length / bytes_per_second.max(1));
@@ -41,10 +41,10 @@ impl BodyStream {
 
     pub async fn next(&mut self) -> Result<Option<Bytes>, Problem> {
         loop {
-            let until = self.deadline.min(Instant::now() + self.origin.patience.piece);
+            let chunk_deadline = self.deadline.min(Instant::now() + self.origin.timeouts.chunk);
             let frame = tokio::select! {
-                frame = timeout_at(until, self.body.frame()) => frame,
-                () = self.origin.slot.evicted() => return Err(Problem::gave_way()),
+                frame = timeout_at(chunk_deadline, self.body.frame()) => frame,
+                () = self.origin.slot.evicted() => return Err(Problem::evicted()),
             };
             match frame {
                 Ok(Some(Ok(frame))) => match frame.into_data() {
@@ -56,10 +56,12 @@ impl BodyStream {
                     return Err(invalid(format!("the body could not be received: {error}"), None).into());
                 }
                 Ok(None) => return Ok(None),
-                Err(_) if until == self.deadline => {
-                    return Err(Problem::too_slow(self.origin.patience.bytes_per_second));
+                Err(_) if chunk_deadline == self.deadline => {
+                    return Err(Problem::too_slow(self.origin.timeouts.bytes_per_second));
                 }
-                Err(_) => return Err(Problem::late("no more of the request body arrived", self.origin.patience.piece)),
+                Err(_) => {
+                    return Err(Problem::timed_out("no more of the request body arrived", self.origin.timeouts.chunk));
+                }
             }
         }
     }
@@ -81,30 +83,32 @@ impl<S: Send + Sync> FromRequest<S> for BufferedBody {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _: &S) -> Result<BufferedBody, Problem> {
-        whole(request, BODY_BYTES_MAX).await.map(BufferedBody)
+        read_body(request, BODY_BYTES_MAX).await.map(BufferedBody)
     }
 }
 
 /// Reads the whole body, which must not exceed `bytes_max`.
-pub async fn whole(request: Request, bytes_max: u64) -> Result<Bytes, Problem> {
+pub async fn read_body(request: Request, bytes_max: u64) -> Result<Bytes, Problem> {
     let length = request.body().size_hint().exact();
     if length.is_some_and(|length| length > bytes_max) {
         return Err(too_large(bytes_max));
     }
-    let mut pieces = BodyStream::from_request(request, &()).await?;
-    let slot = pieces.origin.slot.clone();
-    let _receiving = match length {
+
+    let mut stream = BodyStream::from_request(request, &()).await?;
+    let slot = stream.origin.slot.clone();
+    let _permit = match length {
         Some(length) if length < BODY_BYTES_LARGE => None,
-        Some(_) | None => Some(slot.receives().map_err(Problem::crowded)?),
+        Some(_) | None => Some(slot.acquire_body_permit().map_err(Problem::limit_exceeded)?),
     };
-    let mut whole = Vec::new();
-    while let Some(piece) = pieces.next().await? {
-        if whole.len() as u64 + piece.len() as u64 > bytes_max {
+
+    let mut buffer = Vec::new();
+    while let Some(chunk) = stream.next().await? {
+        if buffer.len() as u64 + chunk.len() as u64 > bytes_max {
             return Err(too_large(bytes_max));
         }
-        whole.extend_from_slice(&piece);
+        buffer.extend_from_slice(&chunk);
     }
-    Ok(whole.into())
+    Ok(buffer.into())
 }
 
 fn too_large(bytes_max: u64) -> Problem {

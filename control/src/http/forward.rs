@@ -24,8 +24,8 @@ use tracing::debug;
 use super::body::BufferedBody;
 use super::handler::is_json;
 use super::problem::{Authenticated, Problem, origin};
-use super::webhook::{Signed, signed};
-use super::{Origin, PLACES, Timeouts, routes, serve_one};
+use super::webhook::{SignedDelivery, verify_delivery};
+use super::{LIMITS, Origin, Timeouts, routes, serve_connection};
 use crate::api::Core;
 use crate::api::forward::{lost, unreachable};
 use crate::api::version::older_leader;
@@ -33,34 +33,35 @@ use crate::listener::limits::Slots;
 use crate::raft::{LeaderLocation, Member};
 
 /// Served by any server, because they concern that server or are public.
-const LOCAL: [&str; 4] = ["/api/v1/health", "/api/v1/openapi.json", "/api/v1/whoami", "/api/v1/doctor"];
+const LOCAL_PATHS: [&str; 4] = ["/api/v1/health", "/api/v1/openapi.json", "/api/v1/whoami", "/api/v1/doctor"];
 
 /// Forwards the request to the leader, if that is another server.
-pub async fn through_leader(State(core): State<Arc<Core>>, request: Request, next: Next) -> Response {
+pub async fn forward_to_leader(State(core): State<Arc<Core>>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
-    if LOCAL.contains(&path) || !path.starts_with("/api/") {
+    if LOCAL_PATHS.contains(&path) || !path.starts_with("/api/") {
         return next.run(request).await;
     }
     match core.leader().await {
         Ok(LeaderLocation::Here) => next.run(request).await,
         Ok(LeaderLocation::At(leader)) => {
-            ask(&core, &leader, request).await.unwrap_or_else(|problem| problem.into_response())
+            forward(&core, &leader, request).await.unwrap_or_else(|problem| problem.into_response())
         }
         Err(refused) => Problem::from(refused).into_response(),
     }
 }
 
-async fn ask(core: &Arc<Core>, leader: &Member, request: Request) -> Result<Response, Problem> {
+async fn forward(core: &Arc<Core>, leader: &Member, request: Request) -> Result<Response, Problem> {
     // Unauthenticated requests stop here.
-    let (parts, body, _place) = match signed(core, request).await? {
-        Ok(Signed { parts, body, place, .. }) => (parts, Body::from(body), place),
+    let (parts, body, _permit) = match verify_delivery(core, request).await? {
+        Ok(SignedDelivery { parts, body, permit, .. }) => (parts, Body::from(body), permit),
         Err(request) => {
             let (mut parts, body) = request.into_parts();
             Authenticated::from_request_parts(&mut parts, core).await?;
-            let body = checked_body(core, leader, &parts, body).await?;
+            let body = check_body_version(core, leader, &parts, body).await?;
             (parts, body, None)
         }
     };
+
     let source = origin(&parts)?.source;
     let tunnel = PeerRequest::Http { source };
     let stream = tokio::select! {
@@ -68,35 +69,39 @@ async fn ask(core: &Arc<Core>, leader: &Member, request: Request) -> Result<Resp
         () = core.raft.left(leader.id) => return Err(unreachable(leader, "the leader changed").into()),
     };
     let stream = stream.map_err(|error| Problem::from(unreachable(leader, &error.to_string())))?;
-    let cut = |error: hyper::Error| Problem::from(lost(leader, &chain(&error)));
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream.into_pipe())).await.map_err(cut)?;
+
+    let connection_lost = |error: hyper::Error| Problem::from(lost(leader, &chain(&error)));
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream.into_pipe())).await.map_err(connection_lost)?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
             debug!(%error, "a request to the leader was interrupted");
         }
     });
-    let answering = sender.send_request(Request::from_parts(parts, body));
+
+    let pending_response = sender.send_request(Request::from_parts(parts, body));
     let response = tokio::select! {
-        response = answering => response.map_err(cut)?,
+        response = pending_response => response.map_err(connection_lost)?,
         () = core.raft.left(leader.id) => return Err(lost(leader, "the leader changed").into()),
     };
     Ok(response.map(Body::new))
 }
 
 /// Refuses settings or a project in JSON with a key that an older leader would drop. It refuses unknown keys in TOML itself.
-async fn checked_body(core: &Core, leader: &Member, parts: &Parts, body: Body) -> Result<Body, Problem> {
+async fn check_body_version(core: &Core, leader: &Member, parts: &Parts, body: Body) -> Result<Body, Problem> {
     let path = parts.uri.path();
     let is_settings = path == "/api/v1/settings";
     let has_keys = parts.method == Method::PUT && (is_settings || path.starts_with("/api/v1/projects/"));
     if !has_keys || !is_json(&parts.headers) || core.raft.state().version >= ClusterVersion::NEWEST {
         return Ok(body);
     }
+
     let BufferedBody(bytes) = BufferedBody::from_request(Request::from_parts(parts.clone(), body), &()).await?;
     let requirement = match is_settings {
         true => serde_json::from_slice(&bytes).map(|settings| spec::settings(&settings)),
         false => serde_json::from_slice::<Project>(&bytes)
             .map(|project| Requirement::all(project.services.values().map(spec::service))),
     };
+
     // The leader reports a body that cannot be decoded.
     match older_leader(core, leader, requirement.unwrap_or(Requirement::NONE)).await {
         Ok(None) => Ok(Body::from(bytes)),
@@ -115,13 +120,13 @@ pub struct Forwarded {
 
 impl Forwarded {
     pub fn new(core: Arc<Core>) -> Forwarded {
-        Forwarded { router: routes().with_state(core.clone()), core, slots: Slots::new(PLACES) }
+        Forwarded { router: routes().with_state(core.clone()), core, slots: Slots::new(LIMITS) }
     }
 
     /// Serves one request from a client at this address.
     pub async fn serve(self, source: SocketAddr, pipe: Pipe) {
         let slot = Arc::new(self.slots.enter(source));
-        let origin = Origin { source, slot, patience: Timeouts::OURS, is_local: false };
-        serve_one(TowerToHyperService::new(self.router), pipe, origin, std::future::pending()).await;
+        let origin = Origin { source, slot, timeouts: Timeouts::DEFAULT, is_local: false };
+        serve_connection(TowerToHyperService::new(self.router), pipe, origin, std::future::pending()).await;
     }
 }

@@ -46,9 +46,9 @@ use crate::http::metrics;
 
 type JsonResult = Result<Json<Value>, Problem>;
 
-/// A message's content without its name: over HTTP the route says what it is.
-fn content(answer: api::ApiResult) -> JsonResult {
-    let message = match answer? {
+/// Responds with a message's content, without the variant's tag, because the route determines the response type.
+fn json_response(result: api::ApiResult) -> JsonResult {
+    let message = match result? {
         Message::Refused(refused) => return Err(refused.into()),
         message => message,
     };
@@ -57,7 +57,7 @@ fn content(answer: api::ApiResult) -> JsonResult {
         .and_then(|text| serde_json::from_slice::<Value>(&text))
         .map_err(|error| api::failed(format!("cannot encode the response as JSON: {error}")))?;
     Ok(Json(match value {
-        Value::Object(named) => named.into_iter().next().map_or(Value::Null, |(_, content)| content),
+        Value::Object(tagged) => tagged.into_iter().next().map_or(Value::Null, |(_, content)| content),
         other => other,
     }))
 }
@@ -67,43 +67,46 @@ fn optional_json<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, Proble
     if body.is_empty() { Ok(T::default()) } else { json(body) }
 }
 
-/// One JSON document a line, until there are no more or the token is revoked. That it is not all is said as over QUIC.
-fn lines<T: Serialize + Send + 'static>(
+/// Streams one JSON document per line, until the items end or the token is revoked. An error is sent as a `refused`
+/// message, as over QUIC.
+fn ndjson_response<T: Serialize + Send + 'static>(
     core: Arc<Core>,
     token: TokenId,
     items: Result<Items<T>, Refused>,
 ) -> Result<Response, Problem> {
-    let text = |item: Result<T, Refused>| {
-        let line = match item {
-            Ok(item) => serde_json::to_vec(&item),
-            Err(refused) => serde_json::to_vec(&Message::Refused(refused)),
-        };
-        let mut line = line.expect("a message of ours has a form in JSON");
-        line.push(b'\n');
-        line
-    };
-    Ok(([(header::CONTENT_TYPE, LINES)], stream(core, token, items?, text)).into_response())
+    Ok(([(header::CONTENT_TYPE, LINES)], stream_body(core, token, items?, encode_json_line::<T>)).into_response())
 }
 
-/// The response of what is not all is broken off, so that nobody takes it for whole.
-fn stream<T: Send + 'static>(
+fn encode_json_line<T: Serialize>(item: Result<T, Refused>) -> Vec<u8> {
+    let line = match item {
+        Ok(item) => serde_json::to_vec(&item),
+        Err(refused) => serde_json::to_vec(&Message::Refused(refused)),
+    };
+    let mut line = line.expect("messages are always serializable");
+    line.push(b'\n');
+    line
+}
+
+/// Aborts the body after an error, so that the client cannot mistake a partial response for a complete one.
+fn stream_body<T: Send + 'static>(
     core: Arc<Core>,
     token: TokenId,
     items: Items<T>,
-    text: impl Fn(Result<T, Refused>) -> Vec<u8> + Send + 'static,
+    encode: impl Fn(Result<T, Refused>) -> Vec<u8> + Send + 'static,
 ) -> Body {
-    let items = futures_util::stream::unfold((items, false), |(mut items, is_broken)| async move {
-        if is_broken {
+    let items = futures_util::stream::unfold((items, false), |(mut items, has_failed)| async move {
+        if has_failed {
             // Lets the last output be sent. Otherwise it would be lost with the connection.
             tokio::task::yield_now().await;
             return Some((Err(io::Error::other("the response is incomplete")), (items, true)));
         }
         let item = items.recv().await?;
-        let is_broken = item.is_err();
-        Some((Ok(item), (items, is_broken)))
+        let has_failed = item.is_err();
+        Some((Ok(item), (items, has_failed)))
     });
+
     let revoked = async move { core.revoked(&token).await };
-    let body = items.map(move |item| item.map(|item| Bytes::from(text(item)))).take_until(revoked);
+    let body = items.map(move |item| item.map(|item| Bytes::from(encode(item)))).take_until(revoked);
     Body::from_stream(boxed(body))
 }
 
@@ -125,7 +128,7 @@ pub async fn health(State(core): State<Arc<Core>>) -> Response {
         (Some(fatal), _) => (StatusCode::SERVICE_UNAVAILABLE, fatal.to_string()),
         (None, None) => (StatusCode::SERVICE_UNAVAILABLE, "no leader is known".to_owned()),
         (None, Some(_)) => match core.disk.hangs_for().await {
-            Some(hangs) => (StatusCode::SERVICE_UNAVAILABLE, disk_hangs(core.disk.directory(), hangs).cause),
+            Some(duration) => (StatusCode::SERVICE_UNAVAILABLE, disk_hangs(core.disk.directory(), duration).cause),
             None => (StatusCode::OK, "ok".to_owned()),
         },
     };
@@ -143,32 +146,36 @@ pub async fn show_metrics(
 }
 
 pub async fn whoami(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(token::whoami(&core, &caller))
+    json_response(token::whoami(&core, &caller))
 }
 
-pub async fn all_status(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(status::status(&core, &caller, None).await)
+pub async fn cluster_status(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
+    json_response(status::status(&core, &caller, None).await)
 }
 
 pub async fn services(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    let Json(mut status) = content(status::status(&core, &caller, None).await)?;
+    let Json(mut status) = json_response(status::status(&core, &caller, None).await)?;
     Ok(Json(status["services"].take()))
 }
 
-type Name = PathParams<(Label, Label)>;
+type ServicePath = PathParams<(Label, Label)>;
 
-fn name(PathParams((project, service)): Name) -> ServiceName {
+fn service_name(PathParams((project, service)): ServicePath) -> ServiceName {
     ServiceName::new(project, service)
 }
 
-pub async fn one_service(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    let Json(mut status) = content(status::status(&core, &caller, Some(name(at))).await)?;
+pub async fn service_status(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    path: ServicePath,
+) -> JsonResult {
+    let Json(mut status) = json_response(status::status(&core, &caller, Some(service_name(path))).await)?;
     Ok(Json(status["services"][0].take()))
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Removal {
+pub struct RemovalQuery {
     #[serde(default)]
     volumes: bool,
 }
@@ -176,38 +183,50 @@ pub struct Removal {
 pub async fn remove(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    at: Name,
-    QueryParams(Removal { volumes }): QueryParams<Removal>,
+    path: ServicePath,
+    QueryParams(RemovalQuery { volumes }): QueryParams<RemovalQuery>,
 ) -> JsonResult {
-    content(service::remove(&core, &caller, name(at), volumes).await)
+    json_response(service::remove(&core, &caller, service_name(path), volumes).await)
 }
 
-pub async fn why(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    content(status::why(&core, &caller, name(at)).await)
+pub async fn why(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, path: ServicePath) -> JsonResult {
+    json_response(status::why(&core, &caller, service_name(path)).await)
 }
 
-pub async fn history(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    content(status::history(&core, &caller, name(at)).await)
+pub async fn history(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    path: ServicePath,
+) -> JsonResult {
+    json_response(status::history(&core, &caller, service_name(path)).await)
 }
 
-pub async fn spec(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    content(status::spec(&core, &caller, name(at)).await)
+pub async fn spec(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    path: ServicePath,
+) -> JsonResult {
+    json_response(status::spec(&core, &caller, service_name(path)).await)
 }
 
 pub async fn progress(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    at: Name,
+    path: ServicePath,
 ) -> Result<Response, Problem> {
-    let service = name(at);
+    let service = service_name(path);
     // A QUIC client may wait for a service to be created. Over HTTP, a missing service is an error.
     status::status(&core, &caller, Some(service.clone())).await?;
-    lines::<Progress>(core.clone(), caller.token.clone(), status::watch(&core, &caller, vec![service], false).await)
+    ndjson_response::<Progress>(
+        core.clone(),
+        caller.token.clone(),
+        status::watch(&core, &caller, vec![service], false).await,
+    )
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Logs {
+pub struct LogsParams {
     replica: Option<ReplicaId>,
     since: Option<Timestamp>,
     tail: Option<u32>,
@@ -216,26 +235,31 @@ pub struct Logs {
     grep: Option<String>,
 }
 
-/// Text for people, JSON lines for whoever asks for JSON.
+/// Responds with plain text, or with JSON lines if the `Accept` header requests JSON.
 pub async fn read_logs(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    at: Name,
-    QueryParams(Logs { replica, since, tail, follow, grep }): QueryParams<Logs>,
+    path: ServicePath,
+    QueryParams(LogsParams { replica, since, tail, follow, grep }): QueryParams<LogsParams>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let query = LogsQuery { service: name(at), replica, since, tail, follow, grep };
-    let read = logs::logs(&core, &caller, query).await;
+    let query = LogsQuery { service: service_name(path), replica, since, tail, follow, grep };
+    let items = logs::logs(&core, &caller, query).await;
+
     let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
     if accept.contains("json") {
-        return lines::<LogLine>(core, caller.token, read);
+        return ndjson_response::<LogLine>(core, caller.token, items);
     }
-    let text = |read: Result<LogLine, Refused>| match read {
+
+    let token = caller.token.clone();
+    Ok(([(header::CONTENT_TYPE, TEXT)], stream_body(core, token, items?, encode_text_line)).into_response())
+}
+
+fn encode_text_line(item: Result<LogLine, Refused>) -> Vec<u8> {
+    match item {
         Ok(line) => format!("{} {}\n", line.replica, line.text).into_bytes(),
         Err(refused) => format!("orca: {refused}\n").into_bytes(),
-    };
-    let token = caller.token.clone();
-    Ok(([(header::CONTENT_TYPE, TEXT)], stream(core, token, read?, text)).into_response())
+    }
 }
 
 #[derive(Deserialize)]
@@ -251,46 +275,66 @@ pub struct Scaling {
 pub async fn scale(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    at: Name,
+    path: ServicePath,
     JsonBody(Scaling { replicas, allow_empty_volumes }): JsonBody<Scaling>,
 ) -> JsonResult {
-    content(service::scale(&core, &caller, name(at), replicas, allow_empty_volumes).await)
+    json_response(service::scale(&core, &caller, service_name(path), replicas, allow_empty_volumes).await)
 }
 
-pub async fn stop(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    content(service::stop(&core, &caller, name(at)).await)
+pub async fn stop(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    path: ServicePath,
+) -> JsonResult {
+    json_response(service::stop(&core, &caller, service_name(path)).await)
 }
 
 pub async fn maintenance_on(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    at: Name,
+    path: ServicePath,
 ) -> JsonResult {
-    content(service::set_maintenance(&core, &caller, name(at), true).await)
+    json_response(service::set_maintenance(&core, &caller, service_name(path), true).await)
 }
 
 pub async fn maintenance_off(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    at: Name,
+    path: ServicePath,
 ) -> JsonResult {
-    content(service::set_maintenance(&core, &caller, name(at), false).await)
+    json_response(service::set_maintenance(&core, &caller, service_name(path), false).await)
 }
 
-pub async fn start(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    content(service::start(&core, &caller, name(at)).await)
+pub async fn start(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    path: ServicePath,
+) -> JsonResult {
+    json_response(service::start(&core, &caller, service_name(path)).await)
 }
 
-pub async fn restart(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    content(service::restart(&core, &caller, name(at)).await)
+pub async fn restart(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    path: ServicePath,
+) -> JsonResult {
+    json_response(service::restart(&core, &caller, service_name(path)).await)
 }
 
-pub async fn redeploy(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    content(service::redeploy(&core, &caller, name(at)).await)
+pub async fn redeploy(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    path: ServicePath,
+) -> JsonResult {
+    json_response(service::redeploy(&core, &caller, service_name(path)).await)
 }
 
-pub async fn promote(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    content(service::promote(&core, &caller, name(at)).await)
+pub async fn promote(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    path: ServicePath,
+) -> JsonResult {
+    json_response(service::promote(&core, &caller, service_name(path)).await)
 }
 
 #[derive(Deserialize, Default)]
@@ -306,15 +350,15 @@ pub struct RollbackBody {
 pub async fn rollback(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    at: Name,
+    path: ServicePath,
     BufferedBody(body): BufferedBody,
 ) -> JsonResult {
     let RollbackBody { to, allow_empty_volumes } = optional_json(&body)?;
-    content(service::rollback(&core, &caller, name(at), to, allow_empty_volumes).await)
+    json_response(service::rollback(&core, &caller, service_name(path), to, allow_empty_volumes).await)
 }
 
 pub async fn previews(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(preview::list(&core, &caller).await)
+    json_response(preview::list(&core, &caller).await)
 }
 
 #[derive(Deserialize)]
@@ -343,10 +387,10 @@ pub async fn put_preview(
     JsonBody(NewPreview { name, lifetime_secs, images, schedules, secrets, inherit, with_data }): JsonBody<NewPreview>,
 ) -> JsonResult {
     let lifetime = lifetime_secs.map_or(LIFETIME, Duration::from_secs);
-    let wish = PreviewParams { from, name, lifetime, images, schedules };
+    let params = PreviewParams { from, name, lifetime, images, schedules };
     let secrets = secrets.into_iter().map(|(name, value)| Ok(SetSecret { name: secret_name(None, &name)?, value }));
     let secrets = secrets.collect::<Result<_, Problem>>()?;
-    content(preview::put(&core, &caller, PreviewRequest { wish, secrets, inherit, with_data }).await)
+    json_response(preview::put(&core, &caller, PreviewRequest { wish: params, secrets, inherit, with_data }).await)
 }
 
 pub async fn remove_preview(
@@ -354,10 +398,10 @@ pub async fn remove_preview(
     Authenticated(caller): Authenticated,
     PathParams(project): PathParams<Label>,
 ) -> JsonResult {
-    content(preview::remove(&core, &caller, project).await)
+    json_response(preview::remove(&core, &caller, project).await)
 }
 
-/// A word that is not understood might have been what was to keep it small: `dry_run`, `only`.
+/// Unknown parameters are rejected, because a misspelled `dry_run` or `only` would deploy more than intended.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeployQuery {
@@ -382,18 +426,19 @@ pub async fn deploy_project(
     BufferedBody(body): BufferedBody,
 ) -> JsonResult {
     let DeployQuery { only, prune, replace, if_generation, dry_run, allow_empty_volumes } = query;
-    let (project, written): (Project, Option<SourceFile>) = match is_json(&headers) {
+    let (project, source): (Project, Option<SourceFile>) = match is_json(&headers) {
         true => (json(&body)?, None),
         false => {
-            let file = file("service.toml", &body)?;
-            (toml::project(&file, &label).map_err(Problem::of_file)?, Some(file))
+            let file = source_file("service.toml", &body)?;
+            (toml::project(&file, &label).map_err(Problem::invalid_file)?, Some(file))
         }
     };
     if project.name != label {
         let message = format!("the body specifies project {}, but the path specifies {label}", project.name);
         return Err(invalid(message, Some("specify the same project in both")).into());
     }
-    let only = only.map_or(Ok(Vec::new()), |names| picked(&names))?;
+
+    let only = only.map_or(Ok(Vec::new()), |names| parse_service_list(&names))?;
     let deploy = Deploy {
         project: project.clone(),
         only,
@@ -405,28 +450,30 @@ pub async fn deploy_project(
         allow_empty_volumes,
         omitted: Some(Default::default()),
     };
-    let answer = content(match dry_run {
+
+    let result = json_response(match dry_run {
         true => deploy::plan(&core, &caller, deploy).await,
         false => deploy::deploy(&core, &caller, deploy).await,
     });
-    match written {
-        Some(file) => answer.map_err(|problem| problem.placed(&file, &project)),
-        None => answer,
+    match source {
+        Some(file) => result.map_err(|problem| problem.with_conflict_locations(&file, &project)),
+        None => result,
     }
 }
 
-/// `api,web`. None at all is a mistake: it would be taken for all of them.
-fn picked(names: &str) -> Result<Vec<Label>, Problem> {
-    let label = |name: &str| {
-        let wrong = |error| invalid(format!("`only`: {error}"), Some("specify services of the project: ?only=api,web"));
-        Label::new(name).map_err(|error| wrong(error).into())
-    };
-    names.split(',').map(label).collect()
+/// Parses a list such as `api,web`. An empty list is an error, because it would select all services.
+fn parse_service_list(names: &str) -> Result<Vec<Label>, Problem> {
+    names.split(',').map(parse_service_label).collect()
+}
+
+fn parse_service_label(name: &str) -> Result<Label, Problem> {
+    let hint = "specify services of the project: ?only=api,web";
+    Label::new(name).map_err(|error| invalid(format!("`only`: {error}"), Some(hint)).into())
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Setting {
+pub struct SettingsQuery {
     #[serde(default)]
     dry_run: bool,
 }
@@ -434,15 +481,15 @@ pub struct Setting {
 pub async fn set_settings(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    QueryParams(Setting { dry_run }): QueryParams<Setting>,
+    QueryParams(SettingsQuery { dry_run }): QueryParams<SettingsQuery>,
     headers: HeaderMap,
     BufferedBody(body): BufferedBody,
 ) -> JsonResult {
     let settings: Settings = match is_json(&headers) {
         true => json(&body)?,
-        false => toml::settings(&file("cluster.toml", &body)?).map_err(Problem::of_file)?,
+        false => toml::settings(&source_file("cluster.toml", &body)?).map_err(Problem::invalid_file)?,
     };
-    content(match dry_run {
+    json_response(match dry_run {
         true => service::plan_settings(&core, &caller, settings).await,
         false => service::set_settings(&core, &caller, settings).await,
     })
@@ -453,7 +500,7 @@ pub(super) fn is_json(headers: &HeaderMap) -> bool {
     media.starts_with(JSON)
 }
 
-fn file(name: &str, body: &[u8]) -> Result<SourceFile, Problem> {
+fn source_file(name: &str, body: &[u8]) -> Result<SourceFile, Problem> {
     match str::from_utf8(body) {
         Ok(text) => Ok(SourceFile { name: name.to_owned(), text: text.to_owned() }),
         Err(error) => Err(invalid(format!("the body is not text: {error}"), None).into()),
@@ -473,10 +520,10 @@ pub async fn missing_modules(
     Authenticated(caller): Authenticated,
     JsonBody(Digests { digests }): JsonBody<Digests>,
 ) -> JsonResult {
-    content(deploy::missing_modules(&core, &caller, digests))
+    json_response(deploy::missing_modules(&core, &caller, digests))
 }
 
-/// Not taken in whole, so the limit on bodies does not hold; the upload has its own.
+/// The body is streamed, so the usual size limit does not apply. The upload has its own limit.
 pub async fn put_module(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
@@ -486,15 +533,16 @@ pub async fn put_module(
 ) -> JsonResult {
     let size = headers.get(header::CONTENT_LENGTH).and_then(|size| size.to_str().ok()?.parse().ok());
     let size = size.ok_or_else(|| invalid("send a module with its Content-Length".to_owned(), None))?;
+
     let mut upload = deploy::receive_module(&core, &caller, &digest, size).await?;
     while let Some(bytes) = body.next().await? {
         upload.push(&bytes).await.map_err(api::blob)?;
     }
-    content(deploy::keep_module(&core, upload).await)
+    json_response(deploy::keep_module(&core, upload).await)
 }
 
 pub async fn nodes(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(status::nodes(&core, &caller).await)
+    json_response(status::nodes(&core, &caller).await)
 }
 
 pub async fn drain(
@@ -502,7 +550,7 @@ pub async fn drain(
     Authenticated(caller): Authenticated,
     PathParams(name): PathParams<String>,
 ) -> JsonResult {
-    content(node::set_duty(&core, &caller, &name, Availability::Drain).await)
+    json_response(node::set_duty(&core, &caller, &name, Availability::Drain).await)
 }
 
 pub async fn undrain(
@@ -510,12 +558,12 @@ pub async fn undrain(
     Authenticated(caller): Authenticated,
     PathParams(name): PathParams<String>,
 ) -> JsonResult {
-    content(node::set_duty(&core, &caller, &name, Availability::Serve).await)
+    json_response(node::set_duty(&core, &caller, &name, Availability::Serve).await)
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Events {
+pub struct EventsParams {
     project: Option<Label>,
     service: Option<ServiceName>,
     since: Option<Timestamp>,
@@ -527,24 +575,24 @@ pub struct Events {
 pub async fn read_events(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    QueryParams(Events { project, service, since, last, follow }): QueryParams<Events>,
+    QueryParams(EventsParams { project, service, since, last, follow }): QueryParams<EventsParams>,
 ) -> Result<Response, Problem> {
     let query = EventsQuery { service, project, since, last, follow };
-    lines::<Event>(core.clone(), caller.token.clone(), events::events(&core, &caller, query).await)
+    ndjson_response::<Event>(core.clone(), caller.token.clone(), events::events(&core, &caller, query).await)
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct InProject {
+pub struct ProjectQuery {
     project: Option<Label>,
 }
 
 pub async fn secrets(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    QueryParams(InProject { project }): QueryParams<InProject>,
+    QueryParams(ProjectQuery { project }): QueryParams<ProjectQuery>,
 ) -> JsonResult {
-    content(secret::list(&core, &caller, project).await)
+    json_response(secret::list(&core, &caller, project).await)
 }
 
 pub async fn set_global_secret(
@@ -553,7 +601,7 @@ pub async fn set_global_secret(
     PathParams(name): PathParams<String>,
     BufferedBody(value): BufferedBody,
 ) -> JsonResult {
-    content(secret::set_bytes(&core, &caller, secret_name(None, &name)?, value.to_vec()).await)
+    json_response(secret::set_bytes(&core, &caller, secret_name(None, &name)?, value.to_vec()).await)
 }
 
 pub async fn set_settings_secret(
@@ -562,7 +610,7 @@ pub async fn set_settings_secret(
     PathParams(name): PathParams<String>,
     BufferedBody(value): BufferedBody,
 ) -> JsonResult {
-    content(secret::set_bytes(&core, &caller, secret_name(None, &name)?.in_settings(), value.to_vec()).await)
+    json_response(secret::set_bytes(&core, &caller, secret_name(None, &name)?.in_settings(), value.to_vec()).await)
 }
 
 pub async fn remove_settings_secret(
@@ -570,7 +618,7 @@ pub async fn remove_settings_secret(
     Authenticated(caller): Authenticated,
     PathParams(name): PathParams<String>,
 ) -> JsonResult {
-    content(secret::remove(&core, &caller, secret_name(None, &name)?.in_settings()).await)
+    json_response(secret::remove(&core, &caller, secret_name(None, &name)?.in_settings()).await)
 }
 
 pub async fn set_secret(
@@ -579,7 +627,7 @@ pub async fn set_secret(
     PathParams((project, name)): PathParams<(Label, String)>,
     BufferedBody(value): BufferedBody,
 ) -> JsonResult {
-    content(secret::set_bytes(&core, &caller, secret_name(Some(project), &name)?, value.to_vec()).await)
+    json_response(secret::set_bytes(&core, &caller, secret_name(Some(project), &name)?, value.to_vec()).await)
 }
 
 fn secret_name(project: Option<Label>, name: &str) -> Result<SecretName, Problem> {
@@ -591,7 +639,7 @@ pub async fn remove_global_secret(
     Authenticated(caller): Authenticated,
     PathParams(name): PathParams<String>,
 ) -> JsonResult {
-    content(secret::remove(&core, &caller, secret_name(None, &name)?).await)
+    json_response(secret::remove(&core, &caller, secret_name(None, &name)?).await)
 }
 
 pub async fn remove_secret(
@@ -599,27 +647,27 @@ pub async fn remove_secret(
     Authenticated(caller): Authenticated,
     PathParams((project, name)): PathParams<(Label, String)>,
 ) -> JsonResult {
-    content(secret::remove(&core, &caller, secret_name(Some(project), &name)?).await)
+    json_response(secret::remove(&core, &caller, secret_name(Some(project), &name)?).await)
 }
 
 pub async fn rotate(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    QueryParams(InProject { project }): QueryParams<InProject>,
+    QueryParams(ProjectQuery { project }): QueryParams<ProjectQuery>,
 ) -> JsonResult {
-    content(secret::rotate(&core, &caller, project).await)
+    json_response(secret::rotate(&core, &caller, project).await)
 }
 
 pub async fn tokens(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(token::list(&core, &caller).await)
+    json_response(token::list(&core, &caller).await)
 }
 
 pub async fn create_token(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    JsonBody(create): JsonBody<CreateToken>,
+    JsonBody(request): JsonBody<CreateToken>,
 ) -> JsonResult {
-    content(token::create(&core, &caller, create).await)
+    json_response(token::create(&core, &caller, request).await)
 }
 
 pub async fn revoke_token(
@@ -627,11 +675,11 @@ pub async fn revoke_token(
     Authenticated(caller): Authenticated,
     PathParams(id): PathParams<TokenId>,
 ) -> JsonResult {
-    content(token::revoke(&core, &caller, id).await)
+    json_response(token::revoke(&core, &caller, id).await)
 }
 
 pub async fn certificates(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(certificate::list(&core, &caller).await)
+    json_response(certificate::list(&core, &caller).await)
 }
 
 pub async fn retry_certificate(
@@ -639,27 +687,27 @@ pub async fn retry_certificate(
     Authenticated(caller): Authenticated,
     PathParams(host): PathParams<String>,
 ) -> JsonResult {
-    content(certificate::retry(&core, &caller, Some(host)).await)
+    json_response(certificate::retry(&core, &caller, Some(host)).await)
 }
 
 pub async fn webhooks(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(webhook::list(&core, &caller).await)
+    json_response(webhook::list(&core, &caller).await)
 }
 
 pub async fn add_webhook(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    JsonBody(new): JsonBody<NewWebhook>,
+    JsonBody(request): JsonBody<NewWebhook>,
 ) -> JsonResult {
-    content(webhook::add(&core, &caller, new).await)
+    json_response(webhook::add(&core, &caller, request).await)
 }
 
 pub async fn remove_webhook(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    PathParams(named): PathParams<String>,
+    PathParams(id_or_name): PathParams<String>,
 ) -> JsonResult {
-    content(webhook::remove(&core, &caller, &named).await)
+    json_response(webhook::remove(&core, &caller, &id_or_name).await)
 }
 
 #[derive(Deserialize)]
@@ -672,14 +720,14 @@ pub struct WebhookTestQuery {
 pub async fn test_webhook(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    PathParams(named): PathParams<String>,
+    PathParams(id_or_name): PathParams<String>,
     QueryParams(WebhookTestQuery { deploy }): QueryParams<WebhookTestQuery>,
 ) -> JsonResult {
-    content(webhook::test(&core, &caller, &named, deploy).await)
+    json_response(webhook::test(&core, &caller, &id_or_name, deploy).await)
 }
 
-pub async fn examine(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(doctor::doctor(&core, &caller).await)
+pub async fn run_doctor(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
+    json_response(doctor::doctor(&core, &caller).await)
 }
 
 pub async fn ask(
@@ -687,16 +735,17 @@ pub async fn ask(
     Authenticated(caller): Authenticated,
     JsonBody(question): JsonBody<Ask>,
 ) -> JsonResult {
-    content(ask::ask(&core, &caller, question).await)
+    json_response(ask::ask(&core, &caller, question).await)
 }
 
 pub async fn generate(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    JsonBody(wanted): JsonBody<Generate>,
+    JsonBody(request): JsonBody<Generate>,
 ) -> JsonResult {
-    content(ask::generate(&core, &caller, wanted).await)
+    json_response(ask::generate(&core, &caller, request).await)
 }
+
 pub async fn test_notify(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(notify::test(&core, &caller).await)
+    json_response(notify::test(&core, &caller).await)
 }

@@ -28,25 +28,27 @@ const LATENCY_POWERS: [u32; 11] = [9, 10, 12, 14, 16, 17, 18, 20, 22, 24, 26];
 pub async fn render(core: &Core, overview: &Overview) -> String {
     // Only the leader has cluster metrics, once the nodes have reported. Zeros before that would look like counter
     // resets, and the totals would then be counted again.
-    let is_known = overview.term.is_some() && overview.view(overview.at).is_informed();
-    let (measured, report) = if is_known {
+    let has_samples = overview.term.is_some() && overview.view(overview.at).is_informed();
+    let (health, report) = if has_samples {
         (Box::pin(evaluate(core)).await.ok(), Box::pin(raft::health::report(&core.raft, &core.peers)).await)
     } else {
         (None, None)
     };
-    let mut page = MetricsWriter { is_known, ..MetricsWriter::default() };
-    health(&mut page, &measured.unwrap_or_default());
-    replication(&mut page, report.as_ref());
-    traffic(&mut page, overview);
-    exposed_ports(&mut page, overview);
-    replicas(&mut page, overview);
-    nodes(&mut page, overview);
-    module_memory(&mut page, overview);
-    forwarded(&mut page, overview);
-    certificates(&mut page, overview);
-    backups(&mut page, overview);
+
+    let mut page = MetricsWriter { has_samples, ..MetricsWriter::default() };
+    write_health(&mut page, &health.unwrap_or_default());
+    write_replication(&mut page, report.as_ref());
+    write_traffic(&mut page, overview);
+    write_exposed_ports(&mut page, overview);
+    write_replicas(&mut page, overview);
+    write_nodes(&mut page, overview);
+    write_module_memory(&mut page, overview);
+    write_log_export(&mut page, overview);
+    write_certificates(&mut page, overview);
+    write_backups(&mut page, overview);
+
     // The remaining metrics are local to this node.
-    page.is_known = true;
+    page.has_samples = true;
     let metrics = core.raft.metrics();
     page.gauge("orca_raft_term", "Current Raft term.", metrics.term.0);
     page.gauge(
@@ -75,35 +77,39 @@ pub async fn render(core: &Core, overview: &Overview) -> String {
     page.text
 }
 
-fn health(page: &mut MetricsWriter, health: &Health) {
+fn write_health(page: &mut MetricsWriter, health: &Health) {
     let mut findings: BTreeMap<_, u64> = BTreeMap::new();
     for finding in &health.findings {
-        *findings.entry([("code", finding.code.clone()), ("severity", word(&finding.severity))]).or_default() += 1;
+        *findings
+            .entry([("code", finding.code.clone()), ("severity", variant_name(&finding.severity))])
+            .or_default() += 1;
     }
+
     let mut checks: BTreeMap<_, u64> = BTreeMap::new();
     for check in &health.checks {
-        *checks.entry([("check", check.name.clone()), ("outcome", word(&check.outcome))]).or_default() += 1;
+        *checks.entry([("check", check.name.clone()), ("outcome", variant_name(&check.outcome))]).or_default() += 1;
     }
+
     for (metric, help, counts) in [
         ("orca_health_findings", "Current problems, by code and severity.", findings),
         ("orca_health_checks", "Health checks, by outcome: passed, failed or unknown.", checks),
     ] {
-        page.head(metric, "gauge", help);
+        page.header(metric, "gauge", help);
         for (labels, count) in counts {
             page.sample(metric, &labels, count);
         }
     }
 }
 
-fn replication(page: &mut MetricsWriter, report: Option<&ReplicationReport>) {
+fn write_replication(page: &mut MetricsWriter, report: Option<&ReplicationReport>) {
     let metric = "orca_raft_replication_lag_entries";
-    page.head(metric, "gauge", "Entries of the leader's log that a voter has not acknowledged.");
+    page.header(metric, "gauge", "Entries of the leader's log that a voter has not acknowledged.");
     for server in report.iter().flat_map(|report| &report.servers).filter(|server| server.votes) {
         page.sample(metric, &[("node", server.name.clone())], server.lag);
     }
 }
 
-fn traffic(page: &mut MetricsWriter, overview: &Overview) {
+fn write_traffic(page: &mut MetricsWriter, overview: &Overview) {
     let view = overview.view(overview.at);
     let services: Vec<_> = overview
         .state
@@ -113,7 +119,8 @@ fn traffic(page: &mut MetricsWriter, overview: &Overview) {
             (vec![("project", name.project.to_string()), ("service", name.service.to_string())], view.totals(name))
         })
         .collect();
-    page.head("orca_requests_total", "counter", "Finished requests, by status class.");
+
+    page.header("orca_requests_total", "counter", "Finished requests, by status class.");
     for (labels, totals) in &services {
         for (class, count) in (1..).zip(totals.statuses) {
             let mut labels = labels.clone();
@@ -121,11 +128,13 @@ fn traffic(page: &mut MetricsWriter, overview: &Overview) {
             page.sample("orca_requests_total", &labels, count);
         }
     }
-    page.head("orca_connections_cut_total", "counter", "Responses and upgraded connections that were aborted.");
+
+    page.header("orca_connections_cut_total", "counter", "Responses and upgraded connections that were aborted.");
     for (labels, totals) in &services {
         page.sample("orca_connections_cut_total", labels, totals.cut);
     }
-    page.head(
+
+    page.header(
         "orca_websockets_moved_total",
         "counter",
         "WebSockets closed with code 1012 because their replica was replaced.",
@@ -133,22 +142,24 @@ fn traffic(page: &mut MetricsWriter, overview: &Overview) {
     for (labels, totals) in &services {
         page.sample("orca_websockets_moved_total", labels, totals.moved);
     }
-    page.head("orca_bad_responses_total", "counter", "Responses that were not forwarded completely, by reason.");
+
+    page.header("orca_bad_responses_total", "counter", "Responses that were not forwarded completely, by reason.");
     for (labels, totals) in &services {
-        for (fault, count) in &totals.faults {
+        for (reason, count) in &totals.faults {
             let mut labels = labels.clone();
-            labels.push(("reason", word(fault)));
+            labels.push(("reason", variant_name(reason)));
             page.sample("orca_bad_responses_total", &labels, count);
         }
     }
+
     let mut refused: BTreeMap<&str, u64> = BTreeMap::new();
-    for (_, seen) in overview.inventory.all() {
-        for (reason, count) in &seen.traffic.refused {
+    for (_, observed) in overview.inventory.all() {
+        for (reason, count) in &observed.traffic.refused {
             let total = refused.entry(reason).or_default();
             *total = total.saturating_add(*count);
         }
     }
-    page.head(
+    page.header(
         "orca_requests_refused_total",
         "counter",
         "Requests rejected by the proxy before routing or by a service's rules, by reason.",
@@ -156,18 +167,23 @@ fn traffic(page: &mut MetricsWriter, overview: &Overview) {
     for (reason, count) in refused {
         page.sample("orca_requests_refused_total", &[("reason", reason.to_owned())], count);
     }
-    page.head("orca_request_duration_seconds", "histogram", "Time from the request header to the end of the response.");
+
+    page.header(
+        "orca_request_duration_seconds",
+        "histogram",
+        "Time from the request header to the end of the response.",
+    );
     for (labels, totals) in &services {
-        latency(page, labels, totals);
+        write_latency(page, labels, totals);
     }
 }
 
 /// The name of an enum variant, as in JSON.
-fn word(variant: &impl Serialize) -> String {
-    serde_json::to_value(variant).ok().and_then(|word| word.as_str().map(str::to_owned)).unwrap_or_default()
+fn variant_name(variant: &impl Serialize) -> String {
+    serde_json::to_value(variant).ok().and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
-fn latency(page: &mut MetricsWriter, labels: &[(&'static str, String)], totals: &Counters) {
+fn write_latency(page: &mut MetricsWriter, labels: &[(&'static str, String)], totals: &Counters) {
     let counts = totals.latency.counts();
     for power in LATENCY_POWERS {
         let bound = Duration::from_micros(1 << power);
@@ -176,70 +192,77 @@ fn latency(page: &mut MetricsWriter, labels: &[(&'static str, String)], totals: 
         labels.push(("le", bound.as_secs_f64().to_string()));
         page.sample("orca_request_duration_seconds_bucket", &labels, below);
     }
-    let mut all = labels.to_vec();
-    all.push(("le", "+Inf".to_owned()));
-    page.sample("orca_request_duration_seconds_bucket", &all, totals.latency.total());
+
+    let mut unbounded_labels = labels.to_vec();
+    unbounded_labels.push(("le", "+Inf".to_owned()));
+    page.sample("orca_request_duration_seconds_bucket", &unbounded_labels, totals.latency.total());
     let seconds = Duration::from_micros(totals.latency_total_us).as_secs_f64();
     page.sample("orca_request_duration_seconds_sum", labels, seconds);
     page.sample("orca_request_duration_seconds_count", labels, totals.latency.total());
 }
 
 /// Per node, because the nodes' counters reset at different times, which a sum would hide.
-fn exposed_ports(page: &mut MetricsWriter, overview: &Overview) {
+fn write_exposed_ports(page: &mut MetricsWriter, overview: &Overview) {
     let mut ports = Vec::new();
     for (name, deployed) in &overview.state.services {
         for port in deployed.spec().expose.keys() {
             for (id, node) in &overview.state.nodes {
-                let seen = overview.inventory.observed(*id).and_then(|seen| seen.facts.ports.get(port));
+                let observed = overview.inventory.observed(*id).and_then(|observed| observed.facts.ports.get(port));
                 let labels = vec![
                     ("project", name.project.to_string()),
                     ("service", name.service.to_string()),
                     ("port", port.to_string()),
                     ("node", node.name.clone()),
                 ];
-                ports.extend(seen.map(|traffic| (labels, traffic)));
+                ports.extend(observed.map(|traffic| (labels, traffic)));
             }
         }
     }
-    let with = |labels: &[(&'static str, String)], label, value: &str| {
-        labels.iter().cloned().chain([(label, value.to_owned())]).collect::<Vec<_>>()
-    };
+
     let metric = "orca_exposed_connections_total";
-    page.head(metric, "counter", "Connections to exposed ports, by forwarding path: kernel or userspace.");
+    page.header(metric, "counter", "Connections to exposed ports, by forwarding path: kernel or userspace.");
     for (labels, traffic) in &ports {
-        page.sample(metric, &with(labels, "by", "kernel"), traffic.connections);
-        page.sample(metric, &with(labels, "by", "orca"), traffic.forwarded);
+        page.sample(metric, &with_label(labels, "by", "kernel"), traffic.connections);
+        page.sample(metric, &with_label(labels, "by", "orca"), traffic.forwarded);
     }
+
     let metric = "orca_exposed_packets_total";
-    page.head(metric, "counter", "Packets to exposed ports that the kernel forwarded to containers.");
+    page.header(metric, "counter", "Packets to exposed ports that the kernel forwarded to containers.");
     for (labels, traffic) in &ports {
         page.sample(metric, labels, traffic.packets);
     }
+
     let metric = "orca_exposed_bytes_total";
-    page.head(metric, "counter", "Bytes to exposed ports that the kernel forwarded to containers.");
+    page.header(metric, "counter", "Bytes to exposed ports that the kernel forwarded to containers.");
     for (labels, traffic) in &ports {
         page.sample(metric, labels, traffic.bytes);
     }
+
     let metric = "orca_exposed_dropped_total";
-    page.head(metric, "counter", "Packets to exposed ports that were dropped or delayed, by reason.");
+    page.header(metric, "counter", "Packets to exposed ports that were dropped or delayed, by reason.");
     for (labels, traffic) in &ports {
         for (reason, count) in &traffic.drops {
-            page.sample(metric, &with(labels, "reason", reason.word()), count);
+            page.sample(metric, &with_label(labels, "reason", reason.word()), count);
         }
     }
 }
 
-fn replicas(page: &mut MetricsWriter, overview: &Overview) {
+fn with_label(labels: &[(&'static str, String)], label: &'static str, value: &str) -> Vec<(&'static str, String)> {
+    labels.iter().cloned().chain([(label, value.to_owned())]).collect()
+}
+
+fn write_replicas(page: &mut MetricsWriter, overview: &Overview) {
     let mut ready: BTreeMap<_, u64> = BTreeMap::new();
-    let mut busy: BTreeMap<_, u64> = BTreeMap::new();
+    let mut in_flight: BTreeMap<_, u64> = BTreeMap::new();
     let view = overview.view(overview.at);
     for (id, placement) in &overview.state.placements {
         let report = overview.inventory.replica(placement.node, *id);
         let is_ready = report.is_some_and(|report| report.phase == Phase::Ready);
         *ready.entry(&placement.service).or_default() +=
             u64::from(is_ready && placement.state == PlacementState::Serve);
-        *busy.entry(&placement.service).or_default() += view.in_flight(*id);
+        *in_flight.entry(&placement.service).or_default() += view.in_flight(*id);
     }
+
     type Value<'a> = Box<dyn Fn(&orca_model::id::ServiceName) -> u64 + 'a>;
     let gauges: [(&str, &str, Value<'_>); 3] = [
         (
@@ -255,11 +278,12 @@ fn replicas(page: &mut MetricsWriter, overview: &Overview) {
         (
             "orca_requests_in_flight",
             "Requests and upgraded connections in progress.",
-            Box::new(|name| busy.get(name).copied().unwrap_or(0)),
+            Box::new(|name| in_flight.get(name).copied().unwrap_or(0)),
         ),
     ];
+
     for (metric, help, value) in gauges {
-        page.head(metric, "gauge", help);
+        page.header(metric, "gauge", help);
         for name in overview.state.services.keys() {
             let labels = [("project", name.project.to_string()), ("service", name.service.to_string())];
             page.sample(metric, &labels, value(name));
@@ -267,79 +291,88 @@ fn replicas(page: &mut MetricsWriter, overview: &Overview) {
     }
 }
 
-fn nodes(page: &mut MetricsWriter, overview: &Overview) {
+fn write_nodes(page: &mut MetricsWriter, overview: &Overview) {
     let Overview { state, inventory, at, .. } = overview;
-    page.head("orca_node_alive", "gauge", "1 if the node is reachable, else 0.");
+    page.header("orca_node_alive", "gauge", "1 if the node is reachable, else 0.");
     for (id, node) in &state.nodes {
         let is_alive = !node.dead && !inventory.is_silent(*id, *at);
         page.sample("orca_node_alive", &[("node", node.name.clone())], u64::from(is_alive));
     }
-    page.head("orca_node_disk_free_bytes", "gauge", "Free space on the node's data disk.");
+
+    page.header("orca_node_disk_free_bytes", "gauge", "Free space on the node's data disk.");
     for (id, node) in &state.nodes {
-        if let Some(seen) = inventory.observed(*id) {
-            let free = seen.facts.disk_available.0;
+        if let Some(observed) = inventory.observed(*id) {
+            let free = observed.facts.disk_available.0;
             page.sample("orca_node_disk_free_bytes", &[("node", node.name.clone())], free);
         }
     }
 }
 
 /// Only certificates issued by a CA: Orca renews no others.
-fn certificates(page: &mut MetricsWriter, overview: &Overview) {
+fn write_certificates(page: &mut MetricsWriter, overview: &Overview) {
     let metric = "orca_certificate_expiry_timestamp_seconds";
-    page.head(metric, "gauge", "Expiry time of a host's certificate, in seconds since the Unix epoch.");
-    for shown in certificate::certificates(&overview.state) {
-        if let Some(end) = shown.not_after {
-            page.sample(metric, &[("host", shown.host)], end.0 / 1_000);
+    page.header(metric, "gauge", "Expiry time of a host's certificate, in seconds since the Unix epoch.");
+    for status in certificate::certificates(&overview.state) {
+        if let Some(expiry) = status.not_after {
+            page.sample(metric, &[("host", status.host)], expiry.0 / 1_000);
         }
     }
 }
 
-fn backups(page: &mut MetricsWriter, overview: &Overview) {
+fn write_backups(page: &mut MetricsWriter, overview: &Overview) {
     let state = &overview.state;
     // No further backup is expected for a volume that no longer exists.
-    let is_there =
+    let expects_backups =
         |name: &VolumeName| state.settings.backup.is_some() && state.volume_home(&name.project, &name.volume).is_some();
-    let volumes: Vec<_> = state.backups.volumes.iter().filter(|(name, _)| is_there(name)).collect();
+    let volumes: Vec<_> = state.backups.volumes.iter().filter(|(name, _)| expects_backups(name)).collect();
     let labels = |name: &VolumeName| [("project", name.project.to_string()), ("volume", name.volume.to_string())];
+
     let metric = "orca_backup_last_success_timestamp_seconds";
-    page.head(metric, "gauge", "Time of the newest backup of a volume, in seconds since the Unix epoch.");
+    page.header(metric, "gauge", "Time of the newest backup of a volume, in seconds since the Unix epoch.");
     for (name, record) in &volumes {
         if let Some(last) = &record.last {
             page.sample(metric, &labels(name), last.at.0 / 1_000);
         }
     }
-    page.head("orca_backup_failing", "gauge", "1 if the last backup of a volume failed or cannot be restored, else 0.");
+
+    page.header(
+        "orca_backup_failing",
+        "gauge",
+        "1 if the last backup of a volume failed or cannot be restored, else 0.",
+    );
     for (name, record) in &volumes {
         page.sample("orca_backup_failing", &labels(name), u64::from(record.trouble().is_some()));
     }
 }
 
 /// The memory that the modules on each node share.
-fn module_memory(page: &mut MetricsWriter, overview: &Overview) {
+fn write_module_memory(page: &mut MetricsWriter, overview: &Overview) {
     let nodes: Vec<_> = overview
         .state
         .nodes
         .iter()
         .filter_map(|(id, node)| Some((node, overview.inventory.observed(*id)?.facts.module_memory.as_ref()?)))
         .collect();
-    for (metric, help, of_total) in [
+
+    for (metric, help, is_total) in [
         ("orca_module_memory_bytes", "Memory that all module instances of a node can use together.", true),
         ("orca_module_memory_used_bytes", "Memory that all module instances of a node use.", false),
     ] {
-        page.head(metric, "gauge", help);
+        page.header(metric, "gauge", help);
         for (node, memory) in &nodes {
-            let value = if of_total { memory.total } else { memory.used };
+            let value = if is_total { memory.total } else { memory.used };
             page.sample(metric, &[("node", node.name.clone())], value.0);
         }
     }
+
     let mut refused: BTreeMap<_, u64> = BTreeMap::new();
     for (_, memory) in &nodes {
-        for (name, of_service) in &memory.refused {
-            *refused.entry(name).or_default() += of_service.count;
+        for (name, refusals) in &memory.refused {
+            *refused.entry(name).or_default() += refusals.count;
         }
     }
     let metric = "orca_module_memory_refused_total";
-    page.head(metric, "counter", "Requests and scheduled runs refused because modules had no memory left.");
+    page.header(metric, "counter", "Requests and scheduled runs refused because modules had no memory left.");
     for (name, count) in refused {
         let labels = [("project", name.project.to_string()), ("service", name.service.to_string())];
         page.sample(metric, &labels, count);
@@ -347,26 +380,30 @@ fn module_memory(page: &mut MetricsWriter, overview: &Overview) {
 }
 
 /// The status of each node's log export to collectors.
-fn forwarded(page: &mut MetricsWriter, overview: &Overview) {
+fn write_log_export(page: &mut MetricsWriter, overview: &Overview) {
     let nodes = overview.state.nodes.iter().filter_map(|(id, node)| Some((node, overview.inventory.observed(*id)?)));
-    let all: Vec<_> = nodes
-        .flat_map(|(node, seen)| {
+    let collectors: Vec<_> = nodes
+        .flat_map(|(node, observed)| {
             let labels = |to: &str| [("node", node.name.clone()), ("collector", to.to_owned())];
-            seen.facts.forwarded.iter().map(move |collector| (labels(&collector.to), collector))
+            observed.facts.forwarded.iter().map(move |collector| (labels(&collector.to), collector))
         })
         .collect();
+
     type Value = fn(&ExportStatus) -> u64;
     let metrics: [(&str, &str, &str, Value); 4] = [
-        ("orca_log_lines_sent_total", "counter", "Log lines accepted by a collector.", |one| one.acknowledged),
-        ("orca_log_lines_lost_total", "counter", "Log lines that were never delivered to a collector.", |one| one.lost),
-        ("orca_log_lines_held", "gauge", "Log lines queued for a collector.", |one| one.held),
-        ("orca_collector_failing", "gauge", "1 if the last request to a collector failed, else 0.", |one| {
-            u64::from(one.fault.is_some())
+        ("orca_log_lines_sent_total", "counter", "Log lines accepted by a collector.", |status| status.acknowledged),
+        ("orca_log_lines_lost_total", "counter", "Log lines that were never delivered to a collector.", |status| {
+            status.lost
+        }),
+        ("orca_log_lines_held", "gauge", "Log lines queued for a collector.", |status| status.held),
+        ("orca_collector_failing", "gauge", "1 if the last request to a collector failed, else 0.", |status| {
+            u64::from(status.fault.is_some())
         }),
     ];
+
     for (metric, kind, help, value) in metrics {
-        page.head(metric, kind, help);
-        for (labels, collector) in &all {
+        page.header(metric, kind, help);
+        for (labels, collector) in &collectors {
             page.sample(metric, labels, value(collector));
         }
     }
@@ -376,28 +413,28 @@ fn forwarded(page: &mut MetricsWriter, overview: &Overview) {
 struct MetricsWriter {
     text: String,
     /// If false, metrics have a header but no samples.
-    is_known: bool,
+    has_samples: bool,
 }
 
 impl MetricsWriter {
     fn gauge(&mut self, name: &str, help: &str, value: u64) {
-        self.head(name, "gauge", help);
+        self.header(name, "gauge", help);
         self.sample(name, &[], value);
     }
 
     fn counter(&mut self, name: &str, help: &str, value: u64) {
-        self.head(name, "counter", help);
+        self.header(name, "counter", help);
         self.sample(name, &[], value);
     }
 
-    fn head(&mut self, name: &str, kind: &str, help: &str) {
+    fn header(&mut self, name: &str, kind: &str, help: &str) {
         self.line(format_args!("# HELP {name} {help}"));
         self.line(format_args!("# TYPE {name} {kind}"));
     }
 
     /// Project and service names are DNS labels, so they need no escaping.
     fn sample(&mut self, name: &str, labels: &[(&'static str, String)], value: impl fmt::Display) {
-        if !self.is_known {
+        if !self.has_samples {
             return;
         }
         if labels.is_empty() {
@@ -433,8 +470,8 @@ mod tests {
             fix: None,
         };
         let check = HealthCheck { name: "dns".to_owned(), outcome: CheckOutcome::Unknown, detail: String::new() };
-        let mut page = MetricsWriter { is_known: true, ..MetricsWriter::default() };
-        health(&mut page, &Health { findings: vec![finding("one"), finding("two")], checks: vec![check] });
+        let mut page = MetricsWriter { has_samples: true, ..MetricsWriter::default() };
+        write_health(&mut page, &Health { findings: vec![finding("one"), finding("two")], checks: vec![check] });
         assert_eq!(
             page.text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>(),
             [
@@ -448,10 +485,10 @@ mod tests {
     fn a_histogram_has_its_sum_and_its_count() {
         let mut counts = vec![0; HISTOGRAM_BUCKETS];
         counts[bucket_of(Duration::from_millis(250))] = 2;
-        let latency_of = Histogram::from_counts(counts);
-        let totals = Counters { latency: latency_of, latency_total_us: 500_250, ..Counters::default() };
-        let mut page = MetricsWriter { is_known: true, ..MetricsWriter::default() };
-        latency(&mut page, &[("service", "web".to_owned())], &totals);
+        let histogram = Histogram::from_counts(counts);
+        let totals = Counters { latency: histogram, latency_total_us: 500_250, ..Counters::default() };
+        let mut page = MetricsWriter { has_samples: true, ..MetricsWriter::default() };
+        write_latency(&mut page, &[("service", "web".to_owned())], &totals);
         let last: Vec<&str> = page.text.lines().rev().take(3).collect();
         assert_eq!(
             last,

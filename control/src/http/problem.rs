@@ -27,22 +27,22 @@ use crate::clock::now;
 use crate::listener::ApiListener;
 use crate::listener::limits::LimitExceeded;
 
-/// When there may be room again.
+/// The `Retry-After` value for a request that exceeded a connection limit.
 const RETRY_SECS: u32 = 1;
 
-const WHAT_THERE_IS: &str = "GET /api/v1/openapi.json lists all paths";
+const OPENAPI_HINT: &str = "GET /api/v1/openapi.json lists all paths";
 
 /// An error response.
 #[derive(Debug)]
 pub struct Problem {
     status: StatusCode,
     refused: Refused,
-    /// What is wrong with a file, or does not fit the cluster, one by one.
+    /// The individual errors in a file, or its conflicts with the cluster state.
     errors: Vec<SpecProblem>,
-    /// After how many seconds it may be worth another try.
+    /// The value of the `Retry-After` header.
     retry_secs: Option<u32>,
-    /// The connection is not used again.
-    closes: bool,
+    /// Whether the connection is closed after this response.
+    closes_connection: bool,
 }
 
 #[derive(Serialize)]
@@ -62,25 +62,26 @@ pub struct Body<'a> {
 
 impl Problem {
     pub fn new(status: StatusCode, refused: Refused) -> Problem {
-        Problem { status, refused, errors: Vec::new(), retry_secs: None, closes: false }
+        Problem { status, refused, errors: Vec::new(), retry_secs: None, closes_connection: false }
     }
 
-    fn last(status: StatusCode, reason: Reason, message: String, hint: &str) -> Problem {
+    /// An error after which the connection is closed.
+    fn closing(status: StatusCode, reason: Reason, message: String, hint: &str) -> Problem {
         let refused = Refused { reason, message, hint: Some(hint.to_owned()), unfit: Vec::new() };
-        Problem { closes: true, ..Problem::new(status, refused) }
+        Problem { closes_connection: true, ..Problem::new(status, refused) }
     }
 
-    /// The client did not send what it had begun to.
-    pub fn late(what: &str, within: Duration) -> Problem {
-        let message = format!("{what} within {} s", within.as_secs_f32());
+    /// The client did not finish its request in time.
+    pub fn timed_out(description: &str, timeout: Duration) -> Problem {
+        let message = format!("{description} within {} s", timeout.as_secs_f32());
         let hint = "send each request completely and without pauses";
-        Problem::last(StatusCode::REQUEST_TIMEOUT, Reason::TimedOut, message, hint)
+        Problem::closing(StatusCode::REQUEST_TIMEOUT, Reason::TimedOut, message, hint)
     }
 
-    /// A client on another machine did not speak TLS.
-    pub fn plain() -> Problem {
+    /// A client on another machine did not use TLS.
+    pub fn tls_required() -> Problem {
         let message = "this port requires HTTPS; this request was sent unencrypted".to_owned();
-        Problem::last(
+        Problem::closing(
             StatusCode::BAD_REQUEST,
             Reason::Invalid,
             message,
@@ -90,24 +91,26 @@ impl Problem {
 
     pub fn too_slow(bytes_per_second: u64) -> Problem {
         let message = format!("the body arrived more slowly than {} KiB/s", bytes_per_second >> 10);
-        Problem::last(StatusCode::REQUEST_TIMEOUT, Reason::TimedOut, message, "send it over a faster connection")
+        Problem::closing(StatusCode::REQUEST_TIMEOUT, Reason::TimedOut, message, "send it over a faster connection")
     }
 
-    pub fn crowded(crowded: LimitExceeded) -> Problem {
-        let (status, hint) = match crowded {
-            LimitExceeded::Holder(_) | LimitExceeded::HolderBodies(_) => {
+    pub fn limit_exceeded(limit: LimitExceeded) -> Problem {
+        let (status, hint) = match limit {
+            LimitExceeded::TokenConnections(_) | LimitExceeded::TokenBodies(_) => {
                 (StatusCode::TOO_MANY_REQUESTS, "close some connections, or give each client its own token")
             }
-            LimitExceeded::All(_) | LimitExceeded::AllBodies(_) => (StatusCode::SERVICE_UNAVAILABLE, "try again"),
+            LimitExceeded::AllConnections(_) | LimitExceeded::AllBodies(_) => {
+                (StatusCode::SERVICE_UNAVAILABLE, "try again")
+            }
         };
-        let problem = Problem::last(status, Reason::Conflict, crowded.to_string(), hint);
+        let problem = Problem::closing(status, Reason::Conflict, limit.to_string(), hint);
         Problem { retry_secs: Some(RETRY_SECS), ..problem }
     }
 
-    /// The connection had to give up its place while it sent.
-    pub fn gave_way() -> Problem {
+    /// The connection was evicted while it sent a body.
+    pub fn evicted() -> Problem {
         let message = "all connections were in use, so this one was closed because its token had the most".to_owned();
-        let problem = Problem::last(
+        let problem = Problem::closing(
             StatusCode::SERVICE_UNAVAILABLE,
             Reason::Conflict,
             message,
@@ -116,14 +119,14 @@ impl Problem {
         Problem { retry_secs: Some(RETRY_SECS), ..problem }
     }
 
-    pub fn of_file(errors: Vec<SpecProblem>) -> Problem {
+    pub fn invalid_file(errors: Vec<SpecProblem>) -> Problem {
         let count = errors.len();
         let message = format!("{count} {} in the file", if count == 1 { "error" } else { "errors" });
         Problem { errors, ..invalid(message, None).into() }
     }
 
-    /// With the places in the file of what does not fit the cluster, if that is what is refused.
-    pub fn placed(self, file: &SourceFile, project: &Project) -> Problem {
+    /// If the refusal has conflicts with the cluster state, adds their locations in the file.
+    pub fn with_conflict_locations(self, file: &SourceFile, project: &Project) -> Problem {
         Problem { errors: toml::locate_conflicts(file, &faults(project, &self.refused.unfit)), ..self }
     }
 }
@@ -153,7 +156,8 @@ impl IntoResponse for Problem {
             hint: self.refused.hint.as_deref(),
             errors: &self.errors,
         };
-        let body = serde_json::to_vec(&body).expect("a problem of fixed form can be written");
+        let body = serde_json::to_vec(&body).expect("a problem is always serializable");
+
         let mut response = (self.status, [(header::CONTENT_TYPE, "application/problem+json")], body).into_response();
         if self.status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, header::HeaderValue::from_static("Bearer"));
@@ -161,25 +165,27 @@ impl IntoResponse for Problem {
         if let Some(seconds) = self.retry_secs {
             response.headers_mut().insert(header::RETRY_AFTER, header::HeaderValue::from(seconds));
         }
-        if self.closes {
+        if self.closes_connection {
             response.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("close"));
         }
         response
     }
 }
 
-/// Refuses what was not addressed to this machine by itself. Somebody's browser may be led here by a name of anyone's
-/// (DNS rebinding), or by a page of anyone's; neither has a token, and neither should learn even what is open. Over TLS
-/// neither gets this far, and no page can have a browser say what the proxy says of the requests that it passes on.
-pub async fn only_addressed(mut request: Request, next: Next) -> Result<Response, Problem> {
+/// Rejects a plain HTTP request that has a foreign `Host`, or an `Origin`. DNS rebinding or any web page can direct a
+/// user's browser to this port. Such a request has no token, and must not read even the public routes. Over TLS it does
+/// not get this far, and no page can make a browser send the headers that the proxy adds to the requests that it
+/// forwards.
+pub async fn check_local_request(mut request: Request, next: Next) -> Result<Response, Problem> {
     if request.extensions().get().is_none_or(|origin: &Origin| !origin.is_local) {
         return Ok(next.run(request).await);
     }
-    let named = request.uri().host().or_else(|| request.headers().get(header::HOST)?.to_str().ok());
-    let is_named = named.is_some_and(is_local);
+
+    let host = request.uri().host().or_else(|| request.headers().get(header::HOST)?.to_str().ok());
+    let has_local_host = host.is_some_and(is_loopback_host);
     // The proxy sends a local host name, which a web page cannot make a browser send for the page's own domain.
-    if is_named && request.headers().get(FORWARDED_PROTO).is_some_and(|scheme| scheme == "https") {
-        let client = client(request.headers());
+    if has_local_host && request.headers().get(FORWARDED_PROTO).is_some_and(|scheme| scheme == "https") {
+        let client = forwarded_client_address(request.headers());
         if let (Some(origin), Some(client)) = (request.extensions_mut().get_mut::<Origin>(), client) {
             origin.source = SocketAddr::new(client, 0);
         }
@@ -188,9 +194,11 @@ pub async fn only_addressed(mut request: Request, next: Next) -> Result<Response
         response.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("close"));
         return Ok(response);
     }
-    if is_named && !request.headers().contains_key(header::ORIGIN) {
+
+    if has_local_host && !request.headers().contains_key(header::ORIGIN) {
         return Ok(next.run(request).await);
     }
+
     let hint = "use 127.0.0.1 or localhost from a client other than a browser; from another machine, use https://";
     let message = "without TLS, the HTTP API accepts only clients on this machine".to_owned();
     Err(Problem::new(StatusCode::MISDIRECTED_REQUEST, invalid(message, Some(hint))))
@@ -198,38 +206,39 @@ pub async fn only_addressed(mut request: Request, next: Next) -> Result<Response
 
 const FORWARDED_PROTO: &str = "x-forwarded-proto";
 
-/// For whom the proxy passes a request on. What others have said before it, they may have made up.
-fn client(headers: &HeaderMap) -> Option<IpAddr> {
-    let said = headers.get_all("x-forwarded-for").iter().next_back()?.to_str().ok()?;
-    said.rsplit(',').next()?.trim().parse().ok()
+/// The client address that the proxy appended to `X-Forwarded-For`. Earlier entries may be forged.
+fn forwarded_client_address(headers: &HeaderMap) -> Option<IpAddr> {
+    let addresses = headers.get_all("x-forwarded-for").iter().next_back()?.to_str().ok()?;
+    addresses.rsplit(',').next()?.trim().parse().ok()
 }
 
-/// Whether a `Host` names the loopback interface, with a port or without.
-fn is_local(host: &str) -> bool {
+/// Whether a `Host` value, with or without a port, names the loopback interface.
+fn is_loopback_host(host: &str) -> bool {
     let bracketed = host.strip_prefix('[').and_then(|rest| rest.split_once(']')).map(|(address, _)| address);
     let name = bracketed.unwrap_or_else(|| host.split_once(':').map_or(host, |(name, _)| name));
     name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-pub async fn no_control(State(front): State<ApiListener>) -> Problem {
-    let why = front.said().unwrap_or_else(|| "the control plane is starting; try again".to_owned());
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, crate::api::failed(why))
+pub async fn control_unavailable(State(listener): State<ApiListener>) -> Problem {
+    let reason = listener.said().unwrap_or_else(|| "the control plane is starting; try again".to_owned());
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, crate::api::failed(reason))
 }
 
-pub async fn no_route() -> Problem {
-    crate::api::not_found("this path does not exist".to_owned(), Some(WHAT_THERE_IS)).into()
+pub async fn route_not_found() -> Problem {
+    crate::api::not_found("this path does not exist".to_owned(), Some(OPENAPI_HINT)).into()
 }
 
-/// Axum says in `Allow` which methods there are.
-pub async fn no_method(method: Method) -> Problem {
+/// Axum lists the supported methods in the `Allow` header.
+pub async fn method_not_allowed(method: Method) -> Problem {
     let message = format!("{method} is not allowed for this path");
-    Problem::new(StatusCode::METHOD_NOT_ALLOWED, invalid(message, Some(WHAT_THERE_IS)))
+    Problem::new(StatusCode::METHOD_NOT_ALLOWED, invalid(message, Some(OPENAPI_HINT)))
 }
 
 /// The connection that a request came on.
 pub fn origin(parts: &Parts) -> Result<&Origin, Problem> {
-    let nowhere = || crate::api::failed("the request has no source address; this is a bug in Orca".to_owned()).into();
-    parts.extensions.get().ok_or_else(nowhere)
+    let missing_origin =
+        || crate::api::failed("the request has no source address; this is a bug in Orca".to_owned()).into();
+    parts.extensions.get().ok_or_else(missing_origin)
 }
 
 /// The caller, identified by a bearer token that is looked up for each request.
@@ -241,37 +250,44 @@ impl FromRequestParts<Arc<Core>> for Authenticated {
     async fn from_request_parts(parts: &mut Parts, core: &Arc<Core>) -> Result<Authenticated, Problem> {
         let &Origin { source, ref slot, .. } = origin(parts)?;
         let now = now();
-        let shown = parts.headers.get(header::AUTHORIZATION);
-        let found = bearer(shown)
+        let authorization = parts.headers.get(header::AUTHORIZATION);
+        let identified = parse_bearer_token(authorization)
             .and_then(|token| auth::identify_by_secret(&core.raft.state(), &token.id, &token.secret, source, now));
-        match found {
+
+        match identified {
             Ok(caller) => {
-                slot.held_by(&caller.token).map_err(Problem::crowded)?;
+                slot.set_authenticated(&caller.token).map_err(Problem::limit_exceeded)?;
                 Ok(Authenticated(caller))
             }
-            Err(nobody) => {
-                slot.held_by_nobody();
-                Err(unknown(core, nobody, source, shown.is_some(), now))
+            Err(error) => {
+                slot.set_unauthenticated();
+                Err(reject_unauthenticated(core, error, source, authorization.is_some(), now))
             }
         }
     }
 }
 
-fn unknown(core: &Core, nobody: Unauthenticated, source: SocketAddr, has_tried: bool, now: Timestamp) -> Problem {
+fn reject_unauthenticated(
+    core: &Core,
+    error: Unauthenticated,
+    source: SocketAddr,
+    has_credentials: bool,
+    now: Timestamp,
+) -> Problem {
     if core.refusals.is_shut_out(source.ip(), now) {
         let message = auth::SHUT_OUT.to_owned();
         let refused = Refused { reason: Reason::Unauthorised, message, hint: None, unfit: Vec::new() };
         return Problem { retry_secs: Some(auth::WINDOW_SECS), ..Problem::new(StatusCode::TOO_MANY_REQUESTS, refused) };
     }
     // A request without a token does not count as a failed attempt.
-    if has_tried {
+    if has_credentials {
         core.refusals.unauthenticated(source, now);
     }
-    Problem::new(StatusCode::UNAUTHORIZED, unauthenticated(nobody))
+    Problem::new(StatusCode::UNAUTHORIZED, unauthenticated(error))
 }
 
-fn bearer(shown: Option<&header::HeaderValue>) -> Result<Token, Unauthenticated> {
-    let text = shown.and_then(|value| value.to_str().ok()).ok_or(Unauthenticated)?;
+fn parse_bearer_token(authorization: Option<&header::HeaderValue>) -> Result<Token, Unauthenticated> {
+    let text = authorization.and_then(|value| value.to_str().ok()).ok_or(Unauthenticated)?;
     let (scheme, token) = text.split_once(' ').ok_or(Unauthenticated)?;
     if !scheme.eq_ignore_ascii_case("bearer") {
         return Err(Unauthenticated);
@@ -279,7 +295,7 @@ fn bearer(shown: Option<&header::HeaderValue>) -> Result<Token, Unauthenticated>
     token.parse().map_err(|_| Unauthenticated)
 }
 
-/// What the path names.
+/// The path parameters. Unlike [`Path`], it rejects a request with a [`Problem`].
 pub struct PathParams<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathParams<T> {
@@ -293,7 +309,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathPar
     }
 }
 
-/// What the query asks for.
+/// The query parameters. Unlike [`Query`], it rejects a request with a [`Problem`].
 pub struct QueryParams<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for QueryParams<T> {
@@ -320,11 +336,11 @@ mod tests {
         for local in
             ["127.0.0.1", "127.0.0.1:6880", "127.9.9.9:1", "localhost", "LocalHost:6880", "[::1]", "[::1]:6880"]
         {
-            assert!(is_local(local), "{local}");
+            assert!(is_loopback_host(local), "{local}");
         }
         for other in ["", ":6880", "evil.example", "127.0.0.1.evil.example:6880", "localhost.evil", "10.0.0.1", "[::2]"]
         {
-            assert!(!is_local(other), "{other}");
+            assert!(!is_loopback_host(other), "{other}");
         }
     }
 }

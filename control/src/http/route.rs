@@ -27,11 +27,12 @@ pub struct Route {
     pub summary: &'static str,
     /// Each parameter with its type and description.
     pub query: &'static [(&'static str, &'static str, &'static str)],
+    /// The description of the request body.
     pub body: Option<&'static str>,
     /// The media types of the request body, each with its payload type.
-    pub sent: &'static [(&'static str, &'static str)],
+    pub request_types: &'static [(&'static str, &'static str)],
     /// The response's media type and payload type. For line-delimited responses, the type of each line.
-    pub answer: (&'static str, &'static str),
+    pub response: (&'static str, &'static str),
     /// Served without a token.
     pub open: bool,
     /// Authenticated by a signature instead of a token.
@@ -42,8 +43,19 @@ const TOML: &str = "application/toml";
 
 impl Route {
     fn new(method: Method, path: &'static str, summary: &'static str, handler: MethodRouter<Arc<Core>>) -> Route {
-        let answer = (JSON, "Changed");
-        Route { method, path, handler, summary, query: &[], body: None, sent: &[], answer, open: false, signed: false }
+        let response = (JSON, "Changed");
+        Route {
+            method,
+            path,
+            handler,
+            summary,
+            query: &[],
+            body: None,
+            request_types: &[],
+            response,
+            open: false,
+            signed: false,
+        }
     }
 
     fn get<H: Handler<T, Arc<Core>>, T: 'static>(path: &'static str, summary: &'static str, handler: H) -> Route {
@@ -66,21 +78,21 @@ impl Route {
         Route { query, ..self }
     }
 
-    fn takes(self, description: &'static str, sent: &'static [(&'static str, &'static str)]) -> Route {
-        Route { body: Some(description), sent, ..self }
+    fn accepts(self, description: &'static str, request_types: &'static [(&'static str, &'static str)]) -> Route {
+        Route { body: Some(description), request_types, ..self }
     }
 
     /// Overrides the default response type, which is the result of a change.
-    fn answers(self, what: &'static str) -> Route {
-        Route { answer: (self.answer.0, what), ..self }
+    fn returns(self, payload_type: &'static str) -> Route {
+        Route { response: (self.response.0, payload_type), ..self }
     }
 
-    fn in_lines(self) -> Route {
-        Route { answer: (LINES, self.answer.1), ..self }
+    fn ndjson(self) -> Route {
+        Route { response: (LINES, self.response.1), ..self }
     }
 
-    fn in_text(self) -> Route {
-        Route { answer: (TEXT, "string"), ..self }
+    fn plain_text(self) -> Route {
+        Route { response: (TEXT, "string"), ..self }
     }
 
     fn open(self) -> Route {
@@ -110,42 +122,42 @@ pub fn routes() -> Vec<Route> {
         &[("project", "Label", "only this project; if omitted, the global scope or all projects")];
     let mut routes = vec![
         Route::get("/api/v1/health", "Check that the store works and a leader is known.", handler::health)
-            .answers("Health")
+            .returns("Health")
             .open(),
-        Route::get("/api/v1/openapi.json", "Get this OpenAPI document.", openapi).answers("any").open(),
-        Route::get("/metrics", "Get Prometheus metrics.", handler::show_metrics).in_text(),
+        Route::get("/api/v1/openapi.json", "Get this OpenAPI document.", openapi).returns("any").open(),
+        Route::get("/metrics", "Get Prometheus metrics.", handler::show_metrics).plain_text(),
         Route::get("/api/v1/whoami", "Show the name and permissions of the caller's token.", handler::whoami)
-            .answers("Whoami"),
-        Route::get("/api/v1/status", "Get the status of the cluster.", handler::all_status).answers("Status"),
-        Route::get("/api/v1/services", "List services.", handler::services).answers("[ServiceStatus]"),
-        Route::get("/api/v1/services/{project}/{service}", "Get the status of a service.", handler::one_service)
-            .answers("ServiceStatus"),
+            .returns("Whoami"),
+        Route::get("/api/v1/status", "Get the status of the cluster.", handler::cluster_status).returns("Status"),
+        Route::get("/api/v1/services", "List services.", handler::services).returns("[ServiceStatus]"),
+        Route::get("/api/v1/services/{project}/{service}", "Get the status of a service.", handler::service_status)
+            .returns("ServiceStatus"),
         Route::delete("/api/v1/services/{project}/{service}", "Remove a service.", handler::remove).query(&[(
             "volumes",
             "boolean",
             "remove its volumes too, with all their data",
         )]),
         Route::get("/api/v1/services/{project}/{service}/why", "Diagnose a service and suggest a fix.", handler::why)
-            .answers("Why"),
+            .returns("Why"),
         Route::get(
             "/api/v1/services/{project}/{service}/history",
             "List the revisions and rollouts of a service.",
             handler::history,
         )
-        .answers("History"),
+        .returns("History"),
         Route::get(
             "/api/v1/services/{project}/{service}/spec",
             "Get the specification of the current revision.",
             handler::spec,
         )
-        .answers("Spec"),
+        .returns("Spec"),
         Route::get(
             "/api/v1/services/{project}/{service}/progress",
             "Stream status changes of a service.",
             handler::progress,
         )
-        .answers("Progress")
-        .in_lines(),
+        .returns("Progress")
+        .ndjson(),
         Route::get(
             "/api/v1/services/{project}/{service}/logs",
             "Get the logs of a service's replicas, ordered by time.",
@@ -158,10 +170,10 @@ pub fn routes() -> Vec<Route> {
             ("follow", "boolean", "keep streaming new lines"),
             ("grep", "string", "only lines that contain this text"),
         ])
-        .answers("LogLine")
-        .in_lines(),
+        .returns("LogLine")
+        .ndjson(),
         Route::post("/api/v1/services/{project}/{service}/scale", "Change the number of replicas.", handler::scale)
-            .takes("`{\"replicas\": 3}`", &[(JSON, "Scaling")]),
+            .accepts("`{\"replicas\": 3}`", &[(JSON, "Scaling")]),
         Route::post(
             "/api/v1/services/{project}/{service}/stop",
             "Stop a service and keep its specification.",
@@ -194,33 +206,33 @@ pub fn routes() -> Vec<Route> {
             "Roll back to the previous revision, or to a given one.",
             handler::rollback,
         )
-        .takes("empty, or `{\"to\": 3}`", &[(JSON, "Rollback")]),
+        .accepts("empty, or `{\"to\": 3}`", &[(JSON, "Rollback")]),
         Route::put("/api/v1/projects/{project}", "Deploy a project.", handler::deploy_project)
             .query(DEPLOY)
-            .takes("a service.toml, or a project", &[(TOML, "string"), (JSON, "Project")])
-            .answers("Deployed"),
-        Route::get("/api/v1/previews", "List preview environments.", handler::previews).answers("Previews"),
+            .accepts("a service.toml, or a project", &[(TOML, "string"), (JSON, "Project")])
+            .returns("Deployed"),
+        Route::get("/api/v1/previews", "List preview environments.", handler::previews).returns("Previews"),
         Route::post(
             "/api/v1/projects/{project}/previews",
             "Create a preview of a project, or update it and extend its lifetime.",
             handler::put_preview,
         )
-        .takes("`{\"name\": \"pr-123\", \"images\": {\"api\": \"myorg/api:pr-123\"}}`", &[(JSON, "NewPreview")])
-        .answers("Previewed"),
+        .accepts("`{\"name\": \"pr-123\", \"images\": {\"api\": \"myorg/api:pr-123\"}}`", &[(JSON, "NewPreview")])
+        .returns("Previewed"),
         Route::delete("/api/v1/previews/{project}", "Remove a preview with its volumes.", handler::remove_preview),
         Route::post(
             "/api/v1/modules/missing",
             "List the given modules that have not been uploaded.",
             handler::missing_modules,
         )
-        .takes("`{\"digests\": [\"<hex SHA-256>\"]}`", &[(JSON, "Digests")])
-        .answers("Digests"),
+        .accepts("`{\"digests\": [\"<hex SHA-256>\"]}`", &[(JSON, "Digests")])
+        .returns("Digests"),
         Route::put("/api/v1/modules/{digest}", "Upload a module.", handler::put_module)
-            .takes("the module's bytes; the digest is their SHA-256 in hexadecimal", &[("application/wasm", "any")]),
+            .accepts("the module's bytes; the digest is their SHA-256 in hexadecimal", &[("application/wasm", "any")]),
         Route::put("/api/v1/settings", "Replace the cluster's settings.", handler::set_settings)
-            .takes("a cluster.toml, or settings", &[(TOML, "string"), (JSON, "Settings")])
+            .accepts("a cluster.toml, or settings", &[(TOML, "string"), (JSON, "Settings")])
             .query(&[("dry_run", "boolean", "show the changes without applying them")]),
-        Route::get("/api/v1/nodes", "List nodes.", handler::nodes).answers("Nodes"),
+        Route::get("/api/v1/nodes", "List nodes.", handler::nodes).returns("Nodes"),
         Route::post("/api/v1/nodes/{node}/drain", "Start moving all replicas off a node.", handler::drain),
         Route::post("/api/v1/nodes/{node}/undrain", "Let a drained node accept replicas again.", handler::undrain),
         Route::get("/api/v1/events", "List events, oldest first.", handler::read_events)
@@ -231,91 +243,91 @@ pub fn routes() -> Vec<Route> {
                 ("last", "integer", "return only the last N events"),
                 ("follow", "boolean", "keep streaming new events"),
             ])
-            .answers("Event")
-            .in_lines(),
+            .returns("Event")
+            .ndjson(),
         Route::get(
             "/api/v1/secrets",
             "List the names and versions of secrets, without their values.",
             handler::secrets,
         )
         .query(PROJECT)
-        .answers("Secrets"),
+        .returns("Secrets"),
         Route::put("/api/v1/secrets/{name}", "Set a secret that every project can use.", handler::set_global_secret)
-            .takes("the raw value", &[(TEXT, "string")]),
+            .accepts("the raw value", &[(TEXT, "string")]),
         Route::delete("/api/v1/secrets/{name}", "Remove a global secret.", handler::remove_global_secret),
         Route::put(
             "/api/v1/settings/secrets/{name}",
             "Set a secret that only the settings can use.",
             handler::set_settings_secret,
         )
-        .takes("the raw value", &[(TEXT, "string")]),
+        .accepts("the raw value", &[(TEXT, "string")]),
         Route::delete("/api/v1/settings/secrets/{name}", "Remove a settings secret.", handler::remove_settings_secret),
         Route::put("/api/v1/projects/{project}/secrets/{name}", "Set a secret of a project.", handler::set_secret)
-            .takes("the raw value", &[(TEXT, "string")]),
+            .accepts("the raw value", &[(TEXT, "string")]),
         Route::delete("/api/v1/projects/{project}/secrets/{name}", "Remove a secret.", handler::remove_secret),
         Route::post("/api/v1/data-keys", "Re-encrypt the secrets of a scope with a new data key.", handler::rotate)
             .query(PROJECT),
-        Route::get("/api/v1/tokens", "List tokens, without their secrets.", handler::tokens).answers("Tokens"),
+        Route::get("/api/v1/tokens", "List tokens, without their secrets.", handler::tokens).returns("Tokens"),
         Route::post(
             "/api/v1/tokens",
             "Create a token. Its value is returned only in this response.",
             handler::create_token,
         )
-        .takes(
+        .accepts(
             "`{\"name\": \"ci\", \"role\": \"deployer\", \"project\": \"shop\", \"expires\": null}`",
             &[(JSON, "NewToken")],
         )
-        .answers("Token"),
+        .returns("Token"),
         Route::delete("/api/v1/tokens/{id}", "Revoke a token, with immediate effect.", handler::revoke_token),
         Route::get("/api/v1/certificates", "List TLS certificates by host.", handler::certificates)
-            .answers("Certificates"),
+            .returns("Certificates"),
         Route::post(
             "/api/v1/certificates/{host}/retry",
             "Order this host's certificate now.",
             handler::retry_certificate,
         ),
-        Route::get("/api/v1/webhooks", "List webhooks, without their secrets.", handler::webhooks).answers("Webhooks"),
+        Route::get("/api/v1/webhooks", "List webhooks, without their secrets.", handler::webhooks).returns("Webhooks"),
         Route::post(
             "/api/v1/webhooks",
             "Create a webhook that deploys on a push to a Git repository, or creates previews for pull requests.",
             handler::add_webhook,
         )
-        .takes(
+        .accepts(
             "`{\"repo\": \"myorg/infra\", \"service_name\": \"infra\", \"branch\": \"main\", \"infra\": true}`; \
                  without `infra`, a push redeploys the service",
             &[(JSON, "NewWebhook")],
         )
-        .answers("Webhook"),
+        .returns("Webhook"),
         Route::delete("/api/v1/webhooks/{id}", "Remove a webhook, by its id or name.", handler::remove_webhook),
         Route::post("/api/v1/webhooks/{id}/test", "Show the changes that a push would apply.", handler::test_webhook)
             .query(&[("deploy", "boolean", "deploy, even if the branch has no new commits")])
-            .answers("WebhookTest"),
+            .returns("WebhookTest"),
         Route::post(
             "/api/v1/webhooks/{id}/deliveries",
             "Receive a webhook delivery from a Git host.",
             webhook::deliver,
         )
-        .takes(
+        .accepts(
             "the signed payload from GitHub, Gitea, Forgejo or GitLab, or Docker Hub's with `?token=SECRET`",
             &[(JSON, "any")],
         )
-        .answers("any")
+        .returns("any")
         .signed(),
         Route::post("/api/v1/notify/test", "Send a test message to all notification channels.", handler::test_notify)
-            .answers("Findings"),
-        Route::get("/api/v1/doctor", "Run the server's health checks.", handler::examine).answers("Findings"),
+            .returns("Findings"),
+        Route::get("/api/v1/doctor", "Run the server's health checks.", handler::run_doctor).returns("Findings"),
         Route::post("/api/v1/ask", "Diagnose a problem from a natural-language question.", handler::ask)
-            .takes(
+            .accepts(
                 "`{\"question\": \"why is api down\"}`; without a question, reports the current problems",
                 &[(JSON, "Question")],
             )
-            .answers("Answered"),
+            .returns("Answered"),
         Route::post("/api/v1/generate", "Generate a service.toml from a description.", handler::generate)
-            .takes(
+            .accepts(
                 "`{\"wanted\": \"postgres and a web app on example.com\", \"project\": \"shop\"}`",
                 &[(JSON, "Wanted")],
             )
-            .answers("Generated"),
+            .returns("Generated"),
     ];
     routes.extend(job_routes());
     routes.extend(storage_routes());
@@ -325,16 +337,16 @@ pub fn routes() -> Vec<Route> {
 fn job_routes() -> Vec<Route> {
     vec![
         Route::get("/api/v1/jobs", "List jobs, and services that have run a one-off or release command.", job::list)
-            .answers("Jobs"),
+            .returns("Jobs"),
         Route::post("/api/v1/services/{project}/{service}/run", "Start a job or a one-off command.", job::run)
-            .takes("empty for a job, or `{\"command\": [\"./migrate\"]}`", &[(JSON, "NewRun")])
-            .answers("Run"),
+            .accepts("empty for a job, or `{\"command\": [\"./migrate\"]}`", &[(JSON, "NewRun")])
+            .returns("Run"),
         Route::get(
             "/api/v1/services/{project}/{service}/attempts",
             "List the recent attempts of a job or a service, with their results.",
             job::attempts,
         )
-        .answers("ServiceAttempts"),
+        .returns("ServiceAttempts"),
         Route::post(
             "/api/v1/services/{project}/{service}/attempts/{attempt}/stop",
             "Stop an attempt that is active.",
@@ -346,34 +358,34 @@ fn job_routes() -> Vec<Route> {
 fn storage_routes() -> Vec<Route> {
     const EXCLUDE: &str = "empty, or `{\"exclude\": [\"cache\"]}`";
     vec![
-        Route::get("/api/v1/backups", "List backups by volume.", storage::backups).answers("BackupList"),
+        Route::get("/api/v1/backups", "List backups by volume.", storage::backups).returns("BackupList"),
         Route::post("/api/v1/backups", "Back up all volumes and the cluster state.", storage::back_up_all)
-            .takes(EXCLUDE, &[(JSON, "NewBackup")])
-            .answers("BackupStep")
-            .in_lines(),
+            .accepts(EXCLUDE, &[(JSON, "NewBackup")])
+            .returns("BackupStep")
+            .ndjson(),
         Route::post("/api/v1/backups/drill", "Test the restore of all newest backups.", storage::drill_all)
-            .answers("BackupStep")
-            .in_lines(),
+            .returns("BackupStep")
+            .ndjson(),
         Route::post("/api/v1/services/{project}/{service}/backups", "Back up a service's volumes.", storage::back_up)
-            .takes(EXCLUDE, &[(JSON, "NewBackup")])
-            .answers("BackupStep")
-            .in_lines(),
+            .accepts(EXCLUDE, &[(JSON, "NewBackup")])
+            .returns("BackupStep")
+            .ndjson(),
         Route::post(
             "/api/v1/services/{project}/{service}/backups/drill",
             "Test the restore of a service's newest backup.",
             storage::drill,
         )
-        .answers("BackupStep")
-        .in_lines(),
+        .returns("BackupStep")
+        .ndjson(),
         Route::post(
             "/api/v1/services/{project}/{service}/backups/restore",
             "Replace a service's volumes with a backup.",
             storage::restore,
         )
-        .takes("empty for the newest backup, or `{\"snapshot\": \"4f2a9c1d\"}`", &[(JSON, "NewRestore")])
-        .answers("BackupStep")
-        .in_lines(),
-        Route::get("/api/v1/volumes", "List volumes with their retained copies.", storage::volumes).answers("Volumes"),
+        .accepts("empty for the newest backup, or `{\"snapshot\": \"4f2a9c1d\"}`", &[(JSON, "NewRestore")])
+        .returns("BackupStep")
+        .ndjson(),
+        Route::get("/api/v1/volumes", "List volumes with their retained copies.", storage::volumes).returns("Volumes"),
         Route::delete(
             "/api/v1/volumes/{project}/{volume}",
             "Delete an unused volume or retained copies, with their data.",
@@ -389,14 +401,14 @@ fn storage_routes() -> Vec<Route> {
             "Rename a volume, keeping its data and backups.",
             storage::rename_volume,
         )
-        .takes("`{\"to\": \"pgdata\"}`", &[(JSON, "VolumeRename")]),
+        .accepts("`{\"to\": \"pgdata\"}`", &[(JSON, "VolumeRename")]),
         Route::post(
             "/api/v1/volumes/{project}/{volume}/move",
             "Move a volume to another node, with its services and their other volumes.",
             storage::move_volume,
         )
-        .takes("empty, or `{\"to\": \"node-2\"}`", &[(JSON, "NewMove")])
-        .answers("MoveStep")
-        .in_lines(),
+        .accepts("empty, or `{\"to\": \"node-2\"}`", &[(JSON, "NewMove")])
+        .returns("MoveStep")
+        .ndjson(),
     ]
 }

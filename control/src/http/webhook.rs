@@ -1,6 +1,7 @@
 //! Webhook deliveries from Git hosts and registries, the only requests that change state without a token. A body is
 //! size-limited, and is parsed only after its signature has been verified.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,119 +20,127 @@ use serde_json::json;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-use super::body::whole;
+use super::body::read_body;
 use super::problem::{Problem, origin};
 use crate::api::{Core, webhook};
 use crate::clock::now;
 
 /// Permits for buffering bodies longer than [`BODY_BYTES_USUAL`], 100 MiB in total. Further deliveries wait, because a
 /// Git host does not resend them.
-static LARGE: Semaphore = Semaphore::const_new(4);
+static LARGE_BODY_PERMITS: Semaphore = Semaphore::const_new(4);
 
 /// How long a permit may be held.
-const LARGE_WITHIN: Duration = Duration::from_secs(60);
+const LARGE_BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The webhook that a request is addressed to.
-fn hook(request: &Request) -> Option<&str> {
+fn webhook_name(request: &Request) -> Option<&str> {
     let rest = request.uri().path().strip_prefix("/api/v1/webhooks/")?.strip_suffix("/deliveries")?;
     (request.method() == Method::POST && !rest.contains('/')).then_some(rest)
 }
 
 /// A delivery whose body is signed with the secret of its hook.
-pub struct Signed {
+pub struct SignedDelivery {
     pub parts: Parts,
     pub body: Bytes,
     id: TokenId,
     /// Held while a large body is in memory.
-    pub place: Option<SemaphorePermit<'static>>,
+    pub permit: Option<SemaphorePermit<'static>>,
 }
 
 /// Returns the delivery if its signature is valid, or the unchanged request if it is not a delivery.
-pub async fn signed(core: &Arc<Core>, request: Request) -> Result<Result<Signed, Request>, Problem> {
-    let Some(name) = hook(&request).map(str::to_owned) else { return Ok(Err(request)) };
+pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Result<SignedDelivery, Request>, Problem> {
+    let Some(name) = webhook_name(&request).map(str::to_owned) else { return Ok(Err(request)) };
     let (parts, body) = request.into_parts();
     let source = origin(&parts)?.source;
-    let unsigned = || {
-        core.refusals.unsigned(source, now());
-        let message = "the delivery is not signed with the secret of this webhook".to_owned();
-        let hint = "configure the Git host with the secret from `orca webhooks add`; for Docker Hub, append \
-                    `?token=SECRET` to the URL";
-        let hint = Some(hint.to_owned());
-        Problem::new(
-            StatusCode::UNAUTHORIZED,
-            Refused { reason: Reason::Unauthorised, message, hint, unfit: Vec::new() },
-        )
-    };
-    let shown = |name: &str| header(&parts.headers, name);
+    let header_value = |name: &str| header(&parts.headers, name);
+
     // Reject a request without a signature before reading its body.
-    delivery::signature(shown, parts.uri.query()).map_err(|_| unsigned())?;
+    delivery::signature(header_value, parts.uri.query()).map_err(|_| reject_unsigned(core, source))?;
+
     // A request for an unknown webhook has a small body limit, and gets the same error as the others.
     let id = name.parse::<TokenId>().ok().filter(|id| core.raft.state().webhooks.hooks.contains_key(id));
     let bytes_max = if id.is_some() { BODY_BYTES_MAX } else { BODY_BYTES_USUAL };
-    let large = BODY_BYTES_USUAL + 1..=bytes_max;
-    let is_large = !large.is_empty() && body.size_hint().exact().is_none_or(|length| large.contains(&length));
-    let place = if is_large { Some(LARGE.acquire().await.expect("it is never closed")) } else { None };
-    let reading = whole(Request::from_parts(parts.clone(), body), bytes_max);
-    let body = match &place {
+    let large_lengths = BODY_BYTES_USUAL + 1..=bytes_max;
+    let is_large =
+        !large_lengths.is_empty() && body.size_hint().exact().is_none_or(|length| large_lengths.contains(&length));
+    let permit =
+        if is_large { Some(LARGE_BODY_PERMITS.acquire().await.expect("the semaphore is never closed")) } else { None };
+
+    let reading = read_body(Request::from_parts(parts.clone(), body), bytes_max);
+    let body = match &permit {
         // The sender is not authenticated yet, and other deliveries are waiting for the permit.
-        Some(_) => timeout(LARGE_WITHIN, reading)
+        Some(_) => timeout(LARGE_BODY_TIMEOUT, reading)
             .await
-            .unwrap_or_else(|_| Err(Problem::late("the request body was not completed", LARGE_WITHIN))),
+            .unwrap_or_else(|_| Err(Problem::timed_out("the request body was not completed", LARGE_BODY_TIMEOUT))),
         None => reading.await,
     };
-    let Some(id) = id else { return Err(unsigned()) };
+
+    let Some(id) = id else { return Err(reject_unsigned(core, source)) };
     let body = body?;
-    let signature = delivery::signature(shown, parts.uri.query()).map_err(|_| unsigned())?;
+    let signature = delivery::signature(header_value, parts.uri.query()).map_err(|_| reject_unsigned(core, source))?;
     if !webhook::verify(core, &id, signature, &body)? {
-        return Err(unsigned());
+        return Err(reject_unsigned(core, source));
     }
-    Ok(Ok(Signed { parts, body, id, place }))
+    Ok(Ok(SignedDelivery { parts, body, id, permit }))
+}
+
+/// Records the refusal of a delivery without a valid signature, and returns the error response.
+fn reject_unsigned(core: &Core, source: SocketAddr) -> Problem {
+    core.refusals.unsigned(source, now());
+
+    let message = "the delivery is not signed with the secret of this webhook".to_owned();
+    let hint = "configure the Git host with the secret from `orca webhooks add`; for Docker Hub, append \
+                `?token=SECRET` to the URL";
+    let hint = Some(hint.to_owned());
+    Problem::new(StatusCode::UNAUTHORIZED, Refused { reason: Reason::Unauthorised, message, hint, unfit: Vec::new() })
 }
 
 fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-impl FromRequest<Arc<Core>> for Signed {
+impl FromRequest<Arc<Core>> for SignedDelivery {
     type Rejection = Problem;
 
-    async fn from_request(request: Request, core: &Arc<Core>) -> Result<Signed, Problem> {
-        let nowhere = |_| Problem::from(crate::api::not_found("this webhook does not exist".to_owned(), None));
-        signed(core, request).await?.map_err(nowhere)
+    async fn from_request(request: Request, core: &Arc<Core>) -> Result<SignedDelivery, Problem> {
+        let not_found = |_| Problem::from(crate::api::not_found("this webhook does not exist".to_owned(), None));
+        verify_delivery(core, request).await?.map_err(not_found)
     }
 }
 
 pub async fn deliver(
     State(core): State<Arc<Core>>,
-    Signed { parts, body, id, place: _place }: Signed,
+    SignedDelivery { parts, body, id, permit: _permit }: SignedDelivery,
 ) -> Result<Response, Problem> {
     let source = origin(&parts)?.source;
-    let shown = |name: &str| header(&parts.headers, name);
+    let header_value = |name: &str| header(&parts.headers, name);
+
     if webhook::creates_previews(&core, &id).await? {
-        let accepted = match payload::parse(shown, &body) {
+        let accepted = match payload::parse(header_value, &body) {
             Ok(event) => webhook::deliver_pull_request(&core, source, &id, event).await?,
-            Err(PayloadError::Ignored(why)) => Err(why),
-            Err(PayloadError::Invalid(why)) => return Err(crate::api::invalid(why.to_string(), None).into()),
+            Err(PayloadError::Ignored(reason)) => Err(reason),
+            Err(PayloadError::Invalid(reason)) => return Err(crate::api::invalid(reason.to_string(), None).into()),
         };
-        return Ok(response(accepted));
+        return Ok(delivery_response(accepted));
     }
-    let notification = match delivery::parse(shown, &body) {
+
+    let notification = match delivery::parse(header_value, &body) {
         Ok(notification) => notification,
-        Err(form @ NotAPush::Form(_)) => return Err(crate::api::invalid(form.to_string(), None).into()),
-        Err(other) => return Ok(response(Err(other))),
+        Err(error @ NotAPush::Form(_)) => return Err(crate::api::invalid(error.to_string(), None).into()),
+        Err(other) => return Ok(delivery_response(Err(other))),
     };
-    let delivery = delivery::id(shown);
+    let delivery = delivery::id(header_value);
     let accepted = match notification {
         Notification::Push(push) => webhook::deliver_push(&core, source, &id, delivery, push).await?,
         Notification::Workflow(push) => webhook::deliver_workflow(&core, source, &id, delivery, push).await?,
         Notification::Image(image) => webhook::deliver_image(&core, source, &id, &image, &body).await?,
     };
-    Ok(response(accepted))
+    Ok(delivery_response(accepted))
 }
 
-fn response(accepted: Result<String, impl ToString>) -> Response {
+fn delivery_response(accepted: Result<String, impl ToString>) -> Response {
     match accepted {
         Ok(subject) => (StatusCode::ACCEPTED, Json(json!({ "accepted": subject }))).into_response(),
-        Err(why) => (StatusCode::OK, Json(json!({ "ignored": why.to_string() }))).into_response(),
+        Err(reason) => (StatusCode::OK, Json(json!({ "ignored": reason.to_string() }))).into_response(),
     }
 }

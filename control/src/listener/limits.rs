@@ -32,11 +32,11 @@ pub struct ConnectionLimits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LimitExceeded {
     #[error("this token already has {0} connections to this server, the limit for one token")]
-    Holder(usize),
+    TokenConnections(usize),
     #[error("all {0} connections for tokens are in use")]
-    All(usize),
+    AllConnections(usize),
     #[error("this token is already sending {0} large bodies, the limit for one token")]
-    HolderBodies(usize),
+    TokenBodies(usize),
     #[error("{0} large bodies are already being received, the limit for this server")]
     AllBodies(usize),
 }
@@ -44,22 +44,22 @@ pub enum LimitExceeded {
 /// All connections of one port; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Slots {
-    places: ConnectionLimits,
+    limits: ConnectionLimits,
     table: Arc<Mutex<Table>>,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     /// Ordered by age, because the keys only increase.
-    held: BTreeMap<u64, SlotEntry>,
-    next: u64,
+    entries: BTreeMap<u64, SlotEntry>,
+    next_id: u64,
 }
 
 #[derive(Debug)]
 struct SlotEntry {
     source: IpAddr,
-    holder: Option<TokenId>,
-    body: bool,
+    token: Option<TokenId>,
+    is_receiving_body: bool,
     evicted: CancellationToken,
 }
 
@@ -67,46 +67,47 @@ struct SlotEntry {
 #[derive(Debug)]
 pub struct Slot {
     slots: Slots,
-    number: u64,
+    id: u64,
     evicted: CancellationToken,
     /// Also stored here, because an evicted slot is no longer in the table.
-    is_held: AtomicBool,
+    is_authenticated: AtomicBool,
 }
 
 impl Slots {
-    pub fn new(places: ConnectionLimits) -> Slots {
-        Slots { places, table: Arc::default() }
+    pub fn new(limits: ConnectionLimits) -> Slots {
+        Slots { limits, table: Arc::default() }
     }
 
     /// Allocates a slot for an unauthenticated connection.
     pub fn enter(&self, source: SocketAddr) -> Slot {
         let slot = self.add(source);
-        self.table().make_room_among_strangers(self.places.strangers);
+        self.table().evict_unauthenticated_above(self.limits.strangers);
         slot
     }
 
     /// Allocates a slot for an authenticated connection.
     pub fn enter_as(&self, source: SocketAddr, token: &TokenId) -> Result<Slot, LimitExceeded> {
         let slot = self.add(source);
-        slot.held_by(token)?;
+        slot.set_authenticated(token)?;
         Ok(slot)
     }
 
     fn add(&self, source: SocketAddr) -> Slot {
         let mut table = self.table();
-        let number = table.next;
-        table.next += 1;
+        let id = table.next_id;
+        table.next_id += 1;
         let evicted = CancellationToken::new();
-        let held = SlotEntry { source: network(source.ip()), holder: None, body: false, evicted: evicted.clone() };
-        table.held.insert(number, held);
-        Slot { slots: self.clone(), number, evicted, is_held: AtomicBool::new(false) }
+        let entry =
+            SlotEntry { source: network(source.ip()), token: None, is_receiving_body: false, evicted: evicted.clone() };
+        table.entries.insert(id, entry);
+        Slot { slots: self.clone(), id, evicted, is_authenticated: AtomicBool::new(false) }
     }
 
     /// Evicts one unauthenticated connection when the process is out of file descriptors.
     pub fn shed_one(&self) {
         let mut table = self.table();
-        let strangers = table.strangers();
-        table.make_room_among_strangers(strangers.saturating_sub(1));
+        let unauthenticated = table.unauthenticated_count();
+        table.evict_unauthenticated_above(unauthenticated.saturating_sub(1));
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -116,30 +117,30 @@ impl Slots {
 }
 
 impl Table {
-    fn strangers(&self) -> usize {
-        self.held.values().filter(|held| held.holder.is_none()).count()
+    fn unauthenticated_count(&self) -> usize {
+        self.entries.values().filter(|entry| entry.token.is_none()).count()
     }
 
-    fn make_room_among_strangers(&mut self, max: usize) {
-        while self.strangers() > max {
-            let strangers = self.held.iter().filter(|(_, held)| held.holder.is_none());
-            let oldest = oldest_of_most(strangers.map(|(number, held)| (*number, held.source)));
-            self.evict(oldest.expect("there is one: there are too many").1);
+    fn evict_unauthenticated_above(&mut self, max: usize) {
+        while self.unauthenticated_count() > max {
+            let unauthenticated = self.entries.iter().filter(|(_, entry)| entry.token.is_none());
+            let oldest = oldest_in_largest_group(unauthenticated.map(|(id, entry)| (*id, entry.source)));
+            self.evict(oldest.expect("the pool exceeds its limit, so it is not empty").1);
         }
     }
 
-    fn evict(&mut self, number: u64) {
-        if let Some(held) = self.held.remove(&number) {
-            held.evicted.cancel();
+    fn evict(&mut self, id: u64) {
+        if let Some(entry) = self.entries.remove(&id) {
+            entry.evicted.cancel();
         }
     }
 }
 
 /// The size of the largest group, and its oldest member.
-fn oldest_of_most<K: Hash + Eq>(members: impl Iterator<Item = (u64, K)>) -> Option<(usize, u64)> {
+fn oldest_in_largest_group<K: Hash + Eq>(members: impl Iterator<Item = (u64, K)>) -> Option<(usize, u64)> {
     let mut groups: HashMap<K, (usize, u64)> = HashMap::new();
-    for (number, group) in members {
-        groups.entry(group).or_insert((0, number)).0 += 1;
+    for (id, group) in members {
+        groups.entry(group).or_insert((0, id)).0 += 1;
     }
     // Ties go to the group with the oldest member, so the result does not depend on map order.
     groups.into_values().max_by_key(|(size, oldest)| (*size, std::cmp::Reverse(*oldest)))
@@ -147,64 +148,71 @@ fn oldest_of_most<K: Hash + Eq>(members: impl Iterator<Item = (u64, K)>) -> Opti
 
 impl Slot {
     /// Moves the connection to the authenticated pool.
-    pub fn held_by(&self, token: &TokenId) -> Result<(), LimitExceeded> {
-        let places = self.slots.places;
+    pub fn set_authenticated(&self, token: &TokenId) -> Result<(), LimitExceeded> {
+        let limits = self.slots.limits;
         let mut table = self.slots.table();
         // A connection that was just evicted is about to close.
-        let Some(own) = table.held.get(&self.number) else { return Err(LimitExceeded::All(places.holders)) };
-        if own.holder.as_ref() == Some(token) {
+        let Some(entry) = table.entries.get(&self.id) else {
+            return Err(LimitExceeded::AllConnections(limits.holders));
+        };
+        if entry.token.as_ref() == Some(token) {
             return Ok(());
         }
-        let others = || table.held.iter().filter(|(number, _)| **number != self.number);
-        let holders: Vec<(u64, &TokenId)> =
-            others().filter_map(|(number, held)| Some((*number, held.holder.as_ref()?))).collect();
-        let count = holders.iter().filter(|(_, holder)| *holder == token).count();
-        if count >= places.each {
-            return Err(LimitExceeded::Holder(places.each));
+
+        let others = table.entries.iter().filter(|(id, _)| **id != self.id);
+        let authenticated: Vec<(u64, &TokenId)> =
+            others.filter_map(|(id, entry)| Some((*id, entry.token.as_ref()?))).collect();
+        let count = authenticated.iter().filter(|(_, other)| *other == token).count();
+        if count >= limits.each {
+            return Err(LimitExceeded::TokenConnections(limits.each));
         }
-        if holders.len() >= places.holders {
-            match oldest_of_most(holders.into_iter()) {
-                Some((most, oldest)) if most > count + 1 => table.evict(oldest),
-                Some(_) | None => return Err(LimitExceeded::All(places.holders)),
+        if authenticated.len() >= limits.holders {
+            match oldest_in_largest_group(authenticated.into_iter()) {
+                Some((largest_count, oldest)) if largest_count > count + 1 => table.evict(oldest),
+                Some(_) | None => return Err(LimitExceeded::AllConnections(limits.holders)),
             }
         }
-        if let Some(own) = table.held.get_mut(&self.number) {
-            own.holder = Some(token.clone());
+
+        if let Some(entry) = table.entries.get_mut(&self.id) {
+            entry.token = Some(token.clone());
         }
-        self.is_held.store(true, Ordering::Relaxed);
+        self.is_authenticated.store(true, Ordering::Relaxed);
         Ok(())
     }
 
     /// Moves the connection back to the unauthenticated pool, because its last request had no valid token.
-    pub fn held_by_nobody(&self) {
-        self.is_held.store(false, Ordering::Relaxed);
+    pub fn set_unauthenticated(&self) {
+        self.is_authenticated.store(false, Ordering::Relaxed);
         let mut table = self.slots.table();
-        if let Some(own) = table.held.get_mut(&self.number) {
-            own.holder = None;
+        if let Some(entry) = table.entries.get_mut(&self.id) {
+            entry.token = None;
         }
-        table.make_room_among_strangers(self.slots.places.strangers);
+        table.evict_unauthenticated_above(self.slots.limits.strangers);
     }
 
     /// Acquires a permit to receive a large body, which is released on drop.
-    pub fn receives(&self) -> Result<Receiving<'_>, LimitExceeded> {
-        let places = self.slots.places;
+    pub fn acquire_body_permit(&self) -> Result<BodyPermit<'_>, LimitExceeded> {
+        let limits = self.slots.limits;
         let mut table = self.slots.table();
-        let holder = table.held.get(&self.number).and_then(|own| own.holder.clone());
-        let (mut all, mut each) = (0, 0);
-        for held in table.held.values().filter(|held| held.body) {
-            all += 1;
-            each += usize::from(held.holder == holder);
+        let token = table.entries.get(&self.id).and_then(|entry| entry.token.clone());
+        let mut total_count = 0;
+        let mut token_count = 0;
+        for entry in table.entries.values().filter(|entry| entry.is_receiving_body) {
+            total_count += 1;
+            token_count += usize::from(entry.token == token);
         }
-        if each >= places.bodies_each {
-            return Err(LimitExceeded::HolderBodies(places.bodies_each));
+
+        if token_count >= limits.bodies_each {
+            return Err(LimitExceeded::TokenBodies(limits.bodies_each));
         }
-        if all >= places.bodies {
-            return Err(LimitExceeded::AllBodies(places.bodies));
+        if total_count >= limits.bodies {
+            return Err(LimitExceeded::AllBodies(limits.bodies));
         }
-        if let Some(own) = table.held.get_mut(&self.number) {
-            own.body = true;
+
+        if let Some(entry) = table.entries.get_mut(&self.id) {
+            entry.is_receiving_body = true;
         }
-        Ok(Receiving(self))
+        Ok(BodyPermit(self))
     }
 
     /// Resolves when the connection is evicted.
@@ -213,24 +221,25 @@ impl Slot {
     }
 
     /// Whether its last request had a valid token.
-    pub fn is_held(&self) -> bool {
-        self.is_held.load(Ordering::Relaxed)
+    pub fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.slots.table().held.remove(&self.number);
+        self.slots.table().entries.remove(&self.id);
     }
 }
 
+/// Permission to receive one large body. Released when dropped.
 #[derive(Debug)]
-pub struct Receiving<'a>(&'a Slot);
+pub struct BodyPermit<'a>(&'a Slot);
 
-impl Drop for Receiving<'_> {
+impl Drop for BodyPermit<'_> {
     fn drop(&mut self) {
-        if let Some(own) = self.0.slots.table().held.get_mut(&self.0.number) {
-            own.body = false;
+        if let Some(entry) = self.0.slots.table().entries.get_mut(&self.0.id) {
+            entry.is_receiving_body = false;
         }
     }
 }
@@ -239,9 +248,9 @@ impl Drop for Receiving<'_> {
 mod tests {
     use super::*;
 
-    const PLACES: ConnectionLimits = ConnectionLimits { strangers: 4, holders: 6, each: 3, bodies: 3, bodies_each: 2 };
+    const LIMITS: ConnectionLimits = ConnectionLimits { strangers: 4, holders: 6, each: 3, bodies: 3, bodies_each: 2 };
 
-    fn from(host: u8) -> SocketAddr {
+    fn address(host: u8) -> SocketAddr {
         SocketAddr::from(([192, 0, 2, host], 1))
     }
 
@@ -249,72 +258,84 @@ mod tests {
         letter.to_string().repeat(orca_model::secret::TOKEN_ID_LENGTH).parse().unwrap()
     }
 
-    fn is_out(slot: &Slot) -> bool {
+    fn connect(slots: &Slots, letter: char) -> Result<Slot, LimitExceeded> {
+        let slot = slots.enter(address(1));
+        slot.set_authenticated(&token(letter)).map(|()| slot)
+    }
+
+    fn is_evicted(slot: &Slot) -> bool {
         slot.evicted.is_cancelled()
     }
 
     #[test]
-    fn strangers_push_out_their_own_and_nobody_with_a_token() {
-        let slots = Slots::new(PLACES);
-        let known = slots.enter(from(1));
-        known.held_by(&token('a')).unwrap();
-        let other = slots.enter(from(2));
-        let many: Vec<Slot> = (0..100).map(|_| slots.enter(from(1))).collect();
-        assert!(!is_out(&known) && !is_out(&other));
-        assert_eq!(many.iter().map(is_out).filter(|out| !out).count(), PLACES.strangers - 1);
-        assert!(!is_out(many.last().unwrap()), "the oldest go first");
+    fn a_flood_of_unauthenticated_connections_evicts_only_its_own() {
+        let slots = Slots::new(LIMITS);
+        let authenticated = slots.enter(address(1));
+        authenticated.set_authenticated(&token('a')).unwrap();
+        let other = slots.enter(address(2));
+        let many: Vec<Slot> = (0..100).map(|_| slots.enter(address(1))).collect();
+        assert!(!is_evicted(&authenticated) && !is_evicted(&other));
+        assert_eq!(many.iter().map(is_evicted).filter(|evicted| !evicted).count(), LIMITS.strangers - 1);
+        assert!(!is_evicted(many.last().unwrap()), "the oldest are evicted first");
     }
 
     #[test]
-    fn one_token_has_its_limit_and_the_one_with_the_most_makes_room_for_the_others() {
-        let slots = Slots::new(PLACES);
-        let enter = |letter| {
-            let slot = slots.enter(from(1));
-            slot.held_by(&token(letter)).map(|()| slot)
-        };
-        let a: Vec<Slot> = (0..3).map(|_| enter('a').unwrap()).collect();
-        assert_eq!(enter('a').unwrap_err(), LimitExceeded::Holder(3));
-        let b: Vec<Slot> = (0..3).map(|_| enter('b').unwrap()).collect();
-        let c = enter('c').unwrap();
-        assert!(a[0].is_held(), "so that it may end in good order");
-        assert!(is_out(&a[0]) && !is_out(&a[1]) && !b.iter().any(is_out), "its oldest goes");
-        let d = enter('d').unwrap();
-        assert!(is_out(&b[0]));
-        assert_eq!(enter('c').unwrap_err(), LimitExceeded::All(6), "nobody has more than it would have");
+    fn each_token_has_a_limit_and_the_token_with_the_most_connections_is_evicted_first() {
+        let slots = Slots::new(LIMITS);
+        let a: Vec<Slot> = (0..3).map(|_| connect(&slots, 'a').unwrap()).collect();
+        assert_eq!(connect(&slots, 'a').unwrap_err(), LimitExceeded::TokenConnections(3));
+
+        let b: Vec<Slot> = (0..3).map(|_| connect(&slots, 'b').unwrap()).collect();
+        let c = connect(&slots, 'c').unwrap();
+        assert!(a[0].is_authenticated(), "an evicted connection may still shut down gracefully");
+        assert!(
+            is_evicted(&a[0]) && !is_evicted(&a[1]) && !b.iter().any(is_evicted),
+            "the token's oldest connection is evicted"
+        );
+
+        let d = connect(&slots, 'd').unwrap();
+        assert!(is_evicted(&b[0]));
+        assert_eq!(
+            connect(&slots, 'c').unwrap_err(),
+            LimitExceeded::AllConnections(6),
+            "no token has more connections than `c` would have"
+        );
+
         // A request on a connection that has a slot needs no second one.
-        c.held_by(&token('c')).unwrap();
+        c.set_authenticated(&token('c')).unwrap();
         // A closed connection frees its slot.
         drop(d);
-        enter('c').unwrap();
+        connect(&slots, 'c').unwrap();
     }
 
     #[test]
     fn large_bodies_are_counted_for_each_token_and_for_all() {
-        let slots = Slots::new(PLACES);
-        let enter = |letter| {
-            let slot = slots.enter(from(1));
-            slot.held_by(&token(letter)).unwrap();
-            slot
-        };
-        let (a, b, c, d) = (enter('a'), enter('a'), enter('a'), enter('d'));
-        let (first, _second) = (a.receives().unwrap(), b.receives().unwrap());
-        assert_eq!(c.receives().unwrap_err(), LimitExceeded::HolderBodies(2));
-        let _third = d.receives().unwrap();
+        let slots = Slots::new(LIMITS);
+        let a = connect(&slots, 'a').unwrap();
+        let b = connect(&slots, 'a').unwrap();
+        let c = connect(&slots, 'a').unwrap();
+        let d = connect(&slots, 'd').unwrap();
+
+        let first = a.acquire_body_permit().unwrap();
+        let _second = b.acquire_body_permit().unwrap();
+        assert_eq!(c.acquire_body_permit().unwrap_err(), LimitExceeded::TokenBodies(2));
+
+        let _third = d.acquire_body_permit().unwrap();
         drop(first);
-        let _fourth = c.receives().unwrap();
-        let e = enter('e');
-        assert_eq!(e.receives().unwrap_err(), LimitExceeded::AllBodies(3));
+        let _fourth = c.acquire_body_permit().unwrap();
+        let e = connect(&slots, 'e').unwrap();
+        assert_eq!(e.acquire_body_permit().unwrap_err(), LimitExceeded::AllBodies(3));
     }
 
     #[test]
-    fn what_is_shown_to_be_nobodys_again_counts_as_a_strangers() {
-        let slots = Slots::new(PLACES);
-        let slot = slots.enter(from(1));
-        slot.held_by(&token('a')).unwrap();
-        assert!(slot.is_held());
-        slot.held_by_nobody();
-        let _others: Vec<Slot> = (0..4).map(|_| slots.enter(from(1))).collect();
-        assert!(is_out(&slot));
+    fn a_connection_that_loses_its_token_returns_to_the_unauthenticated_pool() {
+        let slots = Slots::new(LIMITS);
+        let slot = slots.enter(address(1));
+        slot.set_authenticated(&token('a')).unwrap();
+        assert!(slot.is_authenticated());
+        slot.set_unauthenticated();
+        let _others: Vec<Slot> = (0..4).map(|_| slots.enter(address(1))).collect();
+        assert!(is_evicted(&slot));
         slots.shed_one();
     }
 }

@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use crate::support::{Agent, Node, config, written};
+use crate::support::{Agent, Client, Node, config, deploy_request};
 
 const HOST: &str = "shop.example.test";
 
@@ -40,14 +40,15 @@ struct Edge {
 
 impl Edge {
     async fn start(desired_states: watch::Receiver<DesiredState>) -> Edge {
-        Edge::on(listener().await, listener().await, desired_states)
+        Edge::with_listeners(bind_listener().await, bind_listener().await, desired_states)
     }
 
-    fn on(http: TcpListener, tls: TcpListener, desired_states: watch::Receiver<DesiredState>) -> Edge {
-        let (http_port, tls_port) = (port(&http), port(&tls));
+    fn with_listeners(http: TcpListener, tls: TcpListener, desired_states: watch::Receiver<DesiredState>) -> Edge {
+        let http_port = port(&http);
+        let tls_port = port(&tls);
         let mut serving = JoinSet::new();
-        serving.spawn(answer_http(http, desired_states.clone()));
-        serving.spawn(answer_tls(tls, desired_states));
+        serving.spawn(serve_http_challenges(http, desired_states.clone()));
+        serving.spawn(serve_tls_challenges(tls, desired_states));
         Edge { http: http_port, tls: tls_port, _serving: serving }
     }
 
@@ -56,7 +57,7 @@ impl Edge {
     }
 }
 
-async fn listener() -> TcpListener {
+async fn bind_listener() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
 }
 
@@ -64,7 +65,7 @@ fn port(listener: &TcpListener) -> u16 {
     listener.local_addr().unwrap().port()
 }
 
-async fn answer_http(listener: TcpListener, desired_states: watch::Receiver<DesiredState>) {
+async fn serve_http_challenges(listener: TcpListener, desired_states: watch::Receiver<DesiredState>) {
     loop {
         let (mut socket, _) = listener.accept().await.unwrap();
         let mut head = Vec::new();
@@ -72,19 +73,21 @@ async fn answer_http(listener: TcpListener, desired_states: watch::Receiver<Desi
         let head = String::from_utf8(head).unwrap();
         let token = head.split_whitespace().nth(1).unwrap().strip_prefix("/.well-known/acme-challenge/").unwrap();
         let challenges = desired_states.borrow().tables.certificates.challenges.clone();
-        let shown = challenges.into_values().find(|challenge| challenge.token == token);
-        let (status, body) = shown.map_or(("404 Not Found", String::new()), |shown| ("200 OK", shown.authorization));
-        let answer = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
-        socket.write_all(answer.as_bytes()).await.unwrap();
+        let challenge = challenges.into_values().find(|challenge| challenge.token == token);
+        let (status, body) =
+            challenge.map_or(("404 Not Found", String::new()), |challenge| ("200 OK", challenge.authorization));
+        let response =
+            format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
+        socket.write_all(response.as_bytes()).await.unwrap();
     }
 }
 
-async fn answer_tls(listener: TcpListener, desired_states: watch::Receiver<DesiredState>) {
+async fn serve_tls_challenges(listener: TcpListener, desired_states: watch::Receiver<DesiredState>) {
     let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(Shown(desired_states)));
+        .with_cert_resolver(Arc::new(ChallengeResolver(desired_states)));
     config.alpn_protocols = vec![b"acme-tls/1".to_vec()];
     let acceptor = TlsAcceptor::from(Arc::new(config));
     loop {
@@ -94,11 +97,11 @@ async fn answer_tls(listener: TcpListener, desired_states: watch::Receiver<Desir
     }
 }
 
-/// The certificate of RFC 8737.
+/// Presents the TLS-ALPN-01 challenge certificate (RFC 8737).
 #[derive(Debug)]
-struct Shown(watch::Receiver<DesiredState>);
+struct ChallengeResolver(watch::Receiver<DesiredState>);
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for ChallengeResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let host = hello.server_name()?.to_owned();
         let challenge = self.0.borrow().tables.certificates.challenges.get(&host)?.clone();
@@ -126,28 +129,29 @@ async fn deploy_with(node: &Node, directory: String, acme: Option<Acme>) {
         acme_directory: Some(directory),
         ..Settings::default()
     };
-    let set = admin.ask(Request::SetSettings(settings)).await;
+    let set = admin.request(Request::SetSettings(settings)).await;
     assert!(matches!(set, Response::Done { .. }), "{set:?}");
+
     let service = format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"{HOST}\"\n");
     let deployed = admin.deploy(&service).await;
     assert!(matches!(deployed, Response::Deployed { .. }), "{deployed:?}");
 }
 
-fn host(state: &State) -> HostCertificate {
+fn host_certificate(state: &State) -> HostCertificate {
     state.certificates.hosts.get(HOST).cloned().unwrap_or_default()
 }
 
-async fn issued(node: &Node) -> Arc<State> {
-    node.until("a certificate", |state| host(state).issued.is_some()).await
+async fn wait_issued(node: &Node) -> Arc<State> {
+    node.wait_until("a certificate", |state| host_certificate(state).issued.is_some()).await
 }
 
-async fn failed(node: &Node, count: usize) -> HostCertificate {
-    let state = node.until("an order that failed", |state| host(state).failures.len() >= count).await;
-    host(&state)
+async fn wait_failures(node: &Node, count: usize) -> HostCertificate {
+    let state = node.wait_until("an order that failed", |state| host_certificate(state).failures.len() >= count).await;
+    host_certificate(&state)
 }
 
 async fn start() -> (Node, Agent, Edge) {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let agent = node.agent().await;
     let edge = Edge::start(agent.desired_states.clone()).await;
     (node, agent, edge)
@@ -158,16 +162,18 @@ async fn a_domain_is_enough_for_a_certificate() {
     let (node, mut agent, edge) = start().await;
     let pebble = Pebble::start(Setup { bad_nonces: 20, ..edge.setup() });
     node.trust(&pebble.root());
-    let begun = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     deploy(&node, pebble.directory()).await;
-    let state = issued(&node).await;
-    eprintln!("issued after {:?}", begun.elapsed());
-    let record = host(&state);
+    let state = wait_issued(&node).await;
+    eprintln!("issued after {:?}", started_at.elapsed());
+    let record = host_certificate(&state);
     let issued = record.issued.unwrap();
     assert!(issued.issuer.starts_with("Pebble Intermediate CA"), "{}", issued.issuer);
     assert!(issued.not_before < issued.renew_at && issued.renew_at < issued.not_after);
     assert!(record.order.is_none() && record.failures.is_empty());
-    let desired = agent.until("the certificate", |desired| desired.tables.certificates.chains.contains_key(HOST)).await;
+
+    let desired =
+        agent.wait_until("the certificate", |desired| desired.tables.certificates.chains.contains_key(HOST)).await;
     assert!(desired.tables.certificates.challenges.is_empty());
     assert!(desired.keys.contains_key(&KeyName::Host(HOST.to_owned())));
     assert!(!desired.keys.contains_key(&KeyName::Account), "no proxy orders certificates");
@@ -175,14 +181,15 @@ async fn a_domain_is_enough_for_a_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_port_80_is_closed_port_443_proves_the_same() {
+async fn validation_falls_back_to_port_443_if_port_80_is_closed() {
     let (node, _agent, edge) = start().await;
-    let closed = port(&listener().await);
+    let closed = port(&bind_listener().await);
     let pebble = Pebble::start(Setup { http: closed, ..edge.setup() });
     node.trust(&pebble.root());
     deploy(&node, pebble.directory()).await;
-    let state = issued(&node).await;
-    assert_eq!(host(&state).failures.len(), 0, "they are forgotten");
+    let state = wait_issued(&node).await;
+    assert_eq!(host_certificate(&state).failures.len(), 0, "issuance clears the failures");
+
     let failed = state.events.iter().find(|event| event.kind == EventKind::CertificateFailed).unwrap();
     let expected = format!("no certificate for {HOST}: the certificate authority cannot connect to this name: ");
     assert!(failed.text.starts_with(&expected), "{}", failed.text);
@@ -190,17 +197,18 @@ async fn where_port_80_is_closed_port_443_proves_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_leads_elsewhere_is_told_in_words_and_not_tried_again_soon() {
+async fn a_name_that_resolves_elsewhere_is_reported_and_starts_a_reachability_check() {
     let (node, mut agent, edge) = start().await;
     let elsewhere = Edge::start(watch::channel(DesiredState::default()).1).await;
     let pebble = Pebble::start(Setup { http: elsewhere.http, ..edge.setup() });
     node.trust(&pebble.root());
     deploy(&node, pebble.directory()).await;
-    let record = failed(&node, 1).await;
+    let record = wait_failures(&node, 1).await;
     let failure = &record.failures[0];
     assert_eq!(failure.problem, Problem::WrongAnswer, "{}", failure.detail);
+
     agent
-        .until("the reachability check", |desired| desired.tables.certificates.challenges.contains_key(CHECK_HOST))
+        .wait_until("the reachability check", |desired| desired.tables.certificates.challenges.contains_key(CHECK_HOST))
         .await;
     node.stop().await;
 }
@@ -212,56 +220,60 @@ async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() 
     let address = socket.local_addr().unwrap();
     let http = || TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
     let root = Arc::new(tempfile::tempdir().unwrap());
-    let checking = Config { acme_check_address: Some(address), ..config(root.path()) };
-    let node = Node::with(root, checking).await.unwrap();
+    let node_config = Config { acme_check_address: Some(address), ..config(root.path()) };
+    let node = Node::with_config(root, node_config).await.unwrap();
     let agent = node.agent().await;
-    let tls = listener().await;
+    let tls = bind_listener().await;
     let setup = Setup { address: Ipv4Addr::LOCALHOST, http: address.port(), tls: port(&tls), bad_nonces: 0 };
     let pebble = Pebble::start(setup);
     node.trust(&pebble.root());
 
     // At first, another server responds at the host's address.
-    let other = tokio::spawn(answer_http(http(), watch::channel(DesiredState::default()).1));
+    let other = tokio::spawn(serve_http_challenges(http(), watch::channel(DesiredState::default()).1));
     deploy(&node, pebble.directory()).await;
-    let record = failed(&node, 1).await;
+    let record = wait_failures(&node, 1).await;
     assert_eq!(record.failures[0].problem, Problem::WrongAnswer);
+
     let scheduled = record.order_at(&pebble.directory(), crate::support::now()).unwrap();
     other.abort();
     assert!(other.await.unwrap_err().is_cancelled());
 
-    let _edge = Edge::on(http(), tls, agent.desired_states.clone());
-    issued(&node).await;
+    let _edge = Edge::with_listeners(http(), tls, agent.desired_states.clone());
+    wait_issued(&node).await;
     assert!(crate::support::now() < scheduled);
     node.stop().await;
 }
 
 async fn retry(node: &Node) {
-    let asked = node.admin().await.ask(Request::RetryCertificates { host: Some(HOST.to_owned()) }).await;
-    assert!(matches!(asked, Response::Done { .. }), "{asked:?}");
+    let response = node.admin().await.request(Request::RetryCertificates { host: Some(HOST.to_owned()) }).await;
+    assert!(matches!(response, Response::Done { .. }), "{response:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_authority_that_is_away_or_has_forgotten_us_is_asked_again() {
+async fn an_order_succeeds_after_the_ca_was_unreachable_or_lost_the_account() {
     let (node, _agent, edge) = start().await;
     let mut pebble = Pebble::start(edge.setup());
     node.trust(&pebble.root());
     pebble.stop();
     deploy(&node, pebble.directory()).await;
-    let failure = failed(&node, 1).await.failures[0].clone();
+    let failure = wait_failures(&node, 1).await.failures[0].clone();
     assert_eq!(failure.problem, Problem::Unreachable);
     assert!(failure.detail.contains("Connection refused"), "{}", failure.detail);
+
     pebble.resume();
     retry(&node).await;
-    let state = issued(&node).await;
-    let first = host(&state).issued.unwrap();
+    let state = wait_issued(&node).await;
+    let first = host_certificate(&state).issued.unwrap();
 
     pebble.stop();
     pebble.resume();
     retry(&node).await;
-    let is_another = |state: &State| host(state).issued.is_some_and(|issued| issued.chain != first.chain);
-    let state = node.until("another certificate, from an authority that knew no account", is_another).await;
-    assert_eq!(host(&state).failures.len(), 0);
-    let Response::Certificates { certificates, authority, .. } = node.admin().await.ask(Request::Certificates).await
+    let is_reissued = |state: &State| host_certificate(state).issued.is_some_and(|issued| issued.chain != first.chain);
+    let state = node.wait_until("another certificate, from an authority that knew no account", is_reissued).await;
+    assert_eq!(host_certificate(&state).failures.len(), 0);
+
+    let Response::Certificates { certificates, authority, .. } =
+        node.admin().await.request(Request::Certificates).await
     else {
         panic!("no certificates");
     };
@@ -273,31 +285,36 @@ async fn an_authority_that_is_away_or_has_forgotten_us_is_asked_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_records_an_interrupted_order_and_orders_again() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let agent = node.agent().await;
-    let (http, tls) = (listener().await, listener().await);
+
+    let http = bind_listener().await;
+    let tls = bind_listener().await;
     let setup = Setup { address: Ipv4Addr::LOCALHOST, http: port(&http), tls: port(&tls), bad_nonces: 0 };
     let pebble = Pebble::start(setup);
     node.trust(&pebble.root());
     deploy(&node, pebble.directory()).await;
+
     // The CA starts validating and gets no response yet.
-    let looking = http.accept().await.unwrap();
+    let validation_connection = http.accept().await.unwrap();
     drop(agent);
     let root = node.stop().await;
 
     let node = Node::open(root).await.unwrap();
     let agent = node.agent().await;
-    let failures = failed(&node, 1).await.failures;
+    let failures = wait_failures(&node, 1).await.failures;
     assert_eq!(failures.iter().map(|failure| failure.problem).collect::<Vec<_>>(), [Problem::Interrupted]);
-    let _edge = Edge::on(http, tls, agent.desired_states.clone());
-    drop(looking);
-    issued(&node).await;
+
+    let _edge = Edge::with_listeners(http, tls, agent.desired_states.clone());
+    drop(validation_connection);
+    wait_issued(&node).await;
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_authority_that_limits_us_says_until_when() {
-    const LIMITED: &str = "{\"type\":\"urn:ietf:params:acme:error:rateLimited\",\"detail\":\"too many certificates\"}";
+async fn a_rate_limit_of_the_ca_sets_the_retry_time() {
+    const RATE_LIMITED: &str =
+        "{\"type\":\"urn:ietf:params:acme:error:rateLimited\",\"detail\":\"too many certificates\"}";
     let key = KeyPair::generate().unwrap();
     let certificate = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap().self_signed(&key).unwrap();
     let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
@@ -305,31 +322,35 @@ async fn an_authority_that_limits_us_says_until_when() {
         .unwrap()
         .with_no_client_auth()
         .with_single_cert(vec![certificate.der().clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into());
-    let (listener, acceptor) = (listener().await, TlsAcceptor::from(Arc::new(config.unwrap())));
+    let listener = bind_listener().await;
+    let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+
     let directory = format!("https://127.0.0.1:{}/dir", port(&listener));
-    let _authority = tokio::spawn(async move {
+    let _ca_server = tokio::spawn(async move {
         loop {
             let (socket, _) = listener.accept().await.unwrap();
             let mut stream = acceptor.accept(socket).await.unwrap();
             let mut head = [0; 4096];
             let _ = stream.read(&mut head).await.unwrap();
-            let answer = format!(
+            let response = format!(
                 "HTTP/1.1 429 Too Many Requests\r\nretry-after: 7200\r\ncontent-type: application/problem+json\r\n\
-                 content-length: {}\r\nconnection: close\r\n\r\n{LIMITED}",
-                LIMITED.len()
+                 content-length: {}\r\nconnection: close\r\n\r\n{RATE_LIMITED}",
+                RATE_LIMITED.len()
             );
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
             stream.shutdown().await.unwrap();
         }
     });
+
     let (node, _agent, _edge) = start().await;
     let root = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(root.path(), certificate.pem()).unwrap();
     node.trust(root.path());
     deploy(&node, directory).await;
-    let failure = failed(&node, 1).await.failures[0].clone();
+    let failure = wait_failures(&node, 1).await.failures[0].clone();
     assert_eq!(failure.problem, Problem::RateLimited, "{}", failure.detail);
     assert!(failure.detail.ends_with("429 Too Many Requests: too many certificates"), "{}", failure.detail);
+
     let wait = failure.retry_at.unwrap().since(failure.at).as_secs();
     assert!((7_190..=7_200).contains(&wait), "{wait}");
     node.stop().await;
@@ -344,72 +365,93 @@ async fn an_account_is_bound_to_an_external_one() {
     node.trust(&pebble.root());
     let eab = ExternalAccount { key_id: "customer-1".to_owned(), hmac_key: "${secrets.EAB}".parse().unwrap() };
     deploy_with(&node, pebble.directory(), Some(Acme { eab: Some(eab), dns: Vec::new() })).await;
-    let failure = failed(&node, 1).await.failures[0].clone();
+    let failure = wait_failures(&node, 1).await.failures[0].clone();
     assert_eq!(failure.detail, "secret EAB is not set; run `orca secrets set EAB --settings`");
-    let settings = node.until("the settings", |state| state.settings.acme.is_some()).await.settings.clone();
-    let planned = node.admin().await.ask(Request::PlanSettings(settings)).await;
+
+    let settings = node.wait_until("the settings", |state| state.settings.acme.is_some()).await.settings.clone();
+    let planned = node.admin().await.request(Request::PlanSettings(settings)).await;
     let Response::Planned { outcome, .. } = planned else { panic!("no plan") };
     assert!(outcome.warnings.iter().any(|text| text.contains("secret EAB")), "{:?}", outcome.warnings);
+
     let name = "EAB".parse::<orca_model::secret::SecretName>().unwrap().in_settings();
     let secrets = vec![SetSecret { name, value: format!("{KEY}=\n") }];
-    let set = node.admin().await.ask(Request::SetSecrets { secrets }).await;
+    let set = node.admin().await.request(Request::SetSecrets { secrets }).await;
     assert!(matches!(set, Response::Done { .. }), "{set:?}");
+
     // Setting the secret ends the backoff.
-    issued(&node).await;
+    wait_issued(&node).await;
     node.stop().await;
 }
 
 /// A chain and its key, both PEM.
-fn pair(host: &str) -> [String; 2] {
+fn self_signed_pair(host: &str) -> [String; 2] {
     let key = KeyPair::generate().unwrap();
     let certificate = CertificateParams::new([host.to_owned()]).unwrap().self_signed(&key).unwrap();
     [certificate.pem(), key.serialize_pem()]
 }
 
 #[tokio::test]
-async fn a_certificate_that_is_brought_along_is_refused_before_it_does_harm() {
-    let node = Node::found().await;
+async fn an_unusable_custom_certificate_is_refused_before_it_is_served() {
+    let node = Node::bootstrap().await;
     let admin = node.admin().await;
-    let set = async |values: &[(&str, &str)]| {
-        let secret = |(name, value): &(&str, &str)| SetSecret {
-            name: format!("shop/{name}").parse().unwrap(),
-            value: (*value).to_owned(),
-        };
-        match admin.ask(Request::SetSecrets { secrets: values.iter().map(secret).collect() }).await {
-            Response::Done { .. } => String::new(),
-            Response::Refused(refused) => refused.message,
-            other => panic!("{other:?}"),
-        }
-    };
-    let deploy = async || {
-        let mut deploy =
-            written(&format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"{HOST}\"\n"));
-        let service = deploy.project.services.values_mut().next().unwrap();
-        let (certificate, key) = ("${secrets.CERT}".parse().unwrap(), "${secrets.KEY}".parse().unwrap());
-        service.edge.tls = Tls::Own { certificate, key };
-        match admin.ask(Request::Deploy(deploy)).await {
-            Response::Deployed { .. } => String::new(),
-            Response::Refused(refused) => refused.message,
-            other => panic!("{other:?}"),
-        }
-    };
-    let [chain, key] = pair(HOST);
-    let [other_chain, other_key] = pair("other.example.test");
-    assert_eq!(set(&[("CERT", &other_chain), ("KEY", &other_key)]).await, "", "nobody uses them yet");
-    let refused = deploy().await;
+
+    let [chain, key] = self_signed_pair(HOST);
+    let [other_chain, other_key] = self_signed_pair("other.example.test");
+    assert_eq!(
+        set_secrets(&admin, &[("CERT", &other_chain), ("KEY", &other_key)]).await,
+        "",
+        "no service uses the secrets yet"
+    );
+
+    let refused = deploy_custom_certificate(&admin).await;
     let expected = "the certificate provided by shop/web cannot be used: the certificate is not valid for \
                     shop.example.test; it covers other.example.test";
     assert_eq!(refused, expected);
-    set(&[("CERT", &chain)]).await;
-    assert!(deploy().await.contains("the key does not belong to the certificate"));
-    set(&[("KEY", &key)]).await;
-    assert_eq!(deploy().await, "");
 
-    let [next_chain, next_key] = pair(HOST);
-    assert!(set(&[("KEY", &next_key)]).await.contains("the key does not belong to the certificate"));
-    assert_eq!(set(&[("KEY", &next_key), ("CERT", &next_chain)]).await, "");
-    let Response::Certificates { certificates, .. } = admin.ask(Request::Certificates).await else { panic!("none") };
+    set_secrets(&admin, &[("CERT", &chain)]).await;
+    assert!(deploy_custom_certificate(&admin).await.contains("the key does not belong to the certificate"));
+
+    set_secrets(&admin, &[("KEY", &key)]).await;
+    assert_eq!(deploy_custom_certificate(&admin).await, "");
+
+    let [next_chain, next_key] = self_signed_pair(HOST);
+    assert!(set_secrets(&admin, &[("KEY", &next_key)]).await.contains("the key does not belong to the certificate"));
+    assert_eq!(set_secrets(&admin, &[("KEY", &next_key), ("CERT", &next_chain)]).await, "");
+
+    let Response::Certificates { certificates, .. } = admin.request(Request::Certificates).await else {
+        panic!("none")
+    };
     assert_eq!(certificates[0].origin, Origin::Own);
     assert!(certificates[0].issuer.is_some());
     node.stop().await;
+}
+
+/// Sets secrets of project `shop`. Returns the refusal's message, or an empty string on success.
+async fn set_secrets(admin: &Client, values: &[(&str, &str)]) -> String {
+    let secrets = values
+        .iter()
+        .map(|(name, value)| SetSecret { name: format!("shop/{name}").parse().unwrap(), value: (*value).to_owned() })
+        .collect();
+    match admin.request(Request::SetSecrets { secrets }).await {
+        Response::Done { .. } => String::new(),
+        Response::Refused(refused) => refused.message,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Deploys a service whose certificate is in the secrets `CERT` and `KEY`. Returns the refusal's message, or an empty
+/// string on success.
+async fn deploy_custom_certificate(admin: &Client) -> String {
+    let mut deploy =
+        deploy_request(&format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"{HOST}\"\n"));
+    let service = deploy.project.services.values_mut().next().unwrap();
+    let certificate = "${secrets.CERT}".parse().unwrap();
+    let key = "${secrets.KEY}".parse().unwrap();
+    service.edge.tls = Tls::Own { certificate, key };
+
+    match admin.request(Request::Deploy(deploy)).await {
+        Response::Deployed { .. } => String::new(),
+        Response::Refused(refused) => refused.message,
+        other => panic!("{other:?}"),
+    }
 }

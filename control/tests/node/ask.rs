@@ -11,27 +11,28 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::support::{Asker, LEAKED, Node, http, web};
+use crate::support::{Client, LEAKED, Node, http, web};
 
 /// Responds to successive requests with these texts, repeating the last, and records the requests.
-struct Endpoint {
+struct ModelServer {
     url: String,
-    heard: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
-impl Endpoint {
-    async fn start(status: u16, texts: &[&str]) -> Endpoint {
+impl ModelServer {
+    async fn start(status: u16, texts: &[&str]) -> ModelServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/v1", listener.local_addr().unwrap());
-        let heard = Arc::<Mutex<Vec<String>>>::default();
+        let requests = Arc::<Mutex<Vec<String>>>::default();
         let texts: Vec<String> = texts.iter().map(|text| (*text).to_owned()).collect();
-        let hears = Arc::clone(&heard);
+
+        let recorded = Arc::clone(&requests);
         tokio::spawn(async move {
             while let Ok((mut socket, _)) = listener.accept().await {
-                while let Some(request) = read(&mut socket).await {
-                    let at = hears.lock().unwrap().len().min(texts.len() - 1);
-                    hears.lock().unwrap().push(request);
-                    let body = json!({ "choices": [{ "message": { "role": "assistant", "content": texts[at] } }] });
+                while let Some(request) = read_request(&mut socket).await {
+                    let index = recorded.lock().unwrap().len().min(texts.len() - 1);
+                    recorded.lock().unwrap().push(request);
+                    let body = json!({ "choices": [{ "message": { "role": "assistant", "content": texts[index] } }] });
                     let body = body.to_string();
                     let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n", body.len());
                     if socket.write_all((head + &body).as_bytes()).await.is_err() {
@@ -40,16 +41,16 @@ impl Endpoint {
                 }
             }
         });
-        Endpoint { url, heard }
+        ModelServer { url, requests }
     }
 
-    fn heard(&self) -> Vec<String> {
-        self.heard.lock().unwrap().clone()
+    fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
     }
 }
 
 /// Reads one request, including its head. `None` if the client has disconnected.
-async fn read(socket: &mut TcpStream) -> Option<String> {
+async fn read_request(socket: &mut TcpStream) -> Option<String> {
     let mut bytes = Vec::new();
     loop {
         let mut part = [0; 8192];
@@ -66,19 +67,19 @@ async fn read(socket: &mut TcpStream) -> Option<String> {
     }
 }
 
-async fn set_model(admin: &Asker, url: &str) {
+async fn set_model(admin: &Client, url: &str) {
     let secret = |name: &str, value: &str| SetSecret { name: name.parse().unwrap(), value: value.to_owned() };
     let secrets = vec![secret("AI_KEY", "sk-loopback-1"), secret("shop/DB_PASSWORD", LEAKED)];
-    assert!(matches!(admin.ask(Request::SetSecrets { secrets }).await, Response::Done { .. }));
+    assert!(matches!(admin.request(Request::SetSecrets { secrets }).await, Response::Done { .. }));
     let key = Some("${secrets.AI_KEY}".parse().unwrap());
     let ai = Ai { endpoint: url.to_owned(), model: "small".to_owned(), key };
     let settings = Settings { ai: Some(ai), ..Settings::default() };
-    assert!(matches!(admin.ask(Request::SetSettings(settings)).await, Response::Done { .. }));
+    assert!(matches!(admin.request(Request::SetSettings(settings)).await, Response::Done { .. }));
 }
 
-async fn ask(asker: &Asker, ask: Ask) -> Answered {
-    match asker.ask(Request::Ask(Box::new(ask))).await {
-        Response::Answered(answered) => *answered,
+async fn ask(client: &Client, ask: Ask) -> Answered {
+    match client.request(Request::Ask(Box::new(ask))).await {
+        Response::Answered(response) => *response,
         other => panic!("{other:?}"),
     }
 }
@@ -91,112 +92,122 @@ const LEAKY: &str = "[[service]]\nname = \"leaky\"\nimage = \"leaky:1\"\nport = 
                      PASSWORD = \"${secrets.DB_PASSWORD}\"\n";
 
 #[tokio::test]
-async fn a_question_is_answered_without_a_model_and_only_about_what_the_asker_may_see() {
-    let node = Node::found().await;
+async fn a_question_needs_no_model_and_reveals_only_the_callers_projects() {
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.admin().await;
-    admin.deploy(&web("web:1")).await;
-    node.settled("shop/web").await;
-    admin.ask(Request::Stop { service: "shop/web".parse().unwrap() }).await;
 
-    let answered = ask(&admin, question("why is web down?")).await;
-    let first = &answered.answer.causes[0];
+    admin.deploy(&web("web:1")).await;
+    node.wait_settled("shop/web").await;
+    admin.request(Request::Stop { service: "shop/web".parse().unwrap() }).await;
+
+    let response = ask(&admin, question("why is web down?")).await;
+    let first = &response.answer.causes[0];
     assert!(first.text.contains("stopped") && first.fix.as_ref().unwrap().contains("orca start shop/web"), "{first:?}");
-    assert!(answered.answer.evidence.iter().any(|evidence| evidence.text.contains("stopped")), "{answered:?}");
-    assert!(answered.prose.is_none() && answered.model_failed.is_none());
+    assert!(response.answer.evidence.iter().any(|evidence| evidence.text.contains("stopped")), "{response:?}");
+    assert!(response.prose.is_none() && response.model_failed.is_none());
 
     let over_http =
         http(&node, Some(&node.token()), "POST", "/api/v1/ask", "{\"question\":\"why is web down?\"}").await;
     assert_eq!(over_http.status, 200, "{}", over_http.body);
     assert_eq!(over_http.json()["answer"]["causes"][0]["text"], Value::from(first.text.clone()));
 
-    let (stranger, _) = node.user(Role::Viewer, Some("blog")).await;
+    let (outsider, _) = node.user(Role::Viewer, Some("blog")).await;
     // The same response as for a service that does not exist.
     let [hidden, absent] =
-        [ask(&stranger, question("why is shop/web down?")), ask(&stranger, question("why is shop/foo down?"))];
-    let said = |answered: Answered| serde_json::to_value(&answered.answer.causes).unwrap().to_string();
-    assert_eq!(said(hidden.await), said(absent.await).replace("foo", "web"));
+        [ask(&outsider, question("why is shop/web down?")), ask(&outsider, question("why is shop/foo down?"))];
+    let causes = |response: Answered| serde_json::to_value(&response.answer.causes).unwrap().to_string();
+    assert_eq!(causes(hidden.await), causes(absent.await).replace("foo", "web"));
     node.stop().await;
 }
 
 #[tokio::test]
 async fn a_model_is_shown_the_evidence_and_no_secret() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.admin().await;
-    let endpoint = Endpoint::start(200, &["The login is refused [1]. It was the moon.", "Restart it [1]."]).await;
-    set_model(&admin, &endpoint.url).await;
+
+    let server = ModelServer::start(200, &["The login is refused [1]. It was the moon.", "Restart it [1]."]).await;
+    set_model(&admin, &server.url).await;
     admin.deploy(LEAKY).await;
-    node.settled("shop/leaky").await;
+    node.wait_settled("shop/leaky").await;
 
-    let asked = format!("why can leaky not log in with {LEAKED}?");
-    let answered = ask(&admin, question(&asked)).await;
-    let evidence = &answered.answer.evidence;
-    assert!(evidence.iter().any(|evidence| evidence.text.contains("authentication failed")), "{answered:?}");
-    let prose = answered.prose.expect("the model answered");
-    let founded: Vec<(&str, bool)> = prose.claims.iter().map(|claim| (claim.text.as_str(), claim.unfounded)).collect();
-    assert_eq!(founded, [("The login is refused.", false), ("It was the moon.", true)]);
+    let text = format!("why can leaky not log in with {LEAKED}?");
+    let response = ask(&admin, question(&text)).await;
+    let evidence = &response.answer.evidence;
+    assert!(evidence.iter().any(|evidence| evidence.text.contains("authentication failed")), "{response:?}");
 
-    let before = Conversation { answer: answered.answer, turns: vec![(asked, "The login is refused.".to_owned())] };
-    let more = ask(&admin, Ask { before: Some(before), ..question("and now?") }).await;
-    assert_eq!(more.prose.unwrap().claims[0].text, "Restart it.");
+    let prose = response.prose.expect("the model answered");
+    let claims: Vec<(&str, bool)> = prose.claims.iter().map(|claim| (claim.text.as_str(), claim.unfounded)).collect();
+    assert_eq!(claims, [("The login is refused.", false), ("It was the moon.", true)]);
 
-    let heard = endpoint.heard();
-    assert_eq!(heard.len(), 2);
-    for sent in &heard {
-        assert!(sent.contains("POST /v1/chat/completions") && sent.contains("Bearer sk-loopback-1"), "{sent}");
-        assert!(sent.contains("authentication failed") && sent.contains("[secret DB_PASSWORD]"), "{sent}");
-        assert!(!sent.contains(LEAKED) && !sent.contains("ENV-CANARY"), "{sent}");
+    let conversation =
+        Conversation { answer: response.answer, turns: vec![(text, "The login is refused.".to_owned())] };
+    let follow_up = ask(&admin, Ask { before: Some(conversation), ..question("and now?") }).await;
+    assert_eq!(follow_up.prose.unwrap().claims[0].text, "Restart it.");
+
+    let requests = server.requests();
+    assert_eq!(requests.len(), 2);
+
+    for request in &requests {
+        assert!(request.contains("POST /v1/chat/completions") && request.contains("Bearer sk-loopback-1"), "{request}");
+        assert!(request.contains("authentication failed") && request.contains("[secret DB_PASSWORD]"), "{request}");
+        assert!(!request.contains(LEAKED) && !request.contains("ENV-CANARY"), "{request}");
     }
-    assert!(heard[1].contains("The login is refused."), "it is reminded of what it said");
-    let without = ask(&admin, Ask { without_model: true, ..question("leaky") }).await;
-    assert!(without.prose.is_none() && endpoint.heard().len() == 2);
+    assert!(requests[1].contains("The login is refused."), "the follow-up includes the earlier reply");
+
+    let without_model = ask(&admin, Ask { without_model: true, ..question("leaky") }).await;
+    assert!(without_model.prose.is_none() && server.requests().len() == 2);
     node.stop().await;
 }
 
 #[tokio::test]
-async fn the_built_in_answer_is_given_with_the_reason_if_the_model_is_away() {
-    let node = Node::found().await;
+async fn an_unavailable_model_falls_back_to_the_built_in_diagnosis_with_the_reason() {
+    let node = Node::bootstrap().await;
     let admin = node.admin().await;
+
     // The port is reserved but has no listener.
     let bound = TcpSocket::new_v4().unwrap();
     bound.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = bound.local_addr().unwrap().port();
     set_model(&admin, &format!("http://127.0.0.1:{port}/v1")).await;
-    let answered = ask(&admin, question("")).await;
-    assert!(answered.prose.is_none() && !answered.answer.summary.is_empty());
-    assert!(answered.model_failed.as_ref().unwrap().contains("cannot be reached"), "{answered:?}");
+    let response = ask(&admin, question("")).await;
+    assert!(response.prose.is_none() && !response.answer.summary.is_empty());
+    assert!(response.model_failed.as_ref().unwrap().contains("cannot be reached"), "{response:?}");
 
-    let refusing = Endpoint::start(401, &["no"]).await;
-    set_model(&admin, &refusing.url).await;
-    let answered = ask(&admin, question("")).await;
-    assert!(answered.model_failed.as_ref().unwrap().contains("401"), "{answered:?}");
+    let unauthorized_server = ModelServer::start(401, &["no"]).await;
+    set_model(&admin, &unauthorized_server.url).await;
+    let response = ask(&admin, question("")).await;
+    assert!(response.model_failed.as_ref().unwrap().contains("401"), "{response:?}");
     node.stop().await;
 }
 
 #[tokio::test]
 async fn a_model_corrects_its_file_until_the_parser_accepts_it() {
-    async fn generate(admin: &Asker) -> Generated {
-        let (wanted, project) = ("redis".to_owned(), Label::new("shop").unwrap());
-        match admin.ask(Request::Generate(Generate { wanted, project, without_model: false })).await {
+    async fn generate(admin: &Client) -> Generated {
+        let project = Label::new("shop").unwrap();
+        match admin
+            .request(Request::Generate(Generate { wanted: "redis".to_owned(), project, without_model: false }))
+            .await
+        {
             Response::Generated(generated) => generated,
             other => panic!("{other:?}"),
         }
     }
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let admin = node.admin().await;
     let wrong = "```toml\n[[service]]\nname = \"cache\"\nimage = \"redis:8\"\nprot = 6379\n```";
-    let endpoint = Endpoint::start(200, &[wrong, &wrong.replace("prot", "port")]).await;
-    set_model(&admin, &endpoint.url).await;
+    let server = ModelServer::start(200, &[wrong, &wrong.replace("prot", "port")]).await;
+    set_model(&admin, &server.url).await;
     let generated = generate(&admin).await;
     assert!(generated.model.is_some() && generated.file.contains("port = 6379"), "{generated:?}");
-    assert!(endpoint.heard()[1].contains("unknown key `prot`"), "{:?}", endpoint.heard()[1]);
+    assert!(server.requests()[1].contains("unknown key `prot`"), "{:?}", server.requests()[1]);
 
-    let stubborn = Endpoint::start(200, &[wrong]).await;
-    set_model(&admin, &stubborn.url).await;
+    let always_wrong = ModelServer::start(200, &[wrong]).await;
+    set_model(&admin, &always_wrong.url).await;
     let generated = generate(&admin).await;
-    assert_eq!((generated.model.as_deref(), stubborn.heard().len()), (None, 3));
+    assert_eq!((generated.model.as_deref(), always_wrong.requests().len()), (None, 3));
     assert!(generated.model_failed.as_ref().unwrap().contains("refused 3 times"), "{generated:?}");
-    assert!(generated.file.contains("redis:7"), "the one made of templates");
+    assert!(generated.file.contains("redis:7"), "the file comes from a template");
     node.stop().await;
 }

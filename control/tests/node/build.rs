@@ -7,9 +7,9 @@ use orca_model::state::Role;
 use orca_wire::message::build::{BuildMessage, BuildOutcome, BuildRequest, Built};
 use orca_wire::message::client::{Reason, Refused, Request, Response};
 
-use crate::support::{Asker, Node, WAIT_TIMEOUT, web};
+use crate::support::{Client, Node, WAIT_TIMEOUT, web};
 
-async fn build(client: &Asker, service: &str, path: &str, dry_run: bool) -> Result<Built, Box<Refused>> {
+async fn build(client: &Client, service: &str, path: &str, dry_run: bool) -> Result<Built, Box<Refused>> {
     let file = Entry::File { mode: 0o644, size: 1, sha256: "0".repeat(64) };
     let request = BuildRequest {
         service: service.parse().unwrap(),
@@ -29,14 +29,16 @@ async fn build(client: &Asker, service: &str, path: &str, dry_run: bool) -> Resu
 
 #[tokio::test]
 async fn only_a_deployer_of_the_project_builds_and_uses_its_images() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
+
     let (viewer, _) = node.user(Role::Viewer, Some("shop")).await;
     let (deployer, _) = node.user(Role::Deployer, Some("shop")).await;
 
     let planned = build(&viewer, "shop/web", "Dockerfile", true).await.unwrap();
     assert_eq!(planned.outcome, BuildOutcome::Needed);
     assert!(is_built_for(&planned.image, &"shop".parse().unwrap()), "{planned:?}");
+
     for (client, service, path, reason) in [
         (&viewer, "shop/web", "Dockerfile", Reason::Unauthorised),
         (&deployer, "blog/web", "Dockerfile", Reason::Unauthorised),

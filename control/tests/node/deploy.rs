@@ -9,43 +9,63 @@ use orca_wire::message::agent::{ExecOutput, LogLine};
 use orca_wire::message::client::{EventsQuery, Exec, LogsQuery, Progress, Reason, Request, Response};
 use tokio::time::timeout;
 
-use crate::support::{Answered, Node, WAIT_TIMEOUT, http_cut_or_whole, web, written};
+use crate::support::{Client, HttpResponse, Node, WAIT_TIMEOUT, deploy_request, http_allow_incomplete, web};
 
-fn name() -> ServiceName {
+fn service_name() -> ServiceName {
     "shop/web".parse().unwrap()
+}
+
+/// Reads the logs of `shop/web` to their end.
+async fn read_logs(client: &Client, tail: Option<u32>, grep: Option<&str>) -> Vec<LogLine> {
+    let grep = grep.map(str::to_owned);
+    let query = LogsQuery { service: service_name(), replica: None, since: None, tail, follow: false, grep };
+    let mut stream = client.open(Request::Logs(query)).await;
+
+    let mut lines = Vec::new();
+    while let Some(line) = stream.next::<LogLine>().await.unwrap() {
+        lines.push(line);
+    }
+    lines
 }
 
 fn outcome(response: Response) -> ServiceOutcome {
     match response {
-        Response::Deployed { outcome, .. } => outcome.services.get(&name()).unwrap().clone(),
+        Response::Deployed { outcome, .. } => outcome.services.get(&service_name()).unwrap().clone(),
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn a_deploy_reaches_the_node_settles_and_is_nothing_the_second_time() {
-    let node = Node::found().await;
+async fn a_deploy_reaches_the_node_settles_and_is_idempotent() {
+    let node = Node::bootstrap().await;
     let mut agent = node.agent().await;
     let admin = node.admin().await;
+
     let first = outcome(admin.deploy(&web("web:1")).await);
     assert_eq!(first, ServiceOutcome::Created { revision: Revision(1), replicas: 2 });
-    let desired = agent.until("two replicas", |desired| desired.replicas.len() == 2).await;
-    assert!(desired.replicas.values().all(|replica| replica.service == name()));
-    node.settled("shop/web").await;
+
+    let desired = agent.wait_until("two replicas", |desired| desired.replicas.len() == 2).await;
+    assert!(desired.replicas.values().all(|replica| replica.service == service_name()));
+
+    node.wait_settled("shop/web").await;
 
     let second = outcome(admin.deploy(&web("web:1")).await);
     assert_eq!(second, ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: true });
 
     let third = outcome(admin.deploy(&web("web:2")).await);
     assert!(matches!(third, ServiceOutcome::Changed { replaces: true, .. }), "{third:?}");
-    let state = node.settled("shop/web").await;
-    assert_eq!(state.services[&name()].settled, Some(Revision(2)));
+
+    let state = node.wait_settled("shop/web").await;
+    assert_eq!(state.services[&service_name()].settled, Some(Revision(2)));
+
     agent
-        .until("only new replicas", |desired| {
+        .wait_until("only new replicas", |desired| {
             desired.replicas.len() == 2 && desired.replicas.values().all(|replica| replica.revision == Revision(2))
         })
         .await;
-    let Response::History { revisions, receipts, .. } = admin.ask(Request::History { service: name() }).await else {
+    let Response::History { revisions, receipts, .. } =
+        admin.request(Request::History { service: service_name() }).await
+    else {
         panic!("no history");
     };
     assert_eq!((revisions.len(), receipts.len()), (2, 2));
@@ -54,30 +74,35 @@ async fn a_deploy_reaches_the_node_settles_and_is_nothing_the_second_time() {
 }
 
 #[tokio::test]
-async fn a_plan_says_the_same_and_does_nothing() {
-    let node = Node::found().await;
+async fn a_plan_reports_the_outcome_and_changes_nothing() {
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.admin().await;
-    let Response::Planned { outcome, generation } = admin.ask(Request::Plan(written(&web("web:1")))).await else {
+
+    let Response::Planned { outcome, generation } = admin.request(Request::Plan(deploy_request(&web("web:1")))).await
+    else {
         panic!("no plan");
     };
-    assert_eq!(outcome.services[&name()], ServiceOutcome::Created { revision: Revision(1), replicas: 2 });
+    assert_eq!(outcome.services[&service_name()], ServiceOutcome::Created { revision: Revision(1), replicas: 2 });
     assert!(node.handle.state().borrow().services.is_empty());
-    let mut deploy = written(&web("web:1"));
+
+    let mut deploy = deploy_request(&web("web:1"));
     deploy.if_generation = Some(orca_model::id::Generation(generation.0 - 1));
-    let Response::Refused(refused) = admin.ask(Request::Deploy(deploy)).await else { panic!("done") };
+    let Response::Refused(refused) = admin.request(Request::Deploy(deploy)).await else { panic!("done") };
     assert_eq!(refused.reason, Reason::Conflict);
     node.stop().await;
 }
 
 #[tokio::test]
-async fn of_two_deploys_at_once_one_is_a_conflict() {
-    let node = Node::found().await;
+async fn one_of_two_concurrent_deploys_is_a_conflict() {
+    let node = Node::bootstrap().await;
     let admin = node.admin().await;
+
     // Without an agent neither rollout can finish, so the second overlaps the first.
-    let (web_1, web_2) = (web("web:1"), web("web:2"));
-    let (one, two) = tokio::join!(admin.deploy(&web_1), admin.deploy(&web_2));
-    let conflicts = [&one, &two].map(|response| match response {
+    let web_1 = web("web:1");
+    let web_2 = web("web:2");
+    let (first, second) = tokio::join!(admin.deploy(&web_1), admin.deploy(&web_2));
+    let conflicts = [&first, &second].map(|response| match response {
         Response::Refused(refused) => {
             assert_eq!(refused.reason, Reason::Conflict, "{refused:?}");
             1
@@ -90,12 +115,13 @@ async fn of_two_deploys_at_once_one_is_a_conflict() {
 }
 
 #[tokio::test]
-async fn a_watch_tells_each_change_until_the_service_runs() {
-    let node = Node::found().await;
+async fn a_watch_reports_each_change_until_the_service_runs() {
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.admin().await;
+
     admin.deploy(&web("web:1")).await;
-    let mut stream = admin.open(Request::Watch { services: vec![name()], changes: false }).await;
+    let mut stream = admin.open(Request::Watch { services: vec![service_name()], changes: false }).await;
     let mut events: Vec<Event> = Vec::new();
     loop {
         let progress: Progress = timeout(WAIT_TIMEOUT, stream.next()).await.unwrap().unwrap().unwrap();
@@ -110,49 +136,53 @@ async fn a_watch_tells_each_change_until_the_service_runs() {
 }
 
 #[tokio::test]
-async fn a_watch_of_no_named_service_tells_of_all_that_come_and_go() {
-    let node = Node::found().await;
+async fn an_unfiltered_watch_reports_added_and_removed_services() {
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.admin().await;
+
     admin.deploy("project = \"blog\"\n[[service]]\nname = \"web\"\nimage = \"blog:1\"\n").await;
-    let (stranger, _) = node.user(Role::Viewer, Some("blog")).await;
-    let all = Request::Watch { services: Vec::new(), changes: true };
-    let (mut stream, mut own) = (admin.open(all.clone()).await, stranger.open(all).await);
-    let mut whole: Option<Progress> = None;
-    let mut until = async |count: usize| loop {
+    let (outsider, _) = node.user(Role::Viewer, Some("blog")).await;
+    let watch_all = Request::Watch { services: Vec::new(), changes: true };
+    let mut stream = admin.open(watch_all.clone()).await;
+    let mut outsider_stream = outsider.open(watch_all).await;
+    let mut previous: Option<Progress> = None;
+    let mut wait_for_service_count = async |count: usize| loop {
         let progress: Progress = timeout(WAIT_TIMEOUT, stream.next()).await.unwrap().unwrap().unwrap();
-        let now = progress.after(whole.take());
-        let known = now.services.len();
-        whole = Some(now);
-        if known == count {
+        let current = progress.after(previous.take());
+        let service_count = current.services.len();
+        previous = Some(current);
+        if service_count == count {
             break;
         }
     };
-    until(1).await;
+    wait_for_service_count(1).await;
     admin.deploy(&web("web:1")).await;
-    until(2).await;
-    node.settled("shop/web").await;
-    admin.ask(Request::Remove { service: name(), volumes: false }).await;
-    until(1).await;
+    wait_for_service_count(2).await;
+    node.wait_settled("shop/web").await;
+    admin.request(Request::Remove { service: service_name(), volumes: false }).await;
+    wait_for_service_count(1).await;
+
     // Data of other projects is not sent.
-    let first: Progress = timeout(WAIT_TIMEOUT, own.next()).await.unwrap().unwrap().unwrap();
+    let first: Progress = timeout(WAIT_TIMEOUT, outsider_stream.next()).await.unwrap().unwrap().unwrap();
     assert!(first.services.iter().all(|service| service.name.project.as_str() == "blog"), "{first:?}");
     node.stop().await;
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_said_not_to_be() {
-    let node = Node::found().await;
+async fn missing_objects_are_reported_with_a_hint() {
+    let node = Node::bootstrap().await;
     let admin = node.admin().await;
+
     for request in [
-        Request::Stop { service: name() },
-        Request::Why { service: name() },
-        Request::History { service: name() },
-        Request::Status { service: Some(name()) },
+        Request::Stop { service: service_name() },
+        Request::Why { service: service_name() },
+        Request::History { service: service_name() },
+        Request::Status { service: Some(service_name()) },
         Request::RemoveSecret { name: "NONE".parse().unwrap() },
         Request::RevokeToken { id: "abcdefgh".parse().unwrap() },
     ] {
-        let Response::Refused(refused) = admin.ask(request.clone()).await else { panic!("{request:?} was done") };
+        let Response::Refused(refused) = admin.request(request.clone()).await else { panic!("{request:?} was done") };
         assert_eq!(refused.reason, Reason::NotFound, "{request:?}");
         assert!(refused.hint.is_some(), "{request:?}");
     }
@@ -164,20 +194,20 @@ async fn what_is_not_there_is_said_not_to_be() {
 }
 
 #[tokio::test]
-async fn a_module_is_deployed_when_its_bytes_are_here_and_given_to_the_node() {
+async fn a_module_can_be_deployed_after_its_upload_and_is_served_to_the_node() {
     use orca_wire::message::agent::{AgentRequest, Blob};
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let mut agent = node.agent().await;
     let admin = node.admin().await;
     let bytes = b"\0asm not really".repeat(10_000);
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &bytes);
     let digest: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    let mut deploy = written("[[service]]\nname = \"web\"\nmodule = \"./web.wasm\"\n");
+    let mut deploy = deploy_request("[[service]]\nname = \"web\"\nmodule = \"./web.wasm\"\n");
     for service in deploy.project.services.values_mut() {
         let orca_model::spec::Source::Module(module) = &mut service.source else { panic!("no module") };
         module.digest = Some(digest.clone());
     }
-    let Response::Refused(refused) = admin.ask(Request::Deploy(deploy.clone())).await else { panic!("deployed") };
+    let Response::Refused(refused) = admin.request(Request::Deploy(deploy.clone())).await else { panic!("deployed") };
     assert!(refused.message.contains("./web.wasm"), "{}", refused.message);
 
     let upload = async |size: u64, bytes: &[u8]| {
@@ -189,22 +219,25 @@ async fn a_module_is_deployed_when_its_bytes_are_here_and_given_to_the_node() {
     let size = bytes.len() as u64;
     let short = upload(size, &bytes[1..]).await;
     assert!(matches!(&short, Response::Refused(refused) if refused.reason == Reason::Invalid), "{short:?}");
+
     let mut other = bytes.clone();
     other[9] ^= 1;
     let wrong = upload(size, &other).await;
     assert!(matches!(&wrong, Response::Refused(refused) if refused.message.contains("digest")), "{wrong:?}");
+
     let Response::MissingModules { digests } =
-        admin.ask(Request::MissingModules { digests: vec![digest.clone()] }).await
+        admin.request(Request::MissingModules { digests: vec![digest.clone()] }).await
     else {
-        panic!("no answer");
+        panic!("unexpected response");
     };
     assert_eq!(digests.join(","), digest);
     assert!(matches!(upload(size, &bytes).await, Response::Done { .. }));
 
-    assert!(matches!(admin.ask(Request::Deploy(deploy)).await, Response::Deployed { .. }));
-    agent.until("the module", |desired| desired.replicas.len() == 1).await;
+    assert!(matches!(admin.request(Request::Deploy(deploy)).await, Response::Deployed { .. }));
+    agent.wait_until("the module", |desired| desired.replicas.len() == 1).await;
+
     let identity = orca_wire::identity::Identity::load(
-        &orca_control::Layout::new(&node.data()).node(),
+        &orca_control::Layout::new(&node.data_dir()).node(),
         None,
         crate::support::now(),
     );
@@ -214,44 +247,38 @@ async fn a_module_is_deployed_when_its_bytes_are_here_and_given_to_the_node() {
         .await
         .unwrap();
     let mut stream = connection.open(&AgentRequest::Module { digest }).await.unwrap();
-    assert!(
-        matches!(stream.next_within::<Blob>(WAIT_TIMEOUT).await.unwrap(), Blob::Here { size: here } if here == size)
-    );
-    let mut got = Vec::new();
+    let blob = stream.next_within::<Blob>(WAIT_TIMEOUT).await.unwrap();
+    assert!(matches!(blob, Blob::Here { size: served_size } if served_size == size));
+
+    let mut received = Vec::new();
     while let Some(part) = stream.next_bytes().await.unwrap() {
-        got.extend_from_slice(&part);
+        received.extend_from_slice(&part);
     }
-    assert_eq!(got, bytes);
+    assert_eq!(received, bytes);
     node.stop().await;
 }
 
 #[tokio::test]
 async fn logs_of_all_replicas_are_interleaved_by_time() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.admin().await;
+
     admin.deploy(&web("web:1")).await;
-    node.settled("shop/web").await;
-    let read = async |tail: Option<u32>, grep: Option<&str>| {
-        let grep = grep.map(str::to_owned);
-        let query = LogsQuery { service: name(), replica: None, since: None, tail, follow: false, grep };
-        let mut stream = admin.open(Request::Logs(query)).await;
-        let mut lines = Vec::new();
-        while let Some(line) = stream.next::<LogLine>().await.unwrap() {
-            lines.push(line);
-        }
-        lines
-    };
-    let all = read(None, None).await;
+    node.wait_settled("shop/web").await;
+
+    let all = read_logs(&admin, None, None).await;
     assert_eq!(all.len(), 6);
     assert!(all.is_sorted_by_key(|line| line.at), "{all:?}");
-    let last = read(Some(3), None).await;
+
+    let last = read_logs(&admin, Some(3), None).await;
     assert_eq!(last, all[3..]);
-    let found = read(Some(1), Some("line 1")).await;
+
+    let found = read_logs(&admin, Some(1), Some("line 1")).await;
     assert_eq!(found.len(), 1);
     assert_eq!(found[0].text, "line 1");
 
-    let query = LogsQuery { service: name(), replica: None, since: None, tail: None, follow: true, grep: None };
+    let query = LogsQuery { service: service_name(), replica: None, since: None, tail: None, follow: true, grep: None };
     let mut stream = admin.open(Request::Logs(query)).await;
     for _ in 0..6 {
         timeout(WAIT_TIMEOUT, stream.next::<LogLine>()).await.unwrap().unwrap().unwrap();
@@ -260,65 +287,69 @@ async fn logs_of_all_replicas_are_interleaved_by_time() {
 }
 
 #[tokio::test]
-async fn a_log_that_breaks_off_is_no_log_that_ends() {
-    let node = Node::found().await;
+async fn an_interrupted_log_ends_with_an_error() {
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.admin().await;
+
     admin.deploy(&web("web:1").replace("\"web\"", "\"cut\"")).await;
-    let state = node.settled("shop/cut").await;
+    let state = node.wait_settled("shop/cut").await;
     let service: ServiceName = "shop/cut".parse().unwrap();
-    let (whole, broken): (Vec<_>, Vec<_>) =
+    let (intact, interrupted): (Vec<_>, Vec<_>) =
         state.placements_of(&service).map(|(id, _)| id).partition(|id| id.0 % 2 == 0);
     for tail in [None, Some(100)] {
         let query = LogsQuery { service: service.clone(), replica: None, since: None, tail, follow: false, grep: None };
         let mut stream = admin.open(Request::Logs(query)).await;
-        let mut said: Vec<serde_json::Value> = Vec::new();
-        while let Some(one) = stream.next().await.unwrap() {
-            said.push(one);
+        let mut messages: Vec<serde_json::Value> = Vec::new();
+        while let Some(message) = stream.next().await.unwrap() {
+            messages.push(message);
         }
-        let refused = said.pop().unwrap()["refused"].take();
+        let refused = messages.pop().unwrap()["refused"].take();
         let message = refused["message"].as_str().unwrap_or_else(|| panic!("{refused}"));
         assert_eq!(refused["reason"], "failed");
-        assert!(message.starts_with(&format!("the log of {} on one ", broken[0])), "{message}");
-        let of_whole = said.iter().filter(|line| line["replica"] == whole[0].0).count();
-        assert_eq!(of_whole, 3, "{said:?}");
+        assert!(message.starts_with(&format!("the log of {} on one ", interrupted[0])), "{message}");
+        let intact_line_count = messages.iter().filter(|line| line["replica"] == intact[0].0).count();
+        assert_eq!(intact_line_count, 3, "{messages:?}");
     }
 
     let token = node.token();
     for media in [None, Some("application/json")] {
         let path = "/api/v1/services/shop/cut/logs";
-        let (Answered { body, .. }, is_whole) = http_cut_or_whole(&node, Some(&token), "GET", path, "", media).await;
+        let (HttpResponse { body, .. }, is_complete) =
+            http_allow_incomplete(&node, Some(&token), "GET", path, "", media).await;
         let last = body.lines().last().unwrap_or_default();
-        assert!(last.contains(&format!("the log of {} on one ", broken[0])), "{body}");
+        assert!(last.contains(&format!("the log of {} on one ", interrupted[0])), "{body}");
         assert_eq!(last.starts_with("{\"refused\""), media.is_some(), "{body}");
-        assert!(!is_whole, "a program takes it for whole: {body}");
+        assert!(!is_complete, "a client would mistake the body for complete: {body}");
     }
     node.stop().await;
 }
 
 #[tokio::test]
-async fn what_keeps_a_log_from_being_read_is_told_also_to_who_follows_it() {
-    let node = Node::found().await;
+async fn a_log_read_error_is_reported_with_and_without_follow() {
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.admin().await;
+
     admin.deploy(&web("web:1").replace("\"web\"", "\"torn\"")).await;
-    node.settled("shop/torn").await;
+    node.wait_settled("shop/torn").await;
     let service: ServiceName = "shop/torn".parse().unwrap();
     let query = |follow| {
         let grep = Some("line 2".to_owned());
         Request::Logs(LogsQuery { service: service.clone(), replica: None, since: None, tail: None, follow, grep })
     };
     let mut stream = admin.open(query(false)).await;
-    let mut said: Vec<serde_json::Value> = Vec::new();
-    while let Some(one) = stream.next().await.unwrap() {
-        said.push(one);
+    let mut messages: Vec<serde_json::Value> = Vec::new();
+    while let Some(message) = stream.next().await.unwrap() {
+        messages.push(message);
     }
-    assert_eq!(said.len(), 3, "{said:?}");
-    let message = said[2]["refused"]["message"].as_str().unwrap_or_else(|| panic!("{said:?}"));
+    assert_eq!(messages.len(), 3, "{messages:?}");
+
+    let message = messages[2]["refused"]["message"].as_str().unwrap_or_else(|| panic!("{messages:?}"));
     assert!(message.ends_with("could not be read completely: too many open files"), "{message}");
 
     let mut stream = admin.open(query(true)).await;
-    let told = async {
+    let notice = async {
         loop {
             let line = stream.next::<LogLine>().await.unwrap().unwrap();
             if line.text.starts_with("orca: the log of") {
@@ -326,26 +357,29 @@ async fn what_keeps_a_log_from_being_read_is_told_also_to_who_follows_it() {
             }
         }
     };
-    let told = timeout(WAIT_TIMEOUT, told).await.expect("nothing is said of why there are no lines");
-    assert!(told.ends_with("too many open files; trying again"), "{told}");
+    let notice = timeout(WAIT_TIMEOUT, notice).await.expect("the read error is reported");
+    assert!(notice.ends_with("too many open files; trying again"), "{notice}");
     node.stop().await;
 }
 
 #[tokio::test]
-async fn a_command_in_a_replica_is_bridged_and_leaves_an_event() {
-    let node = Node::found().await;
+async fn exec_output_is_relayed_and_an_event_is_recorded() {
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.admin().await;
+
     admin.deploy(&web("web:1")).await;
-    node.settled("shop/web").await;
+    node.wait_settled("shop/web").await;
     let command = vec!["echo".to_owned(), "hello".to_owned()];
-    let exec = Exec { service: name(), replica: None, command, terminal: None, stdin: false };
+    let exec = Exec { service: service_name(), replica: None, command, terminal: None, stdin: false };
     let mut stream = admin.open(Request::Exec(exec)).await;
     let printed: ExecOutput = stream.next_within(WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(&printed, ExecOutput::Stdout(bytes) if bytes.0 == b"echo hello"), "{printed:?}");
+
     let end: ExecOutput = stream.next_within(WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(end, ExecOutput::Exit { code: 3 }), "{end:?}");
-    let query = EventsQuery { service: Some(name()), project: None, since: None, last: Some(1), follow: false };
+
+    let query = EventsQuery { service: Some(service_name()), project: None, since: None, last: Some(1), follow: false };
     let mut events = admin.open(Request::Events(query)).await;
     let event: Event = events.next_within(WAIT_TIMEOUT).await.unwrap();
     assert!(event.text.ends_with(": echo") && !event.text.contains("hello") && event.source.is_some(), "{event:?}");

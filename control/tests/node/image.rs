@@ -8,13 +8,13 @@ use crate::support::Node;
 
 #[tokio::test]
 async fn only_an_admin_of_the_cluster_pushes_and_removes_images() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let push = |name: &str| Request::PushImage { name: name.to_owned() };
     let cleanup = || Request::Cleanup { dry_run: true, recent: false };
     for (role, project) in [(Role::Viewer, None), (Role::Deployer, None), (Role::Admin, Some("shop"))] {
         let (client, _) = node.user(role, project).await;
         for request in [push("web:1"), cleanup()] {
-            let response = client.ask(request).await;
+            let response = client.request(request).await;
             let is_denied = matches!(&response, Response::Refused(refused) if refused.reason == Reason::Unauthorised);
             assert!(is_denied, "{role:?} of {project:?}: {response:?}");
         }
@@ -26,6 +26,7 @@ async fn only_an_admin_of_the_cluster_pushes_and_removes_images() {
         let is_invalid = matches!(&message, Some(ImageMessage::Refused(refused)) if refused.reason == Reason::Invalid);
         assert!(is_invalid, "{name}: {message:?}");
     }
+
     // No agent is connected, and the report names that problem.
     let report = admin.open(cleanup()).await.next::<NodeCleanup>().await.unwrap().unwrap();
     assert_eq!((report.removed.len(), report.errors.len()), (0, 1), "{report:?}");

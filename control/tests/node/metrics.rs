@@ -9,10 +9,11 @@ use crate::support::{Node, web};
 
 #[tokio::test]
 async fn a_viewer_gets_the_history_of_the_subjects_within_its_scope() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
+
     node.admin().await.deploy(&web("web:1")).await;
-    let state = node.settled("shop/web").await;
+    let state = node.wait_settled("shop/web").await;
     let own_node = MetricSubject::Node(state.nodes.values().next().unwrap().name.clone());
     let service = |name: &str| MetricSubject::Service(name.parse().unwrap());
     let deployed = Ok(vec![(Revision(1), Some(Outcome::Done))]);
@@ -27,8 +28,11 @@ async fn a_viewer_gets_the_history_of_the_subjects_within_its_scope() {
         (Some("shop"), own_node, Err(Reason::Unauthorised)),
     ] {
         let (viewer, _) = node.user(Role::Viewer, project).await;
-        let markers: Result<Vec<_>, Reason> = match viewer.ask(Request::Metrics { subject: subject.clone() }).await {
-            Response::Metrics(history) => Ok(history.deploys.iter().map(|it| (it.revision, it.outcome)).collect()),
+        let markers: Result<Vec<_>, Reason> = match viewer.request(Request::Metrics { subject: subject.clone() }).await
+        {
+            Response::Metrics(history) => {
+                Ok(history.deploys.iter().map(|deploy| (deploy.revision, deploy.outcome)).collect())
+            }
             Response::Refused(refused) => Err(refused.reason),
             other => panic!("{other:?}"),
         };

@@ -4,38 +4,41 @@ use orca_model::state::Role;
 use orca_wire::identity::Token;
 use serde_json::{Value, json};
 
-use crate::support::{Answered, Node, http, web};
+use crate::support::{HttpResponse, Node, http, web};
 
-async fn create(node: &Node, token: &Token, body: Value) -> Answered {
+async fn create_preview(node: &Node, token: &Token, body: Value) -> HttpResponse {
     http(node, Some(token), "POST", "/api/v1/projects/shop/previews", &body.to_string()).await
 }
 
 #[track_caller]
-fn expect(answered: &Answered, status: u16, text: &str) {
-    assert!(answered.status == status && answered.body.contains(text), "{}: {}", answered.status, answered.body);
+fn expect_response(response: &HttpResponse, status: u16, text: &str) {
+    assert!(response.status == status && response.body.contains(text), "{}: {}", response.status, response.body);
 }
 
 #[tokio::test]
 async fn an_inherited_address_of_the_original_must_be_overridden_or_accepted() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let token = node.token();
-    let put = async |path: &str, body: &str| expect(&http(&node, Some(&token), "PUT", path, body).await, 200, "");
+
+    let put =
+        async |path: &str, body: &str| expect_response(&http(&node, Some(&token), "PUT", path, body).await, 200, "");
     put("/api/v1/projects/shop/secrets/URL", "postgres://app:hunter2@web.shop/app").await;
     put("/api/v1/secrets/KEY", "harmless").await;
     let env = "env = { URL = \"${secrets.URL}\", KEY = \"${secrets.KEY}\", PEER = \"http://web.shop\" }\n";
     put("/api/v1/projects/shop", &(web("web:1") + env)).await;
 
-    let refused = create(&node, &token, json!({ "name": "a" })).await;
-    expect(&refused, 409, "--inherit URL");
+    let refused = create_preview(&node, &token, json!({ "name": "a" })).await;
+    expect_response(&refused, 409, "--inherit URL");
     assert!(!refused.body.contains("hunter2") && node.handle.state().borrow().previews.is_empty());
 
-    let accepted = create(&node, &token, json!({ "name": "a", "inherit": ["URL"] })).await;
-    expect(&accepted, 200, "warning: web connects to an address of the original");
+    let accepted = create_preview(&node, &token, json!({ "name": "a", "inherit": ["URL"] })).await;
+    expect_response(&accepted, 200, "warning: web connects to an address of the original");
     assert_eq!(accepted.json()["inherited_secrets"], json!(["KEY", "shop/URL"]));
 
     for _ in 0..2 {
-        let own = create(&node, &token, json!({ "name": "b", "secrets": { "URL": "postgres://web/app" } })).await;
+        let own =
+            create_preview(&node, &token, json!({ "name": "b", "secrets": { "URL": "postgres://web/app" } })).await;
         assert_eq!(own.json()["inherited_secrets"], json!(["KEY"]), "{}", own.body);
     }
     let state = node.handle.state().borrow().clone();
@@ -47,45 +50,53 @@ async fn an_inherited_address_of_the_original_must_be_overridden_or_accepted() {
 
 #[tokio::test]
 async fn an_inherited_password_for_an_external_database_host_is_reported() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let token = node.token();
-    let put = async |path: &str, body: &str| expect(&http(&node, Some(&token), "PUT", path, body).await, 200, "");
+    let put =
+        async |path: &str, body: &str| expect_response(&http(&node, Some(&token), "PUT", path, body).await, 200, "");
     put("/api/v1/projects/shop/secrets/PW", "hunter2").await;
     let env = "env = { PGHOST = \"rds.example\", PGPASSWORD = \"${secrets.PW}\" }\n";
     put("/api/v1/projects/shop", &(web("web:1") + env)).await;
-    let created = create(&node, &token, json!({ "name": "a" })).await;
-    expect(&created, 200, "a database outside the preview with the inherited secret shop/PW");
+    let created = create_preview(&node, &token, json!({ "name": "a" })).await;
+    expect_response(&created, 200, "a database outside the preview with the inherited secret shop/PW");
     node.stop().await;
 }
 
 #[tokio::test]
 async fn a_name_gives_no_rights_to_another_project_that_has_or_had_it() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.token();
-    let ask = async |token: &Token, method: &str, path: &str, body: &str| {
+
+    let send = async |token: &Token, method: &str, path: &str, body: &str| {
         http(&node, Some(token), method, &format!("/api/v1/{path}"), body).await
     };
     let (_, shop) = node.user(Role::Admin, Some("shop")).await;
-    expect(&ask(&admin, "PUT", "projects/shop", &web("web:1")).await, 200, "");
-    expect(&ask(&admin, "PUT", "projects/shop-old", &web("web:1").replace("\"web\"", "\"ledger\"")).await, 200, "");
-    expect(&ask(&admin, "DELETE", "services/shop-old/ledger", "").await, 200, "");
-    node.until("the removal", |state| state.services.len() == 1).await;
+    expect_response(&send(&admin, "PUT", "projects/shop", &web("web:1")).await, 200, "");
+    expect_response(
+        &send(&admin, "PUT", "projects/shop-old", &web("web:1").replace("\"web\"", "\"ledger\"")).await,
+        200,
+        "",
+    );
+    expect_response(&send(&admin, "DELETE", "services/shop-old/ledger", "").await, 200, "");
 
-    expect(&create(&node, &shop, json!({ "name": "old" })).await, 200, "");
-    let events = ask(&shop, "GET", "events?project=shop-old", "").await;
+    node.wait_until("the removal", |state| state.services.len() == 1).await;
+
+    expect_response(&create_preview(&node, &shop, json!({ "name": "old" })).await, 200, "");
+    let events = send(&shop, "GET", "events?project=shop-old", "").await;
     assert!(events.body.contains("shop-old/web") && !events.body.contains("ledger"), "{}", events.body);
-    expect(&ask(&admin, "PUT", "projects/shop-old", &web("web:2")).await, 409, "is a preview of shop");
-    let outliving = json!({ "name": "later", "role": "admin", "project": "shop-old" }).to_string();
-    expect(&ask(&shop, "POST", "tokens", &outliving).await, 403, "limited to project shop");
+    expect_response(&send(&admin, "PUT", "projects/shop-old", &web("web:2")).await, 409, "is a preview of shop");
 
-    expect(&ask(&shop, "DELETE", "previews/shop-old", "").await, 200, "");
-    node.until("the end of the preview", |state| state.previews.is_empty()).await;
+    let preview_token = json!({ "name": "later", "role": "admin", "project": "shop-old" }).to_string();
+    expect_response(&send(&shop, "POST", "tokens", &preview_token).await, 403, "limited to project shop");
+
+    expect_response(&send(&shop, "DELETE", "previews/shop-old", "").await, 200, "");
+    node.wait_until("the end of the preview", |state| state.previews.is_empty()).await;
     let (_, successor) = node.user(Role::Deployer, Some("shop-old")).await;
-    let events = ask(&successor, "GET", "events", "").await;
+    let events = send(&successor, "GET", "events", "").await;
     assert!(events.status == 200 && !events.body.contains("shop-old/web"), "{}", events.body);
-    expect(&create(&node, &shop, json!({ "name": "old" })).await, 409, "tokens");
-    expect(&ask(&admin, "PUT", "projects/shop-old", &web("web:2")).await, 200, "");
+    expect_response(&create_preview(&node, &shop, json!({ "name": "old" })).await, 409, "tokens");
+    expect_response(&send(&admin, "PUT", "projects/shop-old", &web("web:2")).await, 200, "");
     node.stop().await;
 }

@@ -18,16 +18,18 @@ use orca_wire::{Access, Connection, Endpoint, ExpectedPeer, Peer, Plane, Stream}
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use crate::support::{Asker, Node, WAIT_TIMEOUT, config, now, web};
+use crate::support::{Client, Node, WAIT_TIMEOUT, config, now, web};
 
 const MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Joins a node named `two`.
 async fn join(node: &Node, role: NodeRole, witness: bool) -> (NodeId, Identity) {
     let create = Request::CreateJoinToken { role: None, expires: now() + Duration::from_secs(600) };
-    let Response::Token { text, .. } = node.admin().await.ask(create).await else { panic!("no token") };
-    let asker = Asker::dial(node, Access::Token(text.parse().unwrap())).await.unwrap();
-    let (key, socket) = (KeyRequest::generate(), UdpSocket::bind("127.0.0.1:0").await.unwrap());
+    let Response::Token { text, .. } = node.admin().await.request(create).await else { panic!("no token") };
+    let client = Client::dial(node, Access::Token(text.parse().unwrap())).await.unwrap();
+
+    let key = KeyRequest::generate();
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let request = Request::Join(Box::new(Join {
         name: "two".to_owned(),
         address: socket.local_addr().unwrap().to_string(),
@@ -38,21 +40,23 @@ async fn join(node: &Node, role: NodeRole, witness: bool) -> (NodeId, Identity) 
         version: "test".to_owned(),
         clock: now(),
     }));
+
     let echo = tokio::spawn(async move {
         let mut bytes = [0; 64];
         while let Ok((length, from)) = socket.recv_from(&mut bytes).await {
             socket.send_to(&bytes[..length], from).await.unwrap();
         }
     });
-    let response = asker.ask(request).await;
+    let response = client.request(request).await;
     echo.abort();
+
     let Response::Joined(joined) = response else { panic!("{response:?}") };
     assert_eq!((joined.role, joined.witness), (role, witness));
     (joined.node, key.into_identity(&joined.issued).unwrap())
 }
 
 /// The identity that a node received a month ago.
-fn expired(node: &Node, id: NodeId) -> Identity {
+fn expired_identity(node: &Node, id: NodeId) -> Identity {
     let state = node.handle.state().borrow().clone();
     let unseal = UnsealKey::load(&node.root.path().join("unseal.key")).unwrap();
     let vault = Vault::open(node.handle.cluster(), &unseal, &state.cluster.as_ref().unwrap().root).unwrap();
@@ -85,14 +89,15 @@ async fn renew(connection: &Connection) -> Result<Identity, String> {
 
 #[tokio::test]
 async fn an_expired_certificate_allows_only_its_renewal_and_only_for_a_member() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let (id, _) = join(&node, NodeRole::Agent, false).await;
-    let old = expired(&node, id);
+    let old = expired_identity(&node, id);
 
     let connection = dial(&node, old.clone()).await.unwrap();
     let mut session = attach(&connection, "one").await;
     let module = AgentRequest::Module { digest: "0".repeat(64) };
     assert!(connection.request::<_, Blob>(&module, WAIT_TIMEOUT).await.is_err());
+
     let new = renew(&connection).await.unwrap();
     assert_eq!(new.peer(), &Peer::Node { node: id, raft: None });
     assert!(new.renew_at() > now());
@@ -103,15 +108,15 @@ async fn an_expired_certificate_allows_only_its_renewal_and_only_for_a_member() 
     let first: ToAgent = attach(&connection, "one").await.next_within(WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(first, ToAgent::Leads), "{first:?}");
 
-    node.admin().await.ask(Request::RemoveNode { node: "two".to_owned() }).await;
-    node.until("the removal", |state| !state.nodes.contains_key(&id)).await;
+    node.admin().await.request(Request::RemoveNode { node: "two".to_owned() }).await;
+    node.wait_until("the removal", |state| !state.nodes.contains_key(&id)).await;
     let error = dial(&node, old).await.unwrap_err().to_string();
     assert!(error.contains(REMOVED_PREFIX), "{error}");
 }
 
 #[tokio::test]
 async fn an_old_copy_of_a_connected_node_gets_no_certificate_and_learns_that_it_is_a_clone() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let (id, identity) = join(&node, NodeRole::Agent, false).await;
     let original = dial(&node, identity).await.unwrap();
     let mut session = attach(&original, "original").await;
@@ -121,8 +126,9 @@ async fn an_old_copy_of_a_connected_node_gets_no_certificate_and_learns_that_it_
     };
     tokio::spawn(async move { original.serve(respond).await });
 
-    let copy = dial(&node, expired(&node, id)).await.unwrap();
+    let copy = dial(&node, expired_identity(&node, id)).await.unwrap();
     assert_eq!(renew(&copy).await.unwrap_err(), "this node is already connected with another certificate");
+
     let _session = attach(&copy, "copy").await;
     let reason = orca_wire::cause::chain(&timeout(WAIT_TIMEOUT, copy.closed()).await.unwrap());
     assert!(reason.contains(CLONED), "{reason}");
@@ -130,20 +136,20 @@ async fn an_old_copy_of_a_connected_node_gets_no_certificate_and_learns_that_it_
 
 #[tokio::test]
 async fn a_server_without_a_store_renews_its_expired_certificate_and_opens_with_the_current_state() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let (id, _) = join(&node, NodeRole::Server, false).await;
     node.admin().await.deploy(&web("web:1")).await;
     let state = node.handle.state().borrow().clone();
     let root = tempfile::tempdir().unwrap();
     let listen_quic = state.nodes[&id].address.parse().unwrap();
     let returning = Config { listen_quic, unseal: config(node.root.path()).unseal, ..config(root.path()) };
-    expired(&node, id).save(&Layout::new(&returning.data_dir).node()).unwrap();
+    expired_identity(&node, id).save(&Layout::new(&returning.data_dir).node()).unwrap();
     let first = state.nodes.keys().next().unwrap();
     let servers = std::collections::BTreeMap::from([(*first, node.handle.quic_address().to_string())]);
     std::fs::write(returning.data_dir.join(SERVERS_FILE), serde_json::to_vec(&servers).unwrap()).unwrap();
 
-    let front = ApiListener::open(&returning).await.unwrap();
-    let (_control, handle) = Box::pin(Control::open(&returning, &front)).await.unwrap();
+    let listener = ApiListener::open(&returning).await.unwrap();
+    let (_control, handle) = Box::pin(Control::open(&returning, &listener)).await.unwrap();
     let renewed = Identity::load(&Layout::new(&returning.data_dir).node(), None, now()).unwrap();
     assert_eq!(renewed.peer(), &Peer::Node { node: id, raft: Some(id.0) });
     assert!(renewed.renew_at() > now());
@@ -152,10 +158,12 @@ async fn a_server_without_a_store_renews_its_expired_certificate_and_opens_with_
 
 #[tokio::test]
 async fn a_witness_receives_nothing_and_does_not_delay_a_rollout() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
+
     let (id, identity) = join(&node, NodeRole::Server, true).await;
     assert_eq!(identity.peer(), &Peer::Node { node: id, raft: Some(id.0) });
+
     let connection = dial(&node, identity.clone()).await.unwrap();
     let mut session = attach(&connection, "witness").await;
     let first: ToAgent = session.next_within(WAIT_TIMEOUT).await.unwrap();
@@ -171,7 +179,7 @@ async fn a_witness_receives_nothing_and_does_not_delay_a_rollout() {
     let admin = node.admin().await;
     for image in ["web:1", "web:2"] {
         admin.deploy(&web(image)).await;
-        let state = node.settled("shop/web").await;
+        let state = node.wait_settled("shop/web").await;
         assert!(state.placements.values().all(|placement| placement.node != id));
     }
 

@@ -7,38 +7,53 @@ use orca_model::state::Role;
 use orca_wire::identity::{SealingKey, secret_context};
 use orca_wire::message::client::{Reason, Request, Response, SetSecret};
 
-use crate::support::{Node, WAIT_TIMEOUT, files, http, written};
+use crate::support::{Node, WAIT_TIMEOUT, deploy_request, http, read_files};
 
 const CANARY: &str = "ORCA-CANARY-5b1f";
 
-fn set(name: &str, value: &str) -> Request {
+fn set_secret(name: &str, value: &str) -> Request {
     Request::SetSecrets { secrets: vec![SetSecret { name: name.parse().unwrap(), value: value.to_owned() }] }
+}
+
+#[track_caller]
+fn assert_done(response: Response) {
+    assert!(matches!(response, Response::Done { .. }), "{response:?}");
+}
+
+#[track_caller]
+fn refusal_reason(response: Response) -> Reason {
+    match response {
+        Response::Refused(refused) => refused.reason,
+        other => panic!("not refused: {other:?}"),
+    }
 }
 
 const SERVICE: &str = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n[service.env]\nKEY = \"${secrets.KEY}\"\n";
 
 #[tokio::test]
-async fn a_secret_is_opened_by_its_node_and_found_nowhere_else() {
-    let node = Node::found().await;
+async fn a_secret_is_decrypted_by_its_node_and_appears_nowhere_else() {
+    let node = Node::bootstrap().await;
     let mut agent = node.agent().await;
     let admin = node.admin().await;
-    assert!(matches!(admin.ask(set("shop/KEY", CANARY)).await, Response::Done { .. }));
+
+    assert!(matches!(admin.request(set_secret("shop/KEY", CANARY)).await, Response::Done { .. }));
     admin.deploy(SERVICE).await;
-    node.settled("shop/web").await;
+    node.wait_settled("shop/web").await;
 
     let name: SecretName = "shop/KEY".parse().unwrap();
-    let desired = agent.until("the secret", |desired| desired.secrets.contains_key(&name)).await;
-    let key = SealingKey::load_or_create(&Layout::new(&node.data()).node()).unwrap();
+    let desired = agent.wait_until("the secret", |desired| desired.secrets.contains_key(&name)).await;
+    let key = SealingKey::load_or_create(&Layout::new(&node.data_dir()).node()).unwrap();
     let (id, _) = node.handle.state().borrow().nodes.first_key_value().map(|(id, node)| (*id, node.clone())).unwrap();
-    assert_eq!(id, NodeId(2), "the founder's id is the index of the entry that founded");
+    assert_eq!(id, NodeId(2), "the first node's ID is the index of the bootstrap entry");
+
     let context = secret_context(node.handle.cluster(), id, &name);
     let opened = key.open(context.as_bytes(), &desired.secrets[&name]).unwrap();
     assert_eq!(opened.as_slice(), CANARY.as_bytes());
 
     // Every output that mentions the secret.
     let token = node.token();
-    let mut said = serde_json::to_string(&*node.handle.state().borrow().clone()).unwrap();
-    said.push_str(&serde_json::to_string(&desired).unwrap());
+    let mut output = serde_json::to_string(&*node.handle.state().borrow().clone()).unwrap();
+    output.push_str(&serde_json::to_string(&desired).unwrap());
     for path in [
         "status",
         "services/shop/web",
@@ -49,19 +64,21 @@ async fn a_secret_is_opened_by_its_node_and_found_nowhere_else() {
         "doctor",
         "tokens",
     ] {
-        let answered = http(&node, Some(&token), "GET", &format!("/api/v1/{path}"), "").await;
-        assert_eq!(answered.status, 200, "{path}: {}", answered.body);
-        said.push_str(&answered.body);
+        let response = http(&node, Some(&token), "GET", &format!("/api/v1/{path}"), "").await;
+        assert_eq!(response.status, 200, "{path}: {}", response.body);
+        output.push_str(&response.body);
     }
-    let Response::Secrets { secrets, .. } = admin.ask(Request::ListSecrets { project: None }).await else {
+
+    let Response::Secrets { secrets, .. } = admin.request(Request::ListSecrets { project: None }).await else {
         panic!("none")
     };
     assert_eq!(secrets[0].used_by.len(), 1);
-    said.push_str(&format!("{secrets:?}"));
+
+    output.push_str(&format!("{secrets:?}"));
     let root = node.stop().await;
     for form in [CANARY.to_owned(), base64(CANARY)] {
-        assert!(!said.contains(&form));
-        for (path, bytes) in files(&root.path().join("data")) {
+        assert!(!output.contains(&form));
+        for (path, bytes) in read_files(&root.path().join("data")) {
             let found = bytes.windows(form.len()).any(|part| part == form.as_bytes());
             assert!(!found, "{} holds the secret", path.display());
         }
@@ -75,83 +92,92 @@ fn base64(text: &str) -> String {
 
 #[tokio::test]
 async fn rotation_changes_the_keys_and_not_the_values_and_restarts_nothing() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let mut agent = node.agent().await;
     let admin = node.admin().await;
-    admin.ask(set("shop/KEY", "one")).await;
-    admin.ask(set("shop/KEY", "two")).await;
+
+    admin.request(set_secret("shop/KEY", "one")).await;
+    admin.request(set_secret("shop/KEY", "two")).await;
     admin.deploy(SERVICE).await;
-    node.settled("shop/web").await;
-    let before = agent.pinned(1).await.replicas;
+    node.wait_settled("shop/web").await;
+    let before = agent.wait_pinned(1).await.replicas;
 
     let project = Some("shop".parse().unwrap());
-    let rotated = admin.ask(Request::RotateSecrets { project }).await;
+    let rotated = admin.request(Request::RotateSecrets { project }).await;
     assert!(matches!(rotated, Response::Done { .. }), "{rotated:?}");
+
     let state = node.handle.state().borrow().clone();
     let name: SecretName = "shop/KEY".parse().unwrap();
     assert_eq!((state.secrets[&name].version, state.secrets[&name].value.key.version), (2, 2));
+
     let keys: Vec<String> = state.data_keys.keys().map(ToString::to_string).collect();
     assert_eq!(keys, ["@cluster.1", "shop.2"], "the old key is gone");
-    let told: Vec<&str> = state.events.iter().rev().take(2).map(|event| event.text.as_str()).collect();
+
+    let event_texts: Vec<&str> = state.events.iter().rev().take(2).map(|event| event.text.as_str()).collect();
     assert_eq!(
-        told,
+        event_texts,
         ["1 secrets of shop re-encrypted with data key 2", "data key 2 of shop created to re-encrypt its secrets"]
     );
     assert!(state.events.iter().any(|event| event.text == "data key 1 of shop created for new values"));
 
     // An unrelated change produces a new desired state, in which the value is unchanged.
     admin.deploy("[[service]]\nname = \"other\"\nimage = \"web:1\"\n[service.env]\nKEY = \"${secrets.KEY}\"\n").await;
-    let desired = agent.until("the other service", |desired| desired.replicas.len() == 2).await;
+    let desired = agent.wait_until("the other service", |desired| desired.replicas.len() == 2).await;
     assert!(before.iter().all(|(id, replica)| desired.replicas.get(id) == Some(replica)));
-    let key = SealingKey::load_or_create(&Layout::new(&node.data()).node()).unwrap();
+
+    let key = SealingKey::load_or_create(&Layout::new(&node.data_dir()).node()).unwrap();
     let context = secret_context(node.handle.cluster(), NodeId(2), &name);
     assert_eq!(key.open(context.as_bytes(), &desired.secrets[&name]).unwrap().as_slice(), b"two");
     node.stop().await;
 }
 
 #[tokio::test]
-async fn a_rotation_in_several_steps_leaves_every_value_what_it_was() {
-    let node = Node::found().await;
+async fn a_rotation_in_several_steps_preserves_every_value() {
+    let node = Node::bootstrap().await;
     let mut agent = node.agent().await;
     let admin = node.admin().await;
-    let value = |at: usize| format!("{at}{}", ".".repeat(60 << 10));
-    for at in 0..6 {
-        admin.ask(set(&format!("shop/S{at}"), &value(at))).await;
+
+    let value = |index: usize| format!("{index}{}", ".".repeat(60 << 10));
+    for index in 0..6 {
+        admin.request(set_secret(&format!("shop/S{index}"), &value(index))).await;
     }
     let before = node.handle.state().borrow().generation;
-    let rotated = admin.ask(Request::RotateSecrets { project: Some("shop".parse().unwrap()) }).await;
+    let rotated = admin.request(Request::RotateSecrets { project: Some("shop".parse().unwrap()) }).await;
     let Response::Done { generation } = rotated else { panic!("{rotated:?}") };
-    assert_eq!(generation.0 - before.0, 4, "a key, two times some values, the end");
-    let env: String = (0..6).map(|at| format!("S{at} = \"${{secrets.S{at}}}\"\n")).collect();
+    assert_eq!(generation.0 - before.0, 4, "one entry for the key, two for the values and one to finish");
+
+    let env: String = (0..6).map(|index| format!("S{index} = \"${{secrets.S{index}}}\"\n")).collect();
     admin.deploy(&format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\n[service.env]\n{env}")).await;
-    let desired = agent.until("the secrets", |desired| desired.secrets.len() == 6).await;
-    let key = SealingKey::load_or_create(&Layout::new(&node.data()).node()).unwrap();
-    for at in 0..6 {
-        let name: SecretName = format!("shop/S{at}").parse().unwrap();
+    let desired = agent.wait_until("the secrets", |desired| desired.secrets.len() == 6).await;
+    let key = SealingKey::load_or_create(&Layout::new(&node.data_dir()).node()).unwrap();
+    for index in 0..6 {
+        let name: SecretName = format!("shop/S{index}").parse().unwrap();
         let context = secret_context(node.handle.cluster(), NodeId(2), &name);
         let opened = key.open(context.as_bytes(), &desired.secrets[&name]).unwrap();
-        assert!(opened.as_slice() == value(at).as_bytes(), "{name}");
+        assert!(opened.as_slice() == value(index).as_bytes(), "{name}");
     }
     node.stop().await;
 }
 
 #[tokio::test]
-async fn more_than_a_desired_state_can_hold_is_refused_with_what_to_do() {
-    let node = Node::found().await;
+async fn exceeding_the_size_of_a_desired_state_is_refused_with_a_hint() {
+    let node = Node::bootstrap().await;
     let admin = node.admin().await;
-    let large = |at: usize| SetSecret { name: format!("shop/S{at}").parse().unwrap(), value: "x".repeat(64 << 10) };
-    let Response::Refused(refused) = admin.ask(Request::SetSecrets { secrets: (0..40).map(large).collect() }).await
+
+    let large =
+        |index: usize| SetSecret { name: format!("shop/S{index}").parse().unwrap(), value: "x".repeat(64 << 10) };
+    let Response::Refused(refused) = admin.request(Request::SetSecrets { secrets: (0..40).map(large).collect() }).await
     else {
-        panic!("forty were taken");
+        panic!("all 40 secrets were accepted");
     };
     assert_eq!(refused.reason, Reason::Invalid);
     assert!(refused.message.contains("of project shop would take") && refused.message.contains("orca secrets rm"));
     assert_eq!(node.handle.state().borrow().secrets.len(), 31, "those that fit are set");
 
-    let values: String = (0..30).map(|at| format!("V{at} = \"{}\"\n", "x".repeat(4_000))).collect();
+    let values: String = (0..30).map(|index| format!("V{index} = \"{}\"\n", "x".repeat(4_000))).collect();
     let text = format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nreplicas = 100\n[service.env]\n{values}");
-    for request in [Request::Plan(written(&text)), Request::Deploy(written(&text))] {
-        let Response::Refused(refused) = admin.ask(request).await else { panic!("it was accepted") };
+    for request in [Request::Plan(deploy_request(&text)), Request::Deploy(deploy_request(&text))] {
+        let Response::Refused(refused) = admin.request(request).await else { panic!("it was accepted") };
         assert!(refused.message.contains("use fewer replicas"), "{}", refused.message);
     }
     assert!(node.handle.state().borrow().services.is_empty());
@@ -160,11 +186,11 @@ async fn more_than_a_desired_state_can_hold_is_refused_with_what_to_do() {
 
 #[tokio::test]
 async fn secrets_set_at_the_same_time_all_get_their_version() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let admin = node.admin().await;
-    let sets = (0..4).map(|value| admin.ask(set("A", &value.to_string())));
-    let answers = tokio::time::timeout(WAIT_TIMEOUT, futures_util::future::join_all(sets)).await.unwrap();
-    assert!(answers.iter().all(|answer| matches!(answer, Response::Done { .. })), "{answers:?}");
+    let sets = (0..4).map(|value| admin.request(set_secret("A", &value.to_string())));
+    let responses = tokio::time::timeout(WAIT_TIMEOUT, futures_util::future::join_all(sets)).await.unwrap();
+    assert!(responses.iter().all(|response| matches!(response, Response::Done { .. })), "{responses:?}");
     let state = node.handle.state().borrow().clone();
     assert_eq!(state.secrets[&"A".parse().unwrap()].version, 4);
     assert_eq!(state.data_keys.len(), 2, "one for the cluster, one for global secrets");
@@ -173,44 +199,43 @@ async fn secrets_set_at_the_same_time_all_get_their_version() {
 
 #[tokio::test]
 async fn only_the_settings_read_the_settings_scope_and_doctor_names_global_credentials() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let mut agent = node.agent().await;
     let admin = node.admin().await;
-    let done = |response: Response| assert!(matches!(response, Response::Done { .. }), "{response:?}");
-    let refusal = |response: Response| match response {
-        Response::Refused(refused) => refused.reason,
-        other => panic!("not refused: {other:?}"),
-    };
-    let flagged = async || {
-        let Response::Doctor { findings } = admin.ask(Request::Doctor).await else { panic!("no findings") };
+
+    let count_findings = async || {
+        let Response::Doctor { findings } = admin.request(Request::Doctor).await else { panic!("no findings") };
         findings.iter().filter(|finding| !finding.ok && finding.message.contains("KEY, a credential")).count()
     };
     let remove = |name: &str| Request::RemoveSecret { name: name.parse().unwrap() };
-    done(admin.ask(set("KEY", "global")).await);
-    assert_eq!(flagged().await, 0, "the settings do not name it");
+    assert_done(admin.request(set_secret("KEY", "global")).await);
+    assert_eq!(count_findings().await, 0, "the settings do not name it");
+
     let mut settings = node.handle.state().borrow().settings.clone();
-    let to = serde_json::json!({ "loki_endpoint": "http://127.0.0.1:9", "headers": { "X-Key": "${secrets.KEY}" } });
-    settings.observability = Some(serde_json::from_value(to).unwrap());
-    let applied = admin.ask(Request::SetSettings(settings)).await;
+    let observability =
+        serde_json::json!({ "loki_endpoint": "http://127.0.0.1:9", "headers": { "X-Key": "${secrets.KEY}" } });
+    settings.observability = Some(serde_json::from_value(observability).unwrap());
+    let applied = admin.request(Request::SetSettings(settings)).await;
     assert!(!matches!(applied, Response::Refused(_)), "{applied:?}");
-    assert_eq!(flagged().await, 1);
-    assert_eq!(refusal(admin.ask(remove("KEY")).await), Reason::Conflict);
+    assert_eq!(count_findings().await, 1);
+    assert_eq!(refusal_reason(admin.request(remove("KEY")).await), Reason::Conflict);
 
     let (deployer, _) = node.user(Role::Deployer, None).await;
-    assert_eq!(refusal(deployer.ask(set("@settings/KEY", CANARY)).await), Reason::Unauthorised);
-    done(admin.ask(set("@settings/KEY", CANARY)).await);
-    let name: SecretName = "@settings/KEY".parse().unwrap();
-    agent.until("the new header", |desired| desired.forwarding.secrets.get("KEY") == Some(&name)).await;
-    assert_eq!(flagged().await, 1, "the global copy is still readable");
-    done(admin.ask(remove("KEY")).await);
-    assert_eq!(flagged().await, 0);
-    assert_eq!(refusal(admin.ask(remove("@settings/KEY")).await), Reason::Conflict);
+    assert_eq!(refusal_reason(deployer.request(set_secret("@settings/KEY", CANARY)).await), Reason::Unauthorised);
+    assert_done(admin.request(set_secret("@settings/KEY", CANARY)).await);
 
-    assert_eq!(refusal(admin.deploy(SERVICE).await), Reason::Invalid, "no service finds it");
+    let name: SecretName = "@settings/KEY".parse().unwrap();
+    agent.wait_until("the new header", |desired| desired.forwarding.secrets.get("KEY") == Some(&name)).await;
+    assert_eq!(count_findings().await, 1, "the global copy is still readable");
+    assert_done(admin.request(remove("KEY")).await);
+    assert_eq!(count_findings().await, 0);
+    assert_eq!(refusal_reason(admin.request(remove("@settings/KEY")).await), Reason::Conflict);
+
+    assert_eq!(refusal_reason(admin.deploy(SERVICE).await), Reason::Invalid, "no service finds it");
     let (limited, _) = node.user(Role::Admin, Some("shop")).await;
-    let listed = serde_json::to_string(&limited.ask(Request::ListSecrets { project: None }).await).unwrap();
+    let listed = serde_json::to_string(&limited.request(Request::ListSecrets { project: None }).await).unwrap();
     assert!(listed.contains("secrets") && !listed.contains("KEY"), "{listed}");
-    done(admin.ask(Request::RotateSecrets { project: None }).await);
+    assert_done(admin.request(Request::RotateSecrets { project: None }).await);
     assert_eq!(node.handle.state().borrow().secrets[&name].value.key.version, 2);
     node.stop().await;
 }

@@ -60,34 +60,36 @@ pub fn config(root: &Path) -> Config {
     }
 }
 
+/// A running control node with its own data directory.
 pub struct Node {
     pub handle: Handle,
     pub root: Arc<TempDir>,
-    pub founded: Option<BootstrapInfo>,
+    pub bootstrap_info: Option<BootstrapInfo>,
     running: JoinHandle<Result<(), RunError>>,
 }
 
 impl Node {
-    pub async fn found() -> Node {
+    pub async fn bootstrap() -> Node {
         Node::open(Arc::new(tempfile::tempdir().unwrap())).await.unwrap()
     }
 
     pub async fn open(root: Arc<TempDir>) -> Result<Node, StartError> {
         let config = config(root.path());
-        Node::with(root, config).await
+        Node::with_config(root, config).await
     }
 
-    pub async fn with(root: Arc<TempDir>, config: Config) -> Result<Node, StartError> {
+    pub async fn with_config(root: Arc<TempDir>, config: Config) -> Result<Node, StartError> {
         let (mut control, handle) = Control::start(config).await?;
-        let founded = control.founded();
-        if let Some(founded) = &founded {
-            founded.told().unwrap();
+        let bootstrap_info = control.founded();
+        if let Some(info) = &bootstrap_info {
+            info.told().unwrap();
         }
+
         let running = tokio::spawn(control.run());
         let mut overviews = handle.overview();
-        let led = timeout(WAIT_TIMEOUT, overviews.wait_for(|overview| overview.term.is_some())).await;
-        led.expect("a node that is alone soon leads").unwrap();
-        Ok(Node { handle, root, founded, running })
+        let elected = timeout(WAIT_TIMEOUT, overviews.wait_for(|overview| overview.term.is_some())).await;
+        elected.expect("a single node elects itself").unwrap();
+        Ok(Node { handle, root, bootstrap_info, running })
     }
 
     pub async fn stop(self) -> Arc<TempDir> {
@@ -96,7 +98,7 @@ impl Node {
         self.root
     }
 
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.root.path().join("data")
     }
 
@@ -106,64 +108,67 @@ impl Node {
     }
 
     pub fn token(&self) -> Token {
-        self.founded.as_ref().unwrap().token.parse().unwrap()
+        self.bootstrap_info.as_ref().unwrap().token.parse().unwrap()
     }
 
-    pub async fn admin(&self) -> Asker {
-        let identity = Identity::load(&Layout::new(&self.data()).admin(), None, now()).unwrap();
-        Asker::dial(self, Access::Certificate(identity)).await.unwrap()
+    pub async fn admin(&self) -> Client {
+        let identity = Identity::load(&Layout::new(&self.data_dir()).admin(), None, now()).unwrap();
+        Client::dial(self, Access::Certificate(identity)).await.unwrap()
     }
 
     /// A client with a new token.
-    pub async fn user(&self, role: Role, project: Option<&str>) -> (Asker, Token) {
+    pub async fn user(&self, role: Role, project: Option<&str>) -> (Client, Token) {
         let project = project.map(|name| Label::new(name).unwrap());
-        static MADE: AtomicU32 = AtomicU32::new(0);
-        let name = format!("somebody-{}", MADE.fetch_add(1, Ordering::Relaxed));
+        static TOKEN_COUNT: AtomicU32 = AtomicU32::new(0);
+        let name = format!("somebody-{}", TOKEN_COUNT.fetch_add(1, Ordering::Relaxed));
         let create = CreateToken { name, role, project, expires: None };
-        let Response::Token { text, .. } = self.admin().await.ask(Request::CreateToken(create)).await else {
+        let Response::Token { text, .. } = self.admin().await.request(Request::CreateToken(create)).await else {
             panic!("no token");
         };
         let token: Token = text.parse().unwrap();
-        (Asker::dial(self, Access::Token(token.clone())).await.unwrap(), token)
+        (Client::dial(self, Access::Token(token.clone())).await.unwrap(), token)
     }
 
     pub async fn agent(&self) -> Agent {
         Agent::attach(self).await
     }
 
-    pub async fn until(&self, what: &str, holds: impl Fn(&State) -> bool) -> Arc<State> {
+    pub async fn wait_until(&self, description: &str, condition: impl Fn(&State) -> bool) -> Arc<State> {
         let mut states = self.handle.state();
-        let found = timeout(WAIT_TIMEOUT, states.wait_for(|state| holds(state))).await;
-        match found {
-            Ok(found) => found.unwrap().clone(),
-            Err(_) => panic!("never: {what}; {:#?}", self.handle.state().borrow().services),
+        let result = timeout(WAIT_TIMEOUT, states.wait_for(|state| condition(state))).await;
+        match result {
+            Ok(state) => state.unwrap().clone(),
+            Err(_) => panic!("timed out waiting for {description}; {:#?}", self.handle.state().borrow().services),
         }
     }
 
     /// Waits until the service's rollout has finished.
-    pub async fn settled(&self, service: &str) -> Arc<State> {
+    pub async fn wait_settled(&self, service: &str) -> Arc<State> {
         let name: ServiceName = service.parse().unwrap();
-        self.until(&format!("{service} settled"), |state| {
-            state.services.get(&name).is_some_and(|one| one.rollout.is_none() && one.settled == Some(one.target))
+        self.wait_until(&format!("{service} settled"), |state| {
+            state
+                .services
+                .get(&name)
+                .is_some_and(|deployed| deployed.rollout.is_none() && deployed.settled == Some(deployed.target))
         })
         .await
     }
 }
 
 /// A QUIC client.
-pub struct Asker {
+pub struct Client {
     pub connection: Connection,
     _endpoint: Endpoint,
 }
 
-impl Asker {
-    pub async fn dial(node: &Node, access: Access) -> Result<Asker, String> {
+impl Client {
+    pub async fn dial(node: &Node, access: Access) -> Result<Client, String> {
         let endpoint = Endpoint::client(access).unwrap();
         let dialed = endpoint.dial(node.handle.quic_address(), Plane::Client, ExpectedPeer::Anyone).await;
-        Ok(Asker { connection: dialed.map_err(|error| error.to_string())?, _endpoint: endpoint })
+        Ok(Client { connection: dialed.map_err(|error| error.to_string())?, _endpoint: endpoint })
     }
 
-    pub async fn ask(&self, request: Request) -> Response {
+    pub async fn request(&self, request: Request) -> Response {
         self.connection.request(&request, WAIT_TIMEOUT).await.unwrap()
     }
 
@@ -172,12 +177,12 @@ impl Asker {
     }
 
     pub async fn deploy(&self, text: &str) -> Response {
-        self.ask(Request::Deploy(written(text))).await
+        self.request(Request::Deploy(deploy_request(text))).await
     }
 }
 
-/// The deploy of a file, as the CLI would send it.
-pub fn written(text: &str) -> Deploy {
+/// The deploy request that the CLI would send for this `service.toml`.
+pub fn deploy_request(text: &str) -> Deploy {
     let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
     let project = project(&file, &Label::new("shop").unwrap()).unwrap();
     Deploy {
@@ -193,6 +198,7 @@ pub fn written(text: &str) -> Deploy {
     }
 }
 
+/// A `service.toml` with two replicas of `web`.
 pub fn web(image: &str) -> String {
     format!("[[service]]\nname = \"web\"\nimage = \"{image}\"\nport = 80\nreplicas = 2\n")
 }
@@ -200,69 +206,78 @@ pub fn web(image: &str) -> String {
 /// A fake agent whose replicas all become ready immediately.
 pub struct Agent {
     pub desired_states: watch::Receiver<DesiredState>,
-    work: JoinHandle<()>,
+    task: JoinHandle<()>,
 }
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        self.work.abort();
+        self.task.abort();
     }
 }
 
 impl Agent {
     async fn attach(node: &Node) -> Agent {
-        let identity = Identity::load(&Layout::new(&node.data()).node(), None, now()).unwrap();
+        let identity = Identity::load(&Layout::new(&node.data_dir()).node(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
         let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
         let attach =
             AgentRequest::Attach(Attach { version: "test".to_owned(), address: None, instance: None, is_clone: false });
         let stream = connection.open(&attach).await.unwrap();
-        let (told, desired_states) = watch::channel(DesiredState::default());
-        let work = tokio::spawn(async move {
+
+        let (desired_sender, desired_states) = watch::channel(DesiredState::default());
+        let task = tokio::spawn(async move {
             let rpc_handler = connection.clone();
             tokio::select! {
-                () = work(stream, told) => {}
-                _ = rpc_handler.serve(run) => {}
+                () = run_session(stream, desired_sender) => {}
+                _ = rpc_handler.serve(handle_rpc) => {}
             }
             drop(endpoint);
         });
-        Agent { desired_states, work }
+        Agent { desired_states, task }
     }
 
     /// Waits for a desired state with `count` replicas whose image digests are all known, so that they no longer
     /// change.
-    pub async fn pinned(&mut self, count: usize) -> DesiredState {
-        let is_pinned = |workload: &Workload| match workload {
-            Workload::Container(container) => container.digest.is_some(),
-            Workload::Module(_) => true,
-        };
-        let all = |desired: &DesiredState| desired.replicas.values().all(|replica| is_pinned(&replica.workload));
-        self.until("pinned replicas", |desired| desired.replicas.len() == count && all(desired)).await
+    pub async fn wait_pinned(&mut self, count: usize) -> DesiredState {
+        self.wait_until("pinned replicas", |desired| {
+            desired.replicas.len() == count && desired.replicas.values().all(|replica| is_pinned(&replica.workload))
+        })
+        .await
     }
 
-    pub async fn until(&mut self, what: &str, holds: impl Fn(&DesiredState) -> bool) -> DesiredState {
-        let found = timeout(WAIT_TIMEOUT, self.desired_states.wait_for(|desired| holds(desired))).await;
-        found.unwrap_or_else(|_| panic!("no goal with {what}")).unwrap().clone()
+    pub async fn wait_until(&mut self, description: &str, condition: impl Fn(&DesiredState) -> bool) -> DesiredState {
+        let found = timeout(WAIT_TIMEOUT, self.desired_states.wait_for(|desired| condition(desired))).await;
+        found.unwrap_or_else(|_| panic!("no desired state with {description}")).unwrap().clone()
     }
 }
 
-async fn work(mut stream: Stream, told: watch::Sender<DesiredState>) {
+fn is_pinned(workload: &Workload) -> bool {
+    match workload {
+        Workload::Container(container) => container.digest.is_some(),
+        Workload::Module(_) => true,
+    }
+}
+
+/// Publishes each desired state that the node sends, and reports it as reached.
+async fn run_session(mut stream: Stream, desired_sender: watch::Sender<DesiredState>) {
     let mut interval = tokio::time::interval(Duration::from_millis(100));
-    let (mut last, mut known) = (Observed::default(), DesiredState::default());
+    let mut last = Observed::default();
+    let mut current = DesiredState::default();
     loop {
         tokio::select! {
             message = stream.receiver.next::<ToAgent>() => {
                 match message {
-                    Ok(Some(ToAgent::Goal(desired))) => known = *desired,
-                    Ok(Some(ToAgent::GoalChanges(changes))) => assert!(changes.apply_to(&mut known), "changes of another goal"),
+                    Ok(Some(ToAgent::Goal(desired))) => current = *desired,
+                    Ok(Some(ToAgent::GoalChanges(changes))) => assert!(changes.apply_to(&mut current), "the changes are for another desired state"),
                     Ok(Some(ToAgent::Leads | ToAgent::Follows | ToAgent::Servers(_))) => continue,
                     Ok(None) | Err(_) => return,
                 }
-                last = observed(&known, &last);
-                told.send_replace(known.clone());
+                last = build_report(&current, &last);
+                desired_sender.send_replace(current.clone());
             }
             _ = interval.tick() => {}
         }
+
         last.at = now();
         last.traffic.at = now();
         if stream.sender.send(&FromAgent::Report(Box::new(last.clone()))).await.is_err() {
@@ -271,7 +286,7 @@ async fn work(mut stream: Stream, told: watch::Sender<DesiredState>) {
     }
 }
 
-fn observed(desired: &DesiredState, last: &Observed) -> Observed {
+fn build_report(desired: &DesiredState, last: &Observed) -> Observed {
     let replicas = desired.replicas.iter().map(|(id, replica)| {
         let phase = match replica.duty {
             DesiredPhase::Run => Phase::Ready,
@@ -279,12 +294,12 @@ fn observed(desired: &DesiredState, last: &Observed) -> Observed {
             DesiredPhase::Once => Phase::Ended,
             DesiredPhase::Stop | DesiredPhase::StopAndErase => Phase::Gone,
         };
-        let before = last.replicas.get(id).filter(|before| before.phase == phase);
+        let previous = last.replicas.get(id).filter(|previous| previous.phase == phase);
         let report = ReplicaReport {
             service: replica.service.clone(),
             revision: replica.revision,
             phase,
-            since: before.map_or(now(), |before| before.since),
+            since: previous.map_or(now(), |previous| previous.since),
             address: Some(SocketAddr::from(([127, 0, 0, 1], 80))),
             digest: match &replica.workload {
                 Workload::Container(container) => Some(format!("sha256:of {}", container.image)),
@@ -304,6 +319,7 @@ fn observed(desired: &DesiredState, last: &Observed) -> Observed {
         };
         (*id, Arc::new(report))
     });
+
     Observed {
         at: now(),
         replicas: replicas.collect(),
@@ -320,22 +336,23 @@ pub const LEAKED: &str = "ORCA-CANARY-9c2e";
 
 /// Log lines alternate between two replicas. The first replica's log has no end for `shop/cut` and has a read error for
 /// `shop/torn`. `shop/leaky` prints a secret, and a command echoes its input.
-async fn run(rpc: AgentRpc, mut stream: Stream) {
+async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
     match rpc {
         AgentRpc::Logs(rpc) if rpc.service.service.as_str() == "leaky" => {
             let text = format!("FATAL: password authentication failed for user \"app\" with {LEAKED}");
-            let (replica, node) = (rpc.replica, orca_model::id::NodeId(2));
+            let replica = rpc.replica;
+            let node = orca_model::id::NodeId(2);
             stream.send(&LogLine { at: now(), replica, node, stream: LogStream::Stderr, text }).await.unwrap();
             stream.finish().await.unwrap();
         }
         AgentRpc::Logs(rpc) => {
-            for at in 0..3 {
+            for index in 0..3 {
                 let line = LogLine {
-                    at: Timestamp(1_000 + at * 10 + rpc.replica.0 % 10),
+                    at: Timestamp(1_000 + index * 10 + rpc.replica.0 % 10),
                     replica: rpc.replica,
                     node: orca_model::id::NodeId(2),
                     stream: LogStream::Stdout,
-                    text: format!("line {at}"),
+                    text: format!("line {index}"),
                 };
                 if rpc.since.is_none_or(|since| line.at >= since) {
                     stream.send(&line).await.unwrap();
@@ -382,18 +399,18 @@ async fn run(rpc: AgentRpc, mut stream: Stream) {
 }
 
 /// An HTTP response.
-pub struct Answered {
+pub struct HttpResponse {
     pub status: u16,
     pub body: String,
 }
 
-impl Answered {
+impl HttpResponse {
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap_or_else(|_| panic!("no JSON: {}", self.body))
     }
 }
 
-pub async fn http(node: &Node, token: Option<&Token>, method: &str, path: &str, body: &str) -> Answered {
+pub async fn http(node: &Node, token: Option<&Token>, method: &str, path: &str, body: &str) -> HttpResponse {
     http_with(node, token, method, path, body, None).await
 }
 
@@ -404,24 +421,25 @@ pub async fn http_with(
     path: &str,
     body: &str,
     media: Option<&str>,
-) -> Answered {
-    let (answered, is_whole) = http_cut_or_whole(node, token, method, path, body, media).await;
-    assert!(is_whole, "cut off after {}", answered.body);
-    answered
+) -> HttpResponse {
+    let (response, is_complete) = http_allow_incomplete(node, token, method, path, body, media).await;
+    assert!(is_complete, "the body is incomplete: {}", response.body);
+    response
 }
 
 /// Also returns whether the body was complete.
-pub async fn http_cut_or_whole(
+pub async fn http_allow_incomplete(
     node: &Node,
     token: Option<&Token>,
     method: &str,
     path: &str,
     body: &str,
     media: Option<&str>,
-) -> (Answered, bool) {
+) -> (HttpResponse, bool) {
     let socket = tokio::net::TcpStream::connect(node.handle.http_address()).await.unwrap();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.unwrap();
     let connection = tokio::spawn(connection);
+
     let mut request = hyper::Request::builder().method(method).uri(path).header("host", "localhost");
     if let Some(token) = token {
         request = request.header("authorization", format!("Bearer {}", token.reveal().as_str()));
@@ -430,33 +448,36 @@ pub async fn http_cut_or_whole(
         request = request.header("content-type", media).header("accept", media);
     }
     let request = request.body(Full::new(Bytes::from(body.to_owned()))).unwrap();
-    let answer = async {
+
+    let exchange = async {
         let response = sender.send_request(request).await.unwrap();
         let status = response.status().as_u16();
-        let (mut body, mut bytes) = (response.into_body(), Vec::new());
-        let is_whole = loop {
+        let mut body = response.into_body();
+        let mut bytes = Vec::new();
+        let is_complete = loop {
             match body.frame().await {
                 Some(Ok(frame)) => bytes.extend_from_slice(&frame.into_data().unwrap_or_default()),
                 Some(Err(_)) => break false,
                 None => break true,
             }
         };
-        (Answered { status, body: String::from_utf8(bytes).unwrap() }, is_whole)
+        (HttpResponse { status, body: String::from_utf8(bytes).unwrap() }, is_complete)
     };
-    let answered = timeout(WAIT_TIMEOUT, answer).await.unwrap();
+
+    let response = timeout(WAIT_TIMEOUT, exchange).await.unwrap();
     connection.abort();
-    answered
+    response
 }
 
-/// Every byte under a directory.
-pub fn files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    let mut found = Vec::new();
+/// The path and content of every file under a directory.
+pub fn read_files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         match path.is_dir() {
-            true => found.extend(files(&path)),
-            false => found.push((path.clone(), std::fs::read(&path).unwrap())),
+            true => files.extend(read_files(&path)),
+            false => files.push((path.clone(), std::fs::read(&path).unwrap())),
         }
     }
-    found
+    files
 }

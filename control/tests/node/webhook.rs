@@ -7,21 +7,21 @@ use orca_wire::identity::Token;
 use orca_wire::message::client::{Reason, Request, Response};
 use serde_json::{Value, json};
 
-use crate::support::{Asker, Node, http, web};
+use crate::support::{Client, Node, http, web};
 
 async fn send(node: &Node, token: &Token, method: &str, path: &str, body: &str) {
-    let answered = http(node, Some(token), method, &format!("/api/v1/{path}"), body).await;
-    assert!((200..300).contains(&answered.status), "{method} {path}: {}", answered.body);
+    let response = http(node, Some(token), method, &format!("/api/v1/{path}"), body).await;
+    assert!((200..300).contains(&response.status), "{method} {path}: {}", response.body);
 }
 
 /// Sets a webhook to `myorg/other` and the deployer role, with these changes.
-async fn edit(client: &Asker, webhook: &str, changes: Value) -> Response {
+async fn edit(client: &Client, webhook: &str, changes: Value) -> Response {
     let mut settings = json!({ "repo": "myorg/other", "branch": "main", "role": Role::Deployer });
     for (key, value) in changes.as_object().unwrap() {
         settings[key.as_str()] = value.clone();
     }
     let settings: WebhookSettings = serde_json::from_value(settings).unwrap();
-    client.ask(Request::EditWebhook { webhook: webhook.to_owned(), settings: Box::new(settings) }).await
+    client.request(Request::EditWebhook { webhook: webhook.to_owned(), settings: Box::new(settings) }).await
 }
 
 #[track_caller]
@@ -32,9 +32,11 @@ fn expect_refusal(response: &Response, reason: Reason, text: &str) {
 
 #[tokio::test]
 async fn an_edit_passes_the_checks_of_a_new_webhook() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
-    let (token, admin) = (node.token(), node.admin().await);
+    let token = node.token();
+    let admin = node.admin().await;
+
     send(&node, &token, "PUT", "projects/shop", &web("web:1")).await;
     for new in [
         json!({ "repo": "myorg/infra", "service_name": "infra", "infra": true }),
@@ -60,8 +62,10 @@ async fn an_edit_passes_the_checks_of_a_new_webhook() {
 
     let edited = edit(&admin, "infra", json!({ "path": "./prod/" })).await;
     assert!(!matches!(edited, Response::Refused(_)), "{edited:?}");
+
     let after = node.handle.state().borrow().webhooks.clone();
-    let ((old_id, old), (new_id, new)) = (before.find("infra").unwrap(), after.find("infra").unwrap());
+    let (old_id, old) = before.find("infra").unwrap();
+    let (new_id, new) = after.find("infra").unwrap();
     assert_eq!(new.target, WebhookTarget::Infra { path: Some("prod".to_owned()) });
     assert!(new.repo.is_named("myorg/other") && new_id == old_id && new.secret == old.secret);
     node.stop().await;
@@ -69,8 +73,9 @@ async fn an_edit_passes_the_checks_of_a_new_webhook() {
 
 #[tokio::test]
 async fn a_token_edits_only_its_own_webhooks_and_uses_only_its_own_secrets() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let token = node.token();
+
     let (blog, blog_token) = node.user(Role::Admin, Some("blog")).await;
     let (deployer, _) = node.user(Role::Deployer, None).await;
     for (token, name) in [(&token, "infra"), (&blog_token, "blog-infra")] {
@@ -91,9 +96,10 @@ async fn a_token_edits_only_its_own_webhooks_and_uses_only_its_own_secrets() {
 
 #[tokio::test]
 async fn only_an_admin_of_the_cluster_may_fetch_with_the_ssh_keys_of_the_server() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let token = node.token();
+
     let (shop, shop_token) = node.user(Role::Admin, Some("shop")).await;
     send(&node, &token, "PUT", "projects/shop", &web("web:1")).await;
     let own = json!({ "repo": "myorg/infra", "service_name": "own", "infra": true });
@@ -104,10 +110,11 @@ async fn only_an_admin_of_the_cluster_may_fetch_with_the_ssh_keys_of_the_server(
             json!({ "repo": repo, "service_name": "other", "infra": true }),
             json!({ "repo": repo, "service_name": "shop", "previews": { "images": { "web": "web:{commit}" } } }),
         ] {
-            let answered = http(&node, Some(&shop_token), "POST", "/api/v1/webhooks", &new.to_string()).await;
-            assert!(answered.status >= 400 && answered.body.contains("needs an SSH key"), "{}", answered.body);
+            let response = http(&node, Some(&shop_token), "POST", "/api/v1/webhooks", &new.to_string()).await;
+            assert!(response.status >= 400 && response.body.contains("needs an SSH key"), "{}", response.body);
         }
     }
+
     let repo = "git@git.example.com:a/b";
     let redeploy = json!({ "repo": repo, "service_name": "shop/web" });
     send(&node, &shop_token, "POST", "webhooks", &redeploy.to_string()).await;
@@ -118,7 +125,7 @@ async fn only_an_admin_of_the_cluster_may_fetch_with_the_ssh_keys_of_the_server(
 
 #[tokio::test]
 async fn the_polled_repository_is_edited_only_in_the_settings() {
-    let node = Node::found().await;
+    let node = Node::bootstrap().await;
     // The poll fails, because this private address is not in `allow_hosts`.
     let host = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let settings = format!("[gitops]\nrepo = \"https://{}/ops/infra.git\"\n", host.local_addr().unwrap());

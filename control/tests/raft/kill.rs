@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::{entry, leads, member, start_alone, texts};
+use crate::support::{entry, event_texts, member, start_alone, wait_for_leadership};
 
 const ROUNDS: usize = 20;
 
@@ -25,15 +25,18 @@ fn acknowledged_proposals_survive_kill_9() {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
+
         let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
         let mut numbers = lines.filter_map(|line| {
             let (word, number) = line.split_once(' ')?;
             Some((word.to_owned(), number.parse::<u64>().ok()?))
         });
-        let (word, recovered) = numbers.find(|(word, _)| word == "recovered").expect("it starts");
+        let (word, recovered) = numbers.find(|(word, _)| word == "recovered").expect("the child starts");
         assert!(recovered >= acknowledged, "round {round}: {word} {recovered} of {acknowledged} acknowledged");
+
         // Kill it at another point every time: after 1, 4, 7 … acknowledgements of this round.
-        let last = numbers.filter(|(word, _)| word == "acknowledged").nth(1 + round * 3 % 17).expect("it writes");
+        let last =
+            numbers.filter(|(word, _)| word == "acknowledged").nth(1 + round * 3 % 17).expect("the child writes");
         child.kill().unwrap();
         child.wait().unwrap();
         acknowledged = last.1;
@@ -48,13 +51,15 @@ fn write_until_killed(dir: &str) -> ! {
         if raft.members().is_empty() {
             raft.initialise(member(1)).await.unwrap();
         }
-        leads(&raft).await;
-        let found = texts(&raft.read().await.unwrap());
-        let all: Vec<String> = (1..=found.len()).map(|n| n.to_string()).collect();
-        assert_eq!(found, all, "what is there is what was written, in order");
+        wait_for_leadership(&raft).await;
+
+        let recovered = event_texts(&raft.read().await.unwrap());
+        let expected: Vec<String> = (1..=recovered.len()).map(|n| n.to_string()).collect();
+        assert_eq!(recovered, expected, "the recovered entries are the written ones, in order");
+
         let mut out = std::io::stdout().lock();
-        writeln!(out, "\nrecovered {}", found.len()).unwrap();
-        for n in found.len() + 1.. {
+        writeln!(out, "\nrecovered {}", recovered.len()).unwrap();
+        for n in recovered.len() + 1.. {
             raft.propose(entry(n.to_string())).await.unwrap();
             writeln!(out, "acknowledged {n}").unwrap();
             out.flush().unwrap();

@@ -18,9 +18,9 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use redb::StorageBackend;
 
-use crate::support::{NoPeers, WAIT_TIMEOUT, entry, leads, member, texts};
+use crate::support::{NoPeers, WAIT_TIMEOUT, entry, event_texts, member, wait_for_leadership};
 
-/// Enough that a missing fsync anywhere cannot pass; a nightly run takes more.
+/// The number of power cuts, enough to detect any missing fsync. A nightly run uses more.
 const CUTS: usize = 10_000;
 const FLIPS: usize = 3_000;
 
@@ -50,11 +50,11 @@ struct Recording {
     bytes: Vec<u8>,
     events: Vec<Event>,
     /// After this many writes and syncs, all further ones fail with this error.
-    fails: Option<(usize, io::ErrorKind)>,
+    fail_after: Option<(usize, io::ErrorKind)>,
 }
 
 impl Recorder {
-    fn of(bytes: Vec<u8>) -> Recorder {
+    fn from_bytes(bytes: Vec<u8>) -> Recorder {
         Recorder { shared: Arc::new(Mutex::new(Recording { bytes, ..Recording::default() })) }
     }
 
@@ -72,11 +72,11 @@ impl Recorder {
 
     fn record(&self, event: Event) -> io::Result<()> {
         let mut shared = self.shared.lock().unwrap();
-        if let Some((left, kind)) = &mut shared.fails {
-            if *left == 0 {
+        if let Some((remaining, kind)) = &mut shared.fail_after {
+            if *remaining == 0 {
                 return Err((*kind).into());
             }
-            *left -= 1;
+            *remaining -= 1;
         }
         apply(&mut shared.bytes, &event);
         shared.events.push(event);
@@ -128,18 +128,18 @@ impl StorageBackend for Recorder {
 fn image_after_cut(durable: &[u8], pending: &[Event], random: &mut StdRng) -> Vec<u8> {
     let mut image = durable.to_vec();
     // The surviving fraction ranges from almost none to almost all.
-    let kept = random.random_range(0.0..=1.0);
+    let survival_rate = random.random_range(0.0..=1.0);
     for event in pending {
         match event {
             Event::Write { offset, data } => {
                 for (n, sector) in data.chunks(SECTOR).enumerate() {
-                    if random.random_bool(kept) {
+                    if random.random_bool(survival_rate) {
                         let offset = offset + (n * SECTOR) as u64;
                         apply(&mut image, &Event::Write { offset, data: sector.to_vec() });
                     }
                 }
             }
-            Event::Length(_) if random.random_bool(kept) => apply(&mut image, event),
+            Event::Length(_) if random.random_bool(survival_rate) => apply(&mut image, event),
             Event::Length(_) | Event::Sync | Event::Acknowledged(_) => {}
         }
     }
@@ -156,7 +156,7 @@ struct Contents {
 }
 
 impl Contents {
-    fn of(store: &Store) -> Result<Contents, StoreError> {
+    fn read(store: &Store) -> Result<Contents, StoreError> {
         let entries = store.entries(0..u64::MAX, usize::MAX)?;
         let mut records = BTreeMap::new();
         for slot in [Slot::Vote, Slot::Purged] {
@@ -168,8 +168,8 @@ impl Contents {
         Ok(Contents { log, records, snapshot: store.snapshot()? })
     }
 
-    fn next(&self) -> u64 {
-        let purged = self.snapshot.as_ref().and_then(|kept| kept.upto).map_or(0, |upto| upto + 1);
+    fn next_index(&self) -> u64 {
+        let purged = self.snapshot.as_ref().and_then(|snapshot| snapshot.upto).map_or(0, |upto| upto + 1);
         self.log.keys().next_back().map_or(purged, |last| last + 1)
     }
 
@@ -184,9 +184,9 @@ impl Contents {
             }
             Operation::Vote(record) => drop(after.records.insert(Slot::Vote as u8, record.clone())),
             Operation::Committed(_) => {}
-            Operation::Snapshot(kept) => {
-                if after.snapshot.as_ref().is_none_or(|held| held.upto < kept.upto) {
-                    after.snapshot = Some(kept.clone());
+            Operation::Snapshot(snapshot) => {
+                if after.snapshot.as_ref().is_none_or(|current| current.upto < snapshot.upto) {
+                    after.snapshot = Some(snapshot.clone());
                 }
             }
         }
@@ -206,12 +206,12 @@ enum Operation {
 
 impl Operation {
     /// A random operation that openraft might request from a store with these contents.
-    fn random(held: &Contents, serial: usize, random: &mut StdRng) -> Operation {
+    fn random(contents: &Contents, serial: usize, random: &mut StdRng) -> Operation {
         let seal = |kind| frame::seal(kind, format!("{serial}").as_bytes());
-        let first = held.log.keys().next().copied();
+        let first = contents.log.keys().next().copied();
         match (random.random_range(0..10), first) {
             (0..=4, _) | (7..=9, None) => {
-                let next = held.next();
+                let next = contents.next_index();
                 let entries = (next..next + random.random_range(1..5)).map(|index| {
                     let size = *[10, 300, 3_000, 9_000].choose(random).unwrap();
                     (index, frame::seal(Kind::Entry, format!("{serial}.{index}{}", "x".repeat(size)).as_bytes()))
@@ -222,16 +222,16 @@ impl Operation {
             (6, _) => Operation::Committed(seal(Kind::Committed)),
             // Entries that a snapshot covers are committed and never truncated.
             (7, Some(first)) => {
-                let covered = held.snapshot.as_ref().and_then(|kept| kept.upto).map_or(0, |upto| upto + 1);
-                Operation::Truncate(random.random_range(first.max(covered)..=held.next()))
+                let covered = contents.snapshot.as_ref().and_then(|snapshot| snapshot.upto).map_or(0, |upto| upto + 1);
+                Operation::Truncate(random.random_range(first.max(covered)..=contents.next_index()))
             }
             (8, Some(_)) => {
                 let size = random.random_range(0..40_000);
                 let payload = format!("{serial}{}", "s".repeat(size));
-                let upto = Some(held.next() - 1);
+                let upto = Some(contents.next_index() - 1);
                 Operation::Snapshot(StoredSnapshot { upto, frame: frame::seal(Kind::Snapshot, payload.as_bytes()) })
             }
-            (_, Some(first)) => match held.snapshot.as_ref().and_then(|kept| kept.upto) {
+            (_, Some(first)) => match contents.snapshot.as_ref().and_then(|snapshot| snapshot.upto) {
                 Some(upto) if upto >= first => Operation::Purge(random.random_range(first..=upto), seal(Kind::Purged)),
                 Some(_) | None => Operation::Vote(seal(Kind::Vote)),
             },
@@ -240,7 +240,7 @@ impl Operation {
     }
 
     /// Submits the operation to the store. Like openraft, it does not wait for appends.
-    async fn carry_out(self, store: &Store, serial: usize, disk: &Recorder) -> Result<(), StoreError> {
+    async fn submit(self, store: &Store, serial: usize, disk: &Recorder) -> Result<(), StoreError> {
         match self {
             Operation::Append(entries) => {
                 let disk = disk.clone();
@@ -255,7 +255,7 @@ impl Operation {
             Operation::Truncate(from) => store.truncate(from).await?,
             Operation::Purge(upto, record) => store.purge(upto, record).await?,
             Operation::Vote(record) => store.save(Slot::Vote, record).await?,
-            Operation::Snapshot(kept) => store.keep(kept).await?,
+            Operation::Snapshot(snapshot) => store.keep(snapshot).await?,
         }
         disk.acknowledge(serial);
         Ok(())
@@ -268,31 +268,33 @@ struct Run {
     events: Vec<Event>,
     /// The disk after a clean shutdown.
     closed: Vec<u8>,
-    /// `held[n]` is the contents after the operations before `n`.
-    held: Vec<Contents>,
+    /// `history[n]` is the contents after the operations before `n`.
+    history: Vec<Contents>,
 }
 
-fn run(operations: usize, random: &mut StdRng) -> Run {
+fn record_run(operations: usize, random: &mut StdRng) -> Run {
     let disk = Recorder::default();
     let name = "a disk in memory";
     let store = Store::open_on(disk.clone(), name, Fresh::Yes).unwrap();
     let base = disk.bytes();
     disk.shared.lock().unwrap().events.clear();
-    let mut held = vec![Contents::default()];
+
+    let mut history = vec![Contents::default()];
     block_on(async {
         for serial in 0..operations {
-            let operation = Operation::random(held.last().unwrap(), serial, random);
-            held.push(held.last().unwrap().after(&operation));
-            operation.carry_out(&store, serial, &disk).await.unwrap();
+            let operation = Operation::random(history.last().unwrap(), serial, random);
+            history.push(history.last().unwrap().after(&operation));
+            operation.submit(&store, serial, &disk).await.unwrap();
         }
         // Waits for the last appends.
         store.save(Slot::Vote, frame::seal(Kind::Vote, b"the end")).await.unwrap();
     });
-    let last = held.last().unwrap().after(&Operation::Vote(frame::seal(Kind::Vote, b"the end")));
-    held.push(last);
+    let last = history.last().unwrap().after(&Operation::Vote(frame::seal(Kind::Vote, b"the end")));
+    history.push(last);
+
     let events = disk.events();
     close(store);
-    Run { base, events, closed: disk.bytes(), held }
+    Run { base, events, closed: disk.bytes(), history }
 }
 
 /// In redb's one-phase commit, the header references the new pages before they are known to be on disk, and a checksum
@@ -304,7 +306,7 @@ fn every_commit_is_in_two_phases() {
     /// The byte of flags, after redb's magic number, and the flag.
     const FLAGS_OFFSET: u64 = 9;
     const TWO_PHASES: u8 = 4;
-    let run = run(60, &mut StdRng::seed_from_u64(0x2fa5e));
+    let run = record_run(60, &mut StdRng::seed_from_u64(0x2fa5e));
     let mut flags = vec![run.base[FLAGS_OFFSET as usize]];
     flags.extend(run.events.iter().filter_map(|event| match event {
         Event::Write { offset, data } => {
@@ -333,142 +335,161 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 /// Whether a disk honors sync requests.
 #[derive(Clone, Copy, PartialEq)]
 enum Disk {
-    Honest,
-    Lying,
+    HonorsSync,
+    IgnoresSync,
 }
 
-struct Tally {
+struct CutResults {
     cuts: usize,
-    wrong: Vec<String>,
+    violations: Vec<String>,
 }
 
 /// Cuts the power at random points of a run, and sometimes again while the store recovers.
-fn cut(run: &Run, disk: Disk, cuts: usize, random: &mut StdRng, tally: &mut Tally) {
+fn simulate_power_cuts(run: &Run, disk: Disk, cuts: usize, random: &mut StdRng, results: &mut CutResults) {
     let mut points: Vec<usize> = (0..cuts).map(|_| random.random_range(0..=run.events.len())).collect();
     points.sort_unstable();
     let mut durable = run.base.clone();
     let mut pending: Vec<Event> = Vec::new();
     let mut acknowledged = 0;
-    let mut at = 0;
+    let mut replayed = 0;
+
     for point in points {
-        for event in &run.events[at..point] {
+        for event in &run.events[replayed..point] {
             match event {
-                Event::Sync if disk == Disk::Honest => {
+                Event::Sync if disk == Disk::HonorsSync => {
                     pending.drain(..).for_each(|event| apply(&mut durable, &event));
                 }
                 Event::Acknowledged(operation) => acknowledged = operation + 1,
                 event => pending.push(event.clone()),
             }
         }
-        at = point;
+        replayed = point;
+
         let mut image = image_after_cut(&durable, &pending, random);
-        if tally.cuts.is_multiple_of(8) {
+        if results.cuts.is_multiple_of(8) {
             // A second power cut, before the store has opened.
-            let recovering = Recorder::of(image.clone());
+            let recovering = Recorder::from_bytes(image.clone());
             let opened = Store::open_on(recovering.clone(), "recovering", Fresh::No);
             let recovery = recovering.events();
             drop(opened);
             let upto = random.random_range(0..=recovery.len());
-            let synced = recovery[..upto].iter().rposition(|event| matches!(event, Event::Sync)).map_or(0, |at| at + 1);
+            let synced = recovery[..upto]
+                .iter()
+                .rposition(|event| matches!(event, Event::Sync))
+                .map_or(0, |position| position + 1);
             recovery[..synced].iter().for_each(|event| apply(&mut image, event));
             image = image_after_cut(&image, &recovery[synced..upto], random);
         }
-        tally.cuts += 1;
-        if let Err(why) = check(image, &run.held[acknowledged..]) {
-            tally.wrong.push(format!("cut at {point} of {}, {acknowledged} acknowledged: {why}", run.events.len()));
+
+        results.cuts += 1;
+        if let Err(reason) = check_image(image, &run.history[acknowledged..]) {
+            results
+                .violations
+                .push(format!("cut at {point} of {}, {acknowledged} acknowledged: {reason}", run.events.len()));
         }
     }
 }
 
-/// Whether the store on this disk holds one of these.
-fn check(image: Vec<u8>, allowed: &[Contents]) -> Result<(), String> {
-    let store = Store::open_on(Recorder::of(image), "after a power cut", Fresh::No).map_err(|e| e.to_string())?;
-    let found = Contents::of(&store).map_err(|error| error.to_string())?;
+/// Checks that the store on this disk image has one of the allowed contents.
+fn check_image(image: Vec<u8>, allowed: &[Contents]) -> Result<(), String> {
+    let store =
+        Store::open_on(Recorder::from_bytes(image), "after a power cut", Fresh::No).map_err(|e| e.to_string())?;
+    let found = Contents::read(&store).map_err(|error| error.to_string())?;
     match allowed.contains(&found) {
         true => Ok(()),
         false => Err(format!("holds entries {:?}, which it should not", found.log.keys())),
     }
 }
 
-fn cut_many(disk: Disk, cuts: usize, seed: u64) -> Tally {
+fn simulate_runs(disk: Disk, cuts: usize, seed: u64) -> CutResults {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut tally = Tally { cuts: 0, wrong: Vec::new() };
-    while tally.cuts < cuts {
+    let mut results = CutResults { cuts: 0, violations: Vec::new() };
+    while results.cuts < cuts {
         let operations = random.random_range(1..60);
-        let run = run(operations, &mut random);
-        cut(&run, disk, 100.min(cuts - tally.cuts), &mut random, &mut tally);
+        let run = record_run(operations, &mut random);
+        simulate_power_cuts(&run, disk, 100.min(cuts - results.cuts), &mut random, &mut results);
     }
-    tally
+    results
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_when_the_power_fails() {
-    let began = Instant::now();
-    let tally = cut_many(Disk::Honest, CUTS, 1);
-    eprintln!("{} power cuts in {:?}", tally.cuts, began.elapsed());
-    assert!(tally.cuts >= 2_000);
-    assert!(tally.wrong.is_empty(), "{} wrong; the first: {}", tally.wrong.len(), tally.wrong[0]);
+    let started_at = Instant::now();
+    let results = simulate_runs(Disk::HonorsSync, CUTS, 1);
+    eprintln!("{} power cuts in {:?}", results.cuts, started_at.elapsed());
+    assert!(results.cuts >= 2_000);
+    assert!(
+        results.violations.is_empty(),
+        "{} violations; the first: {}",
+        results.violations.len(),
+        results.violations[0]
+    );
 }
 
 /// Guards against a vacuous check, which would also pass with a disk that ignores syncs.
 #[test]
-fn a_disk_that_lies_about_syncing_is_caught() {
-    let tally = cut_many(Disk::Lying, 200, 2);
-    assert!(tally.wrong.len() > tally.cuts / 2, "only {} of {} noticed", tally.wrong.len(), tally.cuts);
+fn a_disk_that_ignores_syncs_is_detected() {
+    let results = simulate_runs(Disk::IgnoresSync, 200, 2);
+    assert!(
+        results.violations.len() > results.cuts / 2,
+        "only {} of {} noticed",
+        results.violations.len(),
+        results.cuts
+    );
 }
 
 /// Corrupts a disk in many ways. Returns how often the store detected it, and fails if it missed corruption that it
 /// should have detected.
-fn rot(image: &[u8], held: &Contents, damages: usize, random: &mut StdRng) -> usize {
-    let mut noticed = 0;
-    for _ in 0..damages {
-        let mut damaged = image.to_vec();
-        let at = random.random_range(0..damaged.len());
+fn count_detected_corruptions(image: &[u8], expected: &Contents, attempts: usize, random: &mut StdRng) -> usize {
+    let mut detected = 0;
+    for _ in 0..attempts {
+        let mut corrupted = image.to_vec();
+        let at = random.random_range(0..corrupted.len());
         match random.random_range(0..10) {
-            0 => damaged.truncate(at),
-            1 => damaged[at..].iter_mut().take(SECTOR).for_each(|byte| *byte = 0),
-            _ => damaged[at] ^= 1 << random.random_range(0..8),
+            0 => corrupted.truncate(at),
+            1 => corrupted[at..].iter_mut().take(SECTOR).for_each(|byte| *byte = 0),
+            _ => corrupted[at] ^= 1 << random.random_range(0..8),
         }
-        match Store::open_on(Recorder::of(damaged), "rotten", Fresh::No) {
-            Ok(store) => assert!(Contents::of(&store).unwrap() == *held, "damage at {at} was not noticed"),
-            Err(OpenError::Corrupt { .. }) => noticed += 1,
+        match Store::open_on(Recorder::from_bytes(corrupted), "rotten", Fresh::No) {
+            Ok(store) => assert!(Contents::read(&store).unwrap() == *expected, "damage at {at} was not noticed"),
+            Err(OpenError::Corrupt { .. }) => detected += 1,
             Err(other) => panic!("damage at {at}: {other:?}"),
         }
     }
-    noticed
+    detected
 }
 
 #[test]
-fn a_flipped_bit_is_noticed_or_harmless_after_an_orderly_end() {
+fn a_flipped_bit_is_detected_or_harmless_after_a_clean_shutdown() {
     let mut random = StdRng::seed_from_u64(3);
-    let mut noticed = 0;
+    let mut detected = 0;
     for _ in 0..FLIPS / 100 {
-        let run = run(20, &mut random);
-        noticed += rot(&run.closed, run.held.last().unwrap(), 100, &mut random);
+        let run = record_run(20, &mut random);
+        detected += count_detected_corruptions(&run.closed, run.history.last().unwrap(), 100, &mut random);
     }
-    eprintln!("{noticed} of {FLIPS} noticed, the others hit nothing");
-    assert!(noticed > FLIPS / 20);
+    eprintln!("{detected} of {FLIPS} noticed, the others hit nothing");
+    assert!(detected > FLIPS / 20);
 }
 
 #[test]
-fn a_flipped_bit_is_noticed_or_harmless_after_a_power_cut() {
+fn a_flipped_bit_is_detected_or_harmless_after_a_power_cut() {
     let mut random = StdRng::seed_from_u64(4);
-    let mut noticed = 0;
+    let mut detected = 0;
     for _ in 0..FLIPS / 100 {
-        let Run { base, events, held, .. } = run(20, &mut random);
+        let Run { base, events, history, .. } = record_run(20, &mut random);
         let mut image = base;
         events.iter().for_each(|event| apply(&mut image, event));
-        noticed += rot(&image, held.last().unwrap(), 100, &mut random);
+        detected += count_detected_corruptions(&image, history.last().unwrap(), 100, &mut random);
     }
-    eprintln!("{noticed} of {FLIPS} noticed, the others hit nothing");
-    assert!(noticed > FLIPS / 20);
+    eprintln!("{detected} of {FLIPS} noticed, the others hit nothing");
+    assert!(detected > FLIPS / 20);
 }
 
 #[test]
-fn an_empty_or_foreign_file_is_damage_and_not_a_new_store() {
-    for (what, bytes) in [("empty", Vec::new()), ("foreign", b"not a database ".repeat(1_000))] {
-        let refused = Store::open_on(Recorder::of(bytes), what, Fresh::No).unwrap_err();
-        assert!(matches!(refused, OpenError::Corrupt { .. }), "{what}: {refused:?}");
+fn an_empty_or_foreign_file_is_corrupt_and_not_a_new_store() {
+    for (name, bytes) in [("empty", Vec::new()), ("foreign", b"not a database ".repeat(1_000))] {
+        let refused = Store::open_on(Recorder::from_bytes(bytes), name, Fresh::No).unwrap_err();
+        assert!(matches!(refused, OpenError::Corrupt { .. }), "{name}: {refused:?}");
     }
     // The same with an empty file in a real directory.
     let dir = tempfile::tempdir().unwrap();
@@ -487,22 +508,23 @@ fn a_store_of_a_newer_orca_is_not_touched() {
     let checksum = crc32c::crc32c(&vote[4..]).to_le_bytes();
     vote[..4].copy_from_slice(&checksum);
     block_on(store.save(Slot::Vote, vote)).unwrap();
-    let refused = Store::open_on(Recorder::of(disk.bytes()), "new", Fresh::No).unwrap_err();
+    let refused = Store::open_on(Recorder::from_bytes(disk.bytes()), "new", Fresh::No).unwrap_err();
     assert!(matches!(refused, OpenError::NewerFormat { found, .. } if found == frame::VERSION + 1), "{refused:?}");
 }
 
 #[test]
-fn a_disk_that_fails_stops_the_store_for_good() {
+fn a_failing_disk_stops_the_store_permanently() {
     for kind in [io::ErrorKind::StorageFull, io::ErrorKind::Other] {
         let mut failed = 0;
-        for after in 0..40 {
+        for successful_writes in 0..40 {
             let disk = Recorder::default();
             let store = Store::open_on(disk.clone(), "failing", Fresh::Yes).unwrap();
-            disk.shared.lock().unwrap().fails = Some((after, kind));
+            disk.shared.lock().unwrap().fail_after = Some((successful_writes, kind));
             let sealed = |index: u64| vec![(index, frame::seal(Kind::Entry, &[b'e'; 5_000]))];
+
             block_on(async {
-                let mut first = None;
-                let mut safe = 0;
+                let mut first_error = None;
+                let mut acknowledged_count = 0;
                 for index in 0..10 {
                     let (done, written) = tokio::sync::oneshot::channel();
                     let sent = store.append(sealed(index), move |result| done.send(result).unwrap()).await;
@@ -512,21 +534,22 @@ fn a_disk_that_fails_stops_the_store_for_good() {
                     };
                     match result {
                         Ok(()) => {
-                            assert!(first.is_none(), "a store that has failed wrote again");
-                            safe = index + 1;
+                            assert!(first_error.is_none(), "a store that has failed wrote again");
+                            acknowledged_count = index + 1;
                         }
-                        Err(error) => first = first.or(Some(error)),
+                        Err(error) => first_error = first_error.or(Some(error)),
                     }
                 }
-                let Some(error) = first else { return };
+
+                let Some(error) = first_error else { return };
                 failed += 1;
                 assert_eq!(matches!(error, StoreError::Full), kind == io::ErrorKind::StorageFull, "{error}");
-                let told = tokio::time::timeout(Duration::from_secs(5), store.failure());
-                assert_eq!(told.await.unwrap().to_string(), error.to_string());
+                let failure = tokio::time::timeout(Duration::from_secs(5), store.failure());
+                assert_eq!(failure.await.unwrap().to_string(), error.to_string());
 
                 // With free space again, or on another disk, the acknowledged writes are present.
-                let again = Store::open_on(Recorder::of(disk.bytes()), "again", Fresh::No).unwrap();
-                assert!(again.entries(0..100, usize::MAX).unwrap().len() as u64 >= safe);
+                let reopened = Store::open_on(Recorder::from_bytes(disk.bytes()), "again", Fresh::No).unwrap();
+                assert!(reopened.entries(0..100, usize::MAX).unwrap().len() as u64 >= acknowledged_count);
             });
         }
         assert!(failed > 10, "the disk failed {failed} times only");
@@ -534,7 +557,7 @@ fn a_disk_that_fails_stops_the_store_for_good() {
 }
 
 #[test]
-fn a_log_with_a_hole_or_cut_beyond_its_snapshot_is_refused() {
+fn a_gap_in_the_log_or_a_purge_beyond_the_snapshot_is_refused() {
     let store = Store::open_on(Recorder::default(), "strict", Fresh::Yes).unwrap();
     block_on(async {
         let sealed = |index: u64| vec![(index, frame::seal(Kind::Entry, b"e"))];
@@ -553,27 +576,29 @@ fn a_log_with_a_hole_or_cut_beyond_its_snapshot_is_refused() {
 }
 
 #[tokio::test]
-async fn a_failing_disk_ends_raft_and_says_why() {
+async fn a_failing_disk_stops_raft_with_the_reason() {
     let disk = Recorder::default();
     let store = Store::open_on(disk.clone(), "failing", Fresh::Yes).unwrap();
     let config = RaftConfig::new(RaftId(1), "test", "failing");
     let raft = Raft::start_on(config, store, NoPeers).await.unwrap();
     raft.initialise(member(1)).await.unwrap();
     raft.propose(entry("safe")).await.unwrap();
-    disk.shared.lock().unwrap().fails = Some((0, io::ErrorKind::StorageFull));
+    disk.shared.lock().unwrap().fail_after = Some((0, io::ErrorKind::StorageFull));
     let refused = raft.propose(entry("lost")).await.unwrap_err();
     assert!(matches!(refused, ProposeError::Fatal(Fatal::Store(StoreError::Full))), "{refused:?}");
-    let told = tokio::time::timeout(WAIT_TIMEOUT, raft.fatal()).await.unwrap();
-    assert!(matches!(told, Fatal::Store(StoreError::Full)), "{told:?}");
+
+    let failure = tokio::time::timeout(WAIT_TIMEOUT, raft.fatal()).await.unwrap();
+    assert!(matches!(failure, Fatal::Store(StoreError::Full)), "{failure:?}");
     assert!(matches!(raft.read().await, Err(ReadError::Fatal(_))));
+
     let mut leadership = raft.leadership();
     tokio::time::timeout(WAIT_TIMEOUT, leadership.wait_for(Option::is_none)).await.unwrap().unwrap();
     raft.shutdown().await;
 
-    let again = Store::open_on(Recorder::of(disk.bytes()), "again", Fresh::No).unwrap();
-    let raft = Raft::start_on(RaftConfig::new(RaftId(1), "test", "again"), again, NoPeers).await.unwrap();
-    leads(&raft).await;
-    assert_eq!(texts(&raft.read().await.unwrap())[0], "safe");
+    let reopened = Store::open_on(Recorder::from_bytes(disk.bytes()), "again", Fresh::No).unwrap();
+    let raft = Raft::start_on(RaftConfig::new(RaftId(1), "test", "again"), reopened, NoPeers).await.unwrap();
+    wait_for_leadership(&raft).await;
+    assert_eq!(event_texts(&raft.read().await.unwrap())[0], "safe");
     raft.shutdown().await;
 }
 
@@ -586,8 +611,8 @@ fn a_file_that_is_mostly_empty_is_compacted_when_opened() {
         let entries = (0..90).map(|index| (index, frame::seal(Kind::Entry, &vec![b'e'; 1 << 20]))).collect();
         store.append(entries, |result| result.unwrap()).await.unwrap();
         // The last entry stays, at the end of the file.
-        let kept = StoredSnapshot { upto: Some(88), frame: frame::seal(Kind::Snapshot, b"s") };
-        store.keep(kept).await.unwrap();
+        let snapshot = StoredSnapshot { upto: Some(88), frame: frame::seal(Kind::Snapshot, b"s") };
+        store.keep(snapshot).await.unwrap();
         store.purge(88, frame::seal(Kind::Purged, b"p")).await.unwrap();
     });
     close(store);

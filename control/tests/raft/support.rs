@@ -15,12 +15,13 @@ use orca_model::time::Timestamp;
 /// Generous, for a shared two-core machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// An entry that only adds an event with this text.
 pub fn entry(text: impl Into<String>) -> Entry {
     let announcement = Announcement { kind: EventKind::ScheduleRan, service: None, replica: None, text: text.into() };
     Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command: Command::Announce(vec![announcement]) }
 }
 
-pub fn texts(state: &State) -> Vec<String> {
+pub fn event_texts(state: &State) -> Vec<String> {
     state.events.iter().map(|event| event.text.clone()).collect()
 }
 
@@ -34,54 +35,54 @@ pub struct NoPeers;
 
 impl PeerTransport for NoPeers {
     async fn call(&self, to: RaftId, _: &str, _: Lane, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
-        panic!("{to} was called, and there is nobody")
+        panic!("{to} was called, but the node has no peers")
     }
 }
 
-/// Carries calls between nodes of this process, unless one of them is cut off.
+/// Carries calls between the nodes of this process, except those from or to an isolated node.
 #[derive(Clone, Default)]
-pub struct Switch {
+pub struct Network {
     shared: Arc<Mutex<Shared>>,
 }
 
 #[derive(Default)]
 struct Shared {
     nodes: BTreeMap<RaftId, Raft>,
-    cut: BTreeSet<RaftId>,
-    snapshots: u64,
+    isolated: BTreeSet<RaftId>,
+    snapshot_count: u64,
 }
 
-impl Switch {
-    pub fn cut(&self, id: RaftId) {
-        self.shared.lock().unwrap().cut.insert(id);
+impl Network {
+    pub fn isolate(&self, id: RaftId) {
+        self.shared.lock().unwrap().isolated.insert(id);
     }
 
-    pub fn heal(&self, id: RaftId) {
-        self.shared.lock().unwrap().cut.remove(&id);
+    pub fn reconnect(&self, id: RaftId) {
+        self.shared.lock().unwrap().isolated.remove(&id);
     }
 
-    pub fn unplug(&self, id: RaftId) -> Option<Raft> {
+    pub fn unregister(&self, id: RaftId) -> Option<Raft> {
         self.shared.lock().unwrap().nodes.remove(&id)
     }
 
-    pub fn plug(&self, node: Raft) {
+    pub fn register(&self, node: Raft) {
         self.shared.lock().unwrap().nodes.insert(node.id(), node);
     }
 
     /// The number of full snapshot transfers requested.
-    pub fn snapshots(&self) -> u64 {
-        self.shared.lock().unwrap().snapshots
+    pub fn snapshot_count(&self) -> u64 {
+        self.shared.lock().unwrap().snapshot_count
     }
 }
 
-/// One node's connection to the switch.
+/// One node's connection to the network.
 #[derive(Clone)]
-pub struct Cable {
+pub struct Transport {
     pub from: RaftId,
-    pub switch: Switch,
+    pub network: Network,
 }
 
-impl PeerTransport for Cable {
+impl PeerTransport for Transport {
     async fn call(
         &self,
         to: RaftId,
@@ -91,19 +92,20 @@ impl PeerTransport for Cable {
         _: Duration,
     ) -> Result<Bytes, CallError> {
         assert_eq!(address, member(to.0).address);
-        let away = || CallError::Unreachable(format!("{to} is away"));
+        let unreachable = || CallError::Unreachable(format!("{to} is away"));
         let peer = {
-            let mut shared = self.switch.shared.lock().unwrap();
-            shared.snapshots += u64::from(lane == Lane::Snapshot);
-            if shared.cut.contains(&to) || shared.cut.contains(&self.from) {
-                return Err(away());
+            let mut shared = self.network.shared.lock().unwrap();
+            shared.snapshot_count += u64::from(lane == Lane::Snapshot);
+            if shared.isolated.contains(&to) || shared.isolated.contains(&self.from) {
+                return Err(unreachable());
             }
             shared.nodes.get(&to).cloned()
         };
-        let answer = peer.ok_or_else(away)?.handle(self.from, request).await;
-        match self.switch.shared.lock().unwrap().cut.contains(&self.from) {
+
+        let response = peer.ok_or_else(unreachable)?.handle(self.from, request).await;
+        match self.network.shared.lock().unwrap().isolated.contains(&self.from) {
             true => Err(CallError::TimedOut),
-            false => Ok(answer),
+            false => Ok(response),
         }
     }
 }
@@ -112,21 +114,21 @@ pub async fn start_alone(dir: &Path) -> Raft {
     Raft::start(RaftConfig::new(RaftId(1), "test", dir), NoPeers).await.unwrap()
 }
 
-pub async fn found_alone(dir: &Path) -> Raft {
+pub async fn bootstrap_alone(dir: &Path) -> Raft {
     let raft = start_alone(dir).await;
     raft.initialise(member(1)).await.unwrap();
     raft
 }
 
-/// Waits until `node` has applied a state for which this holds.
-pub async fn until(node: &Raft, what: &str, holds: impl Fn(&State) -> bool) -> Arc<State> {
+/// Waits until `node` has applied a state that meets the condition.
+pub async fn wait_until(node: &Raft, description: &str, condition: impl Fn(&State) -> bool) -> Arc<State> {
     let mut states = node.watch();
-    let waited = tokio::time::timeout(WAIT_TIMEOUT, states.wait_for(|state| holds(state))).await;
-    let found = waited.unwrap_or_else(|_| panic!("{node:?} never saw {what}: {:?}", node.metrics()));
-    found.expect("the node runs").clone()
+    let waited = tokio::time::timeout(WAIT_TIMEOUT, states.wait_for(|state| condition(state))).await;
+    let state = waited.unwrap_or_else(|_| panic!("{node:?} never saw {description}: {:?}", node.metrics()));
+    state.expect("the node runs").clone()
 }
 
-pub async fn leads(node: &Raft) {
+pub async fn wait_for_leadership(node: &Raft) {
     let mut leadership = node.leadership();
     let waited = tokio::time::timeout(WAIT_TIMEOUT, leadership.wait_for(Option::is_some)).await;
     waited.unwrap_or_else(|_| panic!("{node:?} never led: {:?}", node.metrics())).expect("the node runs");

@@ -6,7 +6,7 @@ use axum::extract::State;
 use orca_model::id::{Label, ServiceName};
 use serde::Deserialize;
 
-use super::{JsonResult, Name, content, name, optional_json};
+use super::{JsonResult, ServicePath, json_response, optional_json, service_name};
 use crate::api::{Core, service, status};
 use crate::http::body::BufferedBody;
 use crate::http::problem::{Authenticated, PathParams};
@@ -21,22 +21,26 @@ pub struct NewRun {
 }
 
 pub async fn list(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(status::attempts(&core, &caller, None).await)
+    json_response(status::attempts(&core, &caller, None).await)
 }
 
-pub async fn attempts(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    let axum::Json(mut found) = content(status::attempts(&core, &caller, Some(name(at))).await)?;
-    Ok(axum::Json(found["services"][0].take()))
+pub async fn attempts(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    path: ServicePath,
+) -> JsonResult {
+    let axum::Json(mut attempts) = json_response(status::attempts(&core, &caller, Some(service_name(path))).await)?;
+    Ok(axum::Json(attempts["services"][0].take()))
 }
 
 pub async fn run(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    at: Name,
+    path: ServicePath,
     BufferedBody(body): BufferedBody,
 ) -> JsonResult {
     let NewRun { command } = optional_json(&body)?;
-    content(service::run_once(&core, &caller, name(at), command, false, None).await)
+    json_response(service::run_once(&core, &caller, service_name(path), command, false, None).await)
 }
 
 pub async fn stop(
@@ -44,5 +48,5 @@ pub async fn stop(
     Authenticated(caller): Authenticated,
     PathParams((project, label, attempt)): PathParams<(Label, Label, u64)>,
 ) -> JsonResult {
-    content(service::stop_attempt(&core, &caller, ServiceName::new(project, label), attempt).await)
+    json_response(service::stop_attempt(&core, &caller, ServiceName::new(project, label), attempt).await)
 }

@@ -14,7 +14,7 @@ use orca_wire::message::volume::RestoreTarget;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use super::{JsonResult, Name, content, lines, name, optional_json};
+use super::{JsonResult, ServicePath, json_response, ndjson_response, optional_json, service_name};
 use crate::api::{Core, Items, backup, failed, invalid, volume};
 use crate::auth::Caller;
 use crate::http::body::{BufferedBody, JsonBody};
@@ -75,7 +75,7 @@ pub struct VolumeRemoval {
 pub struct NoQuery {}
 
 pub async fn backups(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(backup::list(&core, &caller).await)
+    json_response(backup::list(&core, &caller).await)
 }
 
 pub async fn back_up_all(
@@ -85,36 +85,40 @@ pub async fn back_up_all(
     BufferedBody(body): BufferedBody,
 ) -> StepsResult {
     let NewBackup { exclude } = optional_json(&body)?;
-    let started = backup::create(&core, &caller, None, exclude)?;
-    steps(core, caller, started, backup_failure).await
+    let steps = backup::create(&core, &caller, None, exclude)?;
+    stream_steps(core, caller, steps, backup_failure).await
 }
 
 pub async fn back_up(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    at: Name,
+    path: ServicePath,
     _: QueryParams<NoQuery>,
     BufferedBody(body): BufferedBody,
 ) -> StepsResult {
     let NewBackup { exclude } = optional_json(&body)?;
-    let started = backup::create(&core, &caller, Some(name(at)), exclude)?;
-    steps(core, caller, started, backup_failure).await
+    let steps = backup::create(&core, &caller, Some(service_name(path)), exclude)?;
+    stream_steps(core, caller, steps, backup_failure).await
 }
 
 pub async fn drill_all(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> StepsResult {
-    let started = backup::drill(&core, &caller, None)?;
-    steps(core, caller, started, backup_failure).await
+    let steps = backup::drill(&core, &caller, None)?;
+    stream_steps(core, caller, steps, backup_failure).await
 }
 
-pub async fn drill(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> StepsResult {
-    let started = backup::drill(&core, &caller, Some(name(at)))?;
-    steps(core, caller, started, backup_failure).await
+pub async fn drill(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    path: ServicePath,
+) -> StepsResult {
+    let steps = backup::drill(&core, &caller, Some(service_name(path)))?;
+    stream_steps(core, caller, steps, backup_failure).await
 }
 
 pub async fn restore(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    at: Name,
+    path: ServicePath,
     _: QueryParams<NoQuery>,
     BufferedBody(body): BufferedBody,
 ) -> StepsResult {
@@ -123,12 +127,12 @@ pub async fn restore(
         return Err(invalid("`force` requires `node`".to_owned(), None).into());
     }
     let target = node.map(|node| RestoreTarget { node, force });
-    let started = backup::restore(&core, &caller, name(at), snapshot, target)?;
-    steps(core, caller, started, backup_failure).await
+    let steps = backup::restore(&core, &caller, service_name(path), snapshot, target)?;
+    stream_steps(core, caller, steps, backup_failure).await
 }
 
 pub async fn volumes(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(volume::list(&core, &caller).await)
+    json_response(volume::list(&core, &caller).await)
 }
 
 pub async fn remove_volume(
@@ -145,7 +149,7 @@ pub async fn remove_volume(
         true => DeletionScope::Retained { node: node.as_deref(), generation },
         false => DeletionScope::Volume,
     };
-    content(volume::remove_scope(&core, &caller, &VolumeName { project, volume: label }, scope).await)
+    json_response(volume::remove_scope(&core, &caller, &VolumeName { project, volume: label }, scope).await)
 }
 
 pub async fn rename_volume(
@@ -155,7 +159,7 @@ pub async fn rename_volume(
     _: QueryParams<NoQuery>,
     JsonBody(VolumeRename { to }): JsonBody<VolumeRename>,
 ) -> JsonResult {
-    content(volume::rename(&core, &caller, VolumeName { project, volume: label }, to).await)
+    json_response(volume::rename(&core, &caller, VolumeName { project, volume: label }, to).await)
 }
 
 pub async fn move_volume(
@@ -166,41 +170,42 @@ pub async fn move_volume(
     BufferedBody(body): BufferedBody,
 ) -> StepsResult {
     let NewMove { to } = optional_json(&body)?;
-    let moved = VolumeName { project, volume: label };
+    let volume_name = VolumeName { project, volume: label };
     let to = match to {
         Some(to) => to,
-        None => volume::move_target(&core, &caller, &moved).await?,
+        None => volume::move_target(&core, &caller, &volume_name).await?,
     };
-    let started = volume::start_move(&core, &caller, moved, to)?;
+    let steps = volume::start_move(&core, &caller, volume_name, to)?;
     // A move reports a failure only as its final error.
-    steps(core, caller, started, |_| None).await
+    stream_steps(core, caller, steps, |_| None).await
 }
 
 /// Responds with the steps of an operation. An error before the first step becomes the status of the response.
-async fn steps<T: Serialize + Send + 'static>(
+async fn stream_steps<T: Serialize + Send + 'static>(
     core: Arc<Core>,
     caller: Caller,
-    mut started: Items<T>,
-    failure: fn(&T) -> Option<String>,
+    mut steps: Items<T>,
+    failure_message: fn(&T) -> Option<String>,
 ) -> StepsResult {
-    let first = started.recv().await.transpose()?;
+    let first = steps.recv().await.transpose()?;
     let (sender, items) = mpsc::channel(1);
-    tokio::spawn(relay(first, started, sender, failure));
-    lines(core, caller.token, Ok(items))
+    tokio::spawn(relay_steps(first, steps, sender, failure_message));
+    ndjson_response(core, caller.token, Ok(items))
 }
 
 /// Forwards the steps until the client disconnects. A backup continues after a volume has failed, so the first failure is
 /// repeated as the final error. Otherwise a script would take the response for a success.
-async fn relay<T>(
+async fn relay_steps<T>(
     first: Option<T>,
     mut rest: Items<T>,
     sender: mpsc::Sender<Result<T, Refused>>,
-    failure: fn(&T) -> Option<String>,
+    failure_message: fn(&T) -> Option<String>,
 ) {
-    let (mut next, mut first_failure) = (first.map(Ok), None);
+    let mut next = first.map(Ok);
+    let mut first_failure = None;
     while let Some(item) = next {
         let is_last = item.is_err();
-        first_failure = first_failure.or_else(|| item.as_ref().ok().and_then(failure));
+        first_failure = first_failure.or_else(|| item.as_ref().ok().and_then(failure_message));
         if sender.send(item).await.is_err() || is_last {
             return;
         }
@@ -209,6 +214,7 @@ async fn relay<T>(
             () = sender.closed() => return,
         };
     }
+
     if let Some(message) = first_failure {
         // The client may have disconnected.
         let _ = sender.send(Err(failed(message))).await;
@@ -241,10 +247,12 @@ mod tests {
 
     /// The message of the error with which the response ends.
     async fn final_error(first: BackupStep) -> Option<String> {
-        let ((operation, rest), (sender, mut items)) = (mpsc::channel(1), mpsc::channel(3));
+        let (operation, rest) = mpsc::channel(1);
+        let (sender, mut items) = mpsc::channel(3);
         operation.send(Ok(BackupStep::Note("next".to_owned()))).await.unwrap();
         drop(operation);
-        relay(Some(first), rest, sender, backup_failure).await;
+
+        relay_steps(Some(first), rest, sender, backup_failure).await;
         for _ in 0..2 {
             items.recv().await.unwrap().unwrap();
         }

@@ -32,35 +32,40 @@ fn document() -> Value {
 }
 
 fn operation(route: &Route) -> Value {
-    let in_path = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-    let in_path =
-        in_path.map(|name| json!({ "name": name, "in": "path", "required": true, "schema": path_parameter(name) }));
-    let in_query = route.query.iter().map(|(name, of, text)| {
-        json!({ "name": name, "in": "query", "required": false, "description": text, "schema": schema::of_type(of) })
+    let path_parameters = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+    let path_parameters = path_parameters
+        .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": path_parameter(name) }));
+    let query_parameters = route.query.iter().map(|(name, type_name, text)| {
+        json!({ "name": name, "in": "query", "required": false, "description": text, "schema": schema::of_type(type_name) })
     });
-    let parameters: Vec<Value> = in_path.chain(in_query).collect();
+    let parameters: Vec<Value> = path_parameters.chain(query_parameters).collect();
+
     let security = match (route.open, route.signed) {
         (true, _) => json!([]),
         (false, true) => json!([{ "signature": [] }]),
         (false, false) => json!([{ "token": [] }]),
     };
+
     let mut operation = json!({
         "summary": route.summary,
         "parameters": parameters,
         "responses": {
-            "200": { "description": "Success", "content": content(&[route.answer]) },
+            "200": { "description": "Success", "content": content(&[route.response]) },
             "default": { "description": "Error", "content": content(&[("application/problem+json", "Problem")]) },
         },
         "security": security,
     });
     if let Some(description) = route.body {
-        operation["requestBody"] = json!({ "description": description, "content": content(route.sent) });
+        operation["requestBody"] = json!({ "description": description, "content": content(route.request_types) });
     }
     operation
 }
 
 fn content(types: &[(&str, &str)]) -> Map<String, Value> {
-    types.iter().map(|&(media, of)| (media.to_owned(), json!({ "schema": schema::of_type(of) }))).collect()
+    types
+        .iter()
+        .map(|&(media, type_name)| (media.to_owned(), json!({ "schema": schema::of_type(type_name) })))
+        .collect()
 }
 
 fn path_parameter(name: &str) -> Value {
