@@ -14,11 +14,11 @@ use tokio::time::{Instant, timeout};
 use crate::docker::Docker;
 
 /// The cache expires because a network may be changed manually.
-const KNOWN_FOR: Duration = Duration::from_secs(60);
+const CACHE_TTL: Duration = Duration::from_secs(60);
 /// The minimum interval between refreshes triggered by an unknown address.
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
-/// If the engine does not respond within this time, the cached networks are used.
-const LOOK_TIME_MAX: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// If Docker does not respond within this time, the cached networks are used.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Further reports of forwarded clients are dropped. A client is reported again with its next connection.
 const FORWARDED_QUEUE_MAX: usize = 64;
 
@@ -26,13 +26,11 @@ const FORWARDED_QUEUE_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Caller {
     /// A container in the network of this project.
-    Project {
-        project: Label,
-        network: Ipv4Net,
-    },
+    Project { project: Label, network: Ipv4Net },
     /// A process of the node itself, which can reach every container anyway.
     Host,
-    Stranger,
+    /// Any other source. It may not use any service.
+    Unknown,
 }
 
 impl Caller {
@@ -45,7 +43,7 @@ impl Caller {
         match self {
             Caller::Project { project, .. } => *project == service.project || endpoint.internal,
             Caller::Host => true,
-            Caller::Stranger => false,
+            Caller::Unknown => false,
         }
     }
 }
@@ -53,30 +51,30 @@ impl Caller {
 /// Maps source addresses to projects.
 #[derive(Debug)]
 pub struct Callers {
-    engine: Option<Docker>,
-    known: RwLock<KnownNetworks>,
+    docker: Option<Docker>,
+    cache: RwLock<NetworkCache>,
     /// Held during a refresh.
-    looking: tokio::sync::Mutex<()>,
+    refresh_lock: tokio::sync::Mutex<()>,
     forwarded: Option<mpsc::Sender<(IpAddr, Caller)>>,
 }
 
 #[derive(Debug)]
-struct KnownNetworks {
+struct NetworkCache {
     networks: Vec<(Label, Ipv4Net)>,
     /// The time of the last refresh, and the network change count at that time.
-    looked: Option<(Instant, u64)>,
+    last_refresh: Option<(Instant, u64)>,
 }
 
 impl Callers {
-    /// `networks` is used until the engine has listed its own.
-    pub fn of_engine(docker: Docker, networks: Vec<(Label, Ipv4Net)>) -> Callers {
-        Callers { engine: Some(docker), ..Callers::of_networks(networks) }
+    /// `networks` is used until Docker has listed its own.
+    pub fn from_docker(docker: Docker, networks: Vec<(Label, Ipv4Net)>) -> Callers {
+        Callers { docker: Some(docker), ..Callers::from_networks(networks) }
     }
 
     /// Creates a mapping for a fixed set of networks.
-    pub fn of_networks(networks: Vec<(Label, Ipv4Net)>) -> Callers {
-        let known = RwLock::new(KnownNetworks { networks, looked: None });
-        Callers { engine: None, known, looking: tokio::sync::Mutex::default(), forwarded: None }
+    pub fn from_networks(networks: Vec<(Label, Ipv4Net)>) -> Callers {
+        let cache = RwLock::new(NetworkCache { networks, last_refresh: None });
+        Callers { docker: None, cache, refresh_lock: tokio::sync::Mutex::default(), forwarded: None }
     }
 
     /// Receives the clients whose connections reach the forwarder.
@@ -94,50 +92,56 @@ impl Callers {
     }
 
     /// `range` is the service range: for a host process, the kernel uses the destination address as the source.
-    pub async fn who(&self, address: IpAddr, range: Ipv4Net) -> Caller {
-        let IpAddr::V4(address) = address.to_canonical() else { return Caller::Stranger };
+    pub async fn identify(&self, address: IpAddr, range: Ipv4Net) -> Caller {
+        let IpAddr::V4(address) = address.to_canonical() else { return Caller::Unknown };
         let is_host = range.contains(&address) || address.is_loopback();
-        if let Some(docker) = &self.engine
+        if let Some(docker) = &self.docker
             && !is_host
             && self.is_out_of_date(address, docker)
         {
-            self.look(address, docker).await;
+            self.refresh(address, docker).await;
         }
+
         match self.find(address) {
             Some(caller) => caller,
             None if is_host => Caller::Host,
-            None => Caller::Stranger,
+            None => Caller::Unknown,
         }
     }
 
     fn find(&self, address: Ipv4Addr) -> Option<Caller> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        let (project, network) = known.networks.iter().find(|(_, network)| network.contains(&address))?;
+        let cache = self.cache.read().unwrap_or_else(PoisonError::into_inner);
+        let (project, network) = cache.networks.iter().find(|(_, network)| network.contains(&address))?;
         Some(Caller::Project { project: project.clone(), network: *network })
     }
 
     fn is_out_of_date(&self, address: Ipv4Addr, docker: &Docker) -> bool {
-        let KnownNetworks { networks, looked } = &*self.known.read().unwrap_or_else(PoisonError::into_inner);
-        let Some((at, changes)) = looked else { return true };
+        let NetworkCache { networks, last_refresh } = &*self.cache.read().unwrap_or_else(PoisonError::into_inner);
+        let Some((refreshed_at, changes)) = last_refresh else { return true };
         let is_known = networks.iter().any(|(_, network)| network.contains(&address));
-        *changes != docker.network_changes() || at.elapsed() > if is_known { KNOWN_FOR } else { LOOK_PAUSE }
+        let age_max = if is_known { CACHE_TTL } else { REFRESH_INTERVAL_MIN };
+
+        *changes != docker.network_changes() || refreshed_at.elapsed() > age_max
     }
 
-    async fn look(&self, address: Ipv4Addr, docker: &Docker) {
-        let _alone = self.looking.lock().await;
+    async fn refresh(&self, address: Ipv4Addr, docker: &Docker) {
+        let _guard = self.refresh_lock.lock().await;
         if !self.is_out_of_date(address, docker) {
             return;
         }
+
         // Read the counter first, so that a change during the refresh triggers another.
         let changes = docker.network_changes();
-        let found = timeout(LOOK_TIME_MAX, docker.projects()).await;
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        match found {
-            Ok(Ok(networks)) => known.networks = networks,
+        let listed = timeout(DOCKER_TIMEOUT, docker.projects()).await;
+
+        let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
+        match listed {
+            Ok(Ok(networks)) => cache.networks = networks,
             Ok(Err(error)) => tracing::debug!(?error, "cannot list the project networks"),
             Err(_) => tracing::debug!("timed out listing Docker networks"),
         }
-        known.looked = Some((Instant::now(), changes));
+
+        cache.last_refresh = Some((Instant::now(), changes));
     }
 }
 
@@ -148,10 +152,11 @@ mod tests {
 
     #[tokio::test]
     async fn containers_are_identified_after_a_restart_although_docker_does_not_respond() {
-        let (project, network) = (Label::new("shop").unwrap(), "10.224.1.0/24".parse().unwrap());
-        let callers = Callers::of_engine(no_engine(), vec![(project.clone(), network)]);
+        let project = Label::new("shop").unwrap();
+        let network = "10.224.1.0/24".parse().unwrap();
+        let callers = Callers::from_docker(no_engine(), vec![(project.clone(), network)]);
         let range = "10.212.0.0/16".parse().unwrap();
-        assert_eq!(callers.who([10, 224, 1, 5].into(), range).await, Caller::Project { project, network });
-        assert_eq!(callers.who([10, 224, 2, 5].into(), range).await, Caller::Stranger);
+        assert_eq!(callers.identify([10, 224, 1, 5].into(), range).await, Caller::Project { project, network });
+        assert_eq!(callers.identify([10, 224, 2, 5].into(), range).await, Caller::Unknown);
     }
 }

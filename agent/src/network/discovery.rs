@@ -4,7 +4,7 @@
 //! [virtual address](records). Where it can, eBPF [connects](direct) the client directly to a ready replica. All other
 //! connections reach a [forwarder](crate::network::forward) at the virtual address, which connects to a replica on any node.
 //!
-//! Queries wait during a restart, because systemd [keeps the sockets](socket_store). The next process answers them from its
+//! Queries wait during a restart, because systemd [keeps the sockets](socket_store). The next process serves them from its
 //! checkpoint, without waiting for its first tables.
 //!
 //! One route makes the whole range local, so no address is ever added or removed. The route and port 53 require
@@ -53,11 +53,11 @@ use crate::network::callers::Callers;
 use crate::network::expose::EbpfSwitch;
 use crate::network::forward::{ForwardedConnections, Forwarder, Ingress};
 
-const FAULT_RETRY: Duration = Duration::from_secs(30);
+const OPEN_RETRY: Duration = Duration::from_secs(30);
 /// How often the setting of `orca dataplane on` and `off` is read.
 const SWITCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between scans for containers created before the resolver was available.
-const LOOK_PAUSE: Duration = Duration::from_secs(30);
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A handle that applies routing tables to service discovery.
 #[derive(Debug, Clone, Default)]
@@ -67,7 +67,8 @@ pub struct Discovery {
     status: Arc<Mutex<Status>>,
     /// Cancelled when the first tables have been applied.
     opened: CancellationToken,
-    nearsighted: Arc<Mutex<BTreeSet<ReplicaId>>>,
+    /// The containers that resolve only this node's services.
+    local_dns_replicas: Arc<Mutex<BTreeSet<ReplicaId>>>,
     checks: watch::Sender<check::Checks>,
     direct: Direct,
 }
@@ -85,7 +86,7 @@ pub struct PreviousProcess {
 #[derive(Debug, Default)]
 struct Status {
     /// Why containers do not find services of other nodes.
-    fault: Option<String>,
+    error: Option<String>,
     /// Why the resolver's port is bound on the host.
     not_steered: Option<String>,
     /// Why names resolve to the addresses of replicas.
@@ -114,10 +115,14 @@ struct DiscoveryState {
 
 impl DiscoveryState {
     /// The forwarder behind the virtual addresses.
-    fn forward(&self) -> Forwarder {
-        let door = Ingress::Name(Arc::clone(&self.callers));
-        let (services, tables, forwarded) = (self.services.clone(), self.tables.clone(), self.forwarded.clone());
-        Forwarder { door, services, tables, forwarded, count: Arc::default() }
+    fn forwarder(&self) -> Forwarder {
+        Forwarder {
+            ingress: Ingress::Name(Arc::clone(&self.callers)),
+            services: self.services.clone(),
+            tables: self.tables.clone(),
+            forwarded: self.forwarded.clone(),
+            count: Arc::default(),
+        }
     }
 }
 
@@ -154,19 +159,20 @@ impl Discovery {
         direct: Direct,
         switch: EbpfSwitch,
         docker: Docker,
-        carriers: (Services, ForwardedConnections),
+        forwarding: (Services, ForwardedConnections),
         previous: PreviousProcess,
         tasks: &mut JoinSet<()>,
     ) -> Discovery {
         let networks = local_replicas::routed_networks(&previous.tables);
         let callers =
-            Callers::of_engine(docker.clone(), networks.into_iter().map(|(net, project)| (project, net)).collect());
-        let names = Discovery::start_for(callers, direct, switch, docker.clone(), carriers, previous, tasks);
-        tasks.spawn(check::run(docker, names.tables.subscribe(), names.checks.clone()));
-        names
+            Callers::from_docker(docker.clone(), networks.into_iter().map(|(net, project)| (project, net)).collect());
+        let discovery =
+            Discovery::start_with_callers(callers, direct, switch, docker.clone(), forwarding, previous, tasks);
+        tasks.spawn(check::run(docker, discovery.tables.subscribe(), discovery.checks.clone()));
+        discovery
     }
 
-    fn start_for(
+    fn start_with_callers(
         mut callers: Callers,
         direct: Direct,
         switch: EbpfSwitch,
@@ -178,9 +184,10 @@ impl Discovery {
         let PreviousProcess { is_serving: is_successor, sockets, tables } = previous;
         let forwarded_clients = callers.subscribe_to_forwarded();
         let tables = watch::Sender::new(Arc::new(tables));
-        let names = Discovery { tables, direct: direct.clone(), ..Discovery::default() };
-        let world = Arc::new(DiscoveryState {
-            tables: names.tables.subscribe(),
+        let discovery = Discovery { tables, direct: direct.clone(), ..Discovery::default() };
+
+        let state = Arc::new(DiscoveryState {
+            tables: discovery.tables.subscribe(),
             has_tables: AtomicBool::new(false),
             sockets,
             services,
@@ -190,14 +197,15 @@ impl Discovery {
             switch,
             is_successor,
             coverage: RwLock::default(),
-            announced: names.announced.subscribe(),
+            announced: discovery.announced.subscribe(),
             docker: docker.clone(),
         });
+
         docker.set_naming(DnsMode::Pending);
-        tasks.spawn(admission::admit_forwarded(forwarded_clients, Arc::clone(&world)));
-        tasks.spawn(follow(world, docker.clone(), Arc::clone(&names.status), names.opened.clone()));
-        tasks.spawn(look_for_nearsighted(docker, Arc::clone(&names.nearsighted)));
-        names
+        tasks.spawn(admission::admit_forwarded(forwarded_clients, Arc::clone(&state)));
+        tasks.spawn(follow_tables(state, docker.clone(), Arc::clone(&discovery.status), discovery.opened.clone()));
+        tasks.spawn(track_local_dns_replicas(docker, Arc::clone(&discovery.local_dns_replicas)));
+        discovery
     }
 
     /// Announces tables that are about to be applied. Their containers may start first, so a query for an unknown name
@@ -225,9 +233,9 @@ impl Discovery {
     /// How containers reach local replicas, and why the resolver's port is bound on the host if it is.
     pub fn connects(&self) -> Option<String> {
         let not_steered = self.status.lock().unwrap_or_else(PoisonError::into_inner).not_steered.clone();
-        let bound =
-            not_steered.map(|why| format!("port 53 conflicts with host processes that listen on all addresses: {why}"));
-        self.direct.told().into_iter().chain(bound).reduce(|direct, bound| format!("{direct}; {bound}"))
+        let bound = not_steered
+            .map(|reason| format!("port 53 conflicts with host processes that listen on all addresses: {reason}"));
+        self.direct.description().into_iter().chain(bound).reduce(|direct, bound| format!("{direct}; {bound}"))
     }
 
     /// The latest result of a query from each project's network.
@@ -237,52 +245,63 @@ impl Discovery {
 
     /// Containers that resolve only this node's services.
     pub fn nearsighted(&self) -> BTreeSet<ReplicaId> {
-        self.nearsighted.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.local_dns_replicas.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Why containers do not find services of other nodes.
     pub fn fault(&self) -> Option<String> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner).fault.clone()
+        self.status.lock().unwrap_or_else(PoisonError::into_inner).error.clone()
     }
 }
 
 /// Tracks containers that do not use Orca's resolver and never will. New containers do use it, so the set only shrinks.
-async fn look_for_nearsighted(docker: Docker, found: Arc<Mutex<BTreeSet<ReplicaId>>>) {
+async fn track_local_dns_replicas(docker: Docker, tracked: Arc<Mutex<BTreeSet<ReplicaId>>>) {
     loop {
         if let Ok(replicas) = docker.nearsighted().await {
-            *found.lock().unwrap_or_else(PoisonError::into_inner) = replicas;
+            *tracked.lock().unwrap_or_else(PoisonError::into_inner) = replicas;
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(SCAN_INTERVAL).await;
     }
 }
 
-async fn follow(world: Arc<DiscoveryState>, docker: Docker, status: Arc<Mutex<Status>>, has_opened: CancellationToken) {
-    let mut tables = world.tables.clone();
+/// Opens the service range and updates its listeners whenever the tables or the eBPF setting change.
+async fn follow_tables(
+    state: Arc<DiscoveryState>,
+    docker: Docker,
+    status: Arc<Mutex<Status>>,
+    has_opened: CancellationToken,
+) {
+    let mut tables = state.tables.clone();
     let mut open: Option<ServiceRange> = None;
-    let mut early_resolver = virtual_port::serve_inherited_resolver(&world);
+    let mut early_resolver = virtual_port::serve_inherited_resolver(&state);
     if tables.changed().await.is_err() {
         return;
     }
-    world.has_tables.store(true, Ordering::Relaxed);
+
+    state.has_tables.store(true, Ordering::Relaxed);
+
     loop {
-        let now = Arc::clone(&tables.borrow_and_update());
-        let (mut retry, is_off) = (None, world.switch.is_off());
-        match now.service_cidr {
+        let current = Arc::clone(&tables.borrow_and_update());
+        let is_off = state.switch.is_off();
+        let mut retry = None;
+
+        match current.service_cidr {
             Some(range) if open.as_ref().is_some_and(|open| open.range == range && open.is_off == is_off) => {}
             // A leader running an older version assigns no addresses.
             None => {
                 open = None;
-                service_range::unpin(&world);
+                service_range::remove_lookup_program(&state);
                 docker.set_naming(DnsMode::Aliases);
             }
             Some(range) => {
-                let (opened, not_steered) = ServiceRange::new(range, open.take(), &world).await;
+                let (opened, not_steered) = ServiceRange::new(range, open.take(), &state).await;
                 let problem = opened.as_ref().err().map(|error| orca_wire::cause::chain(error));
                 docker.set_nameserver(network::direct_resolver(range));
                 docker.set_naming(match &opened {
                     Ok(_) => DnsMode::Resolver(network::resolver(range)),
                     Err(_) => DnsMode::Aliases,
                 });
+
                 let unstable_names = match &opened {
                     Ok(opened) => opened.listeners.limitation(),
                     // Several servers on one machine are a development setup, for which `orca doctor` has a note.
@@ -290,60 +309,66 @@ async fn follow(world: Arc<DiscoveryState>, docker: Docker, status: Arc<Mutex<St
                     Err(_) => problem.clone(),
                 };
                 open = opened.ok();
-                retry = problem.is_some().then_some(FAULT_RETRY);
+                retry = problem.is_some().then_some(OPEN_RETRY);
+
                 let mut status = status.lock().unwrap_or_else(PoisonError::into_inner);
-                let not_steered = not_steered.map(|why| orca_wire::cause::chain(&why));
-                if let Some(why) = not_steered.as_ref().filter(|_| status.not_steered != not_steered) {
-                    info!(why, "virtual addresses are served without eBPF");
+                let not_steered = not_steered.map(|reason| orca_wire::cause::chain(&reason));
+                if let Some(reason) = not_steered.as_ref().filter(|_| status.not_steered != not_steered) {
+                    info!(why = reason, "virtual addresses are served without eBPF");
                 }
                 status.not_steered = not_steered;
                 status.unstable_names = unstable_names;
-                if status.fault != problem {
+
+                if status.error != problem {
                     match &problem {
                         Some(problem) => {
                             info!(error = problem, "containers can resolve only the services on this node")
                         }
                         None => info!(%range, "containers can resolve services on all nodes"),
                     }
-                    status.fault = problem;
+                    status.error = problem;
                 }
             }
         }
+
         drop(early_resolver.take());
         if open.is_none() {
-            world.sockets.replace(Vec::new());
+            state.sockets.replace(Vec::new());
         }
+
         if let Some(open) = &mut open {
-            let taken = open.listeners.follow(open.range, &now, &world);
-            retry = (!taken.is_empty()).then_some(FAULT_RETRY);
+            let taken = open.listeners.apply(open.range, &current, &state);
+            retry = (!taken.is_empty()).then_some(OPEN_RETRY);
             let coverage = Coverage { only_declared_ports: open.listeners.limitation().is_some(), taken };
-            *world.coverage.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(coverage);
+            *state.coverage.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(coverage);
         }
+
         has_opened.cancel();
         tokio::select! {
             changed = tables.changed() => if changed.is_err() { return },
-            () = sleep(retry) => {}
-            () = switched(&world.switch, open.as_ref().map_or(is_off, |open| open.is_off)) => {}
+            () = sleep_or_pend(retry) => {}
+            () = wait_for_switch(&state.switch, open.as_ref().map_or(is_off, |open| open.is_off)) => {}
         }
     }
 }
 
 /// Returns when eBPF has been enabled or disabled.
-async fn switched(switch: &EbpfSwitch, was_off: bool) {
+async fn wait_for_switch(switch: &EbpfSwitch, was_off: bool) {
     while switch.is_off() == was_off {
         tokio::time::sleep(SWITCH_INTERVAL).await;
     }
 }
 
-async fn sleep(time: Option<Duration>) {
-    match time {
-        Some(time) => tokio::time::sleep(time).await,
+/// Never returns if there is no duration.
+async fn sleep_or_pend(duration: Option<Duration>) {
+    match duration {
+        Some(duration) => tokio::time::sleep(duration).await,
         None => std::future::pending().await,
     }
 }
 
 impl DiscoveryError {
-    fn of(range: Ipv4Net, source: io::Error) -> DiscoveryError {
+    fn from_io(range: Ipv4Net, source: io::Error) -> DiscoveryError {
         match source.kind() {
             io::ErrorKind::PermissionDenied => DiscoveryError::NotPrivileged(range),
             io::ErrorKind::AddrInUse => DiscoveryError::Taken(network::resolver(range)),

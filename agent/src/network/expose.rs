@@ -32,7 +32,7 @@ use tracing::{info, warn};
 use self::host_changes::HostChanges;
 pub use self::http_limit::HttpLimit;
 pub use self::kernel::KernelForwarder;
-pub use self::switch::{EbpfSwitch, PINS_OF_SERVICE, take_out};
+pub use self::switch::{EbpfSwitch, PINS_OF_SERVICE, remove_from_kernel};
 use crate::clock::{steady, until};
 use crate::docker::listening::holder;
 use crate::network::forward::{ForwardedConnections, Forwarder, Ingress, PortLimiter};
@@ -40,12 +40,12 @@ use crate::network::socket;
 use crate::network::socket::{Datagrams, Share};
 
 /// The delay before retrying a port that could not be opened, in case its holder has released it.
-const RETRY: Duration = Duration::from_secs(10);
+const OPEN_RETRY: Duration = Duration::from_secs(10);
 /// The interval between connection counts for draining containers.
-const LOOK: Duration = Duration::from_millis(250);
+const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between reads of the counters and the [switch](EbpfSwitch), and of the kernel's
 /// [maintenance](KernelForwarder::maintain). Changes to the host's network do not wait for it.
-const COUNT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub struct Config {
@@ -64,8 +64,8 @@ pub struct Config {
 /// A handle that opens and closes ports according to the routing tables.
 #[derive(Debug, Clone, Default)]
 pub struct ExposedPorts {
-    orders: Option<mpsc::Sender<ApplyRequest>>,
-    seen: Arc<Mutex<Reported>>,
+    requests: Option<mpsc::Sender<ApplyRequest>>,
+    reported: Arc<Mutex<Reported>>,
     switch: Option<EbpfSwitch>,
 }
 
@@ -89,7 +89,7 @@ struct Reported {
 /// A request to apply routing tables, with a channel for the acknowledgement.
 type ApplyRequest = (Option<Arc<Tables>>, oneshot::Sender<()>);
 
-/// A port that is open, until this is dropped.
+/// An open port. Dropping it closes the port.
 #[derive(Debug)]
 struct OpenPort {
     _listening: JoinSet<()>,
@@ -101,15 +101,16 @@ impl ExposedPorts {
     /// Applies table updates while a handle exists. The ports stay open until the task set is dropped; established
     /// connections then continue.
     pub fn start(services: Services, kernel: KernelForwarder, config: Config, tasks: &mut JoinSet<()>) -> ExposedPorts {
-        let (orders, taken) = mpsc::channel(1);
-        let (seen, switch) = (Arc::default(), config.switch.clone());
-        tasks.spawn(follow(taken, services, kernel, config, Arc::clone(&seen)));
-        ExposedPorts { orders: Some(orders), seen, switch }
+        let (requests, receiver) = mpsc::channel(1);
+        let reported = Arc::default();
+        let switch = config.switch.clone();
+        tasks.spawn(run(receiver, services, kernel, config, Arc::clone(&reported)));
+        ExposedPorts { requests: Some(requests), reported, switch }
     }
 
     /// After this returns, each port is either open or has a [recorded error](PortsStatus::closed).
     pub async fn apply(&self, tables: Arc<Tables>) {
-        self.order(Some(tables)).await;
+        self.send_request(Some(tables)).await;
     }
 
     /// Enables or disables eBPF load balancing. Returns once the change is in effect, with a description of how the
@@ -118,48 +119,51 @@ impl ExposedPorts {
         if let Some(switch) = &self.switch {
             switch.turn(on)?;
         }
-        self.order(None).await;
+        self.send_request(None).await;
         Ok(self.seen().served)
     }
 
-    async fn order(&self, tables: Option<Arc<Tables>>) {
-        let Some(orders) = &self.orders else { return };
+    async fn send_request(&self, tables: Option<Arc<Tables>>) {
+        let Some(requests) = &self.requests else { return };
         let (done, is_done) = oneshot::channel();
-        if orders.send((tables, done)).await.is_ok() {
+        if requests.send((tables, done)).await.is_ok() {
             // An error means that the task that applies the tables has exited.
             let _ = is_done.await;
         }
     }
 
     pub fn seen(&self) -> PortsStatus {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).status.clone()
+        self.reported.lock().unwrap_or_else(PoisonError::into_inner).status.clone()
     }
 
     /// The path of new clients on each open port.
     pub fn paths(&self) -> BTreeMap<ExposedPort, PortPath> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).paths.clone()
+        self.reported.lock().unwrap_or_else(PoisonError::into_inner).paths.clone()
     }
 }
 
-async fn follow(
-    mut orders: mpsc::Receiver<ApplyRequest>,
+/// Opens and closes the ports, updates the kernel, and records the status.
+async fn run(
+    mut requests: mpsc::Receiver<ApplyRequest>,
     services: Services,
     mut kernel: KernelForwarder,
     mut config: Config,
-    seen: Arc<Mutex<Reported>>,
+    reported: Arc<Mutex<Reported>>,
 ) {
     let tables = watch::Sender::<Arc<Tables>>::default();
     let mut retry_at = None;
     let mut open: BTreeMap<ExposedPort, OpenPort> = BTreeMap::new();
     let is_off = || config.switch.as_ref().is_some_and(EbpfSwitch::is_off);
-    let (mut was_off, mut counts) = (false, interval(COUNT));
-    counts.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut was_off = false;
+    let mut poll_ticks = interval(POLL_INTERVAL);
+    poll_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let clients = Arc::<ClientLimiter>::default();
     let mut has_http_limit = false;
     let mut host_changes: Option<HostChanges> = None;
+
     loop {
         let done = tokio::select! {
-            order = orders.recv() => match order {
+            request = requests.recv() => match request {
                 Some((newest, done)) => {
                     newest.map(|newest| tables.send_replace(newest));
                     Some(done)
@@ -169,10 +173,10 @@ async fn follow(
             },
             () = config.left.cancelled() => return std::future::pending().await,
             () = until(retry_at) => None,
-            _ = counts.tick(), if was_off || has_http_limit || !open.is_empty() => {
-                let by_kernel = kernel.traffic();
-                config.http_limit.log_rejections(&by_kernel);
-                count(&open, by_kernel, &seen);
+            _ = poll_ticks.tick(), if was_off || has_http_limit || !open.is_empty() => {
+                let kernel_traffic = kernel.traffic();
+                config.http_limit.log_rejections(&kernel_traffic);
+                record_traffic(&open, kernel_traffic, &reported);
                 let has_changed = is_off() != was_off || (!was_off && kernel.maintain().await);
                 if !has_changed {
                     continue;
@@ -185,74 +189,80 @@ async fn follow(
                 }
                 None
             }
-            () = tokio::time::sleep(LOOK), if kernel.is_waiting() => {
-                let now = Arc::clone(&tables.borrow());
-                if !kernel.look(&now).await {
+            () = tokio::time::sleep(DRAIN_CHECK_INTERVAL), if kernel.has_draining() => {
+                let current = Arc::clone(&tables.borrow());
+                if !kernel.check_draining(&current).await {
                     continue;
                 }
                 None
             }
         };
-        let now = Arc::clone(&tables.borrow());
-        open.retain(|port, _| now.exposed.contains_key(port));
+
+        let current = Arc::clone(&tables.borrow());
+        open.retain(|port, _| current.exposed.contains_key(port));
         let mut failed = BTreeMap::new();
-        for &port in now.exposed.keys() {
+        for &port in current.exposed.keys() {
             if open.contains_key(&port) {
                 continue;
             }
             let forwarded = Arc::<AtomicU64>::default();
             let limiter = Arc::new(PortLimiter::new(Arc::clone(&clients)));
-            let forward = Forwarder {
-                door: Ingress::Port(port, Arc::clone(&limiter)),
+            let forwarder = Forwarder {
+                ingress: Ingress::Port(port, Arc::clone(&limiter)),
                 services: services.clone(),
                 tables: tables.subscribe(),
                 forwarded: config.forwarded.clone(),
                 count: Arc::clone(&forwarded),
             };
-            match listen(port, forward, &config, now.service_cidr).await {
+            match listen(port, forwarder, &config, current.service_cidr).await {
                 Ok(listening) => {
                     info!(%port, "opened an exposed port");
                     open.insert(port, OpenPort { _listening: listening, forwarded, limiter });
                 }
-                Err(why) => {
-                    failed.insert(port, why);
+                Err(reason) => {
+                    failed.insert(port, reason);
                 }
             }
         }
-        retry_at = (!failed.is_empty()).then(|| steady() + RETRY);
+
+        retry_at = (!failed.is_empty()).then(|| steady() + OPEN_RETRY);
         was_off = is_off();
-        has_http_limit = now.http_connections_per_second.is_some();
+        has_http_limit = current.http_connections_per_second.is_some();
         // Subscribe before the host's network is read, so that no later change is missed.
         host_changes = match !was_off && (has_http_limit || !open.is_empty()) {
-            true => host_changes.or_else(subscribe),
+            true => host_changes.or_else(subscribe_to_host_changes),
             false => None,
         };
+
         let ports: BTreeSet<ExposedPort> = open.keys().copied().collect();
         match was_off {
             true => kernel.switch_off().await,
-            false => kernel.apply(&now, &ports, config.http_limit.ports()).await,
+            false => kernel.apply(&current, &ports, config.http_limit.ports()).await,
         }
-        config.http_limit.follow(&kernel);
+        config.http_limit.notify_proxy(&kernel);
         for (port, open) in &open {
             open.limiter.set_in_kernel(kernel.has_port(*port));
         }
-        let before = {
-            let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
-            seen.paths = ports.iter().map(|port| (*port, kernel.path(*port))).collect();
-            seen.status.served = kernel.told().map(str::to_owned);
-            seen.status.hooks = kernel.hooks();
-            std::mem::replace(&mut seen.status.closed, failed.clone())
+
+        let previously_closed = {
+            let mut reported = reported.lock().unwrap_or_else(PoisonError::into_inner);
+            reported.paths = ports.iter().map(|port| (*port, kernel.path(*port))).collect();
+            reported.status.served = kernel.description().map(str::to_owned);
+            reported.status.hooks = kernel.hooks();
+            std::mem::replace(&mut reported.status.closed, failed.clone())
         };
-        for (port, why) in failed.iter().filter(|(port, why)| before.get(*port) != Some(*why)) {
-            warn!(%port, why, "cannot open an exposed port on this node");
+        for (port, reason) in failed.iter().filter(|(port, reason)| previously_closed.get(*port) != Some(*reason)) {
+            warn!(%port, why = reason, "cannot open an exposed port on this node");
         }
+
         if let Some(done) = done {
+            // The requester may have stopped waiting.
             let _ = done.send(());
         }
     }
 }
 
-fn subscribe() -> Option<HostChanges> {
+fn subscribe_to_host_changes() -> Option<HostChanges> {
     let subscribed = HostChanges::subscribe();
     subscribed
         .inspect_err(|error| warn!(%error, "cannot watch the host's network; changes are detected periodically"))
@@ -267,48 +277,55 @@ async fn next_change(changes: Option<&HostChanges>) {
 }
 
 /// Records the traffic that the ports have received so far.
-fn count(open: &BTreeMap<ExposedPort, OpenPort>, mut by_kernel: PortsTraffic, seen: &Mutex<Reported>) {
+fn record_traffic(
+    open: &BTreeMap<ExposedPort, OpenPort>,
+    mut kernel_traffic: PortsTraffic,
+    reported: &Mutex<Reported>,
+) {
     let now = steady();
-    let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut reported = reported.lock().unwrap_or_else(PoisonError::into_inner);
     let counted = open.iter().map(|(port, open)| {
         let forwarded = open.forwarded.load(Ordering::Relaxed);
-        let mut traffic = PortTraffic { forwarded, ..by_kernel.remove(port).unwrap_or_default() };
+        let mut traffic = PortTraffic { forwarded, ..kernel_traffic.remove(port).unwrap_or_default() };
         open.limiter.add_to(&mut traffic);
-        (*port, traffic.after(seen.status.traffic.get(port), now))
+        (*port, traffic.after(reported.status.traffic.get(port), now))
     });
-    seen.status.traffic = counted.collect();
+    reported.status.traffic = counted.collect();
 }
 
 /// Opens a port, or returns a message that explains the failure.
 async fn listen(
     port: ExposedPort,
-    forward: Forwarder,
+    forwarder: Forwarder,
     config: &Config,
-    names: Option<Ipv4Net>,
+    service_cidr: Option<Ipv4Net>,
 ) -> Result<JoinSet<()>, String> {
     if port.transport == Transport::Tcp && config.own.contains(&port.number.get()) {
         return Err("the port is in use by Orca's proxy".to_owned());
     }
+
     // Other servers may let any process of the same user share their port, and would lose clients to Orca.
     if !config.is_successor
-        && let Some(holder) = holder_of(port, names).await
+        && let Some(holder) = find_port_holder(port, service_cidr).await
     {
         return Err(format!("the port is in use by {holder}"));
     }
+
     let mut tasks = JoinSet::new();
     // The port is shared with the previous process and with Orca's listeners at the virtual addresses.
     let share = Share::WithOwn;
     let opened = match port.transport {
-        Transport::Tcp => socket::on_all(port.number.get(), |address| socket::connections(address, share))
-            .map(|listener| drop(tasks.spawn(forward.connections(listener)))),
-        Transport::Udp => socket::on_all(port.number.get(), |address| socket::datagrams(address, share))
+        Transport::Tcp => socket::bind_wildcard(port.number.get(), |address| socket::bind_tcp(address, share))
+            .map(|listener| drop(tasks.spawn(forwarder.serve_connections(listener)))),
+        Transport::Udp => socket::bind_wildcard(port.number.get(), |address| socket::bind_udp(address, share))
             .and_then(Datagrams::new)
-            .map(|socket| drop(tasks.spawn(forward.datagrams(socket)))),
+            .map(|socket| drop(tasks.spawn(forwarder.serve_datagrams(socket)))),
     };
+
     match opened {
         Ok(()) => Ok(tasks),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            let holder = holder_of(port, names).await;
+            let holder = find_port_holder(port, service_cidr).await;
             Err(format!("the port is in use by {}", holder.unwrap_or_else(|| "another process".to_owned())))
         }
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -320,9 +337,9 @@ async fn listen(
 
 /// The process that holds a port of this node, ignoring Orca's sockets at the virtual addresses, which serve
 /// containers.
-async fn holder_of(port: ExposedPort, names: Option<Ipv4Net>) -> Option<String> {
-    let is_virtual = move |address: IpAddr| match (address, names) {
-        (IpAddr::V4(address), Some(names)) => names.contains(&address),
+async fn find_port_holder(port: ExposedPort, service_cidr: Option<Ipv4Net>) -> Option<String> {
+    let is_virtual = move |address: IpAddr| match (address, service_cidr) {
+        (IpAddr::V4(address), Some(service_cidr)) => service_cidr.contains(&address),
         (IpAddr::V6(_), _) | (_, None) => false,
     };
     // This reads the open files of all processes.

@@ -54,9 +54,9 @@ use crate::network::socket;
 use crate::network::socket::{Datagrams, Share};
 
 /// The same as the proxy's connect timeout for a replica.
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
-/// The other node has to connect too.
-const CONNECT_ELSEWHERE_MAX: Duration = Duration::from_secs(3);
+const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longer, because the other node must also connect to its replica.
+const REMOTE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection by name survives a restart only in the tunnel, so it waits for the SYN that TCP repeats after 1 s.
 const TUNNEL_GRACE: Duration = Duration::from_millis(1300);
 /// A connection that was held is not urgent, and also waits for the SYN after 3 s.
@@ -65,16 +65,16 @@ const TUNNEL_GRACE_HELD: Duration = Duration::from_millis(3300);
 const REPLICAS_TRIED_MAX: usize = 3;
 /// Connections that wait for a replica at the same time; each has an open file. More are reset.
 const HELD_MAX: usize = 4096;
-/// Between two attempts to reach a replica that is missing from its own node's tables.
-const MISMATCH_PAUSE: Duration = Duration::from_millis(50);
-/// Between two attempts to reach a replica that is starting. Thousands of connections may be waiting for it.
-const STARTING_PAUSE: Duration = Duration::from_millis(200);
-/// For each direction of a connection.
-const BUFFER: usize = 32 << 10;
+/// The delay between two attempts to reach a replica that is missing from its own node's tables.
+const MISMATCH_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The delay between two attempts to reach a replica that is starting. Thousands of connections may be waiting for it.
+const STARTING_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The buffer size for each direction of a connection.
+const BUFFER_BYTES: usize = 32 << 10;
 /// Detects a peer that has disappeared without closing within a few minutes.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 /// The delay after a listener error, such as running out of file descriptors.
-const PAUSE: Duration = Duration::from_millis(50);
+const ERROR_DELAY: Duration = Duration::from_millis(50);
 
 /// Determines the allowed clients and the target service of a listener.
 #[derive(Debug, Clone)]
@@ -91,17 +91,17 @@ pub enum Ingress {
 pub struct ForwardedConnections {
     connections: TaskTracker,
     /// Listeners, and connections that have no replica yet.
-    choosing: TaskTracker,
+    unassigned: TaskTracker,
     /// Whether the remaining connections are no longer awaited.
-    is_over: Arc<AtomicBool>,
-    /// Without it, every connection ends with this process.
+    has_drained: Arc<AtomicBool>,
+    /// If this is `None`, every connection ends with this process.
     persistent: Option<PersistentConnections>,
 }
 
 /// The forwarder of one listening socket. It reads the tables for each client, because they can change at any time.
 #[derive(Debug, Clone)]
 pub struct Forwarder {
-    pub door: Ingress,
+    pub ingress: Ingress,
     pub services: Services,
     pub tables: watch::Receiver<Arc<Tables>>,
     pub forwarded: ForwardedConnections,
@@ -111,9 +111,9 @@ pub struct Forwarder {
 
 /// A listener that accepts its pending connections when dropped. Another process may serve the port, but cannot accept
 /// those.
-struct Listening<'a> {
+struct ListenerGuard<'a> {
     listener: Option<TcpListener>,
-    forward: &'a Forwarder,
+    forwarder: &'a Forwarder,
 }
 
 /// The destination of a client's connection.
@@ -124,7 +124,7 @@ struct ForwardTarget {
     port: Option<u16>,
     eligible: Eligible,
     /// Whether the port had `proxy_protocol` when the caller arrived.
-    is_announced: bool,
+    expects_proxy_header: bool,
     /// Another node has selected this one by weight. Selecting among all nodes again would distort a canary's share.
     is_relayed: bool,
 }
@@ -175,17 +175,17 @@ impl ForwardedConnections {
             let count = self.connections.len();
             warn!(count, "closing service connections that did not finish within {} s", grace.as_secs());
         }
-        self.is_over.store(true, Ordering::Relaxed);
+        self.has_drained.store(true, Ordering::Relaxed);
     }
 
     /// Adds the unfinished connections to the counters sent to a successor.
-    pub fn add_to(&self, legacy: &mut HandoverCounters) {
-        legacy.is_choosing |= !self.choosing.is_empty();
-        legacy.is_final &= self.is_over.load(Ordering::Relaxed);
+    pub fn add_to(&self, counters: &mut HandoverCounters) {
+        counters.is_choosing |= !self.unassigned.is_empty();
+        counters.is_final &= self.has_drained.load(Ordering::Relaxed);
     }
 }
 
-impl Drop for Listening<'_> {
+impl Drop for ListenerGuard<'_> {
     fn drop(&mut self) {
         // Without a runtime, the process is exiting.
         let (Some(listener), Ok(_runtime)) = (self.listener.take(), Handle::try_current()) else { return };
@@ -194,7 +194,7 @@ impl Drop for Listening<'_> {
             if caller.set_nonblocking(true).is_ok()
                 && let Ok(caller) = TcpStream::from_std(caller)
             {
-                self.forward.take_connection(caller, from);
+                self.forwarder.spawn_connection(caller, from);
             }
         }
     }
@@ -204,100 +204,114 @@ impl Forwarder {
     /// Listens at one address for connections and datagrams until the result is dropped.
     pub fn listen(&self, address: SocketAddr) -> io::Result<JoinSet<()>> {
         // Orca's proxy may listen on this port on all addresses. A listener on a specific address takes precedence.
-        let (connections, datagrams) = socket::both(address, Share::WithOwn)?;
+        let (connections, datagrams) = socket::bind_tcp_and_udp(address, Share::WithOwn)?;
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.clone().connections(connections));
-        tasks.spawn(self.clone().datagrams(Datagrams::new(datagrams)?));
+        tasks.spawn(self.clone().serve_connections(connections));
+        tasks.spawn(self.clone().serve_datagrams(Datagrams::new(datagrams)?));
         Ok(tasks)
     }
 
     /// Accepts connections for as long as it is polled. Accepted connections continue afterwards.
-    pub async fn connections(self, listener: TcpListener) {
-        let _choosing = self.forwarded.choosing.token();
-        let listening = Listening { listener: Some(listener), forward: &self };
-        let Some(listener) = &listening.listener else { return };
+    pub async fn serve_connections(self, listener: TcpListener) {
+        let _unassigned = self.forwarded.unassigned.token();
+        let guard = ListenerGuard { listener: Some(listener), forwarder: &self };
+        let Some(listener) = &guard.listener else { return };
+
         loop {
             match listener.accept().await {
-                Ok((caller, from)) => self.take_connection(caller, from),
+                Ok((caller, from)) => self.spawn_connection(caller, from),
                 Err(error) => {
-                    debug!(door = ?self.door, %error, "a connection could not be accepted");
-                    tokio::time::sleep(PAUSE).await;
+                    debug!(door = ?self.ingress, %error, "a connection could not be accepted");
+                    tokio::time::sleep(ERROR_DELAY).await;
                 }
             }
         }
     }
 
-    fn take_connection(&self, caller: TcpStream, from: SocketAddr) {
-        let choosing = self.forwarded.choosing.token();
-        self.forwarded.connections.spawn(self.clone().forward(caller, from, choosing));
+    fn spawn_connection(&self, caller: TcpStream, from: SocketAddr) {
+        let unassigned = self.forwarded.unassigned.token();
+        self.forwarded.connections.spawn(self.clone().forward(caller, from, unassigned));
     }
 
-    async fn forward(self, caller: TcpStream, from: SocketAddr, choosing: TaskTrackerToken) {
+    async fn forward(self, caller: TcpStream, from: SocketAddr, unassigned: TaskTrackerToken) {
         let Ok(to) = caller.local_addr() else { return reset(&caller) };
-        let Some(led) = self.admit(from, to).await else {
-            debug!(door = ?self.door, %from, "refused a connection: the client is not allowed to use this port");
+        let Some(target) = self.admit(from, to).await else {
+            debug!(door = ?self.ingress, %from, "refused a connection: the client is not allowed to use this port");
             return reset(&caller);
         };
+
         let limits = self.client_limits(from);
         if limits.as_ref().is_some_and(|limits| !limits.admits_connection()) {
             return reset(&caller);
         }
-        let is_declared_port = matches!(self.door, Ingress::Name(_)) && led.port.is_none();
-        if is_declared_port && self.services.measure(&led.service, &caller).await {
+
+        let is_declared_port = matches!(self.ingress, Ingress::Name(_)) && target.port.is_none();
+        if is_declared_port && self.services.measure(&target.service, &caller).await {
             self.count.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let is_held = self.tables.borrow().services.get(&led.service).is_none_or(|found| found.backends.is_empty());
-        let Some(way) = self.reach(&led, Channel::Stream).await else { return reset(&caller) };
-        self.observe(&led.service, Channel::Stream, ConnectResult::Connected);
+
+        let is_held =
+            self.tables.borrow().services.get(&target.service).is_none_or(|upstream| upstream.backends.is_empty());
+        let Some(next_hop) = self.connect_to_replica(&target, Channel::Stream).await else { return reset(&caller) };
+        self.observe(&target.service, Channel::Stream, ConnectResult::Connected);
         // The connection now counts as in flight at its replica.
-        drop(choosing);
+        drop(unassigned);
         self.count.fetch_add(1, Ordering::Relaxed);
-        let header = match self.is_announced(&led, &way) {
+
+        let header = match self.expects_proxy_header(&target, &next_hop) {
             true => proxy_protocol::header(from, to),
             false => Vec::new(),
         };
-        let ended = match way {
-            NextHop::Connected(replica, passage) => match self.reserve(&caller, &replica) {
-                Some(reserved) => reserved.carry(caller, replica, Destination::Local(passage.replica()), is_held),
-                None => carry(caller, replica, &header, limits).await,
+        let result = match next_hop {
+            NextHop::Local(replica, selected) => match self.reserve(&caller, &replica) {
+                Some(reservation) => {
+                    reservation.spawn_copy(caller, replica, Destination::Local(selected.replica()), is_held)
+                }
+                None => copy_local(caller, replica, &header, limits).await,
             },
-            NextHop::Tunnel(replica, passage) => match self.reserve(&caller, &replica) {
-                Some(reserved) => reserved.carry(caller, replica, Destination::Tunnel(passage.replica()), is_held),
+            NextHop::Tunnel(replica, selected) => match self.reserve(&caller, &replica) {
+                Some(reservation) => {
+                    reservation.spawn_copy(caller, replica, Destination::Tunnel(selected.replica()), is_held)
+                }
                 None => {
                     let Ok(replica) = self.services.tunnel_stream(replica) else { return reset(&caller) };
-                    carry_elsewhere(caller, replica, header, limits, None).await
+                    copy_remote(caller, replica, header, limits, None).await
                 }
             },
-            NextHop::There(replica, passage) => {
-                carry_elsewhere(caller, replica, header, limits, passage.mesh_runtime()).await
+            NextHop::Mesh(replica, selected) => {
+                copy_remote(caller, replica, header, limits, selected.mesh_runtime()).await
             }
-            NextHop::Module => module::serve(caller, led.service.clone(), self.services).await,
+            NextHop::Module => module::serve(caller, target.service.clone(), self.services).await,
             // An unconnected next hop is used only for datagrams.
-            NextHop::Here(..) => return reset(&caller),
+            NextHop::Datagram(..) => return reset(&caller),
         };
-        if let Err(error) = ended {
-            debug!(service = %led.service, %from, %error, "a connection was interrupted");
+
+        if let Err(error) = result {
+            debug!(service = %target.service, %from, %error, "a connection was interrupted");
         }
     }
 
     /// Prepares a connection by name to outlive this process. Such a connection has no rate limit and no PROXY header.
     fn reserve(&self, caller: &TcpStream, replica: &TcpStream) -> Option<Reservation> {
-        let Ingress::Name(_) = &self.door else { return None };
-        let reserved = self.forwarded.persistent.as_ref()?.reserve()?;
-        prepare(caller);
-        prepare(replica);
-        Some(reserved)
+        let Ingress::Name(_) = &self.ingress else { return None };
+        let reservation = self.forwarded.persistent.as_ref()?.reserve()?;
+        set_socket_options(caller);
+        set_socket_options(replica);
+        Some(reservation)
     }
 }
 
 /// The path to a replica. The connection counts as in flight until this is dropped.
 enum NextHop {
     /// The address at which the replica receives datagrams, on this node or through the tunnel.
-    Here(SocketAddr, SelectedReplica),
-    Connected(TcpStream, SelectedReplica),
+    Datagram(SocketAddr, SelectedReplica),
+    /// A connection to a replica on this node.
+    Local(TcpStream, SelectedReplica),
+    /// A connection through the kernel's tunnel.
     Tunnel(TcpStream, SelectedReplica),
-    There(Box<dyn Duplex>, SelectedReplica),
+    /// A stream through the other node's Orca process.
+    Mesh(Box<dyn Duplex>, SelectedReplica),
     Module,
 }
 
@@ -305,32 +319,33 @@ impl Forwarder {
     /// The target for this caller; `None` if the caller is not allowed.
     async fn admit(&self, from: SocketAddr, to: SocketAddr) -> Option<ForwardTarget> {
         let tables = Arc::clone(&self.tables.borrow());
-        match &self.door {
+        match &self.ingress {
             Ingress::Name(callers) => self.admit_by_name(callers, &tables, from, to).await,
             Ingress::Port(port, _) => {
                 let Exposed { service, exposure, closed_on: _ } = tables.exposed.get(port)?;
                 // Replicas of an earlier revision may use a different port.
-                let known_by = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
-                let led = || ForwardTarget {
+                let declared_port = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
+                let build_target = || ForwardTarget {
                     service: service.clone(),
-                    port: Some(exposure.to.get()).filter(|to| Some(*to) != known_by),
+                    port: Some(exposure.to.get()).filter(|to| Some(*to) != declared_port),
                     eligible: Eligible::Ready,
-                    is_announced: exposure.proxy_protocol,
+                    expects_proxy_header: exposure.proxy_protocol,
                     is_relayed: is_relayed(&tables, from),
                 };
+
                 let is_allowed = exposure.admits(from.ip());
                 if !is_allowed && port.transport == Transport::Tcp {
                     self.observe(service, Channel::Stream, ConnectResult::AddressDenied);
                 }
-                is_allowed.then(led)
+                is_allowed.then(build_target)
             }
         }
     }
 
     /// The rate limits of a client of an exposed port, if it has any.
     fn client_limits(&self, from: SocketAddr) -> Option<ClientLimits> {
-        let Ingress::Port(port, limiter) = &self.door else { return None };
-        limiter.of(&self.tables.borrow(), *port, from)
+        let Ingress::Port(port, limiter) = &self.ingress else { return None };
+        limiter.client_limits(&self.tables.borrow(), *port, from)
     }
 
     /// The ready replicas of a service on other nodes.
@@ -341,31 +356,32 @@ impl Forwarder {
     }
 
     /// Whether the chosen replica expects a PROXY header. During a rollout, that depends on its revision.
-    fn is_announced(&self, led: &ForwardTarget, way: &NextHop) -> bool {
-        let Ingress::Port(port, _) = &self.door else { return false };
-        let (NextHop::Connected(_, passage) | NextHop::Tunnel(_, passage) | NextHop::There(_, passage)) = way else {
+    fn expects_proxy_header(&self, target: &ForwardTarget, next_hop: &NextHop) -> bool {
+        let Ingress::Port(port, _) = &self.ingress else { return false };
+        let (NextHop::Local(_, selected) | NextHop::Tunnel(_, selected) | NextHop::Mesh(_, selected)) = next_hop else {
             return false;
         };
-        self.tables.borrow().expects_proxy_header(*port, passage.revision()).unwrap_or(led.is_announced)
+        self.tables.borrow().expects_proxy_header(*port, selected.revision()).unwrap_or(target.expects_proxy_header)
     }
 
     /// Selects a replica and returns the next hop to it; `None` if none is ready within the hold time.
-    async fn reach(&self, led: &ForwardTarget, channel: Channel) -> Option<NextHop> {
-        let ForwardTarget { service, port, .. } = led;
-        let is_undeclared = matches!(self.door, Ingress::Name(_)) && port.is_some();
-        let began = Instant::now();
+    async fn connect_to_replica(&self, target: &ForwardTarget, channel: Channel) -> Option<NextHop> {
+        let ForwardTarget { service, port, .. } = target;
+        let is_undeclared = matches!(self.ingress, Ingress::Name(_)) && port.is_some();
+        let started_at = Instant::now();
         let mut refused = Vec::new();
         let mut was_held = false;
+
         loop {
             // Subscribe before reading the tables, so that no later change is missed.
             let changed = self.services.changed();
-            let until = began + self.hold(service, channel);
-            let avoid = match led.is_relayed && refused.is_empty() {
+            let deadline = started_at + self.hold_timeout(service, channel);
+            let avoid = match target.is_relayed && refused.is_empty() {
                 true => self.remote_replicas(service),
                 false => refused.clone(),
             };
-            let Some((passage, port)) = self.select(led, &avoid, channel) else {
-                if timeout_at(until, changed).await.is_err() {
+            let Some((selected, port)) = self.select(target, &avoid, channel) else {
+                if timeout_at(deadline, changed).await.is_err() {
                     self.observe(service, channel, ConnectResult::NoReplica);
                     return None;
                 }
@@ -373,63 +389,69 @@ impl Forwarder {
                 was_held = true;
                 continue;
             };
+
             let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
             let address = match channel {
-                Channel::Stream => passage.address(),
-                Channel::Datagrams => passage.datagram_address(),
+                Channel::Stream => selected.address(),
+                Channel::Datagrams => selected.datagram_address(),
             };
             let connected = match (address.map(at_port), channel) {
-                (None, Channel::Stream) if passage.is_module() && !is_undeclared => return Some(NextHop::Module),
+                (None, Channel::Stream) if selected.is_module() && !is_undeclared => return Some(NextHop::Module),
                 // Modules serve only HTTP, on one port, and receive no datagrams.
-                (None, _) if passage.is_module() => return None,
-                (Some(address), Channel::Datagrams) => return Some(NextHop::Here(address, passage)),
-                (Some(address), Channel::Stream) => connect(address).await.map(Connected::Here),
+                (None, _) if selected.is_module() => return None,
+                (Some(address), Channel::Datagrams) => return Some(NextHop::Datagram(address, selected)),
+                (Some(address), Channel::Stream) => connect(address).await.map(ReplicaConnection::Local),
                 (None, _) => {
-                    let grace = match (&self.door, passage.datagram_address()) {
+                    let grace = match (&self.ingress, selected.datagram_address()) {
                         (Ingress::Name(_), Some(_)) if was_held => TUNNEL_GRACE_HELD,
                         (Ingress::Name(_), Some(_)) => TUNNEL_GRACE,
                         (Ingress::Name(_), None) | (Ingress::Port(..), _) => Duration::ZERO,
                     };
-                    let connecting = timeout(CONNECT_ELSEWHERE_MAX + grace, passage.open(channel, port, grace)).await;
-                    connecting.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(Connected::There)
+                    let connecting = timeout(REMOTE_CONNECT_TIMEOUT + grace, selected.open(channel, port, grace)).await;
+                    connecting.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(ReplicaConnection::Remote)
                 }
             };
+
             // The replica has been removed meanwhile, and another container may have its address.
-            if !passage.still_leads_there() {
+            if !selected.still_leads_there() {
                 continue;
             }
             let failure = match connected {
-                Ok(Connected::Here(stream)) => return Some(NextHop::Connected(stream, passage)),
-                Ok(Connected::There(ReplicaStream::Tunnel(socket))) => return Some(NextHop::Tunnel(socket, passage)),
-                Ok(Connected::There(ReplicaStream::Other(stream))) => return Some(NextHop::There(stream, passage)),
+                Ok(ReplicaConnection::Local(stream)) => return Some(NextHop::Local(stream, selected)),
+                Ok(ReplicaConnection::Remote(ReplicaStream::Tunnel(socket))) => {
+                    return Some(NextHop::Tunnel(socket, selected));
+                }
+                Ok(ReplicaConnection::Remote(ReplicaStream::Other(stream))) => {
+                    return Some(NextHop::Mesh(stream, selected));
+                }
                 // The replica is not listening yet, so the connection is held as if there were none.
-                Err(_) if passage.is_fallback() => {
-                    drop(passage);
-                    if Instant::now() >= until {
+                Err(_) if selected.is_fallback() => {
+                    drop(selected);
+                    if Instant::now() >= deadline {
                         self.observe(service, channel, ConnectResult::NoReplica);
                         return None;
                     }
 
                     was_held = true;
-                    tokio::time::sleep(STARTING_PAUSE).await;
+                    tokio::time::sleep(STARTING_RETRY_DELAY).await;
                     continue;
                 }
                 // Nodes apply tables at different moments: the replica's node has removed it already, or not added it yet.
-                Err(error) if error.kind() == io::ErrorKind::NotFound && Instant::now() < until => {
-                    if refused.contains(&passage.replica()) {
-                        drop(passage);
+                Err(error) if error.kind() == io::ErrorKind::NotFound && Instant::now() < deadline => {
+                    if refused.contains(&selected.replica()) {
+                        drop(selected);
                         refused.clear();
-                        tokio::time::sleep(MISMATCH_PAUSE).await;
+                        tokio::time::sleep(MISMATCH_RETRY_DELAY).await;
                     } else {
-                        refused.push(passage.replica());
+                        refused.push(selected.replica());
                     }
                     continue;
                 }
                 Err(error) => {
-                    debug!(%service, replica = %passage.replica(), %error, "cannot connect to a replica");
+                    debug!(%service, replica = %selected.replica(), %error, "cannot connect to a replica");
                     // A client may try any port, and a closed one does not indicate a faulty replica.
                     if !is_undeclared {
-                        passage.refused(&error);
+                        selected.refused(&error);
                     }
                     match error.kind() {
                         io::ErrorKind::ConnectionRefused => ConnectResult::Refused,
@@ -438,14 +460,15 @@ impl Forwarder {
                     }
                 }
             };
+
             // A replica is selected again only if there is no other.
-            if refused.contains(&passage.replica()) || refused.len() + 1 >= REPLICAS_TRIED_MAX {
+            if refused.contains(&selected.replica()) || refused.len() + 1 >= REPLICAS_TRIED_MAX {
                 if !is_undeclared || failure != ConnectResult::Refused {
                     self.observe(service, channel, failure);
                 }
                 return None;
             }
-            refused.push(passage.replica());
+            refused.push(selected.replica());
         }
     }
 
@@ -473,7 +496,7 @@ impl Forwarder {
     /// Counts the result of a TCP connection. UDP is not counted, because its delivery is unknown.
     fn observe(&self, service: &ServiceName, channel: Channel, result: ConnectResult) {
         if channel == Channel::Stream {
-            self.services.observe(match self.door {
+            self.services.observe(match self.ingress {
                 Ingress::Name(_) => Observation::ConnectionByName(service.clone(), result),
                 Ingress::Port(..) => Observation::ConnectionByPort(service.clone(), result),
             });
@@ -481,59 +504,65 @@ impl Forwarder {
     }
 
     /// How long a caller may wait for a replica, from its arrival.
-    fn hold(&self, service: &ServiceName, channel: Channel) -> Duration {
+    fn hold_timeout(&self, service: &ServiceName, channel: Channel) -> Duration {
         match channel {
-            Channel::Stream if self.forwarded.choosing.len() > HELD_MAX => Duration::ZERO,
+            Channel::Stream if self.forwarded.unassigned.len() > HELD_MAX => Duration::ZERO,
             Channel::Stream => self.services.hold_connection(service),
             Channel::Datagrams => self.services.hold(service),
         }
     }
 }
 
-enum Connected {
-    Here(TcpStream),
-    There(ReplicaStream),
+/// An established connection to a replica.
+enum ReplicaConnection {
+    Local(TcpStream),
+    Remote(ReplicaStream),
 }
 
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
-    timeout(CONNECT_TIME_MAX, TcpStream::connect(address)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(LOCAL_CONNECT_TIMEOUT, TcpStream::connect(address))
+        .await
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// Sends `first` before any of the caller's data.
-async fn carry(
+/// Copies a connection to a local replica. `header` is sent before any of the caller's data.
+async fn copy_local(
     mut caller: TcpStream,
     mut replica: TcpStream,
-    first: &[u8],
+    header: &[u8],
     limits: Option<ClientLimits>,
 ) -> io::Result<()> {
-    prepare(&caller);
-    prepare(&replica);
-    replica.write_all(first).await?;
-    let ended = copy(&mut caller, &mut replica, limits).await;
-    if ended.is_err() {
+    set_socket_options(&caller);
+    set_socket_options(&replica);
+    replica.write_all(header).await?;
+
+    let result = copy(&mut caller, &mut replica, limits).await;
+    if result.is_err() {
         // One side has failed, and the other must see a reset instead of a clean close.
         reset(&caller);
         reset(&replica);
     }
-    ended.map(|_| ())
+    result.map(|_| ())
 }
 
-/// Copies on `runtime`, if the replica's stream has one. On another, each message would wake a second thread.
-async fn carry_elsewhere(
+/// Copies a connection to a replica on another node. The copy runs on `runtime`, if the replica's stream has one, because on
+/// another runtime each message would wake a second thread.
+async fn copy_remote(
     caller: TcpStream,
     mut replica: Box<dyn Duplex>,
-    first: Vec<u8>,
+    header: Vec<u8>,
     limits: Option<ClientLimits>,
     runtime: Option<Handle>,
 ) -> io::Result<()> {
-    prepare(&caller);
+    set_socket_options(&caller);
     let stream = match &runtime {
         Some(runtime) => move_to(runtime, caller)?,
         None => caller,
     };
+
     let mut caller = ResetUnlessComplete { stream, is_complete: false };
     let copying = async move {
-        replica.write_all(&first).await?;
+        replica.write_all(&header).await?;
         copy(&mut caller.stream, &mut replica, limits).await?;
         caller.complete();
         io::Result::Ok(())
@@ -578,14 +607,15 @@ async fn copy<R: Duplex>(
     limits: Option<ClientLimits>,
 ) -> io::Result<(u64, u64)> {
     let Some(limits) = limits.filter(ClientLimits::has_packet_limit) else {
-        return copy_bidirectional_with_sizes(caller, replica, BUFFER, BUFFER).await;
+        return copy_bidirectional_with_sizes(caller, replica, BUFFER_BYTES, BUFFER_BYTES).await;
     };
     let segment_bytes = SockRef::from(&*caller).tcp_mss()? as usize;
-    copy_bidirectional_with_sizes(&mut limits.throttle(caller, segment_bytes), replica, BUFFER, BUFFER).await
+    copy_bidirectional_with_sizes(&mut limits.throttle(caller, segment_bytes), replica, BUFFER_BYTES, BUFFER_BYTES)
+        .await
 }
 
-/// Failing to set these options affects only performance.
-fn prepare(stream: &TcpStream) {
+/// Errors are ignored, because these options affect only performance.
+fn set_socket_options(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE));
 }

@@ -19,7 +19,7 @@ impl Namespace {
 
     /// Whether the process still runs in this namespace.
     pub fn is_alive(self) -> bool {
-        fs::metadata(format!("/proc/{}/ns/net", self.pid)).is_ok_and(|found| found.ino() == self.inode)
+        fs::metadata(format!("/proc/{}/ns/net", self.pid)).is_ok_and(|metadata| metadata.ino() == self.inode)
     }
 
     /// All processes in this namespace.

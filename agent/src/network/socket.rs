@@ -22,28 +22,29 @@ const BATCH_BYTES: usize = 64 << 10;
 /// Specifies whether another process may already have bound the port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Share {
-    Nobody,
+    /// The port must be free.
+    Exclusive,
     /// Shared with Orca sockets that allow it, such as those of the proxy and of the previous process.
     WithOwn,
 }
 
-/// TCP and UDP at one address.
-pub fn both(address: SocketAddr, share: Share) -> io::Result<(TcpListener, UdpSocket)> {
-    Ok((connections(address, share)?, datagrams(address, share)?))
+/// Binds a TCP listener and a UDP socket to one address.
+pub fn bind_tcp_and_udp(address: SocketAddr, share: Share) -> io::Result<(TcpListener, UdpSocket)> {
+    Ok((bind_tcp(address, share)?, bind_udp(address, share)?))
 }
 
-pub fn connections(address: SocketAddr, share: Share) -> io::Result<TcpListener> {
+pub fn bind_tcp(address: SocketAddr, share: Share) -> io::Result<TcpListener> {
     let socket: StdTcpListener = bind(address, Type::STREAM, share)?.into();
     TcpListener::from_std(socket)
 }
 
-pub fn datagrams(address: SocketAddr, share: Share) -> io::Result<UdpSocket> {
+pub fn bind_udp(address: SocketAddr, share: Share) -> io::Result<UdpSocket> {
     let socket: StdUdpSocket = bind(address, Type::DGRAM, share)?.into();
     UdpSocket::from_std(socket)
 }
 
 /// Opens a socket on all addresses of the node, even if it has no IPv6.
-pub fn on_all<T>(port: u16, open: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
+pub fn bind_wildcard<T>(port: u16, open: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
     match open((Ipv6Addr::UNSPECIFIED, port).into()) {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => open((Ipv4Addr::UNSPECIFIED, port).into()),
         opened => opened,
@@ -90,18 +91,19 @@ impl Datagrams {
         self.socket.async_io(Interest::READABLE, || self.try_receive(&mut vec![0; BATCH_BYTES])).await
     }
 
-    fn try_receive(&self, space: &mut [u8]) -> io::Result<Vec<Received>> {
-        let Kind::Bound { state, local } = &self.kind else { return Ok(vec![steered::receive(&self.socket, space)?]) };
+    fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Vec<Received>> {
+        let Kind::Bound { state, local } = &self.kind else { return Ok(vec![steered::receive(&self.socket, buffer)?]) };
         let mut meta = [RecvMeta::default()];
-        state.recv((&self.socket).into(), &mut [IoSliceMut::new(space)], &mut meta)?;
+        state.recv((&self.socket).into(), &mut [IoSliceMut::new(buffer)], &mut meta)?;
         let [RecvMeta { addr: from, len, stride, dst_ip, .. }] = meta;
+
         let to = SocketAddr::new(dst_ip.unwrap_or(local.ip()), local.port());
-        let one = |datagram: &[u8]| Received { datagram: datagram.to_vec(), from, to };
-        let received = &space[..len];
+        let to_received = |datagram: &[u8]| Received { datagram: datagram.to_vec(), from, to };
+        let received = &buffer[..len];
         // An empty datagram is still a datagram.
         Ok(match received.is_empty() {
-            true => vec![one(received)],
-            false => received.chunks(stride.max(1)).map(one).collect(),
+            true => vec![to_received(received)],
+            false => received.chunks(stride.max(1)).map(to_received).collect(),
         })
     }
 
@@ -135,7 +137,9 @@ fn allow_fragmentation(socket: &UdpSocket) -> io::Result<()> {
         return Ok(());
     }
     sockopt::set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::WANT)?;
-    let (off, length): (libc::c_int, _) = (0, size_of::<libc::c_int>() as libc::socklen_t);
+
+    let off: libc::c_int = 0;
+    let length = size_of::<libc::c_int>() as libc::socklen_t;
     // SAFETY: the descriptor is open while `socket` is borrowed, and the kernel reads `length` bytes, the size of `off`.
     let result = unsafe {
         libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, (&raw const off).cast(), length)
@@ -150,15 +154,18 @@ fn bind(address: SocketAddr, kind: Type, share: Share) -> io::Result<Socket> {
         // Lingering connections of the previous process must not block the bind.
         socket.set_reuse_address(true)?;
     }
+
     if address.is_ipv6() {
         // A socket on all addresses also accepts IPv4.
         socket.set_only_v6(false)?;
     }
+
     socket.set_reuse_port(share == Share::WithOwn)?;
     socket.bind(&address.into())?;
     if kind == Type::STREAM {
         socket.listen(BACKLOG)?;
     }
+
     socket.set_reuse_port(true)?;
     Ok(socket)
 }
@@ -168,16 +175,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_is_shared_with_a_successor_and_nobody_else() {
-        let (first, _datagrams) = both(([127, 0, 0, 1], 0).into(), Share::Nobody).unwrap();
+    async fn a_port_is_shared_only_with_a_successor() {
+        let (first, _datagrams) = bind_tcp_and_udp(([127, 0, 0, 1], 0).into(), Share::Exclusive).unwrap();
         let address = first.local_addr().unwrap();
-        assert_eq!(both(address, Share::Nobody).unwrap_err().kind(), io::ErrorKind::AddrInUse);
-        both(address, Share::WithOwn).unwrap();
+        assert_eq!(bind_tcp_and_udp(address, Share::Exclusive).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        bind_tcp_and_udp(address, Share::WithOwn).unwrap();
     }
 
     #[tokio::test]
     async fn an_ipv6_reply_over_the_mtu_is_fragmented() {
-        let socket = datagrams((Ipv6Addr::LOCALHOST, 0).into(), Share::Nobody).unwrap();
+        let socket = bind_udp((Ipv6Addr::LOCALHOST, 0).into(), Share::Exclusive).unwrap();
         let source = socket.local_addr().unwrap();
         let client = UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).await.unwrap();
         // With its headers, this exceeds the loopback device's MTU of 65,536 bytes.

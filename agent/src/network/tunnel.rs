@@ -73,12 +73,12 @@ pub(crate) struct AttachedContainer {
 }
 
 impl TunnelHandle {
-    /// `directory` is the agent's own. `left` is cancelled when another process takes over the kernel's state.
+    /// `directory` is the agent's own. `handed_over` is cancelled when another process takes over the kernel's state.
     pub fn start(
         directory: &Path,
         switch: EbpfSwitch,
         docker: Docker,
-        left: CancellationToken,
+        handed_over: CancellationToken,
         tasks: &mut JoinSet<()>,
     ) -> TunnelHandle {
         let channels = Arc::<Channels>::default();
@@ -86,7 +86,7 @@ impl TunnelHandle {
         let started = docker.started_containers();
         let task = TunnelTask::new(directory, switch, docker, Arc::clone(&channels));
         tasks.spawn(async move {
-            left.run_until_cancelled(Box::pin(task.run(started, requested))).await;
+            handed_over.run_until_cancelled(Box::pin(task.run(started, requested))).await;
         });
         TunnelHandle { channels, requests: Some(requests) }
     }
@@ -95,7 +95,7 @@ impl TunnelHandle {
     pub fn configure(&self, desired: &DesiredState) {
         // A node without a checkpoint has no desired state yet, and leaves the kernel as it is.
         if desired.number != DesiredStateVersion::default() {
-            publish(&self.channels.desired, Some(Arc::new(DesiredTunnel::of(desired))));
+            publish(&self.channels.desired, Some(Arc::new(DesiredTunnel::from_state(desired))));
         }
     }
 
@@ -154,6 +154,7 @@ impl Routing {
         if !tables.services.values().any(|upstream| upstream.replicas().any(is_unreachable)) {
             return;
         }
+
         for upstream in Arc::make_mut(tables).services.values_mut() {
             if upstream.replicas().any(is_unreachable) {
                 for backend in Arc::make_mut(upstream).replicas_mut() {
@@ -188,6 +189,7 @@ mod tests {
         for backend in &mut Arc::make_mut(&mut db).backends {
             backend.routed = Some("10.225.1.2:5432".parse().unwrap());
         }
+
         let number = DesiredStateVersion { term: 1, count: 7 };
         let tables =
             Arc::new(Tables { number, services: [("shop/db".parse().unwrap(), db)].into(), ..Tables::default() });

@@ -28,7 +28,7 @@ use crate::host::resolv_conf::SEARCH_DOMAIN;
 /// Each check inspects a container and starts a thread, and a node may have hundreds of projects.
 const CONCURRENT_CHECKS: usize = 8;
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// One lost datagram is not a fault.
+/// A single lost datagram must not fail the check.
 const ATTEMPTS: usize = 3;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,21 +47,24 @@ async fn check_projects(docker: &Docker, tables: &watch::Receiver<Arc<Tables>>) 
     let DnsMode::Resolver(resolver) = docker.naming().await else { return None };
     let members = timeout(DOCKER_TIMEOUT, docker.residents()).await.ok()?.ok()?;
     let tables = Arc::clone(&tables.borrow());
+
     let mut by_project = BTreeMap::new();
     for member in members {
         if tables.services.contains_key(&member.service) {
             by_project.insert(member.service.project.clone(), member);
         }
     }
+
     let mut checks = Vec::new();
     for member in by_project.into_values() {
         checks.push(check_project(docker, member, resolver));
     }
+
     Some(stream::iter(checks).buffer_unordered(CONCURRENT_CHECKS).collect().await)
 }
 
 async fn check_project(docker: &Docker, member: NetworkMember, resolver: Ipv4Addr) -> (Label, ResolverCheck) {
-    let check = match socket_in(docker, &member).await {
+    let check = match open_socket_in(docker, &member).await {
         Ok(socket) => match query(&socket, (resolver, PORT).into(), &member.service).await {
             Ok(check) => check,
             Err(error) => ResolverCheck::Failed { reason: error.to_string() },
@@ -73,16 +76,18 @@ async fn check_project(docker: &Docker, member: NetworkMember, resolver: Ipv4Add
     (member.service.project, check)
 }
 
-async fn socket_in(docker: &Docker, member: &NetworkMember) -> io::Result<UdpSocket> {
+async fn open_socket_in(docker: &Docker, member: &NetworkMember) -> io::Result<UdpSocket> {
     let Ok(Ok(Some((pid, _)))) = timeout(DOCKER_TIMEOUT, docker.process(member.replica)).await else {
         return Err(io::Error::other("Docker did not report the container's process"));
     };
-    let (namespace, address) = (File::open(format!("/proc/{pid}/ns/net"))?, member.address);
+    let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
+    let address = member.address;
     let bind = move || -> io::Result<std::net::UdpSocket> {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
         // This fails in any other namespace, such as that of a process that has reused the id.
         std::net::UdpSocket::bind((address, 0))
     };
+
     let (sender, receiver) = oneshot::channel();
     // The thread stays in the namespace, so it must not belong to a pool.
     std::thread::Builder::new().name("namespace".to_owned()).spawn(move || sender.send(bind()).is_ok())?;
@@ -97,6 +102,7 @@ async fn query(socket: &UdpSocket, resolver: SocketAddr, service: &ServiceName) 
     // The response to AAAA does not depend on the service's replicas, and it is not counted as a container's query.
     query.add_query(Query::query(Name::from_ascii(&name).map_err(io::Error::other)?, RecordType::AAAA));
     let query = query.to_vec().map_err(io::Error::other)?;
+
     socket.connect(resolver).await?;
     let mut response = vec![0; 512];
     for _ in 0..ATTEMPTS {
@@ -108,6 +114,7 @@ async fn query(socket: &UdpSocket, resolver: SocketAddr, service: &ServiceName) 
             code => ResolverCheck::Failed { reason: format!("the response for {name} was {code:?}") },
         });
     }
+
     Ok(ResolverCheck::TimedOut)
 }
 
@@ -129,6 +136,7 @@ mod tests {
             let response = Message::error_msg(request.metadata.id, OpCode::Query, code);
             server.send_to(&response.to_vec().unwrap(), from).await.unwrap();
         };
+
         let service: ServiceName = "shop/web".parse().unwrap();
         let (check, ()) = tokio::join!(query(&client, server.local_addr().unwrap(), &service), respond);
         check.unwrap()

@@ -35,12 +35,12 @@ use self::drain::{COUNT_INTERVAL, Drains};
 use self::legacy::LegacyAddresses;
 use self::stale::Destinations;
 use super::local_replicas::{self, Networks};
-use crate::docker::{Docker, NetworkMember, RunningContainer};
-use crate::network::expose::{EbpfSwitch, take_out};
+use crate::docker::{Docker, RunningContainer};
+use crate::network::expose::{EbpfSwitch, remove_from_kernel};
 use crate::network::namespace::Namespace;
 use crate::network::tunnel::{AttachedContainers, TunnelHandle};
 
-/// Even a busy engine responds in a fraction of this. No new tables are applied during the wait.
+/// Even under load, Docker responds in a fraction of this. No new tables are applied during the wait.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an admission waits for the container to be attached to the tunnel.
 const ATTACH_TIMEOUT: Duration = Duration::from_millis(300);
@@ -87,21 +87,22 @@ enum DirectRequest {
 
 impl Direct {
     /// `switch` specifies whether eBPF is enabled, and where programs and tables are pinned between processes. When
-    /// another process has taken over, that process writes the kernel's tables, and `left` is cancelled.
+    /// another process has taken over, that process writes the kernel's tables, and `handed_over` is cancelled.
     pub fn start(
         directory: &Path,
         switch: EbpfSwitch,
         docker: Docker,
         services: Services,
         tunnel: TunnelHandle,
-        left: CancellationToken,
+        handed_over: CancellationToken,
         tasks: &mut JoinSet<()>,
     ) -> Direct {
-        let (requests, received) = mpsc::channel(64);
+        let (requests, request_receiver) = mpsc::channel(64);
         let status = Arc::<RwLock<DirectStatus>>::default();
         let (destinations, changes) = watch::channel(Destinations::default());
         tasks.spawn(stale::run(changes));
-        let follower = Follower {
+
+        let task = DirectTask {
             pins: switch.pins_of_containers(),
             legacy: LegacyAddresses::load(directory.join("legacy-addresses.json"), docker.clone()),
             was_off: switch.is_off(),
@@ -119,9 +120,11 @@ impl Direct {
             drains: Drains::default(),
             destinations,
         };
+
         tasks.spawn(async move {
-            left.run_until_cancelled(Box::pin(follower.run(received))).await;
+            handed_over.run_until_cancelled(Box::pin(task.run(request_receiver))).await;
         });
+
         Direct { requests: Some(requests), status }
     }
 
@@ -141,7 +144,7 @@ impl Direct {
     }
 
     /// Describes how containers reach replicas.
-    pub fn told(&self) -> Option<String> {
+    pub fn description(&self) -> Option<String> {
         self.status.read().unwrap_or_else(PoisonError::into_inner).description.clone()
     }
 
@@ -149,7 +152,7 @@ impl Direct {
         let Some(requests) = &self.requests else { return };
         let (done, is_done) = oneshot::channel();
         if requests.send(request(done)).await.is_ok() {
-            // An error means that the follower task has exited.
+            // An error means that the task has exited.
             let _ = is_done.await;
         }
     }
@@ -165,8 +168,8 @@ fn is_admitted(status: &RwLock<DirectStatus>, address: Ipv4Addr) -> Option<bool>
     }
 }
 
-/// The task that updates the kernel.
-struct Follower {
+/// The task that writes the routing tables and the admitted containers to the kernel.
+struct DirectTask {
     pins: PathBuf,
     switch: EbpfSwitch,
     was_off: bool,
@@ -187,9 +190,10 @@ struct Follower {
     destinations: watch::Sender<Destinations>,
 }
 
-impl Follower {
+impl DirectTask {
     async fn run(mut self, mut requests: mpsc::Receiver<DirectRequest>) {
-        let (mut switch_checks, mut count_at) = (interval(SWITCH_INTERVAL), Instant::now());
+        let mut switch_checks = interval(SWITCH_INTERVAL);
+        let mut count_at = Instant::now();
         loop {
             tokio::select! {
                 _ = switch_checks.tick() => self.check_switch().await,
@@ -198,7 +202,7 @@ impl Follower {
                     Some(request) => self.handle(request).await,
                     None => return,
                 },
-                () = sleep_until(count_at), if self.drains.is_waiting() => {
+                () = sleep_until(count_at), if self.drains.needs_count() => {
                     self.drains.count(&self.services);
                     count_at = Instant::now() + COUNT_INTERVAL;
                 }
@@ -237,6 +241,7 @@ impl Follower {
         if std::mem::replace(&mut self.was_off, is_off) == is_off {
             return;
         }
+
         self.is_unavailable = false;
         if is_off {
             self.remove().await;
@@ -261,8 +266,8 @@ impl Follower {
         self.networks = networks.into_iter().map(|(project, network)| (network, project)).collect();
         // Any replica that is missing from the tables may be draining.
         let Ok(Ok(members)) = timeout(DOCKER_TIMEOUT, self.docker.residents()).await else { return };
-        let serving = |NetworkMember { replica, service, port, .. }| (replica, (service, port.unwrap_or(0)));
-        self.drains.serving = members.into_iter().map(serving).collect();
+        self.drains.serving =
+            members.into_iter().map(|member| (member.replica, (member.service, member.port.unwrap_or(0)))).collect();
     }
 
     /// Updates the kernel from the tables and from the containers that are attached to the tunnel.
@@ -270,6 +275,7 @@ impl Follower {
         let tables = Arc::clone(&self.tables);
         let overlay = tables.overlay.as_deref().filter(|_| self.tunnel.is_open());
         let attached = self.attached.borrow_and_update().clone();
+
         let mut candidates = Vec::new();
         for (address, container) in attached {
             let subnet = tables.overlay.as_ref().and_then(|overlay| overlay.subnet(&container.project));
@@ -293,6 +299,7 @@ impl Follower {
             self.load().await;
             self.write(entries).await;
         }
+
         let local = match self.kernel {
             Some(_) => local_replicas::local(&tables, &self.networks, overlay),
             None => {
@@ -302,12 +309,12 @@ impl Follower {
         };
         self.drains.update(&tables, local, remote, &self.docker, &self.services).await;
 
-        let new: Vec<Candidate> = {
+        let unadmitted: Vec<Candidate> = {
             let status = self.status.read().unwrap_or_else(PoisonError::into_inner);
             candidates.retain(|(candidate, admission)| status.callers.get(&candidate.address) != Some(admission));
             candidates.into_iter().map(|(candidate, _)| candidate).collect()
         };
-        self.admit(new).await;
+        self.admit(unadmitted).await;
         self.publish_destinations(replicas);
     }
 
@@ -317,12 +324,18 @@ impl Follower {
             Admission::Admitted { namespace, .. } => Some(*namespace),
             Admission::Failed { .. } => None,
         });
+
         let networks = self.networks.keys().copied().chain(self.tables.overlay.iter().map(|overlay| overlay.range));
         // Without a tunnel, the blocks may be the addresses of other hosts.
         let is_open = self.tunnel.is_open();
         let lost = stale::lost_blocks(&self.tables, |node| !is_open || self.tunnel.reaches(node));
-        let (callers, networks) = (callers.collect(), networks.collect());
-        self.destinations.send_replace(Destinations { callers, networks, replicas, lost });
+
+        self.destinations.send_replace(Destinations {
+            callers: callers.collect(),
+            networks: networks.collect(),
+            replicas,
+            lost,
+        });
     }
 
     /// Loads the programs, if the kernel supports them.
@@ -330,11 +343,12 @@ impl Follower {
         if self.kernel.is_some() || self.is_unavailable || self.was_off {
             return;
         }
+
         let pins = self.pins.clone();
         let opened = spawn_blocking(move || Kernel::open(&pins).map_err(|error| chain(&error))).await;
         match opened.unwrap_or_else(|panicked| Err(panicked.to_string())) {
             Ok(kernel) => {
-                self.describe("eBPF connects containers directly to replicas".to_owned());
+                self.set_description("eBPF connects containers directly to replicas".to_owned());
                 self.kernel = Some(kernel);
             }
             Err(reason) => self.disable(&reason).await,
@@ -347,11 +361,16 @@ impl Follower {
             let written = kernel.apply(&entries).or_else(|_| kernel.apply(&entries));
             (kernel, written)
         });
+
         let reason = match written.await {
-            Ok((kernel, Ok(()))) => return self.kernel = Some(kernel),
+            Ok((kernel, Ok(()))) => {
+                self.kernel = Some(kernel);
+                return;
+            }
             Ok((_, Err(error))) => chain(&error),
             Err(panicked) => panicked.to_string(),
         };
+
         warn!(reason, "cannot update the eBPF service table; direct connections between containers are disabled");
         self.disable(&reason).await;
     }
@@ -360,7 +379,7 @@ impl Follower {
     async fn disable(&mut self, reason: &str) {
         self.remove().await;
         self.is_unavailable = true;
-        self.describe(format!(
+        self.set_description(format!(
             "Orca's process forwards connections between containers, without eBPF load balancing: {reason}"
         ));
     }
@@ -368,7 +387,7 @@ impl Follower {
     /// Removes all eBPF state from the kernel, including any left by an earlier process.
     async fn remove(&mut self) {
         *self.status.write().unwrap_or_else(PoisonError::into_inner) = DirectStatus::default();
-        take_out(self.kernel.take(), self.pins.clone(), Kernel::detach).await;
+        remove_from_kernel(self.kernel.take(), self.pins.clone(), Kernel::detach).await;
     }
 
     /// Starts redirecting the connections of a client that has sent a query, if it is an Orca container.
@@ -376,10 +395,12 @@ impl Follower {
         if !self.has_tables {
             return;
         }
+
         if self.networks.insert(network, project.clone()).as_ref() != Some(&project) {
             self.apply().await;
         }
-        if let Some(container) = self.find(address, project).await {
+
+        if let Some(container) = self.find_container(address, project).await {
             let pid = container.pid;
             // A query can arrive before the container's start has been reported to the tunnel. If this times out, the
             // container is admitted again when it has been attached.
@@ -387,6 +408,7 @@ impl Follower {
             let is_attached = self.attached.borrow().get(&address).is_some_and(|known| known.namespace.pid == pid);
             self.admit(vec![Candidate { address, network, pid, is_attached }]).await;
         }
+
         if is_admitted(&self.status, address).is_none() {
             let mut status = self.status.write().unwrap_or_else(PoisonError::into_inner);
             status.callers.insert(address, Admission::Failed { at: Instant::now() });
@@ -394,7 +416,7 @@ impl Follower {
     }
 
     /// The container at this address. `None` without a lookup if it could not be admitted anyway.
-    async fn find(&mut self, address: Ipv4Addr, project: Label) -> Option<RunningContainer> {
+    async fn find_container(&mut self, address: Ipv4Addr, project: Label) -> Option<RunningContainer> {
         self.kernel.as_ref()?;
         let members = timeout(DOCKER_TIMEOUT, self.docker.residents()).await.ok()?.ok()?;
         let replica = members.into_iter().find(|member| member.address == address)?.replica;
@@ -405,15 +427,17 @@ impl Follower {
     async fn admit(&mut self, candidates: Vec<Candidate>) {
         let Some(mut kernel) = self.kernel.take_if(|_| !candidates.is_empty()) else { return };
         let admitted = spawn_blocking(move || {
-            let admit = |candidate: Candidate| (candidate, admit_one(&mut kernel, candidate));
-            let results: Vec<_> = candidates.into_iter().map(admit).collect();
+            let results: Vec<_> =
+                candidates.into_iter().map(|candidate| (candidate, admit_container(&mut kernel, candidate))).collect();
             (kernel, results)
         });
+
         let (kernel, results) = match admitted.await {
             Ok(admitted) => admitted,
             Err(panicked) => return self.disable(&panicked.to_string()).await,
         };
         self.kernel = Some(kernel);
+
         for (Candidate { address, pid, is_attached, .. }, result) in results {
             // The kernel also denies access to a process that has just exited.
             let is_running = || Path::new("/proc").join(pid.to_string()).exists();
@@ -432,7 +456,7 @@ impl Follower {
         }
     }
 
-    fn describe(&self, description: String) {
+    fn set_description(&self, description: String) {
         let mut status = self.status.write().unwrap_or_else(PoisonError::into_inner);
         if status.description.as_ref() != Some(&description) {
             info!(how = description, "connections between services");
@@ -441,7 +465,10 @@ impl Follower {
     }
 }
 
-fn admit_one(kernel: &mut Kernel, Candidate { network, pid, is_attached, .. }: Candidate) -> io::Result<Namespace> {
+fn admit_container(
+    kernel: &mut Kernel,
+    Candidate { network, pid, is_attached, .. }: Candidate,
+) -> io::Result<Namespace> {
     let (namespace, file) = Namespace::open(pid)?;
     match is_attached {
         true => kernel.admit_attached(file, network.network())?,

@@ -24,7 +24,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::host::resolv_conf::Config;
 
 const PORT: u16 = 53;
-/// For all servers together. Docker's resolver waits four seconds, and containers that an earlier release created wait three.
+/// The timeout for all servers together. Docker's resolver waits four seconds, and containers that an earlier
+/// release created wait three.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2800);
 /// How long a server may take before the next one is also queried.
 const FAILOVER_DELAY: Duration = Duration::from_millis(600);
@@ -42,8 +43,8 @@ const CONFIG_RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Transport {
-    Datagram,
-    Connection,
+    Udp,
+    Tcp,
 }
 
 #[derive(Debug)]
@@ -58,7 +59,8 @@ pub(super) struct ExternalResolver {
 #[derive(Debug, Default)]
 struct Servers {
     addresses: Vec<SocketAddr>,
-    read: Option<Instant>,
+    /// When the host's configuration was last read.
+    loaded_at: Option<Instant>,
     unreachable_until: Option<Instant>,
 }
 
@@ -86,11 +88,14 @@ impl ExternalResolver {
         if let Some(response) = self.cached(id, key, Age::Fresh) {
             return Some(response);
         }
+
         let is_unreachable = self.servers().unreachable_until.is_some_and(|until| Instant::now() < until);
         if is_unreachable && let Some(response) = self.cached(id, key, Age::Any) {
             return Some(response);
         }
-        let (request, addresses) = (Message::from_vec(query).ok()?, self.addresses());
+
+        let request = Message::from_vec(query).ok()?;
+        let addresses = self.addresses();
         match forward(&addresses, &request, transport).await {
             Ok(response) => {
                 observe(UpstreamResult::Responded);
@@ -98,8 +103,8 @@ impl ExternalResolver {
                 let (message, mut response) = response.into_parts();
                 response.get_mut(..2)?.copy_from_slice(id);
                 // A response that arrived over TCP may be too long for a datagram.
-                if transport == Transport::Datagram
-                    && let Some(fresh_for) = lifetime(&message)
+                if transport == Transport::Udp
+                    && let Some(fresh_for) = cache_lifetime(&message)
                 {
                     self.store(key, &response, fresh_for);
                 }
@@ -119,7 +124,7 @@ impl ExternalResolver {
 
     fn cached(&self, id: &[u8], key: &[u8], age: Age) -> Option<Vec<u8>> {
         let now = Instant::now();
-        let (mut response, left) = {
+        let (mut response, remaining_ttl) = {
             let cache = self.cache();
             let CacheEntry { response, fresh_until, stale_until } = cache.get(key)?;
             let until = match age {
@@ -131,11 +136,17 @@ impl ExternalResolver {
             }
             (Message::from_vec(response).ok()?, fresh_until.saturating_duration_since(now))
         };
-        let ttl = if left.is_zero() { STALE_TTL } else { u32::try_from(left.as_secs()).unwrap_or(u32::MAX).max(1) };
+
+        let ttl = if remaining_ttl.is_zero() {
+            STALE_TTL
+        } else {
+            u32::try_from(remaining_ttl.as_secs()).unwrap_or(u32::MAX).max(1)
+        };
         response.metadata.id = u16::from_be_bytes(id.try_into().ok()?);
         for record in response.answers.iter_mut().chain(&mut response.authorities).chain(&mut response.additionals) {
             record.ttl = ttl;
         }
+
         response.to_vec().ok()
     }
 
@@ -144,10 +155,12 @@ impl ExternalResolver {
         if cache.len() >= CACHE_ENTRIES_MAX {
             cache.retain(|_, entry| Instant::now() < entry.fresh_until);
         }
+
         // With this many distinct fresh names, the hit rate is too low to justify an eviction policy.
         if cache.len() >= CACHE_ENTRIES_MAX {
             cache.clear();
         }
+
         let fresh_until = Instant::now() + fresh_for;
         let entry = CacheEntry { response: response.to_vec(), fresh_until, stale_until: fresh_until + STALE_MAX };
         cache.insert(key.to_vec(), entry);
@@ -155,10 +168,11 @@ impl ExternalResolver {
 
     fn addresses(&self) -> Vec<SocketAddr> {
         let mut servers = self.servers();
-        if servers.read.is_none_or(|read| read.elapsed() > CONFIG_RELOAD_INTERVAL) {
-            let found = Config::of_host().servers.into_iter().filter(|server| *server != IpAddr::V4(self.resolver));
-            servers.addresses = found.map(|server| SocketAddr::new(server, PORT)).collect();
-            servers.read = Some(Instant::now());
+        if servers.loaded_at.is_none_or(|loaded_at| loaded_at.elapsed() > CONFIG_RELOAD_INTERVAL) {
+            let configured =
+                Config::of_host().servers.into_iter().filter(|server| *server != IpAddr::V4(self.resolver));
+            servers.addresses = configured.map(|server| SocketAddr::new(server, PORT)).collect();
+            servers.loaded_at = Some(Instant::now());
         }
         servers.addresses.clone()
     }
@@ -187,29 +201,34 @@ enum ForwardError {
 }
 
 /// How long a response may be cached. Errors and truncated responses are not cached.
-fn lifetime(response: &Message) -> Option<Duration> {
+fn cache_lifetime(response: &Message) -> Option<Duration> {
     if response.metadata.truncation {
         return None;
     }
-    let ttl = |records: &[Record]| records.iter().map(|record| record.ttl).min();
-    let seconds = |ttl: u32| Duration::from_secs(ttl.into());
+
     match response.metadata.response_code {
-        ResponseCode::NoError if !response.answers.is_empty() => Some(seconds(ttl(&response.answers)?).min(TTL_MAX)),
+        ResponseCode::NoError if !response.answers.is_empty() => Some(shortest_ttl(&response.answers)?.min(TTL_MAX)),
         // A negative response without an SOA record must not be cached (RFC 2308).
         ResponseCode::NoError | ResponseCode::NXDomain => {
             let has_soa = response.authorities.iter().any(|record| record.record_type() == RecordType::SOA);
-            has_soa.then_some(seconds(ttl(&response.authorities)?).min(NEGATIVE_TTL_MAX))
+            has_soa.then_some(shortest_ttl(&response.authorities)?.min(NEGATIVE_TTL_MAX))
         }
         _ => None,
     }
+}
+
+fn shortest_ttl(records: &[Record]) -> Option<Duration> {
+    records.iter().map(|record| record.ttl).min().map(|ttl| Duration::from_secs(ttl.into()))
 }
 
 /// Queries the servers in order. The next one is queried after a failure or after [`FAILOVER_DELAY`]. Earlier queries stay
 /// open, so a slow server has the whole timeout.
 async fn forward(servers: &[SocketAddr], request: &Message, transport: Transport) -> Result<DnsResponse, ForwardError> {
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
-    let (mut remaining, mut pending) = (servers.iter(), FuturesUnordered::new());
+    let mut remaining = servers.iter();
+    let mut pending = FuturesUnordered::new();
     let mut failure = ForwardError::Unreachable;
+
     while Instant::now() < deadline {
         if let Some(server) = remaining.next() {
             pending.push(exchange(*server, request.clone(), transport));
@@ -226,6 +245,7 @@ async fn forward(servers: &[SocketAddr], request: &Message, transport: Transport
             None => return Err(failure),
         }
     }
+
     tracing::debug!(?servers, "an upstream DNS query timed out");
     Err(failure)
 }
@@ -234,16 +254,17 @@ async fn exchange(server: SocketAddr, mut request: Message, transport: Transport
     // The client's id may be predictable, which would help to forge a response for the shared cache.
     request.metadata.id = rand::random();
     let request = DnsRequest::from(request);
-    // It owns the task of a TCP connection, so it must live until the response arrives.
+
+    // The provider owns the task of a TCP connection, so it must live until the response arrives.
     let runtime = TokioRuntimeProvider::new();
     match transport {
-        Transport::Datagram => {
-            // One transmission: clients retransmit, and each further one would hold another socket.
+        Transport::Udp => {
+            // The query is sent only once, because clients retransmit and each retry would hold another socket.
             let builder = UdpClientStream::builder(server, runtime).with_max_retries(1);
             let responses = builder.with_os_port_selection(true).build().send_message(request);
             responses.first_answer().await
         }
-        Transport::Connection => {
+        Transport::Tcp => {
             let connection = TcpClientStream::exchange(server, None, RESPONSE_TIMEOUT, None, runtime.clone()).await?;
             connection.send(request).first_answer().await
         }
@@ -262,7 +283,7 @@ mod tests {
     use tokio::net::{TcpListener, UdpSocket};
 
     use super::*;
-    use crate::network::discovery::response::tests::{query, words};
+    use crate::network::discovery::response::tests::{format_response, query};
 
     struct Server {
         address: SocketAddr,
@@ -274,8 +295,10 @@ mod tests {
     async fn server() -> Server {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
-        let (requests, fails) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-        let (counted, failing) = (Arc::clone(&requests), Arc::clone(&fails));
+        let requests = Arc::new(AtomicUsize::new(0));
+        let fails = Arc::new(AtomicBool::new(false));
+        let counted = Arc::clone(&requests);
+        let failing = Arc::clone(&fails);
         tokio::spawn(async move {
             let mut packet = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut packet).await {
@@ -294,13 +317,15 @@ mod tests {
                 socket.send_to(&message.to_vec().unwrap(), from).await.unwrap();
             }
         });
+
         Server { address, requests, fails }
     }
 
     fn resolver(servers: &[SocketAddr]) -> ExternalResolver {
         let resolver = ExternalResolver::new([127, 0, 0, 9].into());
-        let far = Instant::now() + Duration::from_secs(24 * 60 * 60);
-        *resolver.servers() = Servers { addresses: servers.to_vec(), read: Some(far), unreachable_until: None };
+        let far_future = Instant::now() + Duration::from_secs(24 * 60 * 60);
+        *resolver.servers() =
+            Servers { addresses: servers.to_vec(), loaded_at: Some(far_future), unreachable_until: None };
         resolver
     }
 
@@ -310,10 +335,11 @@ mod tests {
         let resolver = resolver(&[server.address]);
         let resolve = async |name: &str| {
             let query = query(name, RecordType::A);
-            let response = resolver.resolve(&query, Transport::Datagram, drop).await?;
+            let response = resolver.resolve(&query, Transport::Udp, drop).await?;
             assert_eq!(response[..2], query[..2], "it has the id of its query");
-            Some(words(&response))
+            Some(format_response(&response))
         };
+
         assert_eq!(resolve("a.test.").await.as_deref(), Some("NoError 1.2.3.4 60s"));
         assert!(resolve("a.test.").await.unwrap().starts_with("NoError 1.2.3.4 "));
         assert_eq!(server.requests.load(Ordering::Relaxed), 1);
@@ -335,8 +361,8 @@ mod tests {
     async fn the_next_server_is_queried_when_one_is_unreachable() {
         let closed = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let resolver = resolver(&[closed, server().await.address]);
-        let response = resolver.resolve(&query("a.test.", RecordType::A), Transport::Datagram, drop).await;
-        assert_eq!(words(&response.unwrap()), "NoError 1.2.3.4 60s");
+        let response = resolver.resolve(&query("a.test.", RecordType::A), Transport::Udp, drop).await;
+        assert_eq!(format_response(&response.unwrap()), "NoError 1.2.3.4 60s");
     }
 
     /// A response with a record in every section, a non-zero response code and the truncation flag.
@@ -358,17 +384,20 @@ mod tests {
         // A running blocking task stops the paused clock from advancing automatically.
         let (_sender, receiver) = std::sync::mpsc::channel::<()>();
         let _blocking = tokio::task::spawn_blocking(move || receiver.recv());
+
         let slow = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let unresponsive = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let resolver = resolver(&[slow.local_addr().unwrap(), unresponsive.local_addr().unwrap()]);
         let query = query("a.test.", RecordType::A);
+
         let serve = async {
             let mut packet = [0; 512];
             let (length, from) = slow.recv_from(&mut packet).await.unwrap();
             tokio::time::advance(Duration::from_millis(2500)).await;
             slow.send_to(&full_response(&packet[..length]), from).await.unwrap();
         };
-        let (response, ()) = tokio::join!(resolver.resolve(&query, Transport::Datagram, drop), serve);
+
+        let (response, ()) = tokio::join!(resolver.resolve(&query, Transport::Udp, drop), serve);
         assert_eq!(response, Some(full_response(&query)));
     }
 
@@ -377,6 +406,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let resolver = resolver(&[listener.local_addr().unwrap()]);
         let query = query("a.test.", RecordType::A);
+
         let serve = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut packet = vec![0; usize::from(stream.read_u16().await.unwrap())];
@@ -385,16 +415,19 @@ mod tests {
             stream.write_u16(u16::try_from(response.len()).unwrap()).await.unwrap();
             stream.write_all(&response).await.unwrap();
         };
-        let (response, ()) = tokio::join!(resolver.resolve(&query, Transport::Connection, drop), serve);
+
+        let (response, ()) = tokio::join!(resolver.resolve(&query, Transport::Tcp, drop), serve);
         assert_eq!(response, Some(full_response(&query)));
     }
 
     #[tokio::test]
     async fn forwarded_queries_are_observed_and_cache_hits_are_not() {
-        let (working, unconfigured) = (resolver(&[server().await.address]), resolver(&[]));
-        let (query, mut results) = (query("a.test.", RecordType::A), Vec::new());
+        let working = resolver(&[server().await.address]);
+        let unconfigured = resolver(&[]);
+        let query = query("a.test.", RecordType::A);
+        let mut results = Vec::new();
         for resolver in [&working, &working, &unconfigured] {
-            resolver.resolve(&query, Transport::Datagram, |result| results.push(result)).await;
+            resolver.resolve(&query, Transport::Udp, |result| results.push(result)).await;
         }
         assert_eq!(results, [UpstreamResult::Responded, UpstreamResult::Unreachable]);
     }

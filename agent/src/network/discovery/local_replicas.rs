@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
 use orca_dataplane::l4::direct::Service;
@@ -14,15 +13,15 @@ use orca_model::route::{Backend, Tables, Upstream};
 /// The project of each Docker network. A project has two while its replicas move to routed addresses.
 pub type Networks = BTreeMap<Ipv4Net, Label>;
 
-/// The routed networks in which the tables list a local replica. They stand in for Docker's list while Docker does not
+/// The routed networks in which the tables list a local replica. They replace Docker's list while Docker does not
 /// respond, so that a restart does not depend on it.
 pub fn routed_networks(tables: &Tables) -> Networks {
-    let network = |(name, upstream): (&ServiceName, &Arc<Upstream>)| {
+    let networks = tables.services.iter().filter_map(|(name, upstream)| {
         let subnet = tables.overlay.as_ref()?.subnet(&name.project)?;
         let has_replica = upstream.replicas().any(|backend| address_in(backend, subnet).is_some());
         has_replica.then(|| (subnet, name.project.clone()))
-    };
-    tables.services.iter().filter_map(network).collect()
+    });
+    networks.collect()
 }
 
 /// The ready replicas of a service in a network.
@@ -40,15 +39,17 @@ pub fn address_in(backend: &Backend, network: Ipv4Net) -> Option<SocketAddrV4> {
 
 /// The entries of the connect hooks for containers in these networks. `overlay` is `None` unless the tunnel is open.
 pub fn services(tables: &Tables, networks: &Networks, overlay: Option<&Overlay>) -> Vec<Service> {
-    let (by_project, mut entries) = (by_project(networks), Vec::new());
+    let by_project = group_by_project(networks);
+    let mut entries = Vec::new();
+
     for (name, upstream) in &tables.services {
         let subnet = overlay.and_then(|overlay| overlay.subnet(&name.project));
         for network in by_project.get(&name.project).into_iter().flatten() {
-            entries.extend(service(upstream, *network, subnet == Some(*network)));
+            entries.extend(service_entry(upstream, *network, subnet == Some(*network)));
         }
         if let Some(subnet) = subnet.filter(|_| upstream.endpoint.internal && upstream.endpoint.port.is_some()) {
             // The tunnel's programs also carry traffic between two projects on one node.
-            let entry = service(upstream, subnet, true);
+            let entry = service_entry(upstream, subnet, true);
             entries.extend(entry.map(|entry| Service {
                 network: Service::OTHER_PROJECTS,
                 needs_tunnel: true,
@@ -56,16 +57,18 @@ pub fn services(tables: &Tables, networks: &Networks, overlay: Option<&Overlay>)
             }));
         }
     }
+
     entries
 }
 
-/// Local replicas are preferred, unless a canary needs its share.
-fn service(upstream: &Upstream, network: Ipv4Net, is_routed: bool) -> Option<Service> {
+/// A service's entry for one network. Local replicas are preferred, unless a canary needs its share.
+fn service_entry(upstream: &Upstream, network: Ipv4Net, is_routed: bool) -> Option<Service> {
     let address = SocketAddrV4::new(upstream.endpoint.address?, upstream.endpoint.port.unwrap_or(0));
     let mut selected: Vec<_> =
         replicas(upstream, network).map(|(backend, address)| (address, backend.weight)).collect();
     let remote = upstream.backends.iter().filter(|_| is_routed);
-    let remote: Vec<_> = remote.filter_map(|backend| Some((routed(backend)?, backend.weight))).collect();
+    let remote: Vec<_> = remote.filter_map(|backend| Some((routed_address(backend)?, backend.weight))).collect();
+
     // All weights are 1 unless a canary runs.
     let has_canary = upstream.backends.iter().any(|backend| backend.weight > 1);
     let reaches_all = selected.len() + remote.len() == upstream.backends.len();
@@ -73,6 +76,7 @@ fn service(upstream: &Upstream, network: Ipv4Net, is_routed: bool) -> Option<Ser
     if needs_tunnel {
         selected.extend(remote);
     }
+
     // The forwarder also gets the connections whose requests have to be counted.
     let is_shared = upstream.measured || (has_canary && !reaches_all);
     let network = network.network();
@@ -80,14 +84,14 @@ fn service(upstream: &Upstream, network: Ipv4Net, is_routed: bool) -> Option<Ser
 }
 
 /// The address of a replica behind a working tunnel.
-pub fn routed(backend: &Backend) -> Option<SocketAddrV4> {
+pub fn routed_address(backend: &Backend) -> Option<SocketAddrV4> {
     match backend.routed? {
         SocketAddr::V4(address) => Some(address),
         SocketAddr::V6(_) => None,
     }
 }
 
-fn by_project(networks: &Networks) -> BTreeMap<&Label, Vec<Ipv4Net>> {
+fn group_by_project(networks: &Networks) -> BTreeMap<&Label, Vec<Ipv4Net>> {
     let mut by_project = BTreeMap::<_, Vec<_>>::new();
     for (network, project) in networks {
         by_project.entry(project).or_default().push(*network);
@@ -101,12 +105,14 @@ pub fn local(
     networks: &Networks,
     overlay: Option<&Overlay>,
 ) -> BTreeMap<ReplicaId, (ServiceName, u16)> {
-    let (by_project, mut local) = (by_project(networks), BTreeMap::new());
+    let by_project = group_by_project(networks);
+    let mut local = BTreeMap::new();
+
     for (name, upstream) in &tables.services {
         let subnet = overlay.and_then(|overlay| overlay.subnet(&name.project));
         for network in by_project.get(&name.project).into_iter().flatten().copied().chain(subnet) {
-            let near = replicas(upstream, network);
-            local.extend(near.map(|(backend, address)| (backend.replica, (name.clone(), address.port()))));
+            let in_network = replicas(upstream, network);
+            local.extend(in_network.map(|(backend, address)| (backend.replica, (name.clone(), address.port()))));
         }
     }
     local
@@ -116,25 +122,32 @@ pub fn local(
 pub fn remote(tables: &Tables, entries: &[Service]) -> BTreeSet<ReplicaId> {
     let listed: BTreeSet<_> = entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address).collect();
     let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
-    let is_listed = |backend: &&Backend| routed(backend).is_some_and(|address| listed.contains(&address));
+    let is_listed = |backend: &&Backend| routed_address(backend).is_some_and(|address| listed.contains(&address));
     backends.filter(is_listed).map(|backend| backend.replica).collect()
 }
 
 /// Whether a connection to a container comes from another container. Connections from a node are excluded, because they
-/// are counted where they are opened. `near` lists the container's networks, `host` this node's addresses in them, and
-/// `range` contains the routed addresses of all nodes.
-pub fn is_from_container(remote: IpAddr, near: &[IpNet], host: &[IpAddr], range: Option<Ipv4Net>) -> bool {
+/// are counted where they are opened. `networks` lists the container's networks, `host_addresses` this node's
+/// addresses in them, and `range` contains the routed addresses of all nodes.
+pub fn is_from_container(
+    remote: IpAddr,
+    networks: &[IpNet],
+    host_addresses: &[IpAddr],
+    range: Option<Ipv4Net>,
+) -> bool {
     let remote = remote.to_canonical();
     // Index 0 of a block is the node itself.
     let is_routed = |address: Ipv4Addr| range.is_some_and(|range| range.contains(&address)) && address.octets()[2] != 0;
-    let is_near = near.iter().any(|network| network.contains(&remote));
+    let is_in_networks = networks.iter().any(|network| network.contains(&remote));
     !remote.is_loopback()
-        && !host.contains(&remote)
-        && (is_near || matches!(remote, IpAddr::V4(address) if is_routed(address)))
+        && !host_addresses.contains(&remote)
+        && (is_in_networks || matches!(remote, IpAddr::V4(address) if is_routed(address)))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use orca_model::id::NodeId;
     use orca_model::network::overlay::{CONTAINER_CIDR, TunnelKind};
     use orca_model::route::{Endpoint, Reach};
@@ -151,14 +164,15 @@ mod tests {
         let endpoint = Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(80), internal: false };
         let mut db = Arc::unwrap_or_clone(upstream(endpoint, &vec![Reach::Via(NodeId(2)); replicas.len()]));
         for (backend, replica) in db.backends.iter_mut().zip(replicas) {
-            let (place, weight) = replica.split_once(" x").unwrap_or((*replica, "1"));
+            let (location, weight) = replica.split_once(" x").unwrap_or((*replica, "1"));
             backend.weight = weight.parse().unwrap();
-            match place.split_once(' ') {
+            match location.split_once(' ') {
                 Some(("here", address)) => backend.reach = Reach::Here(address.parse().unwrap()),
                 Some((_, address)) => backend.routed = Some(address.parse().unwrap()),
                 None => {}
             }
         }
+
         db
     }
 
@@ -184,7 +198,7 @@ mod tests {
         let networks = networks.map(|(network, project)| (network.parse().unwrap(), Label::new(project).unwrap()));
         let entries = services(&tables(db), &networks.collect(), overlay);
         let lines = entries.iter().map(|Service { network, address, is_shared, needs_tunnel, replicas }| {
-            let replicas: Vec<_> = replicas.iter().map(|(at, weight)| format!("{at} x{weight}")).collect();
+            let replicas: Vec<_> = replicas.iter().map(|(replica, weight)| format!("{replica} x{weight}")).collect();
             let shared = if *is_shared { " shared" } else { "" };
             let attached = if *needs_tunnel { " attached" } else { "" };
             format!("{network}{attached} :{}{shared} -> {}", address.port(), replicas.join(", "))
@@ -222,10 +236,11 @@ mod tests {
 
     #[test]
     fn remote_replicas_are_used_when_there_is_no_local_one() {
-        let (near, far) = ("here 10.224.1.2:80", "tunnel 10.225.1.2:80");
-        assert_eq!(routed_entries(db(&[near, far])), "10.224.1.0 :80 -> 10.224.1.2:80 x1");
-        assert_eq!(routed_entries(db(&[far, "mesh"])), "10.224.1.0 attached :80 -> 10.225.1.2:80 x1");
-        let tables = tables(db(&["mesh", far]));
+        let local_replica = "here 10.224.1.2:80";
+        let remote_replica = "tunnel 10.225.1.2:80";
+        assert_eq!(routed_entries(db(&[local_replica, remote_replica])), "10.224.1.0 :80 -> 10.224.1.2:80 x1");
+        assert_eq!(routed_entries(db(&[remote_replica, "mesh"])), "10.224.1.0 attached :80 -> 10.225.1.2:80 x1");
+        let tables = tables(db(&["mesh", remote_replica]));
         let networks = [(ROUTED.parse().unwrap(), Label::new("shop").unwrap())].into();
         assert_eq!(remote(&tables, &services(&tables, &networks, Some(&overlay()))), [ReplicaId(2)].into());
     }
@@ -242,11 +257,18 @@ mod tests {
 
     #[test]
     fn a_canary_gets_its_share_on_every_node() {
-        let (near, far) = ("here 10.224.1.2:80 x8", "tunnel 10.225.1.2:80 x2");
-        assert_eq!(routed_entries(db(&[near, far])), "10.224.1.0 attached :80 -> 10.224.1.2:80 x8, 10.225.1.2:80 x2");
-        assert_eq!(routed_entries(db(&[near, far, "mesh x2"])), "10.224.1.0 :80 shared -> 10.224.1.2:80 x8");
+        let local_replica = "here 10.224.1.2:80 x8";
+        let remote_replica = "tunnel 10.225.1.2:80 x2";
         assert_eq!(
-            routed_entries(Upstream { measured: true, ..db(&[near]) }),
+            routed_entries(db(&[local_replica, remote_replica])),
+            "10.224.1.0 attached :80 -> 10.224.1.2:80 x8, 10.225.1.2:80 x2"
+        );
+        assert_eq!(
+            routed_entries(db(&[local_replica, remote_replica, "mesh x2"])),
+            "10.224.1.0 :80 shared -> 10.224.1.2:80 x8"
+        );
+        assert_eq!(
+            routed_entries(Upstream { measured: true, ..db(&[local_replica]) }),
             "10.224.1.0 :80 shared -> 10.224.1.2:80 x8"
         );
     }
@@ -277,8 +299,10 @@ mod tests {
 
     #[test]
     fn connections_from_containers_on_any_node_are_counted_and_those_from_nodes_are_not() {
-        let (near, host) = ([ROUTED.parse().unwrap()], ["10.224.1.1".parse().unwrap()]);
-        let is_counted = |remote: &str| is_from_container(remote.parse().unwrap(), &near, &host, Some(CONTAINER_CIDR));
+        let networks = [ROUTED.parse().unwrap()];
+        let host_addresses = ["10.224.1.1".parse().unwrap()];
+        let is_counted =
+            |remote: &str| is_from_container(remote.parse().unwrap(), &networks, &host_addresses, Some(CONTAINER_CIDR));
         assert!(["10.224.1.7", "::ffff:10.224.1.7", "10.225.1.2", "10.224.2.2"].into_iter().all(is_counted));
         assert!(!["10.224.1.1", "10.225.0.1", "192.0.2.1", "127.0.0.1", "::1"].into_iter().any(is_counted));
     }

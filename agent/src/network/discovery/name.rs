@@ -79,7 +79,7 @@ pub(super) fn qualify(name: &str, caller: &Caller) -> Option<ServiceName> {
     let (service, project) = match (name.split_once('.'), caller) {
         (Some((service, project)), _) => (service, Label::new(project).ok()?),
         (None, Caller::Project { project, .. }) => (name, project.clone()),
-        (None, Caller::Host | Caller::Stranger) => return None,
+        (None, Caller::Host | Caller::Unknown) => return None,
     };
 
     Some(ServiceName::new(project, Label::new(service).ok()?))

@@ -11,7 +11,7 @@ use ipnet::Ipv4Net;
 use orca_model::id::ReplicaId;
 use orca_model::route::{Tables, Upstream};
 
-use super::local_replicas::{address_in, replicas, routed};
+use super::local_replicas::{address_in, replicas, routed_address};
 use super::name::NamedService;
 use crate::network::callers::Caller;
 use crate::network::replica_addresses;
@@ -69,7 +69,7 @@ fn all_replicas(
     let mut addresses: BTreeMap<ReplicaId, Ipv4Addr> = BTreeMap::new();
 
     for backend in service.upstream.replicas() {
-        let address = address_in(backend, network).or(routed(backend).filter(|_| is_routed));
+        let address = address_in(backend, network).or(routed_address(backend).filter(|_| is_routed));
         addresses.extend(address.map(|address| (backend.replica, *address.ip())));
     }
 

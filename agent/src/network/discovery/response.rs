@@ -21,14 +21,14 @@ const HEADER_LENGTH: usize = 12;
 /// The outcome of a query.
 #[derive(Debug)]
 pub(super) enum Reply<'a> {
-    Answer(Vec<u8>),
+    Response(Vec<u8>),
     /// The query is for the [addresses](super::records) of a service.
     Addresses(AddressQuery<'a>),
     /// See [`Resolution::Local`].
     Local,
     External,
     /// The packet is not a query, or is too short to contain an ID.
-    Nothing,
+    Ignore,
 }
 
 #[derive(Debug)]
@@ -55,8 +55,8 @@ impl AddressQuery<'_> {
             .add_answers(addresses.iter().map(|address| Record::from_rdata(name.clone(), TTL, RData::A(A(*address)))));
 
         let length_max = match transport {
-            Transport::Datagram => self.query.max_payload().min(PAYLOAD_MAX),
-            Transport::Connection => u16::MAX,
+            Transport::Udp => self.query.max_payload().min(PAYLOAD_MAX),
+            Transport::Tcp => u16::MAX,
         };
         loop {
             let encoded = response.to_vec().ok()?;
@@ -73,15 +73,15 @@ impl AddressQuery<'_> {
 pub(super) fn reply<'a>(packet: &[u8], tables: &'a Tables, caller: &Caller) -> Reply<'a> {
     let query = match Message::from_vec(packet) {
         Ok(query) if query.metadata.message_type == MessageType::Query => query,
-        Ok(_response) => return Reply::Nothing,
-        Err(_) => return malformed(packet),
+        Ok(_response) => return Reply::Ignore,
+        Err(_) => return reply_to_malformed(packet),
     };
 
     let [question] = query.queries.as_slice() else { return without_records(&query, ResponseCode::FormErr) };
     if query.metadata.op_code != OpCode::Query {
         return without_records(&query, ResponseCode::NotImp);
     }
-    if *caller == Caller::Stranger {
+    if *caller == Caller::Unknown {
         return without_records(&query, ResponseCode::Refused);
     }
     if question.query_class() != DNSClass::IN {
@@ -106,9 +106,13 @@ pub(super) fn is_name_error(response: &[u8]) -> bool {
     response.get(3).is_some_and(|flags| flags & 0x0f == ResponseCode::NXDomain.low())
 }
 
-/// Classifies a query that did not resolve. Returns `None` unless a container asked for `service` or `service.project`
+/// Classifies a query that did not resolve. Returns `None` unless a container queried `service` or `service.project`
 /// with an existing project: other names are mostly the result of search lists.
-pub(super) fn unresolved(packet: &[u8], tables: &Tables, caller: &Caller) -> Option<(Observation, RecordType)> {
+pub(super) fn classify_unresolved(
+    packet: &[u8],
+    tables: &Tables,
+    caller: &Caller,
+) -> Option<(Observation, RecordType)> {
     let Caller::Project { project: own, .. } = caller else { return None };
     let query = Message::from_vec(packet).ok()?;
     let question = query.queries.first()?;
@@ -128,7 +132,7 @@ pub(super) fn unresolved(packet: &[u8], tables: &Tables, caller: &Caller) -> Opt
 }
 
 /// The response to a query that this server does not resolve.
-pub(super) fn failure(packet: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
+pub(super) fn error_response(packet: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
     empty_response(&Message::from_vec(packet).ok()?, code).to_vec().ok()
 }
 
@@ -137,7 +141,7 @@ fn normalized_name(question: &Query) -> String {
 }
 
 fn without_records(query: &Message, code: ResponseCode) -> Reply<'static> {
-    empty_response(query, code).to_vec().map_or(Reply::Nothing, Reply::Answer)
+    empty_response(query, code).to_vec().map_or(Reply::Ignore, Reply::Response)
 }
 
 fn empty_response(query: &Message, code: ResponseCode) -> Message {
@@ -158,14 +162,14 @@ fn empty_response(query: &Message, code: ResponseCode) -> Message {
 }
 
 /// Responds only to packets that could be queries; otherwise two servers could respond to each other forever.
-fn malformed(packet: &[u8]) -> Reply<'static> {
+fn reply_to_malformed(packet: &[u8]) -> Reply<'static> {
     let is_query = packet.len() >= HEADER_LENGTH && packet[2] & 0x80 == 0;
     if !is_query {
-        return Reply::Nothing;
+        return Reply::Ignore;
     }
     let id = u16::from_be_bytes([packet[0], packet[1]]);
-    let answer = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr);
-    answer.to_vec().map_or(Reply::Nothing, Reply::Answer)
+    let response = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr);
+    response.to_vec().map_or(Reply::Ignore, Reply::Response)
 }
 
 #[cfg(test)]
@@ -183,17 +187,17 @@ pub(super) mod tests {
     use crate::network::discovery::records::{self, Coverage};
     use crate::testing::upstream;
 
-    fn here(address: &str) -> Reach {
+    fn local_reach(address: &str) -> Reach {
         Reach::Here(address.parse::<SocketAddr>().unwrap())
     }
 
     fn tables() -> Tables {
         let endpoint = |last, internal| Endpoint { address: Some([10, 212, 0, last].into()), port: Some(80), internal };
         let services = [
-            ("shop/cache", upstream(endpoint(16, false), &[here("172.18.0.5:80"), Reach::Via(NodeId(2))])),
+            ("shop/cache", upstream(endpoint(16, false), &[local_reach("172.18.0.5:80"), Reach::Via(NodeId(2))])),
             ("shop/far", upstream(endpoint(17, true), &[Reach::Via(NodeId(2))])),
-            ("shop/host", upstream(endpoint(18, true), &[here("127.0.0.1:80")])),
-            ("shop/worker", upstream(Endpoint { port: None, ..endpoint(20, false) }, &[here("172.18.0.6:0")])),
+            ("shop/host", upstream(endpoint(18, true), &[local_reach("127.0.0.1:80")])),
+            ("shop/worker", upstream(Endpoint { port: None, ..endpoint(20, false) }, &[local_reach("172.18.0.6:0")])),
             ("blog/web", upstream(endpoint(19, false), &[])),
             ("blog/old", upstream(Endpoint::default(), &[])),
         ];
@@ -215,17 +219,17 @@ pub(super) mod tests {
     }
 
     /// Formats the response code and the addresses.
-    fn told(caller: &Caller, name: &str, kind: RecordType) -> String {
+    fn resolve_and_format(caller: &Caller, name: &str, kind: RecordType) -> String {
         let tables = tables();
 
         match reply(&query(name, kind), &tables, caller) {
             Reply::Local => "local".to_owned(),
             Reply::External => "outside".to_owned(),
-            Reply::Nothing => "nothing".to_owned(),
-            Reply::Answer(answer) => words(&answer),
+            Reply::Ignore => "nothing".to_owned(),
+            Reply::Response(response) => format_response(&response),
             Reply::Addresses(query) => {
                 let addresses = records::addresses(query.service, caller, None, &tables, &Coverage::default());
-                words(&query.respond(addresses, Transport::Datagram).unwrap())
+                format_response(&query.respond(addresses, Transport::Udp).unwrap())
             }
         }
     }
@@ -243,13 +247,13 @@ pub(super) mod tests {
         format!("{:?}", records::addresses(service, &container("shop"), own, tables, coverage))
     }
 
-    pub fn words(answer: &[u8]) -> String {
-        let answer = Message::from_vec(answer).unwrap();
-        let mut told = format!("{:?}", answer.metadata.response_code);
-        for record in &answer.answers {
-            told += &format!(" {} {}s", record.data, record.ttl);
+    pub fn format_response(response: &[u8]) -> String {
+        let response = Message::from_vec(response).unwrap();
+        let mut text = format!("{:?}", response.metadata.response_code);
+        for record in &response.answers {
+            text += &format!(" {} {}s", record.data, record.ttl);
         }
-        told
+        text
     }
 
     #[test]
@@ -267,20 +271,22 @@ pub(super) mod tests {
             ("example.test.", None),
             ("www.example.test.orca.internal.", None),
         ] {
-            let found = unresolved(&query(name, RecordType::A), &tables(), &container("shop"));
+            let found = classify_unresolved(&query(name, RecordType::A), &tables(), &container("shop"));
             assert_eq!(found.map(|(observation, _)| observation), expected, "{name}");
         }
+
         let is_missing = |name: &str| {
             let tables = tables();
             let reply = reply(&query(name, RecordType::A), &tables, &container("shop"));
-            matches!(reply, Reply::Answer(response) if is_name_error(&response))
+            matches!(reply, Reply::Response(response) if is_name_error(&response))
         };
         assert!(is_missing("web.blog.") && !is_missing("far."));
     }
 
     #[test]
     fn a_name_resolves_to_the_virtual_address() {
-        let (shop, blog) = (container("shop"), container("blog"));
+        let shop = container("shop");
+        let blog = container("blog");
         for (caller, name, expected) in [
             (&shop, "cache.", "NoError 10.212.0.16 1s"),
             (&shop, "CACHE.Shop.", "NoError 10.212.0.16 1s"),
@@ -307,16 +313,17 @@ pub(super) mod tests {
             (&shop, "tasks.example.com.", "outside"),
             (&blog, "cache.shop.", "NXDomain"),
             (&Caller::Host, "cache.shop.", "NoError 10.212.0.16 1s"),
-            (&Caller::Stranger, "cache.shop.", "Refused"),
-            (&Caller::Stranger, "example.com.", "Refused"),
+            (&Caller::Unknown, "cache.shop.", "Refused"),
+            (&Caller::Unknown, "example.com.", "Refused"),
             (&shop, "example.com.", "outside"),
             (&shop, "nosuch.shop.", "outside"),
             (&shop, "nosuch.orca.internal.", "NXDomain"),
         ] {
-            assert_eq!(told(caller, name, RecordType::A), expected, "{name} for {caller:?}");
+            assert_eq!(resolve_and_format(caller, name, RecordType::A), expected, "{name} for {caller:?}");
         }
-        assert_eq!(told(&shop, "cache.", RecordType::AAAA), "NoError");
-        assert_eq!(told(&shop, ".", RecordType::NS), "outside");
+
+        assert_eq!(resolve_and_format(&shop, "cache.", RecordType::AAAA), "NoError");
+        assert_eq!(resolve_and_format(&shop, ".", RecordType::NS), "outside");
     }
 
     #[test]
@@ -367,43 +374,47 @@ pub(super) mod tests {
         let mut query = address_query("tasks.cache.", &tables);
         query.query.metadata.id = 107;
 
-        let datagram = query.respond(all.clone(), Transport::Datagram).unwrap();
+        let datagram = query.respond(all.clone(), Transport::Udp).unwrap();
         assert!(datagram.len() <= 512 && Message::from_vec(&datagram).unwrap().metadata.truncation);
 
-        let complete = Message::from_vec(&query.respond(all, Transport::Connection).unwrap()).unwrap();
+        let complete = Message::from_vec(&query.respond(all, Transport::Tcp).unwrap()).unwrap();
         assert_eq!(complete.answers.len(), 100);
         assert_eq!(complete.answers[0].data.to_string(), "172.18.1.7");
     }
 
     proptest! {
         #[test]
-        fn no_packet_is_too_strange(
+        fn arbitrary_packets_never_cause_a_panic_or_a_reply_loop(
             packet in prop::collection::vec(any::<u8>(), 0..600),
-            cut in 0..80usize,
+            length in 0..80usize,
             flips in prop::collection::vec((0..40usize, any::<u8>()), 0..4),
         ) {
             let tables = tables();
             let random = reply(&packet, &tables, &container("shop"));
-            prop_assert!(!matches!(random, Reply::Answer(_)) || packet.len() >= HEADER_LENGTH);
+            prop_assert!(!matches!(random, Reply::Response(_)) || packet.len() >= HEADER_LENGTH);
+
             // Nearly valid queries reach more of the code.
-            let mut near = query("cache.shop.", RecordType::A);
-            for (at, bits) in flips {
-                if let Some(byte) = near.get_mut(at) {
+            let mut mutated = query("cache.shop.", RecordType::A);
+            for (index, bits) in flips {
+                if let Some(byte) = mutated.get_mut(index) {
                     *byte ^= bits;
                 }
             }
-            near.truncate(cut);
-            let answer = match reply(&near, &tables, &container("shop")) {
-                Reply::Answer(answer) => Some(answer),
-                Reply::Addresses(query) => query.respond(vec![Ipv4Addr::LOCALHOST], Transport::Datagram),
-                Reply::Local | Reply::External | Reply::Nothing => None,
+
+            mutated.truncate(length);
+
+            let response = match reply(&mutated, &tables, &container("shop")) {
+                Reply::Response(response) => Some(response),
+                Reply::Addresses(query) => query.respond(vec![Ipv4Addr::LOCALHOST], Transport::Udp),
+                Reply::Local | Reply::External | Reply::Ignore => None,
             };
-            if let Some(answer) = answer {
-                prop_assert_eq!(&answer[..2], &near[..2]);
-                prop_assert_eq!(answer[2] & 0x80, 0x80);
-                prop_assert!(matches!(reply(&answer, &tables, &container("shop")), Reply::Nothing));
+            if let Some(response) = response {
+                prop_assert_eq!(&response[..2], &mutated[..2]);
+                prop_assert_eq!(response[2] & 0x80, 0x80);
+                prop_assert!(matches!(reply(&response, &tables, &container("shop")), Reply::Ignore));
             }
-            failure(&near, ResponseCode::ServFail);
+
+            error_response(&mutated, ResponseCode::ServFail);
         }
     }
 }

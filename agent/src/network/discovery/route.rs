@@ -22,6 +22,7 @@ pub(super) fn host_address_in(range: Ipv4Net) -> Option<Ipv4Addr> {
     if range.network().is_loopback() {
         return Some(range.network());
     }
+
     // Each address is followed by its routes, one on each line.
     let trie = std::fs::read_to_string("/proc/thread-self/net/fib_trie").unwrap_or_default();
     let mut address = None;
@@ -34,7 +35,7 @@ pub(super) fn host_address_in(range: Ipv4Net) -> Option<Ipv4Addr> {
 }
 
 /// Describes an existing route that overlaps the range.
-pub(super) fn overlapping(range: Ipv4Net) -> Option<String> {
+pub(super) fn overlapping_route(range: Ipv4Net) -> Option<String> {
     let text = routes::read();
     routes::of(&text)
         // The default route overlaps every range and is not a conflict.

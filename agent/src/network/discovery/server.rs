@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::external::{ExternalResolver, Transport};
 use super::name::NamedService;
-use super::response::{Reply, failure, is_name_error, reply, unresolved};
+use super::response::{Reply, classify_unresolved, error_response, is_name_error, reply};
 use super::{DiscoveryState, admission, records};
 use crate::network::callers::Caller;
 use crate::network::socket::{Datagrams, Received};
@@ -31,11 +31,11 @@ pub(super) const PORT: u16 = 53;
 const QUERIES_MAX: usize = 1024;
 const CONNECTIONS_MAX: usize = 256;
 /// How long a connection may be idle between queries.
-const IDLE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest query over UDP that any client sends.
-const DATAGRAM_MAX: usize = 4096;
+const QUERY_BYTES_MAX: usize = 4096;
 /// The delay after a socket error, such as running out of file descriptors.
-const PAUSE: Duration = Duration::from_millis(50);
+const ERROR_DELAY: Duration = Duration::from_millis(50);
 /// How long a query for an unknown name waits for tables that are being applied.
 const TABLES_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -65,20 +65,25 @@ pub(super) fn serve(
 }
 
 async fn serve_datagrams(socket: Datagrams, state: Arc<DiscoveryState>, external: Arc<ExternalResolver>) {
-    let (socket, permits) = (Arc::new(socket), Arc::new(Semaphore::new(QUERIES_MAX)));
+    let socket = Arc::new(socket);
+    let permits = Arc::new(Semaphore::new(QUERIES_MAX));
+
     loop {
         let Ok(received) = socket.receive().await else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ERROR_DELAY).await;
             continue;
         };
         for Received { datagram: mut query, from, to } in received {
             // Queries over the limit are dropped; clients retransmit them.
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
-            query.truncate(DATAGRAM_MAX);
+            query.truncate(QUERY_BYTES_MAX);
             query.shrink_to_fit();
-            let (socket, state, external) = (Arc::clone(&socket), Arc::clone(&state), Arc::clone(&external));
+
+            let socket = Arc::clone(&socket);
+            let state = Arc::clone(&state);
+            let external = Arc::clone(&external);
             tokio::spawn(async move {
-                let origin = Origin { client: from.ip(), server: to.ip(), transport: Transport::Datagram };
+                let origin = Origin { client: from.ip(), server: to.ip(), transport: Transport::Udp };
                 if let Some(response) = respond(&query, origin, &state, &external).await {
                     // The client may have closed its socket.
                     let _ = socket.send(&response, from, to).await;
@@ -91,9 +96,10 @@ async fn serve_datagrams(socket: Datagrams, state: Arc<DiscoveryState>, external
 
 async fn serve_connections(listener: TcpListener, state: Arc<DiscoveryState>, external: Arc<ExternalResolver>) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+
     loop {
         let Ok((stream, from)) = listener.accept().await else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ERROR_DELAY).await;
             continue;
         };
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
@@ -109,25 +115,25 @@ async fn serve_connection(
     _permit: OwnedSemaphorePermit,
 ) {
     let Ok(to) = stream.local_addr() else { return };
-    let origin = Origin { client: from.ip(), server: to.ip(), transport: Transport::Connection };
+    let origin = Origin { client: from.ip(), server: to.ip(), transport: Transport::Tcp };
 
-    while let Ok(Ok(length)) = timeout(IDLE_MAX, stream.read_u16()).await {
+    while let Ok(Ok(length)) = timeout(IDLE_TIMEOUT, stream.read_u16()).await {
         let mut query = vec![0; length.into()];
-        let Ok(Ok(_)) = timeout(IDLE_MAX, stream.read_exact(&mut query)).await else { return };
+        let Ok(Ok(_)) = timeout(IDLE_TIMEOUT, stream.read_exact(&mut query)).await else { return };
         let Some(response) = respond(&query, origin, &state, &external).await else { return };
         let Ok(length) = u16::try_from(response.len()) else { return };
         let framed = [&length.to_be_bytes()[..], &response].concat();
-        let Ok(Ok(())) = timeout(IDLE_MAX, stream.write_all(&framed)).await else { return };
+        let Ok(Ok(())) = timeout(IDLE_TIMEOUT, stream.write_all(&framed)).await else { return };
     }
 }
 
 async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external: &ExternalResolver) -> Option<Vec<u8>> {
     let range = state.tables.borrow().service_cidr?;
-    let caller = state.callers.who(origin.client, range).await;
-    let tables = tables_for(query, &caller, state).await;
+    let caller = state.callers.identify(origin.client, range).await;
+    let tables = tables_for_query(query, &caller, state).await;
 
     match reply(query, &tables, &caller) {
-        Reply::Answer(response) => {
+        Reply::Response(response) => {
             if is_name_error(&response) {
                 observe_unresolved(query, &tables, &caller, state);
             }
@@ -142,28 +148,30 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
             let coverage = Arc::clone(&state.coverage.read().unwrap_or_else(PoisonError::into_inner));
             query.respond(records::addresses(query.service, &caller, own, &tables, &coverage), origin.transport)
         }
-        Reply::Local if origin.server == network::direct_resolver(range) => failure(query, ResponseCode::Refused),
+        Reply::Local if origin.server == network::direct_resolver(range) => {
+            error_response(query, ResponseCode::Refused)
+        }
         Reply::Local | Reply::External => {
             let mut upstream = None;
             let response = external.resolve(query, origin.transport, |result| upstream = Some(result)).await;
 
-            // Some resolvers reject every name without a dot, so a misspelt service says nothing about their health.
+            // Some resolvers reject every name without a dot, so a misspelt service does not indicate a failure of theirs.
             let is_service =
                 response.as_deref().is_none_or(is_name_error) && observe_unresolved(query, &tables, &caller, state);
             if let Some(result) = upstream.filter(|_| !is_service) {
                 state.services.observe(Observation::UpstreamQuery(result));
             }
-            response.or_else(|| failure(query, ResponseCode::ServFail))
+            response.or_else(|| error_response(query, ResponseCode::ServFail))
         }
-        Reply::Nothing => None,
+        Reply::Ignore => None,
     }
 }
 
 /// The current tables, or the announced ones if the query may be for a service that they add.
-async fn tables_for(query: &[u8], caller: &Caller, state: &DiscoveryState) -> Arc<Tables> {
+async fn tables_for_query(query: &[u8], caller: &Caller, state: &DiscoveryState) -> Arc<Tables> {
     let announced = *state.announced.borrow();
     let current = Arc::clone(&state.tables.borrow());
-    if current.number >= announced || unresolved(query, &current, caller).is_none() {
+    if current.number >= announced || classify_unresolved(query, &current, caller).is_none() {
         return current;
     }
 
@@ -187,9 +195,9 @@ async fn own_address(client: IpAddr, service: NamedService<'_>, state: &Discover
 
 /// Counts a failed lookup for the node's report. Returns whether the query has the form of a service's name.
 fn observe_unresolved(query: &[u8], tables: &Tables, caller: &Caller, state: &DiscoveryState) -> bool {
-    let Some((observation, kind)) = unresolved(query, tables, caller) else { return false };
+    let Some((observation, kind)) = classify_unresolved(query, tables, caller) else { return false };
 
-    // Clients ask for A and AAAA records together, which is one lookup.
+    // Clients query A and AAAA records together, which is one lookup.
     if kind == RecordType::A {
         state.services.observe(observation);
     }

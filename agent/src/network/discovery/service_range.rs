@@ -1,4 +1,4 @@
-//! Opening the service range on this node: the route, the check that no other Orca server uses the range, and the listeners.
+//! Opens the service range on this node: adds its route, checks that no other Orca server uses it, and starts the listeners.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -31,45 +31,49 @@ impl ServiceRange {
     pub async fn new(
         range: Ipv4Net,
         previous: Option<ServiceRange>,
-        world: &Arc<DiscoveryState>,
+        state: &Arc<DiscoveryState>,
     ) -> (Result<ServiceRange, DiscoveryError>, Option<NotSteered>) {
-        let (is_off, pins) = (world.switch.is_off(), world.switch.pins_of_containers());
+        let is_off = state.switch.is_off();
+        let pins = state.switch.pins_of_containers();
         let previous = previous.filter(|previous| previous.range == range);
-        let _lock = match previous.is_none().then(|| claim(range, world)).transpose() {
+        let _lock = match previous.is_none().then(|| claim(range, state)).transpose() {
             Ok(lock) => lock,
-            Err(fault) => {
-                unpin(world);
-                return (Err(fault), None);
+            Err(error) => {
+                remove_lookup_program(state);
+                return (Err(error), None);
             }
         };
+
         let steered = match is_off {
             true => Err(NotSteered::Disabled),
-            false => Listeners::steer(range, pins.clone(), world).await,
+            false => Listeners::steer(range, pins.clone(), state).await,
         };
         let (listeners, not_steered) = match (steered, previous) {
             (Ok(listeners), _) => (Ok(listeners), None),
-            (Err(why), Some(previous)) if !previous.listeners.is_steered() => (Ok(previous.listeners), Some(why)),
-            (Err(why), _previous) => {
+            (Err(reason), Some(previous)) if !previous.listeners.is_steered() => (Ok(previous.listeners), Some(reason)),
+            (Err(reason), _previous) => {
                 let mut listeners =
-                    Listeners::bind(range, world).await.map_err(|source| DiscoveryError::of(range, source));
+                    Listeners::bind(range, state).await.map_err(|source| DiscoveryError::from_io(range, source));
                 if let Ok(listeners) = &mut listeners {
-                    let tables = Arc::clone(&world.tables.borrow());
-                    listeners.follow(range, &tables, world);
+                    let tables = Arc::clone(&state.tables.borrow());
+                    listeners.apply(range, &tables, state);
                 }
-                unpin(world);
-                (listeners, Some(why))
+                remove_lookup_program(state);
+                (listeners, Some(reason))
             }
         };
+
         if let Err(error) = Lookup::remove_abandoned(&pins, range) {
             warn!(%error, %range, "cannot remove the eBPF program that another data directory left for the range");
         }
+
         (listeners.map(|listeners| ServiceRange { range, is_off, listeners }), not_steered)
     }
 }
 
 /// Removes the program of an earlier process, which refuses all traffic to its range.
-pub fn unpin(world: &DiscoveryState) {
-    match Lookup::remove(&world.switch.pins_of_containers()) {
+pub fn remove_lookup_program(state: &DiscoveryState) {
+    match Lookup::remove(&state.switch.pins_of_containers()) {
         // An unprivileged process cannot even see whether there is one.
         Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
             warn!(error = chain(&error), "cannot remove the eBPF program for service addresses");
@@ -79,30 +83,33 @@ pub fn unpin(world: &DiscoveryState) {
 }
 
 /// Makes the range local and checks that it is free. The returned socket excludes other servers until this one listens.
-fn claim(range: Ipv4Net, world: &DiscoveryState) -> Result<UnixDatagram, DiscoveryError> {
+fn claim(range: Ipv4Net, state: &DiscoveryState) -> Result<UnixDatagram, DiscoveryError> {
     // Loopback addresses are already local.
     if !range.network().is_loopback() {
-        if let Some(taken) = route::overlapping(range) {
+        if let Some(taken) = route::overlapping_route(range) {
             return Err(DiscoveryError::Overlap { range, taken });
         }
-        route::make_local(range).map_err(|source| DiscoveryError::of(range, source))?;
+        route::make_local(range).map_err(|source| DiscoveryError::from_io(range, source))?;
     }
+
     let resolver = network::resolver(range);
-    let lock = match world.is_successor {
+    let lock = match state.is_successor {
         true => UnixDatagram::unbound(),
         false => SocketAddr::from_abstract_name(format!("orca-names-{resolver}"))
             .and_then(|name| UnixDatagram::bind_addr(&name)),
     };
-    let lock = lock.map_err(|source| DiscoveryError::of(range, source))?;
-    if !world.is_successor && has_listener(resolver, world) {
+    let lock = lock.map_err(|source| DiscoveryError::from_io(range, source))?;
+
+    if !state.is_successor && has_listener(resolver, state) {
         return Err(DiscoveryError::Taken(resolver));
     }
+
     Ok(lock)
 }
 
 /// A server that serves a range listens on the resolver's address, with or without the `sk_lookup` program. The sockets
 /// that this process has inherited do not count.
-fn has_listener(resolver: Ipv4Addr, world: &DiscoveryState) -> bool {
+fn has_listener(resolver: Ipv4Addr, state: &DiscoveryState) -> bool {
     let table = std::fs::read_to_string("/proc/thread-self/net/tcp").unwrap_or_default();
-    listening::listening(&table).any(|listener| listener.ip() == resolver && !world.sockets.contains(listener))
+    listening::listening(&table).any(|listener| listener.ip() == resolver && !state.sockets.contains(listener))
 }

@@ -38,24 +38,27 @@ impl SocketStore {
         (SocketStore { inherited: Mutex::new(inherited), updates: Some(updates) }, receiver)
     }
 
-    /// Duplicates of the inherited sockets with this name, if both exist and their addresses fit.
-    pub(super) fn get(&self, name: &str, fits: impl Fn(SocketAddr) -> bool) -> Option<(TcpListener, UdpSocket)> {
+    /// Duplicates of the inherited sockets with this name, if both exist and `is_expected` accepts their addresses.
+    pub(super) fn get(&self, name: &str, is_expected: impl Fn(SocketAddr) -> bool) -> Option<(TcpListener, UdpSocket)> {
         let inherited = self.inherited();
         let find = |kind: Type| {
-            let (_, found) = inherited.iter().find(|(own, socket)| {
-                own == name && SockRef::from(socket).r#type().ok() == Some(kind) && address(socket).is_some_and(&fits)
+            let (_, descriptor) = inherited.iter().find(|(stored_name, socket)| {
+                stored_name == name
+                    && SockRef::from(socket).r#type().ok() == Some(kind)
+                    && local_address(socket).is_some_and(&is_expected)
             })?;
-            let socket = Socket::from(found.try_clone().ok()?);
+            let socket = Socket::from(descriptor.try_clone().ok()?);
             socket.set_nonblocking(true).ok()?;
             Some(socket)
         };
-        let (connections, datagrams) = (find(Type::STREAM)?, find(Type::DGRAM)?);
+        let connections = find(Type::STREAM)?;
+        let datagrams = find(Type::DGRAM)?;
         Some((TcpListener::from_std(connections.into()).ok()?, UdpSocket::from_std(datagrams.into()).ok()?))
     }
 
     /// Whether an inherited socket is bound to this address.
     pub(super) fn contains(&self, local: SocketAddr) -> bool {
-        self.inherited().iter().any(|(_, socket)| address(socket) == Some(local))
+        self.inherited().iter().any(|(_, socket)| local_address(socket) == Some(local))
     }
 
     /// Stores these sockets and no others, and closes the inherited ones.
@@ -78,6 +81,6 @@ pub(super) fn duplicate(name: &str, (connections, datagrams): &(impl AsFd, impl 
     sockets.iter().map(|socket| Ok((name.to_owned(), socket.try_clone_to_owned()?))).collect()
 }
 
-fn address(socket: &OwnedFd) -> Option<SocketAddr> {
+fn local_address(socket: &OwnedFd) -> Option<SocketAddr> {
     SockRef::from(socket).local_addr().ok()?.as_socket()
 }

@@ -17,7 +17,7 @@ use orca_model::route::{Endpoint, Reach, Upstream};
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::response::tests::{query, words};
+use super::response::tests::{format_response, query};
 use super::*;
 use crate::testing::{no_engine, upstream};
 
@@ -26,7 +26,7 @@ const NODE: &str = "172.30.0.1";
 /// One container, with an address in the network of each project.
 const IN_SHOP: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 2);
 const IN_BLOG: Ipv4Addr = Ipv4Addr::new(172, 31, 0, 2);
-const STRANGE: Ipv4Addr = Ipv4Addr::new(172, 29, 0, 2);
+const IN_NO_PROJECT: Ipv4Addr = Ipv4Addr::new(172, 29, 0, 2);
 
 /// The data directory of a node. Dropping it also removes the node's eBPF programs from the kernel.
 struct Directory(tempfile::TempDir);
@@ -48,15 +48,15 @@ impl Drop for Directory {
 }
 
 fn ip(arguments: &str) {
-    let ended = Command::new("ip").args(arguments.split(' ')).output().expect("iproute2 is installed");
-    assert!(ended.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&ended.stderr));
+    let output = Command::new("ip").args(arguments.split(' ')).output().expect("iproute2 is installed");
+    assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Runs `work`, and everything it starts, in a private network namespace that is destroyed afterwards.
 fn in_namespace<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> thread::JoinHandle<T> {
     thread::spawn(|| {
         // SAFETY: only the network namespace of this thread changes. No memory, file or credential is shared any less, and
-        // nobody relies on which network the thread is in: it is new.
+        // nothing relies on the thread's network, because the thread is new.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.expect("root may make a network namespace");
         ip("link set lo up");
         work()
@@ -64,51 +64,54 @@ fn in_namespace<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
 }
 
 /// Runs service discovery for a node with the given tables, and a container beside it that the test controls.
-fn beside_a_node(
+fn with_node_and_container(
     is_steered: bool,
     tables: impl FnOnce() -> Tables + Send + 'static,
     container: impl FnOnce(&Container) + Send + 'static,
 ) {
     let (attached, is_attached) = mpsc::channel();
-    let (thread_of_container, container_thread) = mpsc::channel();
+    let (thread_id_sender, thread_id_receiver) = mpsc::channel();
     let container = in_namespace(move || {
-        thread_of_container.send(gettid().as_raw_nonzero()).unwrap();
-        is_attached.recv_timeout(TIMEOUT).expect("the node is there");
-        for (address, length) in [(IN_SHOP, 24), (IN_BLOG, 24), (STRANGE, 24)] {
+        thread_id_sender.send(gettid().as_raw_nonzero()).unwrap();
+        is_attached.recv_timeout(TIMEOUT).expect("the node has started");
+        for (address, length) in [(IN_SHOP, 24), (IN_BLOG, 24), (IN_NO_PROJECT, 24)] {
             ip(&format!("address add {address}/{length} dev c0"));
         }
         ip("link set c0 up");
         ip(&format!("route add default via {NODE}"));
         container(&Container);
     });
+
     let node = in_namespace(move || {
-        let of_container = container_thread.recv_timeout(TIMEOUT).unwrap();
+        let container_thread_id = thread_id_receiver.recv_timeout(TIMEOUT).unwrap();
         ip("link add n0 type veth peer name c0");
-        ip(&format!("link set c0 netns {of_container}"));
-        // As in Docker's networks, because `br_netfilter` changes how nftables sees the packets.
+        ip(&format!("link set c0 netns {container_thread_id}"));
+        // The device is on a bridge, as in Docker's networks, because `br_netfilter` changes how nftables sees the packets.
         ip("link add br0 up type bridge");
         for address in [NODE, "172.31.0.1", "172.29.0.1"] {
             ip(&format!("address add {address}/24 dev br0"));
         }
         ip("link set n0 master br0 up");
+
         let directory = Directory::new();
         directory.switch().turn(is_steered).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let neighbours: Arc<dyn MeshConnector> = Arc::new(Echo);
+            let mesh: Arc<dyn MeshConnector> = Arc::new(EchoingPeer);
             let config = orca_dataplane::Config {
                 http: vec![([127, 0, 0, 1], 0).into()],
                 workers: 1,
-                neighbours: Some(Arc::clone(&neighbours)),
+                neighbours: Some(Arc::clone(&mesh)),
                 ..Default::default()
             };
             let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+
             let networks = [("shop", "172.30.0.0/24"), ("blog", "172.31.0.0/24")];
             let networks = networks.map(|(project, network)| (Label::new(project).unwrap(), network.parse().unwrap()));
             let docker = no_engine();
             let mut tasks = JoinSet::new();
-            let callers = Callers::of_networks(networks.into());
-            let names = Discovery::start_for(
+            let callers = Callers::from_networks(networks.into());
+            let discovery = Discovery::start_with_callers(
                 callers,
                 Direct::default(),
                 directory.switch(),
@@ -117,17 +120,20 @@ fn beside_a_node(
                 PreviousProcess::default(),
                 &mut tasks,
             );
+
             let tables = Arc::new(tables());
             dataplane.apply(Arc::clone(&tables)).await;
-            names.apply(tables).await;
-            assert_eq!(docker.naming().await, DnsMode::Resolver([10, 212, 0, 1].into()), "{:?}", names.fault());
+            discovery.apply(tables).await;
+            assert_eq!(docker.naming().await, DnsMode::Resolver([10, 212, 0, 1].into()), "{:?}", discovery.fault());
+
             attached.send(()).unwrap();
-            let ended = tokio::task::spawn_blocking(move || container.join());
-            if let Err(panicked) = ended.await.unwrap() {
+            let joined = tokio::task::spawn_blocking(move || container.join());
+            if let Err(panicked) = joined.await.unwrap() {
                 std::panic::resume_unwind(panicked);
             }
         });
     });
+
     if let Err(panicked) = node.join() {
         std::panic::resume_unwind(panicked);
     }
@@ -135,22 +141,23 @@ fn beside_a_node(
 
 /// Another node, on which every replica sends its number and any undeclared port, and then echoes its input.
 #[derive(Debug)]
-struct Echo;
+struct EchoingPeer;
 
-impl MeshConnector for Echo {
+impl MeshConnector for EchoingPeer {
     fn connect(&self, node: NodeId, replica: ReplicaId, channel: Channel, port: Option<u16>) -> Connecting<'_> {
         let (ours, mut theirs) = tokio::io::duplex(1024);
         tokio::spawn(async move {
             let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-            let hello = format!("{node} {replica}{port}\n");
-            let length = u16::try_from(hello.len()).unwrap().to_be_bytes();
+            let greeting = format!("{node} {replica}{port}\n");
+            let length = u16::try_from(greeting.len()).unwrap().to_be_bytes();
             let framing = if channel == Channel::Datagrams { &length[..] } else { &[] };
-            theirs.write_all(&[framing, hello.as_bytes()].concat()).await.unwrap();
+            theirs.write_all(&[framing, greeting.as_bytes()].concat()).await.unwrap();
             let mut bytes = [0; 1024];
             while let Ok(length @ 1..) = theirs.read(&mut bytes).await {
                 theirs.write_all(&bytes[..length]).await.unwrap();
             }
         });
+
         Box::pin(async { Ok(Box::new(ours) as Box<dyn orca_dataplane::mesh::Duplex>) })
     }
 }
@@ -160,28 +167,29 @@ struct Container;
 
 impl Container {
     /// The resolver's response to a query from this address of the container.
-    fn look_up(&self, from: Ipv4Addr, name: &str) -> String {
+    fn resolve(&self, from: Ipv4Addr, name: &str) -> String {
         let socket = UdpSocket::bind((from, 0)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.connect("10.212.0.1:53").unwrap();
         socket.send(&query(name, RecordType::A)).unwrap();
-        let mut answer = [0; 512];
-        let length = socket.recv(&mut answer).unwrap();
-        words(&answer[..length])
+        let mut response = [0; 512];
+        let length = socket.recv(&mut response).unwrap();
+        format_response(&response[..length])
     }
 
     /// Sends a request over a connection, and reads until EOF.
-    fn ask(&self, from: Ipv4Addr, to: &str, question: &str) -> io::Result<String> {
+    fn request(&self, from: Ipv4Addr, to: &str, request: &str) -> io::Result<String> {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None)?;
         socket.bind(&SocketAddr::from((from, 0)).into())?;
         socket.connect_timeout(&to.parse::<SocketAddr>().unwrap().into(), TIMEOUT)?;
         let mut stream = TcpStream::from(socket);
         stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(question.as_bytes())?;
+
+        stream.write_all(request.as_bytes())?;
         stream.shutdown(std::net::Shutdown::Write)?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response)
     }
 }
 
@@ -194,28 +202,31 @@ fn tables(services: impl IntoIterator<Item = (&'static str, Arc<Upstream>)>) -> 
     Tables { services: services.collect(), service_cidr: Some(network::SERVICE_CIDR), ..Tables::default() }
 }
 
-/// A local replica that responds to each connection and datagram with `says` and the received data.
-fn replica(says: &'static str) -> Reach {
-    replica_at(0, says)
+/// A local replica that responds to each connection and datagram with `prefix` and the received data.
+fn replica(prefix: &'static str) -> Reach {
+    replica_at(0, prefix)
 }
 
-fn replica_at(port: u16, says: &'static str) -> Reach {
+fn replica_at(port: u16, prefix: &'static str) -> Reach {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
     let address = listener.local_addr().unwrap();
     let socket = UdpSocket::bind(address).unwrap();
     thread::spawn(move || {
         for stream in listener.incoming() {
-            let (mut stream, mut question) = (stream.unwrap(), String::new());
-            stream.read_to_string(&mut question).unwrap();
-            stream.write_all(format!("{says} {question}").as_bytes()).unwrap();
+            let mut stream = stream.unwrap();
+            let mut request = String::new();
+            stream.read_to_string(&mut request).unwrap();
+            stream.write_all(format!("{prefix} {request}").as_bytes()).unwrap();
         }
     });
+
     thread::spawn(move || {
-        let mut question = vec![0; 65_536];
-        while let Ok((length, from)) = socket.recv_from(&mut question) {
-            socket.send_to(&[says.as_bytes(), b" ", &question[..length]].concat(), from).unwrap();
+        let mut request = vec![0; 65_536];
+        while let Ok((length, from)) = socket.recv_from(&mut request) {
+            socket.send_to(&[prefix.as_bytes(), b" ", &request[..length]].concat(), from).unwrap();
         }
     });
+
     Reach::Here(address)
 }
 
@@ -236,8 +247,8 @@ fn containers_reach_services_by_name_wherever_their_replicas_are() {
 
 fn reach_services(is_steered: bool) {
     let services = || {
-        let near = upstream(endpoint(16, false), &[Reach::Here("172.30.0.9:6379".parse().unwrap())]);
-        let far = upstream(endpoint(18, true), &[Reach::Via(NodeId(2))]);
+        let local = upstream(endpoint(16, false), &[Reach::Here("172.30.0.9:6379".parse().unwrap())]);
+        let remote = upstream(endpoint(18, true), &[Reach::Via(NodeId(2))]);
         // The proxy and an unrelated process listen on service ports on all addresses.
         for (port, is_shared) in [(80, true), (81, false)] {
             let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
@@ -246,48 +257,51 @@ fn reach_services(is_steered: bool) {
             socket.listen(1).unwrap();
             std::mem::forget(socket);
         }
-        let at = |last, port| upstream(Endpoint { port: Some(port), ..endpoint(last, false) }, &[replica("web")]);
+
+        let web = |last, port| upstream(Endpoint { port: Some(port), ..endpoint(last, false) }, &[replica("web")]);
         tables([
-            ("shop/web", at(19, 80)),
-            ("shop/shadowed", at(20, 81)),
-            ("shop/near", near),
+            ("shop/web", web(19, 80)),
+            ("shop/shadowed", web(20, 81)),
+            ("shop/near", local),
             ("shop/cache", upstream(endpoint(17, false), &[replica("cache")])),
-            ("shop/far", far),
+            ("shop/far", remote),
         ])
     };
-    beside_a_node(is_steered, services, move |container| {
-        assert_eq!(container.look_up(IN_SHOP, "near."), "NoError 10.212.0.16 1s");
-        assert_eq!(container.look_up(IN_SHOP, "cache."), "NoError 10.212.0.17 1s");
-        assert_eq!(container.look_up(IN_BLOG, "far.shop."), "NoError 10.212.0.18 1s");
-        assert_eq!(container.look_up(STRANGE, "far.shop."), "Refused");
+    with_node_and_container(is_steered, services, move |container| {
+        assert_eq!(container.resolve(IN_SHOP, "near."), "NoError 10.212.0.16 1s");
+        assert_eq!(container.resolve(IN_SHOP, "cache."), "NoError 10.212.0.17 1s");
+        assert_eq!(container.resolve(IN_BLOG, "far.shop."), "NoError 10.212.0.18 1s");
+        assert_eq!(container.resolve(IN_NO_PROJECT, "far.shop."), "Refused");
 
-        assert_eq!(container.ask(IN_SHOP, "10.212.0.17:6379", "get a").unwrap(), "cache get a");
-        assert_eq!(container.ask(IN_BLOG, "10.212.0.18:6379", "get b").unwrap(), "n2 r1\nget b");
-        assert_eq!(container.ask(IN_SHOP, "10.212.0.19:80", "get c").unwrap(), "web get c");
-        assert_eq!(container.ask(IN_SHOP, "10.212.0.20:81", "get d").unwrap(), "web get d");
+        assert_eq!(container.request(IN_SHOP, "10.212.0.17:6379", "get a").unwrap(), "cache get a");
+        assert_eq!(container.request(IN_BLOG, "10.212.0.18:6379", "get b").unwrap(), "n2 r1\nget b");
+        assert_eq!(container.request(IN_SHOP, "10.212.0.19:80", "get c").unwrap(), "web get c");
+        assert_eq!(container.request(IN_SHOP, "10.212.0.20:81", "get d").unwrap(), "web get d");
+
         // Clients of another project, or of no project, are refused.
-        let refused = |from: Ipv4Addr, to: &str| container.ask(from, to, "get a").unwrap_err().kind();
+        let refused = |from: Ipv4Addr, to: &str| container.request(from, to, "get a").unwrap_err().kind();
         assert_eq!(refused(IN_BLOG, "10.212.0.17:6379"), io::ErrorKind::ConnectionReset);
-        assert_eq!(refused(STRANGE, "10.212.0.18:6379"), io::ErrorKind::ConnectionReset);
+        assert_eq!(refused(IN_NO_PROJECT, "10.212.0.18:6379"), io::ErrorKind::ConnectionReset);
         // No replica listens on this port, and no service has this address.
         assert_eq!(refused(IN_SHOP, "10.212.0.17:82"), io::ErrorKind::ConnectionReset);
-        assert!(container.ask(IN_SHOP, "10.212.0.99:82", "get a").is_err());
+        assert!(container.request(IN_SHOP, "10.212.0.99:82", "get a").is_err());
 
         let socket = UdpSocket::bind((IN_SHOP, 0)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut answer = [0; 512];
-        let mut hear = || {
-            let length = socket.recv(&mut answer).unwrap();
-            String::from_utf8_lossy(&answer[..length]).into_owned()
+        let mut response = [0; 512];
+        let mut receive = || {
+            let length = socket.recv(&mut response).unwrap();
+            String::from_utf8_lossy(&response[..length]).into_owned()
         };
-        for question in ["one", "two"] {
+        for request in ["one", "two"] {
             socket.connect("10.212.0.17:6379").unwrap();
-            socket.send(question.as_bytes()).unwrap();
-            assert_eq!(hear(), format!("cache {question}"));
+            socket.send(request.as_bytes()).unwrap();
+            assert_eq!(receive(), format!("cache {request}"));
         }
+
         socket.connect("10.212.0.18:6379").unwrap();
         socket.send(b"three").unwrap();
-        assert_eq!((hear(), hear()), ("n2 r1\n".to_owned(), "three".to_owned()));
+        assert_eq!((receive(), receive()), ("n2 r1\n".to_owned(), "three".to_owned()));
     });
 }
 
@@ -308,17 +322,18 @@ fn reach_every_port(is_steered: bool) {
             ("shop/far", upstream(portless(18), &[Reach::Via(NodeId(2))])),
         ])
     };
-    beside_a_node(is_steered, services, |container| {
-        assert_eq!(container.look_up(IN_SHOP, "far."), "NoError 10.212.0.18 1s");
-        assert_eq!(container.ask(IN_BLOG, "10.212.0.16:6379", "a").unwrap(), "cache a");
-        // One socket for all services, as some clients use.
+    with_node_and_container(is_steered, services, |container| {
+        assert_eq!(container.resolve(IN_SHOP, "far."), "NoError 10.212.0.18 1s");
+        assert_eq!(container.request(IN_BLOG, "10.212.0.16:6379", "a").unwrap(), "cache a");
+
+        // Some clients use one socket for all services.
         let socket = UdpSocket::bind((IN_SHOP, 0)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         for (to, prefix) in
             [("10.212.0.16:9000", "admin "), ("10.212.0.17:9000", "admin "), ("10.212.0.18:9000", "n2 r1:9000\n")]
         {
-            assert_eq!(container.ask(IN_SHOP, to, "a").unwrap(), format!("{prefix}a"));
-            assert!(container.ask(IN_BLOG, to, "a").is_err(), "another project reached {to}");
+            assert_eq!(container.request(IN_SHOP, to, "a").unwrap(), format!("{prefix}a"));
+            assert!(container.request(IN_BLOG, to, "a").is_err(), "another project reached {to}");
             socket.send_to(b"a", to).unwrap();
             let mut response = [0; 64];
             let (length, from) = socket.recv_from(&mut response).unwrap();
@@ -359,36 +374,37 @@ fn only_its_own_project_reaches_an_unready_replica() {
     }
 
     for is_steered in [true, false] {
-        beside_a_node(is_steered, unready_services, |container| {
-            assert_eq!(container.look_up(IN_SHOP, "self."), "NoError 172.30.0.2 1s");
-            assert_eq!(container.look_up(IN_SHOP, "tasks.far."), "NoError 10.212.255.252 1s");
-            assert!(container.ask(IN_SHOP, "10.212.0.16:6379", "a").is_err(), "the declared port needs readiness");
+        with_node_and_container(is_steered, unready_services, |container| {
+            assert_eq!(container.resolve(IN_SHOP, "self."), "NoError 172.30.0.2 1s");
+            assert_eq!(container.resolve(IN_SHOP, "tasks.far."), "NoError 10.212.255.252 1s");
+            assert!(container.request(IN_SHOP, "10.212.0.16:6379", "a").is_err(), "the declared port needs readiness");
 
             for (to, expected) in [
                 ("10.212.0.16:9000", "peer a"),
                 ("10.212.0.17:9000", "n2 r2:9000\na"),
                 ("10.212.255.252:9000", "n2 r2:9000\na"),
             ] {
-                assert_eq!(container.ask(IN_SHOP, to, "a").unwrap(), expected);
-                assert!(container.ask(IN_BLOG, to, "a").is_err(), "another project reached {to}");
+                assert_eq!(container.request(IN_SHOP, to, "a").unwrap(), expected);
+                assert!(container.request(IN_BLOG, to, "a").is_err(), "another project reached {to}");
             }
         });
     }
 }
 
 #[test]
-fn a_service_without_a_ready_replica_has_a_name_and_refuses() {
+fn a_service_without_a_ready_replica_resolves_and_resets_connections() {
     if !is_root() {
         return;
     }
+
     let services = || {
         let mut stopped = upstream(endpoint(16, false), &[]);
         Arc::make_mut(&mut stopped).absence = orca_model::route::Absence::Stopped;
         tables([("shop/stopped", stopped)])
     };
-    beside_a_node(true, services, |container| {
-        assert_eq!(container.look_up(IN_SHOP, "stopped.shop."), "NoError 10.212.0.16 1s");
-        let refused = container.ask(IN_SHOP, "10.212.0.16:6379", "get a").unwrap_err();
+    with_node_and_container(true, services, |container| {
+        assert_eq!(container.resolve(IN_SHOP, "stopped.shop."), "NoError 10.212.0.16 1s");
+        let refused = container.request(IN_SHOP, "10.212.0.16:6379", "get a").unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionReset);
     });
 }

@@ -42,7 +42,7 @@ pub async fn open(range: Ipv4Net, state: &DiscoveryState) -> Result<(TcpListener
         return Err(TproxyError::HostAddress(address));
     }
 
-    let sockets = open_sockets(range, state).map_err(|error| TproxyError::Sockets(listener(range), error))?;
+    let sockets = open_sockets(range, state).map_err(|error| TproxyError::Sockets(listener_address(range), error))?;
     install(range, state).await.map_err(TproxyError::Rules)?;
 
     Ok(sockets)
@@ -78,15 +78,15 @@ pub async fn remove(state: &DiscoveryState) {
     }
 }
 
-fn listener(range: Ipv4Net) -> SocketAddrV4 {
+fn listener_address(range: Ipv4Net) -> SocketAddrV4 {
     SocketAddrV4::new(network::direct_resolver(range), PORT)
 }
 
 fn open_sockets(range: Ipv4Net, state: &DiscoveryState) -> io::Result<(TcpListener, Datagrams)> {
-    let address = SocketAddr::V4(listener(range));
-    let (connections, datagrams) = match state.sockets.get(FORWARDER, |own| own == address) {
+    let address = SocketAddr::V4(listener_address(range));
+    let (connections, datagrams) = match state.sockets.get(FORWARDER, |local| local == address) {
         Some(inherited) => inherited,
-        None => socket::both(address, Share::WithOwn)?,
+        None => socket::bind_tcp_and_udp(address, Share::WithOwn)?,
     };
 
     SockRef::from(&connections).set_ip_transparent_v4(true)?;
@@ -99,7 +99,7 @@ async fn install(range: Ipv4Net, state: &DiscoveryState) -> io::Result<()> {
     let table = state.switch.tproxy_table();
     let first = network::address(range, network::FIRST).ok_or(io::ErrorKind::InvalidInput)?;
 
-    spawn_blocking(move || table.install(&(first..=range.broadcast()), listener(range))).await?
+    spawn_blocking(move || table.install(&(first..=range.broadcast()), listener_address(range))).await?
 }
 
 /// `br_netfilter` registers its hooks when the module is loaded and a bridge exists.

@@ -62,59 +62,63 @@ pub enum NotSteered {
 
 impl Listeners {
     /// Serves the resolver and all services through the `sk_lookup` program.
-    pub async fn steer(range: Ipv4Net, pins: PathBuf, world: &Arc<DiscoveryState>) -> Result<Listeners, NotSteered> {
+    pub async fn steer(range: Ipv4Net, pins: PathBuf, state: &Arc<DiscoveryState>) -> Result<Listeners, NotSteered> {
         // The program would refuse all connections to that address, including SSH.
         if let Some(address) = route::host_address_in(range) {
             return Err(NotSteered::HostAddress(address));
         }
-        let destinations = destinations(range, &world.tables.borrow());
-        let (resolver, forwarder) =
-            (steered_sockets(RESOLVER, range, world)?, steered_sockets(FORWARDER, range, world)?);
+
+        let destinations = destinations(range, &state.tables.borrow());
+        let resolver = steered_sockets(RESOLVER, range, state)?;
+        let forwarder = steered_sockets(FORWARDER, range, state)?;
         let mut stored = duplicate(RESOLVER, &resolver)?;
         stored.extend(duplicate(FORWARDER, &forwarder)?);
+
         let attached = spawn_blocking(move || {
             let sockets = [(Listener::Resolver, &resolver), (Listener::Forwarder, &forwarder)]
                 .map(|(listener, (tcp, udp))| Sockets { listener, tcp: tcp.as_fd(), udp: udp.as_fd() });
             Lookup::attach(&pins, range, &sockets, destinations).map(|lookup| (lookup, resolver, forwarder))
         });
+
         let (lookup, resolver, (connections, datagrams)) = attached.await.map_err(io::Error::other)??;
-        world.sockets.replace(stored);
-        let mut tasks = server::serve(vec![resolver], range, world);
-        tasks.spawn(world.forward().connections(connections));
-        tasks.spawn(world.forward().datagrams(datagrams));
-        tproxy::remove(world).await;
+
+        state.sockets.replace(stored);
+        let mut tasks = server::serve(vec![resolver], range, state);
+        tasks.spawn(state.forwarder().serve_connections(connections));
+        tasks.spawn(state.forwarder().serve_datagrams(datagrams));
+        tproxy::remove(state).await;
         Ok(Listeners { mode: Mode::Steered(lookup), _tasks: tasks })
     }
 
     /// Serves the resolver and the services without eBPF.
-    pub async fn bind(range: Ipv4Net, world: &Arc<DiscoveryState>) -> io::Result<Listeners> {
+    pub async fn bind(range: Ipv4Net, state: &Arc<DiscoveryState>) -> io::Result<Listeners> {
         let mut stored = Vec::new();
         let mut resolvers = Vec::new();
         for address in resolver_addresses(range) {
-            let sockets = bind_resolver(address, world)?;
+            let sockets = bind_resolver(address, state)?;
             stored.extend(duplicate(RESOLVER, &sockets)?);
             resolvers.push(sockets);
         }
 
-        let forwarder = tproxy::open(range, world).await;
-        let mut tasks = server::serve(resolvers, range, world);
+        let forwarder = tproxy::open(range, state).await;
+        let mut tasks = server::serve(resolvers, range, state);
         let mode = match forwarder {
             Ok(sockets) => {
                 stored.extend(duplicate(FORWARDER, &sockets)?);
                 let (connections, datagrams) = sockets;
-                tasks.spawn(world.forward().connections(connections));
-                tasks.spawn(world.forward().datagrams(datagrams));
-                tasks.spawn(tproxy::maintain(range, Arc::clone(world)));
+                tasks.spawn(state.forwarder().serve_connections(connections));
+                tasks.spawn(state.forwarder().serve_datagrams(datagrams));
+                tasks.spawn(tproxy::maintain(range, Arc::clone(state)));
                 Mode::Tproxy
             }
             Err(reason) => Mode::Bound { ports: BTreeMap::new(), reason },
         };
 
-        world.sockets.replace(stored);
+        state.sockets.replace(stored);
         Ok(Listeners { mode, _tasks: tasks })
     }
 
-    /// Why only the declared ports of the virtual addresses are served, if that is so.
+    /// Why only the declared ports of the virtual addresses are served; `None` if all ports are.
     pub fn limitation(&self) -> Option<String> {
         match &self.mode {
             Mode::Steered(_) | Mode::Tproxy => None,
@@ -127,42 +131,46 @@ impl Listeners {
     }
 
     /// Listens for these services and no others. Returns the addresses at which that failed.
-    pub fn follow(&mut self, range: Ipv4Net, tables: &Tables, world: &DiscoveryState) -> BTreeSet<Ipv4Addr> {
+    pub fn apply(&mut self, range: Ipv4Net, tables: &Tables, state: &DiscoveryState) -> BTreeSet<Ipv4Addr> {
         match &mut self.mode {
             Mode::Steered(lookup) => {
                 let desired = destinations(range, tables);
                 if let Err(error) = lookup.apply(&desired) {
                     warn!(error = chain(&error), "cannot update the kernel's table of service addresses; retrying");
                 }
-                desired.keys().filter(|one| !lookup.contains(one)).map(|missing| missing.address).collect()
+                desired
+                    .keys()
+                    .filter(|destination| !lookup.contains(destination))
+                    .map(|missing| missing.address)
+                    .collect()
             }
             Mode::Tproxy => BTreeSet::new(),
-            Mode::Bound { ports, .. } => bind_services(ports, tables, world),
+            Mode::Bound { ports, .. } => bind_services(ports, tables, state),
         }
     }
 }
 
 /// Serves the resolver on the sockets to which the previous process's program still steers, until the result is dropped.
 /// Bound sockets are not served this early, because the services' ports are not open yet.
-pub fn serve_inherited_resolver(world: &Arc<DiscoveryState>) -> Option<JoinSet<()>> {
-    let range = world.tables.borrow().service_cidr?;
-    let (connections, datagrams) = world.sockets.get(RESOLVER, |address| is_steered_address(address, range))?;
+pub fn serve_inherited_resolver(state: &Arc<DiscoveryState>) -> Option<JoinSet<()>> {
+    let range = state.tables.borrow().service_cidr?;
+    let (connections, datagrams) = state.sockets.get(RESOLVER, |address| is_steered_address(address, range))?;
     let datagrams = Datagrams::steered(datagrams, range.network()).ok()?;
-    Some(server::serve(vec![(connections, datagrams)], range, world))
+    Some(server::serve(vec![(connections, datagrams)], range, state))
 }
 
 fn resolver_addresses(range: Ipv4Net) -> [Ipv4Addr; 2] {
     [network::resolver(range), network::direct_resolver(range)]
 }
 
-fn bind_resolver(address: Ipv4Addr, world: &DiscoveryState) -> io::Result<(TcpListener, Datagrams)> {
+fn bind_resolver(address: Ipv4Addr, state: &DiscoveryState) -> io::Result<(TcpListener, Datagrams)> {
     // A service may expose this port on all addresses of the node. The resolver's socket takes precedence.
-    let is_exposed = world.tables.borrow().exposed.keys().any(|port| port.number.get() == server::PORT);
-    let share = if world.is_successor || is_exposed { Share::WithOwn } else { Share::Nobody };
+    let is_exposed = state.tables.borrow().exposed.keys().any(|port| port.number.get() == server::PORT);
+    let share = if state.is_successor || is_exposed { Share::WithOwn } else { Share::Exclusive };
 
     let address = SocketAddr::from((address, server::PORT));
-    let inherited = world.sockets.get(RESOLVER, |own| own == address);
-    let (connections, datagrams) = inherited.map_or_else(|| socket::both(address, share), Ok)?;
+    let inherited = state.sockets.get(RESOLVER, |local| local == address);
+    let (connections, datagrams) = inherited.map_or_else(|| socket::bind_tcp_and_udp(address, share), Ok)?;
 
     Ok((connections, Datagrams::new(datagrams)?))
 }
@@ -172,10 +180,10 @@ fn is_steered_address(address: SocketAddr, range: Ipv4Net) -> bool {
 }
 
 /// The inherited sockets with this name, or new ones.
-fn steered_sockets(name: &str, range: Ipv4Net, world: &DiscoveryState) -> Result<(TcpListener, Datagrams), NotSteered> {
-    let (connections, datagrams) = match world.sockets.get(name, |address| is_steered_address(address, range)) {
+fn steered_sockets(name: &str, range: Ipv4Net, state: &DiscoveryState) -> Result<(TcpListener, Datagrams), NotSteered> {
+    let (connections, datagrams) = match state.sockets.get(name, |address| is_steered_address(address, range)) {
         Some(inherited) => inherited,
-        None => socket::both(SocketAddr::from((network::resolver(range), 0)), Share::Nobody)?,
+        None => socket::bind_tcp_and_udp(SocketAddr::from((network::resolver(range), 0)), Share::Exclusive)?,
     };
     match Datagrams::steered(datagrams, range.network()) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(NotSteered::NoRawSockets),
@@ -186,6 +194,7 @@ fn steered_sockets(name: &str, range: Ipv4Net, world: &DiscoveryState) -> Result
 fn destinations(range: Ipv4Net, tables: &Tables) -> BTreeMap<Destination, Listener> {
     let resolvers = resolver_addresses(range)
         .map(|address| (Destination { address, port: Some(server::PORT) }, Listener::Resolver));
+
     let replicas = replica_addresses::assign(tables).into_keys();
     let replicas = replicas.map(|address| (Destination { address, port: None }, Listener::Forwarder));
     let services = tables.services.values().filter_map(|upstream| {
@@ -196,7 +205,7 @@ fn destinations(range: Ipv4Net, tables: &Tables) -> BTreeMap<Destination, Listen
     services.chain(replicas).chain(resolvers).collect()
 }
 
-fn services(tables: &Tables) -> impl Iterator<Item = (SocketAddrV4, &ServiceName)> {
+fn declared_ports(tables: &Tables) -> impl Iterator<Item = (SocketAddrV4, &ServiceName)> {
     tables.services.iter().filter_map(|(name, upstream)| {
         Some((SocketAddrV4::new(upstream.endpoint.address?, upstream.endpoint.port?), name))
     })
@@ -205,28 +214,30 @@ fn services(tables: &Tables) -> impl Iterator<Item = (SocketAddrV4, &ServiceName
 fn bind_services(
     bound: &mut BTreeMap<SocketAddrV4, JoinSet<()>>,
     tables: &Tables,
-    world: &DiscoveryState,
+    state: &DiscoveryState,
 ) -> BTreeSet<Ipv4Addr> {
-    let desired: BTreeMap<_, _> = services(tables).collect();
-    bound.retain(|at, _| desired.contains_key(at));
+    let desired: BTreeMap<_, _> = declared_ports(tables).collect();
+    bound.retain(|address, _| desired.contains_key(address));
+
     let mut taken = BTreeSet::new();
-    for (at, service) in desired {
-        if bound.contains_key(&at) {
+    for (address, service) in desired {
+        if bound.contains_key(&address) {
             continue;
         }
-        match world.forward().listen(at.into()) {
+        match state.forwarder().listen(address.into()) {
             Ok(listening) => {
-                bound.insert(at, listening);
+                bound.insert(address, listening);
             }
             Err(error) => {
                 warn!(
-                    %service, port = at.port(), %error,
+                    %service, port = address.port(), %error,
                     "a service is reachable by name only from nodes that run one of its replicas: another process \
                      listens on its port on all addresses of this node"
                 );
-                taken.insert(*at.ip());
+                taken.insert(*address.ip());
             }
         }
     }
+
     taken
 }

@@ -73,6 +73,7 @@ mod tests {
             });
             true
         });
+
         if !test.join().unwrap() {
             orca_tests::docker::record_skip("creating a network namespace needs root");
         }

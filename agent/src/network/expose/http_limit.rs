@@ -18,7 +18,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub struct HttpLimit {
-    in_proxy: Arc<ConnectionLimit>,
+    proxy_limit: Arc<ConnectionLimit>,
     ports: BTreeSet<ExposedPort>,
     /// The number of rejections that need no further warning; `None` before the first reading.
     reported: Option<u64>,
@@ -28,7 +28,7 @@ pub struct HttpLimit {
 impl HttpLimit {
     pub fn new(dataplane: &DataPlane) -> HttpLimit {
         let ports = kernel_ports(&[dataplane.addresses(), dataplane.secure_addresses()].concat());
-        HttpLimit { in_proxy: dataplane.connection_limit(), ports, ..HttpLimit::default() }
+        HttpLimit { proxy_limit: dataplane.connection_limit(), ports, ..HttpLimit::default() }
     }
 
     /// The proxy's ports that the kernel may limit.
@@ -37,16 +37,16 @@ impl HttpLimit {
     }
 
     /// Notifies the proxy of whether the kernel limits its ports.
-    pub(super) fn follow(&self, kernel: &KernelForwarder) {
-        self.in_proxy.set_in_kernel(self.ports.iter().any(|port| kernel.has_port(*port)));
+    pub(super) fn notify_proxy(&self, kernel: &KernelForwarder) {
+        self.proxy_limit.set_in_kernel(self.ports.iter().any(|port| kernel.has_port(*port)));
     }
 
     /// Logs a warning if the kernel or the proxy has rejected connections since the last one.
-    pub(super) fn log_rejections(&mut self, by_kernel: &PortsTraffic) {
+    pub(super) fn log_rejections(&mut self, kernel_traffic: &PortsTraffic) {
         let dropped =
-            self.ports.iter().filter_map(|port| by_kernel.get(port)?.drops.get(&DropReason::OverConnectionLimit));
-        let total = dropped.sum::<u64>() + self.in_proxy.rejected();
-        if let Some(rejected) = self.unreported(total, Instant::now()) {
+            self.ports.iter().filter_map(|port| kernel_traffic.get(port)?.drops.get(&DropReason::OverConnectionLimit));
+        let total = dropped.sum::<u64>() + self.proxy_limit.rejected();
+        if let Some(rejected) = self.take_unreported(total, Instant::now()) {
             warn!(
                 rejected,
                 "HTTP clients exceed `[network] connections_per_second`; raise it in cluster.toml if they should be served"
@@ -55,7 +55,7 @@ impl HttpLimit {
     }
 
     /// The number of rejections to report now, if any.
-    fn unreported(&mut self, total: u64, now: Instant) -> Option<u64> {
+    fn take_unreported(&mut self, total: u64, now: Instant) -> Option<u64> {
         // The kernel's counters may be older than this process, and restart when the programs are reloaded.
         let reported = self.reported.map_or(total, |reported| reported.min(total));
         let is_due = total > reported && self.warned_at.is_none_or(|at| now.duration_since(at) >= WARNING_INTERVAL);
@@ -69,10 +69,13 @@ impl HttpLimit {
 
 /// The kernel limits a port on all addresses. If the proxy listens on only one, other programs may use the port too.
 fn kernel_ports(listeners: &[SocketAddr]) -> BTreeSet<ExposedPort> {
-    let port = |listener: &SocketAddr| {
-        Some(ExposedPort { number: listener.port().try_into().ok()?, transport: Transport::Tcp })
-    };
-    listeners.iter().filter(|listener| listener.ip().is_unspecified()).filter_map(port).collect()
+    listeners
+        .iter()
+        .filter(|listener| listener.ip().is_unspecified())
+        .filter_map(|listener| {
+            Some(ExposedPort { number: listener.port().try_into().ok()?, transport: Transport::Tcp })
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -89,9 +92,11 @@ mod tests {
 
     #[test]
     fn new_rejections_are_reported_at_most_once_a_minute() {
-        let (mut limit, start) = (HttpLimit::default(), Instant::now());
+        let mut limit = HttpLimit::default();
+        let start = Instant::now();
         let readings = [(900, 0), (905, 5), (920, 10), (920, 65), (0, 130), (3, 135)];
-        let reported = readings.map(|(total, seconds)| limit.unreported(total, start + Duration::from_secs(seconds)));
+        let reported =
+            readings.map(|(total, seconds)| limit.take_unreported(total, start + Duration::from_secs(seconds)));
         assert_eq!(reported, [None, Some(5), None, Some(15), None, Some(3)]);
     }
 }

@@ -30,13 +30,13 @@ use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use super::plan::Forwarding;
-use super::take_out;
+use super::remove_from_kernel;
 use crate::docker::Docker;
 use crate::host::routes;
 use crate::mesh::Mesh;
 
-/// Even a busy engine responds in a fraction of this. No new tables are applied during the wait.
-const ENGINE_TIME_MAX: Duration = Duration::from_secs(2);
+/// Even under load, Docker responds in a fraction of this. No new tables are applied during the wait.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The eBPF forwarding state of this node's exposed ports.
 #[derive(Debug)]
@@ -47,11 +47,11 @@ pub struct KernelForwarder {
     mesh: Arc<Mesh>,
     kernel: Option<Kernel>,
     /// Local containers that have received connections through eBPF and may still have some.
-    known: BTreeMap<ReplicaId, KnownContainer>,
+    containers: BTreeMap<ReplicaId, KnownContainer>,
     /// The current and former addresses of the other nodes.
-    others: BTreeSet<IpAddr>,
+    peer_addresses: BTreeSet<IpAddr>,
     /// A description of how the ports are served; `None` while there is nothing to serve.
-    told: Option<String>,
+    description: Option<String>,
     /// Why eBPF is not used although a port needs it.
     failure: Option<String>,
     /// The devices that had a default route when the tables were last applied.
@@ -68,11 +68,11 @@ struct KnownContainer {
     service: ServiceName,
     /// The container's address in the tables.
     address: SocketAddr,
-    /// The container's first process, through which its connections are found; `None` if the engine did not report it.
-    process: Option<u32>,
+    /// The container's first process, through which its connections are found; `None` if Docker did not report it.
+    pid: Option<u32>,
     weight: u16,
     /// The container is draining and receives no new connections.
-    is_leaving: bool,
+    is_draining: bool,
     /// One guard per connection while the container drains, so that it is not stopped before they close.
     in_flight: Vec<InFlightGuard>,
 }
@@ -86,9 +86,9 @@ struct FailedPlan {
 }
 
 impl KnownContainer {
-    /// It counts as draining until it is found in the tables.
-    fn new(service: ServiceName, address: SocketAddr, process: Option<u32>) -> KnownContainer {
-        KnownContainer { service, address, process, weight: 1, is_leaving: true, in_flight: Vec::new() }
+    /// The container counts as draining until it is found in the tables.
+    fn new(service: ServiceName, address: SocketAddr, pid: Option<u32>) -> KnownContainer {
+        KnownContainer { service, address, pid, weight: 1, is_draining: true, in_flight: Vec::new() }
     }
 }
 
@@ -101,9 +101,9 @@ impl KernelForwarder {
             services,
             mesh,
             kernel: None,
-            known: BTreeMap::new(),
-            others: BTreeSet::new(),
-            told: None,
+            containers: BTreeMap::new(),
+            peer_addresses: BTreeSet::new(),
+            description: None,
             failure: None,
             devices: Vec::new(),
             plans: BTreeMap::new(),
@@ -112,14 +112,14 @@ impl KernelForwarder {
         }
     }
 
-    /// Whether any containers have connections that must be [monitored](KernelForwarder::look).
-    pub fn is_waiting(&self) -> bool {
-        self.known.values().any(|known| known.is_leaving)
+    /// Whether any containers have connections that must be [monitored](KernelForwarder::check_draining).
+    pub fn has_draining(&self) -> bool {
+        self.containers.values().any(|container| container.is_draining)
     }
 
     /// How the ports are served.
-    pub fn told(&self) -> Option<&str> {
-        self.told.as_deref()
+    pub fn description(&self) -> Option<&str> {
+        self.description.as_deref()
     }
 
     /// The hook of each external device, while eBPF serves the ports.
@@ -159,23 +159,26 @@ impl KernelForwarder {
         counters
             .into_iter()
             .flatten()
-            .filter_map(|of_port| Some((exposed_port(of_port.port, of_port.protocol)?, counted(&of_port))))
+            .filter_map(|port_counters| {
+                Some((exposed_port(port_counters.port, port_counters.protocol)?, port_traffic(&port_counters)))
+            })
             .collect()
     }
 
     /// Leaves all traffic to the userspace sockets at the operator's request. Connections forwarded by eBPF are broken.
     pub async fn switch_off(&mut self) {
         self.remove().await;
-        let why = "eBPF is switched off by `orca dataplane off`";
-        self.told = Some(format!("forwards connections in userspace: {why}"));
-        self.failure = Some(why.to_owned());
+        let reason = "eBPF is switched off by `orca dataplane off`";
+        self.description = Some(format!("forwards connections in userspace: {reason}"));
+        self.failure = Some(reason.to_owned());
     }
 
     /// Applies new tables. Only the ports in `open` belong to Orca: another process may hold the others. `proxy` are the
     /// ports to which the HTTP connection limit applies.
     pub async fn apply(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, proxy: &BTreeSet<ExposedPort>) {
         self.write(tables, open, proxy).await;
-        // The forwarder cannot make up for exactly the share that the kernel misses, so it takes all new clients.
+
+        // The forwarder cannot compensate for exactly the share that the kernel misses, so it takes all new clients.
         let before = self.failed_plans.len();
         for (port, plan) in self.plans.iter().filter(|(_, plan)| matches!(plan, Forwarding::Weighted { .. })) {
             if let Some(path) = self.paths.get(port).filter(|path| path.is_partial) {
@@ -184,6 +187,7 @@ impl KernelForwarder {
                 self.failed_plans.insert(*port, FailedPlan { plan: plan.clone(), replicas, cause });
             }
         }
+
         if self.failed_plans.len() > before {
             self.write(tables, open, proxy).await;
         }
@@ -196,10 +200,12 @@ impl KernelForwarder {
             // Loading fails without a default route. Other causes do not depend on the network.
             return self.failure.is_some() && routes::of_clients() != self.devices;
         };
+
         let maintained = spawn_blocking(move || {
             let has_changed = kernel.maintain();
             (kernel, has_changed)
         });
+
         // After a failure, applying the tables either restores the state or falls back to userspace.
         let Ok((kernel, has_changed)) = maintained.await else { return true };
         self.kernel = Some(kernel);
@@ -213,6 +219,7 @@ impl KernelForwarder {
         let outgoing = outgoing_ports();
         self.devices = routes::of_clients();
         self.plan(tables, open, &outgoing);
+
         let proxy_limits =
             PortLimits { packets_per_second: None, connections_per_second: tables.http_connections_per_second };
         let is_needed =
@@ -223,12 +230,15 @@ impl KernelForwarder {
             .filter(|(port, exposed)| open.contains(*port) && is_needed(port, exposed.exposure.limits))
             .collect();
         let proxy: Vec<_> = proxy.difference(open).filter(|_| !proxy_limits.is_none()).collect();
+
         if ports.is_empty() && proxy.is_empty() {
             return self.remove().await;
         }
-        if self.kernel.is_none() && !self.begin(tables).await {
+
+        if self.kernel.is_none() && !self.open_kernel(tables).await {
             return;
         }
+
         self.update_containers(tables).await;
         let mut exposed: Vec<Exposed> = proxy.into_iter().map(|port| limits_only(*port, proxy_limits)).collect();
         for (port, target) in ports {
@@ -237,37 +247,44 @@ impl KernelForwarder {
             if !outgoing.contains(&entry.port) {
                 entry.from = target.exposure.from.iter().copied().collect();
             }
-            let local = || self.backends(tables, &target.service, target.exposure.to.get());
+            let local_backends = || self.backends(tables, &target.service, target.exposure.to.get());
             exposed.push(match &self.plans[port] {
-                Forwarding::LocalFirst { nodes } => Exposed { backends: local(), nodes: nodes.clone(), ..entry },
-                Forwarding::LocalOnly { .. } => Exposed { backends: local(), ..entry },
+                Forwarding::LocalFirst { nodes } => {
+                    Exposed { backends: local_backends(), nodes: nodes.clone(), ..entry }
+                }
+                Forwarding::LocalOnly { .. } => Exposed { backends: local_backends(), ..entry },
                 Forwarding::Weighted { nodes } => {
-                    Exposed { backends: local(), nodes: nodes.clone(), spread: true, ..entry }
+                    Exposed { backends: local_backends(), nodes: nodes.clone(), spread: true, ..entry }
                 }
                 Forwarding::OpenConnectionsOnly { .. } => {
-                    let draining = local().into_iter().map(|backend| l4::Backend { draining: true, ..backend });
+                    let draining =
+                        local_backends().into_iter().map(|backend| l4::Backend { draining: true, ..backend });
                     Exposed { backends: draining.collect(), ..entry }
                 }
                 Forwarding::LimitsOnly { .. } => entry,
             });
         }
+
         // A node whose process is unreachable still relays clients.
-        self.others.extend(tables.neighbours.values().map(|mesh| mesh.ip().to_canonical()));
-        let neighbours = self.others.clone();
+        self.peer_addresses.extend(tables.neighbours.values().map(|mesh| mesh.ip().to_canonical()));
+        let peer_addresses = self.peer_addresses.clone();
+
         let Some(mut kernel) = self.kernel.take() else { return };
-        let (xdp, devices) = (tables.xdp, self.devices.clone());
+        let xdp = tables.xdp;
+        let devices = self.devices.clone();
         let applied = spawn_blocking(move || {
             kernel.set_devices(devices);
-            let mut apply = || kernel.set_xdp(xdp).and_then(|()| kernel.apply(&exposed, &neighbours));
+            let mut apply = || kernel.set_xdp(xdp).and_then(|()| kernel.apply(&exposed, &peer_addresses));
             let applied = apply().or_else(|_| apply());
             (kernel, applied)
         });
+
         match applied.await {
             Ok((kernel, Ok(unreached))) => {
                 for container in unreached {
                     debug!(id = container.id, why = container.why, "eBPF forwarding cannot reach a container");
                 }
-                self.report(kernel.summary());
+                self.set_description(kernel.summary());
                 let by_port = |path: l4::PortPath| Some((exposed_port(path.port, path.protocol)?, path));
                 self.paths = kernel.paths().into_iter().filter_map(by_port).collect();
                 self.failure = None;
@@ -275,21 +292,22 @@ impl KernelForwarder {
             }
             // Stale tables would route clients to containers that are about to be stopped. The sockets serve all
             // clients instead.
-            Ok((_, Err(fault))) => {
+            Ok((_, Err(error))) => {
                 warn!(
-                    error = chain(&fault),
+                    error = chain(&error),
                     "cannot update eBPF forwarding for exposed ports; falling back to userspace"
                 );
-                self.fall_back(&chain(&fault)).await;
+                self.fall_back(&chain(&error)).await;
             }
             Err(panicked) => {
                 warn!(%panicked, "cannot update eBPF forwarding for exposed ports; falling back to userspace");
                 self.fall_back(&panicked.to_string()).await;
             }
         }
+
         // Count after draining containers stop receiving connections but before the tables are acknowledged, because a
         // replica without connections is then stopped.
-        self.count(tables).await;
+        self.count_connections(tables).await;
     }
 
     /// Plans each open port. A weighted plan that has failed is not tried again until it or its replicas change.
@@ -309,150 +327,166 @@ impl KernelForwarder {
         let forwarded = self.plans.iter().filter(|(_, plan)| !matches!(plan, Forwarding::LimitsOnly { .. }));
         let served: BTreeSet<&ServiceName> =
             forwarded.filter_map(|(port, _)| Some(&tables.exposed.get(port)?.service)).collect();
-        self.known.retain(|_, known| served.contains(&known.service));
+        self.containers.retain(|_, container| served.contains(&container.service));
+
         let mut ready = BTreeMap::new();
         for service in served {
             let Some(upstream) = tables.services.get(service) else { continue };
             for backend in &upstream.backends {
                 let Some(address) = backend.reach.address() else { continue };
                 ready.insert(backend.replica, backend.weight);
-                let is_known = |known: &KnownContainer| known.address == address && known.process.is_some_and(is_alive);
-                if !self.known.get(&backend.replica).is_some_and(is_known) {
-                    let process = self.process(backend.replica).await;
+                let is_known =
+                    |container: &KnownContainer| container.address == address && container.pid.is_some_and(is_alive);
+                if !self.containers.get(&backend.replica).is_some_and(is_known) {
+                    let pid = self.find_pid(backend.replica).await;
                     // The container has exited since the tables were computed, and the search for its device would time out.
-                    if process == Ok(None) {
-                        self.known.remove(&backend.replica);
+                    if pid == Ok(None) {
+                        self.containers.remove(&backend.replica);
                         continue;
                     }
-                    let process = process.ok().flatten();
-                    self.known.insert(backend.replica, KnownContainer::new(service.clone(), address, process));
+                    let pid = pid.ok().flatten();
+                    self.containers.insert(backend.replica, KnownContainer::new(service.clone(), address, pid));
                 }
             }
         }
-        for (replica, known) in &mut self.known {
-            known.is_leaving = !ready.contains_key(replica);
-            known.weight = ready.get(replica).copied().unwrap_or(1);
+
+        for (replica, container) in &mut self.containers {
+            container.is_draining = !ready.contains_key(replica);
+            container.weight = ready.get(replica).copied().unwrap_or(1);
         }
     }
 
     /// The local containers of a service, at the port `to`.
     fn backends(&self, tables: &Tables, service: &ServiceName, to: u16) -> Vec<l4::Backend> {
-        let known_by = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
-        let backend = |(replica, known): (&ReplicaId, &KnownContainer)| l4::Backend {
+        let declared_port = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
+        let containers = self.containers.iter().filter(|(_, container)| container.service == *service);
+
+        let backends = containers.map(|(replica, container)| l4::Backend {
             id: replica.0,
             // Replicas of an earlier revision may use a different port.
-            address: match known_by == Some(to) && known.address.port() != 0 {
-                true => known.address,
-                false => SocketAddr::new(known.address.ip(), to),
+            address: match declared_port == Some(to) && container.address.port() != 0 {
+                true => container.address,
+                false => SocketAddr::new(container.address.ip(), to),
             },
-            weight: known.weight,
-            draining: known.is_leaving,
-        };
-        self.known.iter().filter(|(_, known)| known.service == *service).map(backend).collect()
+            weight: container.weight,
+            draining: container.is_draining,
+        });
+        backends.collect()
     }
 
     /// Checks whether draining containers still have connections. Returns true if one is gone and the tables should be
     /// reapplied.
-    pub async fn look(&mut self, tables: &Tables) -> bool {
-        let before = self.known.len();
-        self.count(tables).await;
-        self.known.len() < before
+    pub async fn check_draining(&mut self, tables: &Tables) -> bool {
+        let before = self.containers.len();
+        self.count_connections(tables).await;
+        self.containers.len() < before
     }
 
     /// Counts the connections of draining containers, and drops the containers that have exited.
-    async fn count(&mut self, tables: &Tables) {
-        let leaving: Vec<ReplicaId> =
-            self.known.iter().filter(|(_, known)| known.is_leaving).map(|(replica, _)| *replica).collect();
-        for replica in leaving {
-            let process = match self.known.get(&replica).and_then(|known| known.process) {
-                Some(process) => Some(process).filter(|process| is_alive(*process)),
-                None => match self.process(replica).await {
-                    Ok(process) => process,
-                    // The engine is unreachable, which does not affect the container's connections.
+    async fn count_connections(&mut self, tables: &Tables) {
+        let draining_replicas: Vec<ReplicaId> = self
+            .containers
+            .iter()
+            .filter(|(_, container)| container.is_draining)
+            .map(|(replica, _)| *replica)
+            .collect();
+        for replica in draining_replicas {
+            let pid = match self.containers.get(&replica).and_then(|container| container.pid) {
+                Some(pid) => Some(pid).filter(|pid| is_alive(*pid)),
+                None => match self.find_pid(replica).await {
+                    Ok(pid) => pid,
+                    // Docker is unreachable, which does not affect the container's connections.
                     Err(()) => continue,
                 },
             };
-            let (Some(process), Some(known)) = (process, self.known.get_mut(&replica)) else {
-                self.known.remove(&replica);
+            let (Some(pid), Some(container)) = (pid, self.containers.get_mut(&replica)) else {
+                self.containers.remove(&replica);
                 continue;
             };
-            known.process = Some(process);
-            let exposed = tables.exposed.values().filter(|exposed| exposed.service == known.service);
-            let ports = exposed.map(|exposed| exposed.exposure.to.get()).chain([known.address.port()]).collect();
+
+            container.pid = Some(pid);
+            let exposed = tables.exposed.values().filter(|exposed| exposed.service == container.service);
+            let ports = exposed.map(|exposed| exposed.exposure.to.get()).chain([container.address.port()]).collect();
             let connections =
-                connections_from_outside(process, &ports, tables.overlay.as_ref().map(|overlay| overlay.range));
-            known.in_flight.truncate(connections);
-            while known.in_flight.len() < connections {
-                known.in_flight.push(self.services.board(replica));
+                count_external_connections(pid, &ports, tables.overlay.as_ref().map(|overlay| overlay.range));
+
+            container.in_flight.truncate(connections);
+            while container.in_flight.len() < connections {
+                container.in_flight.push(self.services.board(replica));
             }
         }
     }
 
-    /// The first process of a replica, if it is running; an error if the engine does not respond in time.
-    async fn process(&self, replica: ReplicaId) -> Result<Option<u32>, ()> {
-        let asked = timeout(ENGINE_TIME_MAX, self.docker.process(replica)).await;
-        let answer = asked.map_err(|_| ())?.map_err(|_| ())?;
-        Ok(answer.map(|(process, _)| process))
+    /// The first process of a replica, if it is running; an error if Docker does not respond in time.
+    async fn find_pid(&self, replica: ReplicaId) -> Result<Option<u32>, ()> {
+        let response = timeout(DOCKER_TIMEOUT, self.docker.process(replica)).await;
+        let process = response.map_err(|_| ())?.map_err(|_| ())?;
+        Ok(process.map(|(pid, _)| pid))
     }
 
-    /// Starts eBPF forwarding, or resumes from the state that an earlier process left.
-    async fn begin(&mut self, tables: &Tables) -> bool {
+    /// Starts eBPF forwarding, or resumes from the state that an earlier process left. Returns whether that succeeded.
+    async fn open_kernel(&mut self, tables: &Tables) -> bool {
         let devices = self.devices.clone();
         // Other nodes recognise this node's relayed connections by these addresses.
         let addresses = self.mesh.advertised().map(|mesh| mesh.ip().to_canonical()).into_iter().collect();
         let config = l4::Config { pins: self.pins.clone(), devices, addresses, xdp: tables.xdp };
+
         let opened = match config.devices.is_empty() {
             true => {
                 Err("this node has no default route, so the network interface for client traffic is unknown".to_owned())
             }
             false => match spawn_blocking(move || Kernel::open(&config)).await {
-                Ok(opened) => opened.map_err(|why| chain(&why)),
+                Ok(opened) => opened.map_err(|error| chain(&error)),
                 Err(panicked) => Err(panicked.to_string()),
             },
         };
         let kernel = match opened {
             Ok(kernel) => kernel,
-            Err(why) => {
-                self.fall_back(&why).await;
+            Err(reason) => {
+                self.fall_back(&reason).await;
                 return false;
             }
         };
+
         // The containers to which an earlier process forwarded clients, whatever their current state.
-        for (id, address, of, port) in kernel.containers() {
-            let is_it = |exposed: &ExposedPort| (exposed.number.get(), protocol(exposed.transport)) == (port, of);
-            if let Some((_, exposed)) = tables.exposed.iter().find(|(exposed, _)| is_it(exposed)) {
-                let known = KnownContainer::new(exposed.service.clone(), address, None);
-                self.known.entry(ReplicaId(id)).or_insert(known);
+        for (id, address, container_protocol, port) in kernel.containers() {
+            let is_same_port = |exposed: &ExposedPort| {
+                (exposed.number.get(), protocol(exposed.transport)) == (port, container_protocol)
+            };
+            if let Some((_, exposed)) = tables.exposed.iter().find(|(exposed, _)| is_same_port(exposed)) {
+                let container = KnownContainer::new(exposed.service.clone(), address, None);
+                self.containers.entry(ReplicaId(id)).or_insert(container);
             }
         }
+
         self.kernel = Some(kernel);
         true
     }
 
     /// Leaves the ports to the sockets after an error. Programs that stayed attached would use maps that nothing updates.
-    async fn fall_back(&mut self, why: &str) {
-        let before = self.told.take();
+    async fn fall_back(&mut self, reason: &str) {
+        let before = self.description.take();
         self.remove().await;
-        self.told = before;
-        self.failure = Some(why.to_owned());
-        self.report(format!("forwards connections in userspace: {why}"));
+        self.description = before;
+        self.failure = Some(reason.to_owned());
+        self.set_description(format!("forwards connections in userspace: {reason}"));
     }
 
     /// Records how the ports are served, and logs a change.
-    fn report(&mut self, how: String) {
-        if self.told.as_ref() != Some(&how) {
-            info!(how, "exposed ports");
-            self.told = Some(how);
+    fn set_description(&mut self, description: String) {
+        if self.description.as_ref() != Some(&description) {
+            info!(how = description, "exposed ports");
+            self.description = Some(description);
         }
     }
 
     /// Removes all eBPF state from the kernel, including any left by an earlier process.
     async fn remove(&mut self) {
-        self.known.clear();
+        self.containers.clear();
         self.paths.clear();
-        self.told = None;
+        self.description = None;
         self.failure = None;
-        take_out(self.kernel.take(), self.pins.clone(), Kernel::remove).await;
+        remove_from_kernel(self.kernel.take(), self.pins.clone(), Kernel::remove).await;
     }
 }
 
@@ -483,16 +517,19 @@ fn exposed_port(number: u16, protocol: Protocol) -> Option<ExposedPort> {
     Some(ExposedPort { number: number.try_into().ok()?, transport })
 }
 
-fn counted(counters: &l4::Counters) -> PortTraffic {
+fn port_traffic(counters: &l4::Counters) -> PortTraffic {
     let l4::Counters { port: _, protocol: _, packets, bytes, connections, drops } = *counters;
-    let reason = |reason| match reason {
+    let drops = drops.into_iter().filter(|(_, count)| *count > 0).map(|(reason, count)| (drop_reason(reason), count));
+    PortTraffic { connections, packets, bytes, drops: drops.collect(), ..PortTraffic::default() }
+}
+
+fn drop_reason(reason: l4::Reason) -> DropReason {
+    match reason {
         l4::Reason::Malformed => DropReason::Malformed,
         l4::Reason::NotAllowed => DropReason::NotAllowed,
         l4::Reason::TooManyPackets => DropReason::OverPacketLimit,
         l4::Reason::TooManyConnections => DropReason::OverConnectionLimit,
-    };
-    let drops = drops.into_iter().filter(|(_, count)| *count > 0).map(|(why, count)| (reason(why), count));
-    PortTraffic { connections, packets, bytes, drops: drops.collect(), ..PortTraffic::default() }
+    }
 }
 
 fn protocol(transport: Transport) -> Protocol {
@@ -502,15 +539,15 @@ fn protocol(transport: Transport) -> Protocol {
     }
 }
 
-fn is_alive(process: u32) -> bool {
-    Path::new("/proc").join(process.to_string()).exists()
+fn is_alive(pid: u32) -> bool {
+    Path::new("/proc").join(pid.to_string()).exists()
 }
 
 /// The source ports of outgoing connections from this node and its containers.
 fn outgoing_ports() -> RangeInclusive<u16> {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    let mut ends = range.split_ascii_whitespace().map(str::parse);
-    match (ends.next(), ends.next()) {
+    let mut bounds = range.split_ascii_whitespace().map(str::parse);
+    match (bounds.next(), bounds.next()) {
         (Some(Ok(first)), Some(Ok(last))) => first..=last,
         _ => 32768..=60999,
     }
@@ -519,15 +556,16 @@ fn outgoing_ports() -> RangeInclusive<u16> {
 /// Counts the connections to these ports in a process's network namespace from outside its networks, which are those
 /// forwarded by eBPF. All others come from containers in the same network or in the `overlay` range, or were opened by
 /// Orca, and are counted elsewhere.
-fn connections_from_outside(process: u32, ports: &BTreeSet<u16>, overlay: Option<Ipv4Net>) -> usize {
-    let read = |table: &str| fs::read_to_string(format!("/proc/{process}/net/{table}")).unwrap_or_default();
-    let mut near = routes::connected(&read("route"));
-    near.extend(overlay.map(IpNet::V4));
-    let is_far = |address: IpAddr| {
+fn count_external_connections(pid: u32, ports: &BTreeSet<u16>, overlay: Option<Ipv4Net>) -> usize {
+    let read = |table: &str| fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default();
+    let mut own_networks = routes::connected(&read("route"));
+    own_networks.extend(overlay.map(IpNet::V4));
+    let is_external = |address: IpAddr| {
         let address = address.to_canonical();
-        !address.is_loopback() && !near.iter().any(|network| network.contains(&address))
+        !address.is_loopback() && !own_networks.iter().any(|network| network.contains(&address))
     };
+
     let tables = ["tcp", "tcp6"].map(read);
     let connections = tables.iter().flat_map(|table| crate::docker::listening::connections(table));
-    connections.filter(|(local, remote)| ports.contains(&local.port()) && is_far(remote.ip())).count()
+    connections.filter(|(local, remote)| ports.contains(&local.port()) && is_external(remote.ip())).count()
 }

@@ -36,25 +36,32 @@ impl Forwarding {
             );
             return Forwarding::LimitsOnly { reason };
         }
+
         if tables.needs_proxy_header(port) {
             return Forwarding::LimitsOnly { reason: "the kernel cannot send a PROXY header".to_owned() };
         }
+
         let backends = tables.services.get(&exposed.service).map_or(&[][..], |upstream| &upstream.backends);
         let weights = node_weights(backends);
-        let node = |(id, weight): (&NodeId, &u16)| {
-            let address = tables.neighbours.get(id).filter(|_| !exposed.closed_on.contains(id))?.ip().to_canonical();
-            Some(l4::Node { id: id.0, address, weight: *weight })
-        };
-        let nodes: Vec<l4::Node> = weights.iter().filter_map(node).collect();
-        let obstacle = relay_obstacle(exposed, outgoing);
+        let nodes: Vec<l4::Node> = weights
+            .iter()
+            .filter_map(|(id, weight)| {
+                let address =
+                    tables.neighbours.get(id).filter(|_| !exposed.closed_on.contains(id))?.ip().to_canonical();
+                Some(l4::Node { id: id.0, address, weight: *weight })
+            })
+            .collect();
+        let restriction = relay_restriction(exposed, outgoing);
+
         // Outside a canary all weights are 1.
         if backends.iter().all(|backend| backend.weight <= 1) {
-            return match obstacle {
+            return match restriction {
                 Some(reason) => Forwarding::LocalOnly { reason },
                 None => Forwarding::LocalFirst { nodes },
             };
         }
-        match obstacle.filter(|_| !weights.is_empty()) {
+
+        match restriction.filter(|_| !weights.is_empty()) {
             Some(reason) => Forwarding::without_weights(&reason),
             None if nodes.len() < weights.len() => {
                 Forwarding::without_weights("another node with a replica has not opened the port")
@@ -97,16 +104,17 @@ fn node_weights(backends: &[Backend]) -> BTreeMap<NodeId, u16> {
 }
 
 /// Why the kernel may not relay the port's clients to other nodes.
-fn relay_obstacle(exposed: &Exposed, outgoing: &RangeInclusive<u16>) -> Option<String> {
+fn relay_restriction(exposed: &Exposed, outgoing: &RangeInclusive<u16>) -> Option<String> {
     // The other node could not check whether the client is allowed.
     if !exposed.exposure.from.is_empty() {
         return Some("a port with `from` is not relayed to other nodes".to_owned());
     }
-    let relay = l4::RELAY_PORTS;
-    (*outgoing.start() < relay.end && *outgoing.end() >= relay.start).then(|| {
+
+    let relay_ports = l4::RELAY_PORTS;
+    (*outgoing.start() < relay_ports.end && *outgoing.end() >= relay_ports.start).then(|| {
         format!(
             "net.ipv4.ip_local_port_range overlaps the source ports of relayed connections; start it at {} or higher",
-            relay.end
+            relay_ports.end
         )
     })
 }
@@ -134,6 +142,7 @@ mod tests {
         for (backend, (_, weight)) in Arc::make_mut(&mut upstream).backends.iter_mut().zip(replicas) {
             backend.weight = *weight;
         }
+
         let service: ServiceName = "shop/db".parse().unwrap();
         let port = ExposedPort { number: 5432.try_into().unwrap(), transport: Transport::Tcp };
         let exposure =
@@ -174,10 +183,13 @@ mod tests {
     #[test]
     fn a_canary_that_the_kernel_cannot_reach_moves_new_clients_to_the_forwarder() {
         let canary = || tables(&[(1, 800), (2, 200)]);
-        let (mut restricted, mut closed, mut ipv6) = (canary(), canary(), canary());
+        let mut restricted = canary();
+        let mut closed = canary();
+        let mut ipv6 = canary();
         exposed(&mut restricted).exposure.from.insert("10.0.0.0/8".parse().unwrap());
         exposed(&mut closed).closed_on.insert(NodeId(2));
         ipv6.neighbours.insert(NodeId(2), "[2001:db8::2]:6882".parse().unwrap());
+
         for (tables, outgoing, cause) in [
             (restricted, OUTGOING, "`from`"),
             (closed, OUTGOING, "has not opened the port"),

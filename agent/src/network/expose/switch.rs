@@ -35,8 +35,8 @@ impl EbpfSwitch {
     pub fn pins(&self) -> PathBuf {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let is_service = mounts.lines().any(|mount| mount.split(' ').nth(1) == Some(PINS_OF_SERVICE));
-        let all = Path::new(if is_service { PINS_OF_SERVICE } else { PINS });
-        all.join(self.directory_hash())
+        let root = Path::new(if is_service { PINS_OF_SERVICE } else { PINS });
+        root.join(self.directory_hash())
     }
 
     /// The nftables table that serves virtual addresses without eBPF.
@@ -83,6 +83,7 @@ impl EbpfSwitch {
                 _ => Ok(()),
             };
         }
+
         match fs::write(file, TEXT) {
             // `NotFound` means that Orca was removed from this machine, so nothing reads the setting.
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -99,17 +100,23 @@ impl EbpfSwitch {
 }
 
 /// Removes from the kernel the objects that this process or an earlier one pinned here.
-pub async fn take_out<K: Send + 'static>(kernel: Option<K>, pins: PathBuf, remove: fn(&Path) -> io::Result<()>) {
+pub async fn remove_from_kernel<K: Send + 'static>(
+    kernel: Option<K>,
+    pins: PathBuf,
+    remove: fn(&Path) -> io::Result<()>,
+) {
     if kernel.is_none() && !pins.exists() {
         return;
     }
-    let place = pins.clone();
+
+    let logged_path = pins.clone();
     let removed = spawn_blocking(move || {
         drop(kernel);
         remove(&pins)
     });
+
     if let Ok(Err(error)) = removed.await {
-        warn!(%error, pins = %place.display(), "cannot remove Orca's eBPF programs from the kernel");
+        warn!(%error, pins = %logged_path.display(), "cannot remove Orca's eBPF programs from the kernel");
     }
 }
 
@@ -118,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_stays_as_it_was_turned() {
+    fn the_setting_persists_and_changing_it_is_idempotent() {
         let directory = tempfile::tempdir().unwrap();
         let switch = || EbpfSwitch::of(directory.path().to_owned());
         assert!(!switch().is_off());
@@ -126,6 +133,7 @@ mod tests {
             (0..times).for_each(|_| switch().turn(on).unwrap());
             assert_eq!(switch().is_off(), !on);
         }
+
         let removed = EbpfSwitch::of(directory.path().join("removed"));
         removed.turn(false).unwrap();
         removed.clear().unwrap();

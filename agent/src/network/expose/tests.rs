@@ -24,12 +24,12 @@ struct EchoingPeer;
 impl MeshConnector for EchoingPeer {
     fn connect(&self, _: NodeId, _: ReplicaId, _: Channel, _: Option<u16>) -> Connecting<'_> {
         // Smaller than a large datagram, which therefore arrives in pieces.
-        let (near, far) = tokio::io::duplex(1200);
+        let (local_end, remote_end) = tokio::io::duplex(1200);
         tokio::spawn(async move {
-            let (mut reader, mut writer) = tokio::io::split(far);
+            let (mut reader, mut writer) = tokio::io::split(remote_end);
             tokio::io::copy(&mut reader, &mut writer).await
         });
-        Box::pin(async { Ok(Box::new(near) as Box<dyn Duplex>) })
+        Box::pin(async { Ok(Box::new(local_end) as Box<dyn Duplex>) })
     }
 }
 
@@ -43,7 +43,8 @@ struct Node {
 
 impl Node {
     fn new(replica: SocketAddr) -> Node {
-        let (http, peer) = (vec![([127, 0, 0, 1], 0).into()], Arc::new(EchoingPeer));
+        let http = vec![([127, 0, 0, 1], 0).into()];
+        let peer = Arc::new(EchoingPeer);
         let config = orca_dataplane::Config { http, workers: 1, neighbours: Some(peer), ..Default::default() };
         let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
         let mut tasks = JoinSet::new();
@@ -55,10 +56,12 @@ impl Node {
 
     /// Tables that expose the service, which has these replicas.
     fn tables(&self, port: ExposedPort, replicas: &[Reach], configure: impl FnOnce(&mut Exposure)) -> Tables {
-        let (service, to): (ServiceName, u16) = ("shop/db".parse().unwrap(), self.replica.port());
+        let service: ServiceName = "shop/db".parse().unwrap();
+        let to = self.replica.port();
         let (from, limits) = Default::default();
         let mut exposure = Exposure { to: to.try_into().unwrap(), from, proxy_protocol: false, limits };
         configure(&mut exposure);
+
         // Each replica is reached at the port in its address.
         let endpoint = orca_model::route::Endpoint { port: Some(to), ..Default::default() };
         Tables {
@@ -138,7 +141,7 @@ async fn exchange(client: &UdpSocket, request: &[u8]) -> Vec<u8> {
 }
 
 /// A port that was free a moment ago.
-async fn free(transport: Transport) -> ExposedPort {
+async fn free_port(transport: Transport) -> ExposedPort {
     let port = match transport {
         Transport::Tcp => TcpListener::bind("[::]:0").await.unwrap().local_addr().unwrap().port(),
         Transport::Udp => UdpSocket::bind("[::]:0").await.unwrap().local_addr().unwrap().port(),
@@ -146,85 +149,90 @@ async fn free(transport: Transport) -> ExposedPort {
     ExposedPort { number: port.try_into().unwrap(), transport }
 }
 
-async fn ask(port: ExposedPort) -> io::Result<Vec<u8>> {
+async fn send_hello(port: ExposedPort) -> io::Result<Vec<u8>> {
     request(TcpStream::connect(("127.0.0.1", port.number.get())).await?, b"hello").await
 }
 
 async fn request(mut stream: TcpStream, bytes: &[u8]) -> io::Result<Vec<u8>> {
     stream.write_all(bytes).await?;
     stream.shutdown().await?;
-    let mut answer = Vec::new();
-    timeout(TIMEOUT, stream.read_to_end(&mut answer)).await??;
-    Ok(answer)
+    let mut response = Vec::new();
+    timeout(TIMEOUT, stream.read_to_end(&mut response)).await??;
+    Ok(response)
 }
 
 #[tokio::test]
-async fn a_client_reaches_a_replica_and_may_be_announced_to_it() {
+async fn a_client_reaches_a_replica_with_an_optional_proxy_header() {
     let replica = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let node = Node::new(replica.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = replica.accept().await {
             tokio::spawn(async move {
-                let mut heard = Vec::new();
-                stream.read_to_end(&mut heard).await.unwrap();
-                stream.write_all(&heard).await.unwrap();
+                let mut received = Vec::new();
+                stream.read_to_end(&mut received).await.unwrap();
+                stream.write_all(&received).await.unwrap();
             });
         }
     });
-    let port = free(Transport::Tcp).await;
+
+    let port = free_port(Transport::Tcp).await;
     node.expose(port, &[], false).await;
-    assert_eq!(ask(port).await.unwrap(), b"hello");
+    assert_eq!(send_hello(port).await.unwrap(), b"hello");
+
     // Each change applies to the next connection; the socket stays open.
     node.expose(port, &[], true).await;
-    let announced = ask(port).await.unwrap();
-    assert!(announced.starts_with(b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x7f\0\0\x01"), "{announced:?}");
-    assert!(announced.ends_with(b"hello"));
+    let with_header = send_hello(port).await.unwrap();
+    assert!(with_header.starts_with(b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x7f\0\0\x01"), "{with_header:?}");
+    assert!(with_header.ends_with(b"hello"));
+
     node.expose(port, &["192.0.2.0/24"], false).await;
-    assert_eq!(ask(port).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    assert_eq!(send_hello(port).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
-async fn answers_to_datagrams_come_from_the_address_that_was_asked() {
+async fn a_udp_response_comes_from_the_destination_of_its_request() {
     let replica = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let node = Node::new(replica.local_addr().unwrap());
     tokio::spawn(async move {
-        let mut space = [0; 4096];
-        while let Ok((length, from)) = replica.recv_from(&mut space).await {
-            replica.send_to(&space[..length], from).await.unwrap();
+        let mut buffer = [0; 4096];
+        while let Ok((length, from)) = replica.recv_from(&mut buffer).await {
+            replica.send_to(&buffer[..length], from).await.unwrap();
         }
     });
-    let port = free(Transport::Udp).await;
+
+    let port = free_port(Transport::Udp).await;
     node.expose(port, &[], false).await;
-    for asked in ["127.0.0.1", "127.0.0.9"] {
+    for destination in ["127.0.0.1", "127.0.0.9"] {
         let client = UdpSocket::bind("0.0.0.0:0").await.unwrap();
         // A connected socket receives only from this address.
-        client.connect((asked, port.number.get())).await.unwrap();
+        client.connect((destination, port.number.get())).await.unwrap();
         client.send(&[7; 3000]).await.unwrap();
-        let mut answer = [0; 4096];
-        let length = timeout(TIMEOUT, client.recv(&mut answer)).await.unwrap().unwrap();
-        assert_eq!(answer[..length], [7; 3000]);
+        let mut response = [0; 4096];
+        let length = timeout(TIMEOUT, client.recv(&mut response)).await.unwrap().unwrap();
+        assert_eq!(response[..length], [7; 3000]);
     }
 }
 
 #[tokio::test]
-async fn a_port_that_another_program_has_is_reported_with_its_name() {
+async fn a_port_in_use_is_reported_with_the_process_that_holds_it() {
     let other = TcpListener::bind("0.0.0.0:0").await.unwrap();
     let port =
         ExposedPort { number: other.local_addr().unwrap().port().try_into().unwrap(), transport: Transport::Tcp };
     let node = Node::new(([127, 0, 0, 1], 9).into());
     node.expose(port, &[], false).await;
-    let why = &node.ports.seen().closed[&port];
-    assert!(why.ends_with(&format!("(process {})", std::process::id())), "{why}");
+    let reason = &node.ports.seen().closed[&port];
+    assert!(reason.ends_with(&format!("(process {})", std::process::id())), "{reason}");
 }
 
 #[tokio::test]
 async fn the_forwarder_rejects_and_reports_connections_over_the_limit() {
-    let (node, port) = (Node::new(tcp_replica("one").await), free(Transport::Tcp).await);
+    let node = Node::new(tcp_replica("one").await);
+    let port = free_port(Transport::Tcp).await;
     node.limit(port, PortLimits { connections_per_second: Some(1), packets_per_second: None }).await;
-    assert_eq!(ask(port).await.unwrap(), b"one");
+    assert_eq!(send_hello(port).await.unwrap(), b"one");
     let mut rejected = 0;
     for _ in 0..10 {
-        rejected += u64::from(ask(port).await.is_err());
+        rejected += u64::from(send_hello(port).await.is_err());
     }
     assert!(rejected >= 5, "{rejected}");
     node.wait_for_drops(port, DropReason::OverConnectionLimit, rejected).await;
@@ -232,17 +240,19 @@ async fn the_forwarder_rejects_and_reports_connections_over_the_limit() {
 
 #[tokio::test]
 async fn the_forwarder_slows_down_a_connection_over_the_packet_limit() {
-    let (node, port) = (Node::new(tcp_replica("one").await), free(Transport::Tcp).await);
+    let node = Node::new(tcp_replica("one").await);
+    let port = free_port(Transport::Tcp).await;
     node.limit(port, PortLimits { connections_per_second: None, packets_per_second: Some(1) }).await;
     // The connection itself uses the allowance of the first second.
     let start = Instant::now();
-    assert_eq!(ask(port).await.unwrap(), b"one");
+    assert_eq!(send_hello(port).await.unwrap(), b"one");
     assert!(start.elapsed() > Duration::from_millis(900), "{:?}", start.elapsed());
 }
 
 #[tokio::test]
 async fn the_forwarder_drops_and_reports_datagrams_over_the_limit() {
-    let (node, port) = (Node::new(udp_replica("one").await), free(Transport::Udp).await);
+    let node = Node::new(udp_replica("one").await);
+    let port = free_port(Transport::Udp).await;
     node.limit(port, PortLimits { connections_per_second: None, packets_per_second: Some(1) }).await;
     let client = udp_client(port).await;
     assert_eq!(exchange(&client, b"first").await, b"one");
@@ -254,24 +264,29 @@ async fn the_forwarder_drops_and_reports_datagrams_over_the_limit() {
 
 #[tokio::test]
 async fn udp_clients_stay_with_their_replica_when_another_is_added() {
-    let (node, port) = (Node::new(udp_replica("one").await), free(Transport::Udp).await);
-    let (first, second) = (Reach::Here(node.replica), Reach::Here(udp_replica("two").await));
+    let node = Node::new(udp_replica("one").await);
+    let port = free_port(Transport::Udp).await;
+    let first = Reach::Here(node.replica);
+    let second = Reach::Here(udp_replica("two").await);
     let mut clients = Vec::new();
     for _ in 0..20 {
         clients.push(udp_client(port).await);
     }
+
     for replicas in [&[first][..], &[first, second][..]] {
         node.apply(node.tables(port, replicas, |_| {})).await;
         for client in &clients {
             assert_eq!(exchange(client, b"name").await, b"one");
         }
     }
+
     assert_eq!(exchange(&udp_client(port).await, b"name").await, b"two", "it has less load");
 }
 
 #[tokio::test]
 async fn the_largest_datagram_passes_through_the_mesh() {
-    let (node, port) = (Node::new(([127, 0, 0, 1], 9).into()), free(Transport::Udp).await);
+    let node = Node::new(([127, 0, 0, 1], 9).into());
+    let port = free_port(Transport::Udp).await;
     node.apply(node.tables(port, &[Reach::Via(NodeId(2))], |_| {})).await;
     let client = udp_client(port).await;
     for length in [2000, 0, 65_507] {
@@ -282,17 +297,20 @@ async fn the_largest_datagram_passes_through_the_mesh() {
 
 #[tokio::test]
 async fn a_canary_gets_its_share_and_a_relayed_client_is_not_balanced_again() {
-    let (node, port) = (Node::new(tcp_replica("canary").await), free(Transport::Tcp).await);
+    let node = Node::new(tcp_replica("canary").await);
+    let port = free_port(Transport::Tcp).await;
     let mut tables = node.tables(port, &[Reach::Here(node.replica), Reach::Via(NodeId(2))], |_| {});
     let backends = &mut Arc::make_mut(tables.services.values_mut().next().unwrap()).backends;
-    (backends[0].revision, backends[0].weight, backends[1].weight) = (Revision(2), 200, 800);
+    backends[0].revision = Revision(2);
+    backends[0].weight = 200;
+    backends[1].weight = 800;
     let peer = IpAddr::from([127, 0, 0, 2]);
     tables.neighbours.insert(NodeId(2), (peer, 6882).into());
     node.apply(tables).await;
 
     let mut share = 0;
     for _ in 0..300 {
-        share += u32::from(ask(port).await.unwrap() == b"canary");
+        share += u32::from(send_hello(port).await.unwrap() == b"canary");
     }
     // 60 are expected, with a standard deviation of 7.
     assert!((20..=100).contains(&share), "{share}");
@@ -309,7 +327,8 @@ async fn a_canary_gets_its_share_and_a_relayed_client_is_not_balanced_again() {
 
 #[tokio::test]
 async fn a_port_in_userspace_is_reported_with_the_reason() {
-    let (node, port) = (Node::new(([127, 0, 0, 1], 9).into()), free(Transport::Tcp).await);
+    let node = Node::new(([127, 0, 0, 1], 9).into());
+    let port = free_port(Transport::Tcp).await;
     node.expose(port, &[], false).await;
     let path = node.ports.paths().remove(&port).unwrap();
     assert_eq!(path.kind, PortPathKind::Userspace);
@@ -326,12 +345,14 @@ async fn the_proxy_rejects_connections_over_the_http_limit() {
         stream.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").await?;
         timeout(TIMEOUT, stream.read_u8()).await.unwrap()
     };
+
     node.apply(Tables { http_connections_per_second: Some(1), ..Tables::default() }).await;
     get().await.unwrap();
     let mut rejected = 0;
     for _ in 0..10 {
         rejected += u64::from(get().await.is_err());
     }
+
     assert!(rejected >= 5, "{rejected}");
     assert_eq!(node.dataplane.connection_limit().rejected(), rejected);
     node.apply(Tables::default()).await;

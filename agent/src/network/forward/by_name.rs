@@ -24,7 +24,7 @@ impl Forwarder {
         let (service, replica) = owner(tables, destination)?;
         let upstream = tables.services.get(service)?;
 
-        let caller = callers.who(from.ip(), tables.service_cidr?).await;
+        let caller = callers.identify(from.ip(), tables.service_cidr?).await;
         if !caller.may_use(service, &upstream.endpoint) {
             if let Caller::Project { project, .. } = caller {
                 self.services.observe(Observation::Denied { caller: project, target: service.clone() });
@@ -43,7 +43,7 @@ impl Forwarder {
         };
 
         callers.report_forwarded(from.ip(), caller);
-        Some(ForwardTarget { service: service.clone(), port, eligible, is_announced: false, is_relayed: false })
+        Some(ForwardTarget { service: service.clone(), port, eligible, expects_proxy_header: false, is_relayed: false })
     }
 }
 

@@ -17,16 +17,16 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::{ForwardTarget, Forwarder, Ingress, NextHop, PAUSE};
+use super::{ERROR_DELAY, ForwardTarget, Forwarder, Ingress, NextHop};
 use crate::network::socket::{Datagrams, Received};
 
 /// A flow expires after being idle for this long.
-const IDLE_MAX: Duration = Duration::from_secs(60);
-/// For each exposed port and each service.
-const CONVERSATIONS_MAX: usize = 4096;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit for each exposed port and each service.
+const FLOWS_MAX: usize = 4096;
 /// The number of datagrams queued for a replica; further ones are dropped, as UDP allows.
-const WAITING_MAX: usize = 64;
-const DATAGRAM_MAX: usize = 65_535;
+const QUEUE_LENGTH_MAX: usize = 64;
+const DATAGRAM_BYTES_MAX: usize = 65_535;
 
 type Datagram = Vec<u8>;
 /// The flows by source and destination, with the time of their last datagram.
@@ -34,63 +34,69 @@ type Flows = HashMap<(SocketAddr, SocketAddr), (mpsc::Sender<Datagram>, Instant)
 
 impl Forwarder {
     /// Receives datagrams for as long as it is polled.
-    pub async fn datagrams(self, socket: Datagrams) {
+    pub async fn serve_datagrams(self, socket: Datagrams) {
         let socket = Arc::new(socket);
         let mut by_destination: HashMap<Option<IpAddr>, Flows> = HashMap::new();
         loop {
             match socket.receive().await {
-                Ok(received) => {
-                    for one in received {
+                Ok(batch) => {
+                    for received in batch {
                         // One socket receives for all services. The clients of one must not evict those of another.
-                        let destination = matches!(self.door, Ingress::Name(_)).then_some(one.to.ip());
+                        let destination = matches!(self.ingress, Ingress::Name(_)).then_some(received.to.ip());
                         if !by_destination.contains_key(&destination) {
-                            by_destination.retain(|_, known| known.values().any(|(sender, _)| !sender.is_closed()));
+                            by_destination.retain(|_, flows| flows.values().any(|(sender, _)| !sender.is_closed()));
                         }
-                        self.take(one, &socket, by_destination.entry(destination).or_default());
+                        self.dispatch(received, &socket, by_destination.entry(destination).or_default());
                     }
                 }
                 Err(error) => {
-                    debug!(door = ?self.door, %error, "a datagram could not be received");
-                    tokio::time::sleep(PAUSE).await;
+                    debug!(door = ?self.ingress, %error, "a datagram could not be received");
+                    tokio::time::sleep(ERROR_DELAY).await;
                 }
             }
         }
     }
 
-    fn take(&self, received: Received, socket: &Arc<Datagrams>, conversations: &mut Flows) {
+    /// Queues a datagram in its flow, and starts the flow if there is none.
+    fn dispatch(&self, received: Received, socket: &Arc<Datagrams>, flows: &mut Flows) {
         let Received { datagram, from, to } = received;
         if self.client_limits(from).is_some_and(|limits| !limits.admits_packet()) {
             return;
         }
+
         let now = Instant::now();
-        let datagram = match conversations.get_mut(&(from, to)) {
-            Some((known, last)) => {
-                *last = now;
-                match known.try_send(datagram) {
+        let datagram = match flows.get_mut(&(from, to)) {
+            Some((sender, last_used)) => {
+                *last_used = now;
+                match sender.try_send(datagram) {
                     Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => return,
                     Err(mpsc::error::TrySendError::Closed(datagram)) => datagram,
                 }
             }
             None => datagram,
         };
-        if conversations.len() >= CONVERSATIONS_MAX {
-            conversations.retain(|_, (known, _)| !known.is_closed());
+        if flows.len() >= FLOWS_MAX {
+            flows.retain(|_, (sender, _)| !sender.is_closed());
         }
+
         // Many clients send one request and never reuse the port, so the longest-idle flow is probably one of those.
-        if conversations.len() >= CONVERSATIONS_MAX
-            && let Some(oldest) = conversations.iter().min_by_key(|(_, (_, last))| *last).map(|(ends, _)| *ends)
+        if flows.len() >= FLOWS_MAX
+            && let Some(oldest) = flows.iter().min_by_key(|(_, (_, last_used))| *last_used).map(|(key, _)| *key)
         {
-            conversations.remove(&oldest);
+            flows.remove(&oldest);
         }
-        let (sender, received) = mpsc::channel(WAITING_MAX);
+
+        let (sender, queue) = mpsc::channel(QUEUE_LENGTH_MAX);
         // The queue is empty, so this cannot fail.
         let _ = sender.try_send(datagram);
-        conversations.insert((from, to), (sender, now));
-        let (socket, forward) = (Arc::clone(socket), self.clone());
+        flows.insert((from, to), (sender, now));
+
+        let socket = Arc::clone(socket);
+        let forwarder = self.clone();
         tokio::spawn(async move {
-            if let Some(led) = forward.admit(from, to).await {
-                forward.count.fetch_add(1, Ordering::Relaxed);
-                Flow { socket, from, to, received, tables: forward.tables.clone() }.run(&led, &forward).await;
+            if let Some(target) = forwarder.admit(from, to).await {
+                forwarder.count.fetch_add(1, Ordering::Relaxed);
+                Flow { socket, from, to, queue, tables: forwarder.tables.clone() }.run(&target, &forwarder).await;
             }
         });
     }
@@ -101,102 +107,114 @@ struct Flow {
     from: SocketAddr,
     /// The request's destination, which is the source of the responses.
     to: SocketAddr,
-    received: mpsc::Receiver<Datagram>,
+    queue: mpsc::Receiver<Datagram>,
     tables: watch::Receiver<Arc<Tables>>,
 }
 
 /// The reason a flow to one replica ended.
 enum FlowEnd {
-    Over,
+    /// The flow has expired or was evicted.
+    Closed,
     /// This datagram must go to another replica.
     Moved(Datagram),
 }
 
 impl Flow {
-    async fn run(mut self, led: &ForwardTarget, forward: &Forwarder) {
+    async fn run(mut self, target: &ForwardTarget, forwarder: &Forwarder) {
         let mut next = None;
         loop {
             let datagram = match next.take() {
                 Some(datagram) => datagram,
-                None => match timeout(IDLE_MAX, self.received.recv()).await {
+                None => match timeout(IDLE_TIMEOUT, self.queue.recv()).await {
                     Ok(Some(datagram)) => datagram,
                     Ok(None) | Err(_) => return,
                 },
             };
-            let ended = match forward.reach(led, Channel::Datagrams).await {
-                Some(NextHop::Here(address, passage)) => self.here(address, datagram, &passage).await,
-                Some(NextHop::There(stream, passage)) => self.elsewhere(stream, datagram, &passage).await,
+
+            let result = match forwarder.connect_to_replica(target, Channel::Datagrams).await {
+                Some(NextHop::Datagram(address, selected)) => self.relay_to_socket(address, datagram, &selected).await,
+                Some(NextHop::Mesh(stream, selected)) => self.relay_through_mesh(stream, datagram, &selected).await,
                 // No replica is ready, so the datagram is dropped.
-                Some(NextHop::Connected(..) | NextHop::Tunnel(..) | NextHop::Module) | None => continue,
+                Some(NextHop::Local(..) | NextHop::Tunnel(..) | NextHop::Module) | None => continue,
             };
-            match ended {
+            match result {
                 Ok(FlowEnd::Moved(datagram)) => next = Some(datagram),
-                Ok(FlowEnd::Over) => return,
+                Ok(FlowEnd::Closed) => return,
                 Err(error) => {
-                    debug!(service = %led.service, from = %self.from, %error, "cannot send datagrams to a replica")
+                    debug!(service = %target.service, from = %self.from, %error, "cannot send datagrams to a replica")
                 }
             }
         }
     }
 
-    /// Relays a flow to a local container.
-    async fn here(&mut self, address: SocketAddr, first: Datagram, passage: &SelectedReplica) -> io::Result<FlowEnd> {
+    /// Relays a flow to a container on this node or behind the tunnel.
+    async fn relay_to_socket(
+        &mut self,
+        address: SocketAddr,
+        first: Datagram,
+        selected: &SelectedReplica,
+    ) -> io::Result<FlowEnd> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
         socket.connect(address).await?;
         ignore_too_large(socket.send(&first).await)?;
         loop {
             tokio::select! {
-                datagram = self.received.recv() => match datagram {
-                    Some(datagram) if self.has_left(passage) => return Ok(FlowEnd::Moved(datagram)),
+                datagram = self.queue.recv() => match datagram {
+                    Some(datagram) if self.is_replica_removed(selected) => return Ok(FlowEnd::Moved(datagram)),
                     Some(datagram) => ignore_too_large(socket.send(&datagram).await)?,
-                    None => return Ok(FlowEnd::Over),
+                    None => return Ok(FlowEnd::Closed),
                 },
-                answer = receive(&socket) => ignore_too_large(self.socket.send(&answer?, self.from, self.to).await)?,
-                () = tokio::time::sleep(IDLE_MAX) => return Ok(FlowEnd::Over),
+                response = receive(&socket) => ignore_too_large(self.socket.send(&response?, self.from, self.to).await)?,
+                () = tokio::time::sleep(IDLE_TIMEOUT) => return Ok(FlowEnd::Closed),
             }
         }
     }
 
     /// Relays a flow to a container through another node. Each datagram is prefixed with its length.
-    async fn elsewhere(
+    async fn relay_through_mesh(
         &mut self,
         stream: Box<dyn Duplex>,
         first: Datagram,
-        passage: &SelectedReplica,
+        selected: &SelectedReplica,
     ) -> io::Result<FlowEnd> {
         let (mut reader, mut writer) = split(stream);
         writer.write_all(&framed(&first)?).await?;
-        let (socket, from, to, heard) = (Arc::clone(&self.socket), self.from, self.to, AtomicBool::new(false));
-        let answers = async {
+        let socket = Arc::clone(&self.socket);
+        let from = self.from;
+        let to = self.to;
+        let has_response = AtomicBool::new(false);
+
+        let responses = async {
             loop {
-                let mut answer = vec![0; reader.read_u16().await?.into()];
-                reader.read_exact(&mut answer).await?;
-                heard.store(true, Ordering::Relaxed);
-                ignore_too_large(socket.send(&answer, from, to).await)?;
+                let mut response = vec![0; reader.read_u16().await?.into()];
+                reader.read_exact(&mut response).await?;
+                has_response.store(true, Ordering::Relaxed);
+                ignore_too_large(socket.send(&response, from, to).await)?;
             }
         };
-        let questions = async {
+        let requests = async {
             loop {
-                match timeout(IDLE_MAX, self.received.recv()).await {
-                    Ok(Some(datagram)) if self.has_left(passage) => return Ok(FlowEnd::Moved(datagram)),
+                match timeout(IDLE_TIMEOUT, self.queue.recv()).await {
+                    Ok(Some(datagram)) if self.is_replica_removed(selected) => return Ok(FlowEnd::Moved(datagram)),
                     Ok(Some(datagram)) => writer.write_all(&framed(&datagram)?).await?,
-                    Err(_) if heard.swap(false, Ordering::Relaxed) => {}
-                    Ok(None) | Err(_) => return Ok(FlowEnd::Over),
+                    Err(_) if has_response.swap(false, Ordering::Relaxed) => {}
+                    Ok(None) | Err(_) => return Ok(FlowEnd::Closed),
                 }
             }
         };
+
         tokio::select! {
-            ended = answers => ended,
-            ended = questions => ended,
+            result = responses => result,
+            result = requests => result,
         }
     }
 
     /// Whether the tables have changed and no longer contain this replica. `self.tables` is updated after the tables
-    /// that `passage` reads.
-    fn has_left(&mut self, passage: &SelectedReplica) -> bool {
+    /// that `selected` reads.
+    fn is_replica_removed(&mut self, selected: &SelectedReplica) -> bool {
         let has_changed = self.tables.has_changed().unwrap_or_default();
         self.tables.mark_unchanged();
-        has_changed && !passage.still_leads_there()
+        has_changed && !selected.still_leads_there()
     }
 }
 
@@ -218,9 +236,9 @@ fn framed(datagram: &[u8]) -> io::Result<Vec<u8>> {
 async fn receive(socket: &UdpSocket) -> io::Result<Datagram> {
     loop {
         socket.readable().await?;
-        let mut space = Vec::with_capacity(DATAGRAM_MAX);
-        match socket.try_recv_buf(&mut space) {
-            Ok(_) => return Ok(space.as_slice().to_vec()),
+        let mut buffer = Vec::with_capacity(DATAGRAM_BYTES_MAX);
+        match socket.try_recv_buf(&mut buffer) {
+            Ok(_) => return Ok(buffer.as_slice().to_vec()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }

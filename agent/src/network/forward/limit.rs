@@ -50,7 +50,7 @@ pub struct Throttled<S> {
     segment_bytes: usize,
     /// Packets that were read and are not charged yet.
     uncharged: usize,
-    pause: Option<Pin<Box<Sleep>>>,
+    delay_timer: Option<Pin<Box<Sleep>>>,
 }
 
 /// Whether the kernel of another node relayed this client. That node has applied the limits and has selected this node.
@@ -82,7 +82,12 @@ impl PortLimiter {
     }
 
     /// The limits of a client; `None` if it has none.
-    pub fn of(self: &Arc<Self>, tables: &Tables, port: ExposedPort, from: SocketAddr) -> Option<ClientLimits> {
+    pub fn client_limits(
+        self: &Arc<Self>,
+        tables: &Tables,
+        port: ExposedPort,
+        from: SocketAddr,
+    ) -> Option<ClientLimits> {
         let limits = tables.exposed.get(&port)?.exposure.limits;
         let is_limited = !limits.is_none() && !is_relayed(tables, from);
         is_limited.then(|| ClientLimits { limiter: Arc::clone(self), port, client: from.ip(), limits })
@@ -110,7 +115,7 @@ impl ClientLimits {
     /// Applies the packet limit to a connection whose maximum segment size is `segment_bytes`.
     pub fn throttle<S>(self, stream: S, segment_bytes: usize) -> Throttled<S> {
         let segment_bytes = segment_bytes.max(SEGMENT_BYTES_MIN);
-        Throttled { stream, limits: self, segment_bytes, uncharged: 0, pause: None }
+        Throttled { stream, limits: self, segment_bytes, uncharged: 0, delay_timer: None }
     }
 
     fn charge_packet(&self) -> Result<(), Duration> {
@@ -132,15 +137,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         while this.uncharged > 0 {
-            if let Some(pause) = &mut this.pause {
-                ready!(pause.as_mut().poll(context));
-                this.pause = None;
+            if let Some(delay_timer) = &mut this.delay_timer {
+                ready!(delay_timer.as_mut().poll(context));
+                this.delay_timer = None;
             }
             match this.limits.charge_packet() {
                 Ok(()) => this.uncharged -= 1,
-                Err(delay) => this.pause = Some(Box::pin(sleep(delay))),
+                Err(delay) => this.delay_timer = Some(Box::pin(sleep(delay))),
             }
         }
+
         let before = buffer.filled().len();
         ready!(Pin::new(&mut this.stream).poll_read(context, buffer))?;
         this.uncharged = (buffer.filled().len() - before).div_ceil(this.segment_bytes);
@@ -190,7 +196,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn connections_over_the_limit_are_added_to_the_drops_of_the_kernel() {
         let limiter = Arc::<PortLimiter>::default();
-        let limits = limiter.of(&tables(None, Some(3)), port(), CLIENT.parse().unwrap()).unwrap();
+        let limits = limiter.client_limits(&tables(None, Some(3)), port(), CLIENT.parse().unwrap()).unwrap();
         assert_eq!((0..10).filter(|_| limits.admits_connection()).count(), 3);
         let mut traffic = PortTraffic { drops: [(DropReason::OverConnectionLimit, 100)].into(), ..Default::default() };
         limiter.add_to(&mut traffic);
@@ -200,7 +206,8 @@ mod tests {
     #[test]
     fn only_relayed_clients_and_ports_without_limits_are_exempt() {
         let limiter = Arc::<PortLimiter>::default();
-        let is_limited = |tables: &Tables, from: &str| limiter.of(tables, port(), from.parse().unwrap()).is_some();
+        let is_limited =
+            |tables: &Tables, from: &str| limiter.client_limits(tables, port(), from.parse().unwrap()).is_some();
         let sources = [CLIENT, "[::ffff:10.0.0.2]:20000", "10.0.0.2:40000"];
         assert_eq!(sources.map(|from| is_limited(&tables(Some(1), None), from)), [true, false, true]);
         assert!(!is_limited(&tables(None, None), CLIENT));
@@ -209,17 +216,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stream_over_the_packet_limit_is_slowed_down_and_loses_nothing() {
         let limiter = Arc::<PortLimiter>::default();
-        let limits = limiter.of(&tables(Some(100), None), port(), CLIENT.parse().unwrap()).unwrap();
+        let limits = limiter.client_limits(&tables(Some(100), None), port(), CLIENT.parse().unwrap()).unwrap();
         // 500 packets: a burst of 100, and four seconds for the others.
         let sent = vec![7; 500_000];
         let mut stream = limits.throttle(sent.as_slice(), 1000);
-        let (start, mut buffer, mut received) = (Instant::now(), vec![0; 10_000], 0);
+
+        let start = Instant::now();
+        let mut buffer = vec![0; 10_000];
+        let mut received = 0;
         while let length @ 1.. = stream.read(&mut buffer).await.unwrap() {
             received += length;
         }
+
         assert_eq!(received, sent.len());
         assert!(start.elapsed() > Duration::from_millis(3900), "{:?}", start.elapsed());
         assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
+
         let mut traffic = PortTraffic::default();
         limiter.add_to(&mut traffic);
         assert!(traffic.drops[&DropReason::OverPacketLimit] > 0);

@@ -17,68 +17,72 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
 pub(super) async fn serve(caller: TcpStream, service: ServiceName, services: Services) -> io::Result<()> {
-    let answer = service_fn(|request: Request<Incoming>| {
-        let (service, services) = (service.clone(), services.clone());
-        async move { Ok::<_, BodyError>(answer(request, &service, &services).await) }
+    let handler = service_fn(|request: Request<Incoming>| {
+        let service = service.clone();
+        let services = services.clone();
+        async move { Ok::<_, BodyError>(respond(request, &service, &services).await) }
     });
+
     // The timer closes connections that never send a request.
-    let connection = http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(caller), answer);
+    let connection = http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(caller), handler);
     connection.await.map_err(io::Error::other)
 }
 
-async fn answer(request: Request<Incoming>, service: &ServiceName, services: &Services) -> Response<InFlightBody> {
+async fn respond(request: Request<Incoming>, service: &ServiceName, services: &Services) -> Response<InFlightBody> {
     let mut request = request.map(Body::from);
     strip_hop_fields(request.headers_mut());
-    let until = Instant::now() + services.hold(service);
+    let deadline = Instant::now() + services.hold(service);
     let mut refused = Vec::new();
+
     loop {
         let changed = services.changed();
-        let Some(passage) = services.choose_local(service, &refused) else {
-            if timeout_at(until, changed).await.is_err() {
-                return refusal(StatusCode::SERVICE_UNAVAILABLE, "the service has no ready replica");
+        let Some(selected) = services.choose_local(service, &refused) else {
+            if timeout_at(deadline, changed).await.is_err() {
+                return error_response(StatusCode::SERVICE_UNAVAILABLE, "the service has no ready replica");
             }
             refused.clear();
             continue;
         };
-        if !passage.is_module() {
+        if !selected.is_module() {
             // The last local replica is gone. The next connection is routed to the remaining ones.
-            return refusal(StatusCode::SERVICE_UNAVAILABLE, "the module has moved to another node; reconnect");
+            return error_response(StatusCode::SERVICE_UNAVAILABLE, "the module has moved to another node; reconnect");
         }
+
         // If all replicas were busy, the request waits for a slot at one of them.
-        let is_again = refused.contains(&passage.replica());
-        let when_busy = if is_again { WhenBusy::Wait } else { WhenBusy::GiveBack };
-        match passage.call(request, when_busy) {
-            Ok(answer) => {
-                let answered = answer.await;
-                passage.count(answered.as_ref().ok().map(Response::status));
-                return match answered {
+        let is_retry = refused.contains(&selected.replica());
+        let when_busy = if is_retry { WhenBusy::Wait } else { WhenBusy::GiveBack };
+        match selected.call(request, when_busy) {
+            Ok(pending) => {
+                let result = pending.await;
+                selected.count(result.as_ref().ok().map(Response::status));
+                return match result {
                     Ok(mut response) => {
-                        passage.succeeded();
+                        selected.succeeded();
                         strip_hop_fields(response.headers_mut());
-                        response.map(|body| InFlightBody { body, _passage: Some(passage) })
+                        response.map(|body| InFlightBody { body, _selected: Some(selected) })
                     }
                     Err(ModuleError::TimedOut) => {
-                        refusal(StatusCode::GATEWAY_TIMEOUT, &ModuleError::TimedOut.to_string())
+                        error_response(StatusCode::GATEWAY_TIMEOUT, &ModuleError::TimedOut.to_string())
                     }
                     Err(error @ (ModuleError::Busy | ModuleError::NodeMemory | ModuleError::Unavailable)) => {
-                        refusal(StatusCode::SERVICE_UNAVAILABLE, &error.to_string())
+                        error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string())
                     }
                     Err(error @ (ModuleError::Trapped | ModuleError::TooMuchMemory)) => {
-                        refusal(StatusCode::BAD_GATEWAY, &error.to_string())
+                        error_response(StatusCode::BAD_GATEWAY, &error.to_string())
                     }
                 };
             }
-            Err(_) if is_again => {
-                return refusal(StatusCode::SERVICE_UNAVAILABLE, &ModuleError::Unavailable.to_string());
+            Err(_) if is_retry => {
+                return error_response(StatusCode::SERVICE_UNAVAILABLE, &ModuleError::Unavailable.to_string());
             }
-            Err(given_back) => request = *given_back,
+            Err(returned) => request = *returned,
         }
-        refused.push(passage.replica());
+        refused.push(selected.replica());
     }
 }
 
-fn refusal(status: StatusCode, why: &str) -> Response<InFlightBody> {
-    let mut response = Response::new(InFlightBody { body: Body::whole(format!("{why}\n")), _passage: None });
+fn error_response(status: StatusCode, message: &str) -> Response<InFlightBody> {
+    let mut response = Response::new(InFlightBody { body: Body::whole(format!("{message}\n")), _selected: None });
     *response.status_mut() = status;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
@@ -87,7 +91,7 @@ fn refusal(status: StatusCode, why: &str) -> Response<InFlightBody> {
 /// A body that keeps its request counted as in flight until it is complete.
 struct InFlightBody {
     body: Body,
-    _passage: Option<SelectedReplica>,
+    _selected: Option<SelectedReplica>,
 }
 
 impl http_body::Body for InFlightBody {

@@ -34,14 +34,14 @@ use tracing::{debug, info, warn};
 use self::splice::{Pipes, SplicedConnection};
 use self::transfer::TransferSocket;
 
-/// Their descriptors leave room for the listeners in the unit's `FileDescriptorStoreMax=4096`, and their names fit into the
-/// 128 KiB that Linux allows for the variable `LISTEN_FDNAMES`.
+/// The descriptors of this many connections leave space for the listeners in the unit's `FileDescriptorStoreMax=4096`,
+/// and their names fit into the 128 KiB that Linux allows for the variable `LISTEN_FDNAMES`.
 const CONNECTIONS_MAX: usize = 750;
 /// Most connections end sooner, and each stored one costs systemd two messages.
 const STORE_DELAY: Duration = Duration::from_secs(1);
 /// The pairs of unused pipes that are kept, because opening a pair takes about a dozen system calls.
 const SPARE_PIPES_MAX: usize = 32;
-/// In the agent's directory.
+/// The socket's file name in the agent's directory.
 const TRANSFER_SOCKET: &str = "transfer";
 
 /// The service manager's file descriptor store. The calls may block.
@@ -88,16 +88,16 @@ pub enum Destination {
     Tunnel(ReplicaId),
 }
 
-/// The name of a connection's descriptors, which has everything else that the next process needs.
+/// The name of a connection's descriptors, which encodes everything else that the next process needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Name {
+struct ConnectionName {
     destination: Destination,
     cookie: u64,
 }
 
 #[derive(Debug)]
 struct Connection {
-    name: Name,
+    name: ConnectionName,
     spliced: SplicedConnection,
     _slot: TaskTrackerToken,
 }
@@ -111,7 +111,7 @@ enum Phase {
 
 /// The state of one connection in the store.
 #[derive(Debug)]
-struct Storage {
+struct StorageState {
     /// Set before the descriptors are sent, because the connection may end meanwhile.
     needs_removal: bool,
     /// Makes a stopping process wait for the connection. A stored one needs no such wait.
@@ -121,7 +121,7 @@ struct Storage {
 impl ConnectionStore {
     /// Whether stored descriptors with this name belong to a forwarded connection.
     pub fn is_connection(name: &str) -> bool {
-        Name::parse(name).is_some()
+        ConnectionName::parse(name).is_some()
     }
 }
 
@@ -143,14 +143,15 @@ impl PersistentConnections {
             spare_pipes: Arc::default(),
             tasks,
         };
-        let mut sets: BTreeMap<String, Vec<OwnedFd>> = BTreeMap::new();
+
+        let mut by_name: BTreeMap<String, Vec<OwnedFd>> = BTreeMap::new();
         for (name, descriptor) in inherited {
-            sets.entry(name).or_default().push(descriptor);
+            by_name.entry(name).or_default().push(descriptor);
         }
-        if !sets.is_empty() {
-            info!(count = sets.len(), "adopting the forwarded connections of the previous process");
+        if !by_name.is_empty() {
+            info!(count = by_name.len(), "adopting the forwarded connections of the previous process");
         }
-        for (name, descriptors) in sets {
+        for (name, descriptors) in by_name {
             connections.adopt(&name, &descriptors);
         }
         if is_successor {
@@ -169,6 +170,7 @@ impl PersistentConnections {
             debug!("a forwarded connection will close with this process: {CONNECTIONS_MAX} others are open");
             return None;
         }
+
         let spare = self.spare_pipes().pop();
         let pipes = spare.map_or_else(Pipes::open, Ok);
         let pipes = pipes.inspect_err(|error| debug!(%error, "cannot open the pipes for a connection")).ok()?;
@@ -189,12 +191,12 @@ impl PersistentConnections {
         self.phase.send_replace(Phase::HandedOver);
     }
 
-    /// Runs until this process hands over in turn.
+    /// Runs until this process hands over to its own successor.
     async fn receive(self, socket: TransferSocket) {
         loop {
             let received = tokio::select! {
                 received = socket.receive() => received,
-                () = self.handed_over() => break,
+                () = self.wait_for_handover() => break,
             };
             match received {
                 Ok((name, descriptors)) => self.adopt(&name, &descriptors),
@@ -204,39 +206,43 @@ impl PersistentConnections {
                 }
             }
         }
+
         // A successor of an earlier release does not replace the socket, so these may come from this very process.
         for (name, descriptors) in socket.close() {
             self.adopt(&name, &descriptors);
         }
     }
 
-    /// The connection is in the store already, if there is one.
+    /// Continues another process's connection. If there is a store, it already contains the descriptors.
     fn adopt(&self, text: &str, descriptors: &[OwnedFd]) {
-        let name = Name::parse(text).ok_or_else(|| io::Error::other("the name has an unknown format"));
+        let name = ConnectionName::parse(text).ok_or_else(|| io::Error::other("the name has an unknown format"));
         let adopted = name.and_then(|name| {
             let spliced = SplicedConnection::adopt(name.cookie, descriptors)?;
             Ok(Connection { name, spliced, _slot: self.slots.token() })
         });
+
         match adopted {
             Ok(connection) => {
-                let unstored = self.store.is_none().then(|| self.begin_activity());
-                self.spawn(connection, Storage { needs_removal: true, unstored }, None);
+                let unstored = self.store.is_none().then(|| self.start_activity());
+                self.spawn(connection, StorageState { needs_removal: true, unstored }, None);
             }
             Err(error) => {
                 warn!(name = text, %error, "resetting a forwarded connection that cannot be adopted");
                 descriptors.iter().for_each(splice::reset);
-                let (connections, name) = (self.clone(), text.to_owned());
+                let connections = self.clone();
+                let name = text.to_owned();
                 self.tasks.spawn(async move { connections.remove(name).await });
             }
         }
     }
 
     /// Counts the connection as in flight before it returns. `store_after` is `None` for an adopted connection.
-    fn spawn(&self, connection: Connection, storage: Storage, store_after: Option<Duration>) {
+    fn spawn(&self, connection: Connection, storage: StorageState, store_after: Option<Duration>) {
         let (Destination::Local(replica) | Destination::Tunnel(replica)) = connection.name.destination;
-        let (connections, in_flight) = (self.clone(), self.services.board(replica));
+        let connections = self.clone();
+        let in_flight = self.services.board(replica);
         self.tasks.spawn(async move {
-            if let Err(error) = connections.carry(Arc::new(connection), storage, store_after).await {
+            if let Err(error) = connections.run(Arc::new(connection), storage, store_after).await {
                 debug!(%replica, %error, "a connection was interrupted");
             }
             drop(in_flight);
@@ -244,41 +250,45 @@ impl PersistentConnections {
     }
 
     /// Returns when the connection has ended or belongs to the successor.
-    async fn carry(
+    async fn run(
         &self,
         connection: Arc<Connection>,
-        mut storage: Storage,
+        mut storage: StorageState,
         store_after: Option<Duration>,
     ) -> io::Result<()> {
         let until_handover = async {
             if let Some(delay) = store_after {
                 self.store(&connection, &mut storage, delay).await;
             }
-            self.handed_over().await;
+            self.wait_for_handover().await;
         };
-        let ended = tokio::select! {
-            ended = self.copy(&connection) => Some(ended),
+        let result = tokio::select! {
+            result = self.copy(&connection) => Some(result),
             () = until_handover => None,
         };
+
         let name = connection.name.to_string();
-        if ended.is_none() {
+        if result.is_none() {
             let descriptors = connection.spliced.descriptors();
             let Err(error) = transfer::send(&self.transfer_socket, &name, &descriptors).await else { return Ok(()) };
             debug!(%error, "the successor did not accept a forwarded connection; it stays in this process");
-            storage.unstored = Some(self.begin_activity());
+            storage.unstored = Some(self.start_activity());
         }
+
         if storage.needs_removal {
             self.remove(name).await;
         }
-        let Some(ended) = ended else { return self.copy(&connection).await };
+
+        let Some(result) = result else { return self.copy(&connection).await };
         // After an error, the pipes may still contain data.
-        if ended.is_ok()
+        if result.is_ok()
             && !storage.needs_removal
             && let Some(connection) = Arc::into_inner(connection)
         {
             self.keep_pipes(connection.spliced.into_pipes());
         }
-        ended
+
+        result
     }
 
     fn keep_pipes(&self, pipes: Pipes) {
@@ -301,22 +311,25 @@ impl PersistentConnections {
             pending::<io::Result<()>>().await
         };
         tokio::select! {
-            ended = connection.spliced.copy() => ended,
-            ended = verify => ended,
+            result = connection.spliced.copy() => result,
+            result = verify => result,
         }
     }
 
-    async fn store(&self, connection: &Arc<Connection>, storage: &mut Storage, delay: Duration) {
+    async fn store(&self, connection: &Arc<Connection>, storage: &mut StorageState, delay: Duration) {
         if self.store.is_none() {
             return;
         }
+
         if !delay.is_zero() {
             // A timeout is the usual result.
             let _ = timeout(delay, self.wait_for_phase(|phase| *phase != Phase::Serving)).await;
         }
+
         storage.needs_removal = true;
         let connection = Arc::clone(connection);
-        let added = self.call(move |store| store.add(&connection.name.to_string(), &connection.spliced.descriptors()));
+        let added =
+            self.call_store(move |store| store.add(&connection.name.to_string(), &connection.spliced.descriptors()));
         match added.await {
             Ok(()) => storage.unstored = None,
             Err(error) => warn!(%error, "cannot pass a forwarded connection to systemd; a restart will close it"),
@@ -324,19 +337,22 @@ impl PersistentConnections {
     }
 
     async fn remove(&self, name: String) {
-        if let Err(error) = self.call(move |store| store.remove(&name)).await {
+        if let Err(error) = self.call_store(move |store| store.remove(&name)).await {
             warn!(%error, "cannot remove a forwarded connection from systemd's store; the next start removes it");
         }
     }
 
     /// A call that has started completes before the next one, even if this future is dropped.
-    async fn call(&self, call: impl FnOnce(&dyn DescriptorStore) -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    async fn call_store(
+        &self,
+        call: impl FnOnce(&dyn DescriptorStore) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<()> {
         let Some(store) = &self.store else { return Ok(()) };
         let store = Arc::clone(store).lock_owned().await;
         spawn_blocking(move || call(&**store)).await?
     }
 
-    async fn handed_over(&self) {
+    async fn wait_for_handover(&self) {
         self.wait_for_phase(|phase| *phase == Phase::HandedOver).await;
     }
 
@@ -346,15 +362,15 @@ impl PersistentConnections {
         drop(phases.wait_for(is_reached).await);
     }
 
-    fn begin_activity(&self) -> Active {
+    fn start_activity(&self) -> Active {
         self.services.activity().begin(Stage::Connection)
     }
 }
 
 impl Reservation {
-    /// Copies the connection in a new task. One that was held is stored immediately: the client would have connected directly
-    /// otherwise, and expects the same of it.
-    pub fn carry(
+    /// Copies the connection in a new task. A held connection is stored immediately: its client would otherwise have
+    /// connected directly, and a direct connection survives a restart.
+    pub fn spawn_copy(
         self,
         caller: TcpStream,
         replica: TcpStream,
@@ -363,31 +379,31 @@ impl Reservation {
     ) -> io::Result<()> {
         let Reservation { connections, pipes, slot } = self;
         let spliced = SplicedConnection::new(caller, replica, pipes)?;
-        let name = Name { destination, cookie: spliced.cookie()? };
-        let storage = Storage { needs_removal: false, unstored: Some(connections.begin_activity()) };
+        let name = ConnectionName { destination, cookie: spliced.cookie()? };
+        let storage = StorageState { needs_removal: false, unstored: Some(connections.start_activity()) };
         let delay = if was_held { Duration::ZERO } else { STORE_DELAY };
         connections.spawn(Connection { name, spliced, _slot: slot }, storage, Some(delay));
         Ok(())
     }
 }
 
-impl Name {
-    fn parse(text: &str) -> Option<Name> {
-        let number = |digits: &str| u64::from_str_radix(digits, 16).ok();
+impl ConnectionName {
+    fn parse(text: &str) -> Option<ConnectionName> {
+        let parse_hex = |digits: &str| u64::from_str_radix(digits, 16).ok();
         let (path, rest) = text.strip_prefix("tcp-")?.split_once('-')?;
         let (replica, cookie) = rest.split_once('-')?;
-        let replica = ReplicaId(number(replica)?);
+        let replica = ReplicaId(parse_hex(replica)?);
         let destination = match path {
             "l" => Destination::Local(replica),
             "t" => Destination::Tunnel(replica),
             _ => return None,
         };
-        Some(Name { destination, cookie: number(cookie)? })
+        Some(ConnectionName { destination, cookie: parse_hex(cookie)? })
     }
 }
 
 /// Later releases must parse this format. It is short because of the limit on `LISTEN_FDNAMES`.
-impl fmt::Display for Name {
+impl fmt::Display for ConnectionName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (path, replica) = match self.destination {
             Destination::Local(replica) => ("l", replica),

@@ -13,17 +13,20 @@ const TCP_OVER_IPV6: u8 = 0x21;
 pub fn header(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     let (family, addresses) = match (from.ip().to_canonical(), to.ip().to_canonical()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => (TCP_OVER_IPV4, [from.octets(), to.octets()].concat()),
-        (from, to) => {
-            let octets = |address: IpAddr| match address {
-                IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
-                IpAddr::V6(address) => address.octets(),
-            };
-            (TCP_OVER_IPV6, [octets(from), octets(to)].concat())
-        }
+        (from, to) => (TCP_OVER_IPV6, [ipv6_octets(from), ipv6_octets(to)].concat()),
     };
     let ports = [from.port().to_be_bytes(), to.port().to_be_bytes()].concat();
-    let length = u16::try_from(addresses.len() + ports.len()).expect("it is 36 at most").to_be_bytes();
+    let length = u16::try_from(addresses.len() + ports.len())
+        .expect("the addresses and ports have at most 36 bytes")
+        .to_be_bytes();
     [&SIGNATURE[..], &[PROXY, family], &length, &addresses, &ports].concat()
+}
+
+fn ipv6_octets(address: IpAddr) -> [u8; 16] {
+    match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
+        IpAddr::V6(address) => address.octets(),
+    }
 }
 
 #[cfg(test)]

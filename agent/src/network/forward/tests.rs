@@ -9,11 +9,11 @@ use crate::testing::upstream;
 
 /// Another node, whose tables have the replica only from the sixth attempt on.
 #[derive(Debug, Default)]
-struct Lagging {
+struct LaggingPeer {
     attempts: AtomicU64,
 }
 
-impl MeshConnector for Lagging {
+impl MeshConnector for LaggingPeer {
     fn connect(&self, _: NodeId, _: ReplicaId, _: Channel, _: Option<u16>) -> Connecting<'_> {
         let connected = match self.attempts.fetch_add(1, Ordering::Relaxed) {
             0..5 => Err(io::ErrorKind::NotFound.into()),
@@ -25,10 +25,11 @@ impl MeshConnector for Lagging {
 
 #[tokio::test]
 async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_late() {
-    let neighbours: Arc<dyn MeshConnector> = Arc::new(Lagging::default());
+    let mesh: Arc<dyn MeshConnector> = Arc::new(LaggingPeer::default());
     let http = vec![([127, 0, 0, 1], 0).into()];
-    let config = Config { http, workers: 1, neighbours: Some(Arc::clone(&neighbours)), ..Config::default() };
+    let config = Config { http, workers: 1, neighbours: Some(Arc::clone(&mesh)), ..Config::default() };
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+
     let service: ServiceName = "shop/db".parse().unwrap();
     let tables = |reaches: &[Reach]| {
         let replaced = upstream(Default::default(), reaches);
@@ -36,8 +37,8 @@ async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_lat
         Arc::new(Tables { services: [(service.clone(), Arc::new(replaced))].into(), ..Tables::default() })
     };
     dataplane.apply(tables(&[])).await;
-    let forward = Forwarder {
-        door: Ingress::Port(
+    let forwarder = Forwarder {
+        ingress: Ingress::Port(
             ExposedPort { number: 5432.try_into().unwrap(), transport: Transport::Tcp },
             Arc::default(),
         ),
@@ -46,17 +47,18 @@ async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_lat
         forwarded: ForwardedConnections::default(),
         count: Arc::default(),
     };
-    let led = ForwardTarget {
+    let target = ForwardTarget {
         service: service.clone(),
         port: None,
         eligible: Eligible::Ready,
-        is_announced: false,
+        expects_proxy_header: false,
         is_relayed: false,
     };
-    let mut reaching = Box::pin(forward.reach(&led, Channel::Stream));
-    assert!(futures_util::FutureExt::now_or_never(&mut reaching).is_none(), "it is held");
+
+    let mut connecting = Box::pin(forwarder.connect_to_replica(&target, Channel::Stream));
+    assert!(futures_util::FutureExt::now_or_never(&mut connecting).is_none(), "the connection is held");
     dataplane.apply(tables(&[Reach::Via(NodeId(2))])).await;
-    assert!(matches!(reaching.await, Some(NextHop::There(..))));
+    assert!(matches!(connecting.await, Some(NextHop::Mesh(..))));
 }
 
 #[tokio::test]
@@ -67,9 +69,9 @@ async fn a_connection_is_copied_on_the_mesh_runtime_and_reset_when_that_stops() 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (caller, _) = listener.accept().await.unwrap();
-    let (near, mut replica) = tokio::io::duplex(64);
+    let (stream, mut replica) = tokio::io::duplex(64);
     let runtime = Some(mesh.handle().clone());
-    let carrying = tokio::spawn(carry_elsewhere(caller, Box::new(near), b"<".to_vec(), None, runtime));
+    let copying = tokio::spawn(copy_remote(caller, Box::new(stream), b"<".to_vec(), None, runtime));
 
     client.write_all(b">").await.unwrap();
     let mut received = [0; 2];
@@ -77,7 +79,7 @@ async fn a_connection_is_copied_on_the_mesh_runtime_and_reset_when_that_stops() 
     assert_eq!(&received, b"<>");
 
     mesh.shutdown_background();
-    assert!(carrying.await.unwrap().is_err());
+    assert!(copying.await.unwrap().is_err());
     assert_eq!(client.read(&mut received).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
@@ -85,8 +87,8 @@ async fn a_connection_is_copied_on_the_mesh_runtime_and_reset_when_that_stops() 
 async fn a_connection_without_a_replica_is_counted() {
     let config = Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Config::default() };
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
-    let forward = Forwarder {
-        door: Ingress::Port(
+    let forwarder = Forwarder {
+        ingress: Ingress::Port(
             ExposedPort { number: 5432.try_into().unwrap(), transport: Transport::Tcp },
             Arc::default(),
         ),
@@ -99,50 +101,55 @@ async fn a_connection_without_a_replica_is_counted() {
         service: "shop/db".parse().unwrap(),
         port: None,
         eligible: Eligible::Ready,
-        is_announced: false,
+        expects_proxy_header: false,
         is_relayed: false,
     };
-    assert!(forward.reach(&target, Channel::Stream).await.is_none());
+
+    assert!(forwarder.connect_to_replica(&target, Channel::Stream).await.is_none());
     let failed = Observation::ConnectionByPort(target.service, ConnectResult::NoReplica);
     assert_eq!(dataplane.take_observations().count(&failed), 1);
 }
 
 /// A forwarder for service names in front of `shop/db`, which is `internal` and declares port 5432.
-async fn by_name(reach: Reach, routed: Option<SocketAddr>) -> (DataPlane, Forwarder) {
+async fn forwarder_by_name(reach: Reach, routed: Option<SocketAddr>) -> (DataPlane, Forwarder) {
     let config = Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Config::default() };
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+
     let mut db =
         upstream(Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(5432), internal: true }, &[reach]);
     Arc::make_mut(&mut db).backends[0].routed = routed;
     let services = [("shop/db".parse().unwrap(), db)].into();
     let tables = Arc::new(Tables { services, service_cidr: Some(SERVICE_CIDR), ..Tables::default() });
     dataplane.apply(Arc::clone(&tables)).await;
+
     let networks = [("shop", "172.30.0.0/24"), ("blog", "172.31.0.0/24")];
     let networks = networks.map(|(project, network)| (Label::new(project).unwrap(), network.parse().unwrap()));
-    let forward = Forwarder {
-        door: Ingress::Name(Arc::new(Callers::of_networks(networks.into()))),
+    let forwarder = Forwarder {
+        ingress: Ingress::Name(Arc::new(Callers::from_networks(networks.into()))),
         services: dataplane.services(),
         tables: watch::channel(tables).1,
         forwarded: ForwardedConnections::default(),
         count: Arc::default(),
     };
-    (dataplane, forward)
+    (dataplane, forwarder)
 }
 
-fn at_port(port: u16) -> ForwardTarget {
+fn target_at_port(port: u16) -> ForwardTarget {
     ForwardTarget {
         service: "shop/db".parse().unwrap(),
         port: Some(port),
         eligible: Eligible::Ready,
-        is_announced: false,
+        expects_proxy_header: false,
         is_relayed: false,
     }
 }
 
 #[tokio::test]
 async fn only_its_own_project_reaches_the_undeclared_ports_of_a_service() {
-    let (_dataplane, forward) = by_name(Reach::Via(NodeId(2)), None).await;
-    let (shop, blog, host) = ([172, 30, 0, 2], [172, 31, 0, 2], [127, 0, 0, 1]);
+    let (_dataplane, forwarder) = forwarder_by_name(Reach::Via(NodeId(2)), None).await;
+    let shop = [172, 30, 0, 2];
+    let blog = [172, 31, 0, 2];
+    let host = [127, 0, 0, 1];
     for (from, port, expected) in [
         (shop, 5432, Some(None)),
         (shop, 9187, Some(Some(9187))),
@@ -151,7 +158,8 @@ async fn only_its_own_project_reaches_the_undeclared_ports_of_a_service() {
         (host, 5432, Some(None)),
         (host, 9187, None),
     ] {
-        let target = forward.admit(SocketAddr::from((from, 40_000)), SocketAddr::from(([10, 212, 0, 16], port))).await;
+        let target =
+            forwarder.admit(SocketAddr::from((from, 40_000)), SocketAddr::from(([10, 212, 0, 16], port))).await;
         assert_eq!(target.map(|target| target.port), expected, "{from:?} to port {port}");
     }
 }
@@ -160,10 +168,12 @@ async fn only_its_own_project_reaches_the_undeclared_ports_of_a_service() {
 async fn a_routed_replica_is_reached_without_the_mesh() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (_dataplane, forward) = by_name(Reach::Via(NodeId(2)), Some(SocketAddr::new(address.ip(), 5432))).await;
-    let target = at_port(address.port());
-    assert!(matches!(forward.reach(&target, Channel::Stream).await, Some(NextHop::Tunnel(..))));
-    assert!(matches!(forward.reach(&target, Channel::Datagrams).await, Some(NextHop::Here(to, _)) if to == address));
+    let (_dataplane, forwarder) =
+        forwarder_by_name(Reach::Via(NodeId(2)), Some(SocketAddr::new(address.ip(), 5432))).await;
+    let target = target_at_port(address.port());
+    assert!(matches!(forwarder.connect_to_replica(&target, Channel::Stream).await, Some(NextHop::Tunnel(..))));
+    let next_hop = forwarder.connect_to_replica(&target, Channel::Datagrams).await;
+    assert!(matches!(next_hop, Some(NextHop::Datagram(to, _)) if to == address));
 }
 
 #[tokio::test]
@@ -174,23 +184,24 @@ async fn a_connection_by_name_stays_in_the_tunnel_after_a_lost_syn() {
     let address = listener.local_addr().unwrap();
     // These fill the accept queue, so the kernel drops the next SYN.
     let _queued = (TcpStream::connect(address).await.unwrap(), TcpStream::connect(address).await.unwrap());
-    let (_dataplane, forward) = by_name(Reach::Via(NodeId(2)), Some(address)).await;
-    let target = at_port(address.port());
-    let mut reaching = Box::pin(forward.reach(&target, Channel::Stream));
-    assert!(futures_util::FutureExt::now_or_never(&mut reaching).is_none());
+    let (_dataplane, forwarder) = forwarder_by_name(Reach::Via(NodeId(2)), Some(address)).await;
+    let target = target_at_port(address.port());
+
+    let mut connecting = Box::pin(forwarder.connect_to_replica(&target, Channel::Stream));
+    assert!(futures_util::FutureExt::now_or_never(&mut connecting).is_none());
     let _accepted = listener.accept().await.unwrap();
-    assert!(matches!(reaching.await, Some(NextHop::Tunnel(..))));
+    assert!(matches!(connecting.await, Some(NextHop::Tunnel(..))));
 }
 
 #[tokio::test]
 async fn a_closed_undeclared_port_is_not_reported_as_a_failure() {
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let (dataplane, forward) = by_name(Reach::Here(closed), None).await;
-    let undeclared = at_port(closed.port());
-    let declared = ForwardTarget { port: None, ..at_port(0) };
+    let (dataplane, forwarder) = forwarder_by_name(Reach::Here(closed), None).await;
+    let undeclared = target_at_port(closed.port());
+    let declared = ForwardTarget { port: None, ..target_at_port(0) };
     let refused = Observation::ConnectionByName(declared.service.clone(), ConnectResult::Refused);
     for (target, count) in [(undeclared, 0), (declared, 1)] {
-        assert!(forward.reach(&target, Channel::Stream).await.is_none());
+        assert!(forwarder.connect_to_replica(&target, Channel::Stream).await.is_none());
         assert_eq!(dataplane.take_observations().count(&refused), count);
     }
 }

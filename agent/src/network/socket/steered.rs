@@ -44,17 +44,19 @@ impl Replies {
         let length = u16::try_from(HEADER_LENGTH + contents.len()).map_err(io::Error::other)?;
         // The checksum is optional in IPv4 (RFC 768), and the datagram does not leave this host.
         let header = [source.port(), destination.port(), length, 0].map(u16::to_be_bytes);
+
         let mut control = [0_u8; size_of::<Control<libc::in_pktinfo>>()];
         // SAFETY: the buffer has the size of a `Control`, and the writes are unaligned writes of its fields. CMSG_LEN only
         // computes a length.
         unsafe {
-            let place = control.as_mut_ptr().cast::<Control<libc::in_pktinfo>>();
-            (&raw mut (*place).header.cmsg_len)
+            let pointer = control.as_mut_ptr().cast::<Control<libc::in_pktinfo>>();
+            (&raw mut (*pointer).header.cmsg_len)
                 .write_unaligned(libc::CMSG_LEN(size_of::<libc::in_pktinfo>() as u32) as _);
-            (&raw mut (*place).header.cmsg_level).write_unaligned(libc::IPPROTO_IP);
-            (&raw mut (*place).header.cmsg_type).write_unaligned(libc::IP_PKTINFO);
-            (&raw mut (*place).payload.ipi_spec_dst.s_addr).write_unaligned(u32::from(*source.ip()).to_be());
+            (&raw mut (*pointer).header.cmsg_level).write_unaligned(libc::IPPROTO_IP);
+            (&raw mut (*pointer).header.cmsg_type).write_unaligned(libc::IP_PKTINFO);
+            (&raw mut (*pointer).payload.ipi_spec_dst.s_addr).write_unaligned(u32::from(*source.ip()).to_be());
         }
+
         let address = SockAddr::from(SocketAddrV4::new(*destination.ip(), 0));
         let buffers = [IoSlice::new(header.as_flattened()), IoSlice::new(contents)];
         match self.0.sendmsg(&MsgHdr::new().with_addr(&address).with_buffers(&buffers).with_control(&control), 0) {
@@ -69,7 +71,9 @@ impl Replies {
 /// Makes the kernel report the original destination of each datagram.
 pub fn prepare(socket: &UdpSocket) -> io::Result<()> {
     SockRef::from(socket).set_recv_buffer_size(RECEIVE_BUFFER)?;
-    let (on, length): (libc::c_int, _) = (1, size_of::<libc::c_int>() as libc::socklen_t);
+
+    let on: libc::c_int = 1;
+    let length = size_of::<libc::c_int>() as libc::socklen_t;
     // SAFETY: the descriptor is open while `socket` is borrowed, and the kernel reads `length` bytes, the size of `on`.
     let result = unsafe {
         libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IP, libc::IP_RECVORIGDSTADDR, (&raw const on).cast(), length)
@@ -78,23 +82,32 @@ pub fn prepare(socket: &UdpSocket) -> io::Result<()> {
 }
 
 /// Receives one datagram from a [prepared](prepare) socket, without blocking.
-pub fn receive(socket: &UdpSocket, space: &mut [u8]) -> io::Result<Received> {
+pub fn receive(socket: &UdpSocket, bytes: &mut [u8]) -> io::Result<Received> {
     // SAFETY: these C structures consist of integers and pointers, for which zero is a valid value.
     let (mut message, mut from, mut control): (libc::msghdr, libc::sockaddr_in, Control<libc::sockaddr_in>) =
         unsafe { std::mem::zeroed() };
-    let mut buffer = libc::iovec { iov_base: space.as_mut_ptr().cast(), iov_len: space.len() };
-    (message.msg_name, message.msg_namelen) = ((&raw mut from).cast(), size_of_val(&from) as libc::socklen_t);
-    (message.msg_iov, message.msg_iovlen) = (&raw mut buffer, 1);
-    (message.msg_control, message.msg_controllen) = ((&raw mut control).cast(), size_of_val(&control) as _);
+    let mut buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
+    message.msg_name = (&raw mut from).cast();
+    message.msg_namelen = size_of_val(&from) as libc::socklen_t;
+    message.msg_iov = &raw mut buffer;
+    message.msg_iovlen = 1;
+    message.msg_control = (&raw mut control).cast();
+    message.msg_controllen = size_of_val(&control) as _;
+
     // SAFETY: every pointer in `message` refers to a live, exclusively borrowed value of the length given beside it.
     let length = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut message, 0) };
     let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
     if (control.header.cmsg_level, control.header.cmsg_type) != (libc::IPPROTO_IP, libc::IP_ORIGDSTADDR) {
         return Err(io::Error::other("the kernel did not report the destination of a datagram"));
     }
-    Ok(Received { datagram: space[..length].to_vec(), from: address(from), to: address(control.payload) })
+
+    Ok(Received {
+        datagram: bytes[..length].to_vec(),
+        from: to_socket_address(from),
+        to: to_socket_address(control.payload),
+    })
 }
 
-fn address(address: libc::sockaddr_in) -> SocketAddr {
+fn to_socket_address(address: libc::sockaddr_in) -> SocketAddr {
     (Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr)), u16::from_be(address.sin_port)).into()
 }

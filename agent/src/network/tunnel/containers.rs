@@ -36,8 +36,9 @@ impl Attachments {
         reconnected: &BTreeSet<ReplicaId>,
     ) -> io::Result<()> {
         running.retain(|container| {
-            let known = self.containers.get(&container.address);
-            reconnected.contains(&container.replica) || known.is_none_or(|known| known.namespace.pid != container.pid)
+            let attached = self.containers.get(&container.address);
+            reconnected.contains(&container.replica)
+                || attached.is_none_or(|attached| attached.namespace.pid != container.pid)
         });
         self.attach(overlay, running)?;
         self.is_complete = true;
@@ -48,8 +49,9 @@ impl Attachments {
     pub fn attach(&mut self, overlay: &Overlay, running: Vec<RunningContainer>) -> io::Result<()> {
         let mut result = Ok(());
         for container in running {
-            let (replica, is_routed) = (container.replica, overlay.is_routed(&container.project, container.address));
-            if is_routed && let Err(error) = self.attach_one(container) {
+            let replica = container.replica;
+            let is_routed = overlay.is_routed(&container.project, container.address);
+            if is_routed && let Err(error) = self.attach_container(container) {
                 result = Err(io::Error::other(format!("cannot attach replica {replica} to the tunnel: {error}")));
             }
         }
@@ -57,7 +59,10 @@ impl Attachments {
     }
 
     /// A container that exits in the meantime is not a failure.
-    fn attach_one(&mut self, RunningContainer { replica, project, address, pid }: RunningContainer) -> io::Result<()> {
+    fn attach_container(
+        &mut self,
+        RunningContainer { replica, project, address, pid }: RunningContainer,
+    ) -> io::Result<()> {
         let (namespace, file) = match Namespace::open(pid) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             opened => opened?,
@@ -72,19 +77,22 @@ impl Attachments {
         }
     }
 
-    /// Removes the containers that have exited, and updates the internal endpoints. Docker's list cannot decide the
-    /// former, because a container may have started after it was read.
+    /// Removes the containers that have exited, and updates the internal endpoints. Docker's list cannot show
+    /// which have exited, because a container may have started after it was read.
     pub fn update(&mut self, overlay: &Overlay, internal_ports: &BTreeMap<ReplicaId, u16>) -> io::Result<()> {
-        self.containers
-            .retain(|address, known| overlay.is_routed(&known.project, *address) && known.namespace.is_alive());
+        self.containers.retain(|address, attached| {
+            overlay.is_routed(&attached.project, *address) && attached.namespace.is_alive()
+        });
         if !self.is_complete {
             return Ok(());
         }
-        let endpoint = |(address, known): (&Ipv4Addr, &AttachedContainer)| {
-            Some(SocketAddrV4::new(*address, *internal_ports.get(&known.replica)?))
-        };
+
         let addresses: BTreeSet<Ipv4Addr> = self.containers.keys().copied().collect();
-        let desired = (addresses, self.containers.iter().filter_map(endpoint).collect::<BTreeSet<_>>());
+        let endpoints = self.containers.iter().filter_map(|(address, attached)| {
+            Some(SocketAddrV4::new(*address, *internal_ports.get(&attached.replica)?))
+        });
+        let desired = (addresses, endpoints.collect::<BTreeSet<_>>());
+
         if self.written.take().as_ref() != Some(&desired) {
             self.tunnel.set_internal(&desired.1)?;
             self.tunnel.retain(&desired.0)?;

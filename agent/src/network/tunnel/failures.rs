@@ -1,5 +1,6 @@
-//! Tells a transient failure from a persistent one. Giving up moves all traffic to the mesh and breaks the connections
-//! in the tunnel, so it depends on time and not on the number of attempts, which container events can inflate.
+//! Distinguishes a transient failure from a persistent one. Giving up moves all traffic to the mesh and breaks the
+//! connections in the tunnel, so it depends on time and not on the number of attempts, which container events can
+//! inflate.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ pub struct Failures {
 
 impl Failures {
     /// Records a failure, and returns whether the operation has been failing for too long.
-    pub fn persist(&mut self, now: Timestamp) -> bool {
+    pub fn record_and_check_expired(&mut self, now: Timestamp) -> bool {
         now.since(*self.since.get_or_insert(now)) >= TOLERATED_FOR
     }
 }
@@ -25,10 +26,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_of_failures_is_tolerated_and_a_lasting_failure_is_not() {
+    fn a_burst_of_failures_is_tolerated_and_a_persistent_failure_is_not() {
         let mut failures = Failures::default();
-        assert!((1_000..1_010).all(|now| !failures.persist(Timestamp(now))));
-        assert!(!failures.persist(Timestamp(5_999)));
-        assert!(failures.persist(Timestamp(6_000)));
+        assert!((1_000..1_010).all(|now| !failures.record_and_check_expired(Timestamp(now))));
+        assert!(!failures.record_and_check_expired(Timestamp(5_999)));
+        assert!(failures.record_and_check_expired(Timestamp(6_000)));
     }
 }

@@ -1,6 +1,6 @@
 //! Decides from probes whether the tunnel to one peer works. This module performs no I/O.
 //!
-//! A probe is judged when the next one is due, after the caller has read all responses. The peer's kernel sends those,
+//! A probe is evaluated when the next one is due, after the caller has read all responses. The peer's kernel sends those,
 //! so a process that stalls on either node loses none, and a stall of any length is at most one round. The state
 //! changes only after several consecutive results.
 
@@ -76,8 +76,9 @@ impl PathMonitor {
         }
         let response = self.largest_response.take();
         if self.due.is_some() {
-            self.judge(response);
+            self.record_result(response);
         }
+
         let interval = match (self.state, self.streak) {
             (PathState::Undecided, _) => INITIAL_INTERVAL,
             (_, 0) => STABLE_INTERVAL,
@@ -86,18 +87,20 @@ impl PathMonitor {
         // The nearest multiple of the interval, so that the process wakes once for all peers.
         let interval = interval.as_millis() as u64;
         self.due = Some(Timestamp((now.0 + interval * 3 / 2) / interval * interval));
+
         match (self.state, self.streak) {
             (PathState::Working, 0) => &[ProbeSize::Full],
             (_, _) => &[ProbeSize::Full, ProbeSize::Small],
         }
     }
 
-    fn judge(&mut self, response: Option<ProbeSize>) {
+    fn record_result(&mut self, response: Option<ProbeSize>) {
         let result = match response {
             Some(ProbeSize::Full) => PathState::Working,
             Some(ProbeSize::Small) => PathState::MtuExceeded,
             None => PathState::Blocked,
         };
+
         let required = match (self.state, result == PathState::Working) {
             (PathState::Undecided, false) => INITIAL_LOSSES_MAX,
             (PathState::Working, false) => LOSSES_TO_FAIL,
@@ -106,9 +109,11 @@ impl PathMonitor {
             (PathState::Undecided | PathState::Working, true)
             | (PathState::Blocked | PathState::MtuExceeded, false) => 1,
         };
+
         self.streak += 1;
         if self.streak >= required {
-            (self.state, self.streak) = (result, 0);
+            self.state = result;
+            self.streak = 0;
         }
     }
 }
@@ -120,7 +125,8 @@ mod tests {
     /// Runs one round for each character: `F` returns every probe, `s` only small ones, and `-` none. Returns the first
     /// letter of the state after each round, and the time at the end.
     fn run(was_working: bool, rounds: &str) -> (String, u64) {
-        let (mut path, mut now) = (PathMonitor::new(was_working), Timestamp(0));
+        let mut path = PathMonitor::new(was_working);
+        let mut now = Timestamp(0);
         let mut sent = path.poll_probes(now);
         let mut states = String::new();
         for round in rounds.chars() {
@@ -131,6 +137,7 @@ mod tests {
             sent = path.poll_probes(now);
             states.push_str(&format!("{:?}", path.state())[..1]);
         }
+
         (states, now.0)
     }
 

@@ -39,26 +39,30 @@ pub struct DesiredTunnel {
 #[derive(Debug, Default)]
 pub struct PeerPlan {
     pub eligible: BTreeMap<NodeId, Peer>,
-    /// With the reason.
+    /// The reason why each remaining node is not eligible.
     pub excluded: BTreeMap<NodeId, &'static str>,
 }
 
 impl DesiredTunnel {
-    pub fn of(desired: &DesiredState) -> DesiredTunnel {
+    pub fn from_state(desired: &DesiredState) -> DesiredTunnel {
         let tables = &desired.tables;
         let addresses = tables.neighbours.iter().map(|(node, mesh)| (*node, mesh.ip().to_canonical())).collect();
         let Some(overlay) = &tables.overlay else { return DesiredTunnel { addresses, ..DesiredTunnel::default() } };
+
         let internal_ports = desired.replicas.iter().filter_map(|(id, replica)| {
             let is_internal = tables.services.get(&replica.service)?.endpoint.internal;
             (is_internal && replica.duty != DesiredPhase::Once).then_some((*id, replica.port?))
         });
+
         let mut backends = tables.services.values().flat_map(|upstream| &upstream.backends);
-        let has_routed_replicas = backends.any(
-            |backend| matches!(backend.reach.address(), Some(SocketAddr::V4(at)) if overlay.block.contains(at.ip())),
-        );
+        let has_routed_replicas = backends.any(|backend| {
+matches!(backend.reach.address(), Some(SocketAddr::V4(address)) if overlay.block.contains(address.ip()))
+});
+
         let mut udp_ports = tables.exposed.iter().filter(|(port, _)| port.transport == Transport::Udp);
         let port_owner = udp_ports.find(|(port, _)| port.number.get() == overlay.port);
         let port_owner = port_owner.map(|(_, exposed)| exposed.service.clone());
+
         let overlay = Some(Arc::clone(overlay));
         DesiredTunnel { overlay, addresses, internal_ports: internal_ports.collect(), has_routed_replicas, port_owner }
     }
@@ -68,6 +72,7 @@ impl DesiredTunnel {
         let reason = if self.overlay.is_some() { NO_PEER_BLOCK } else { NO_OWN_BLOCK };
         let excluded = self.addresses.keys().map(|node| (*node, reason)).collect();
         let mut plan = PeerPlan { eligible: BTreeMap::new(), excluded };
+
         for (node, peer) in self.overlay.iter().flat_map(|overlay| &overlay.peers) {
             let underlay = self.addresses.get(node).or_else(|| known.get(node).map(|known| &known.underlay));
             let Some(&underlay) = underlay else { continue };
@@ -80,26 +85,28 @@ impl DesiredTunnel {
                 }
             };
         }
+
         plan
     }
 }
 
-pub fn mesh(reason: impl Into<String>) -> PeerPath {
+pub fn mesh_path(reason: impl Into<String>) -> PeerPath {
     PeerPath { kind: PeerPathKind::Mesh, reason: Some(reason.into()) }
 }
 
 /// The path to a peer of an open tunnel.
 pub fn probed_path(overlay: &Overlay, mtu: u32, underlay: IpAddr, state: PathState) -> PeerPath {
-    let (kind, port) = (overlay.kind, overlay.port);
+    let kind = overlay.kind;
+    let port = overlay.port;
     match (state, kind) {
         (PathState::Working, TunnelKind::Wireguard) => PeerPath { kind: PeerPathKind::Wireguard, reason: None },
         (PathState::Working, TunnelKind::Vxlan) => PeerPath { kind: PeerPathKind::Vxlan, reason: None },
-        (PathState::Undecided, _) => mesh(format!("the {kind} tunnel is being probed")),
-        (PathState::Blocked, _) => mesh(format!(
+        (PathState::Undecided, _) => mesh_path(format!("the {kind} tunnel is being probed")),
+        (PathState::Blocked, _) => mesh_path(format!(
             "{underlay} does not respond through the {kind} tunnel; allow UDP port {port} between the nodes (`orca \
              install-service --open-firewall`), and check that the peer has opened its tunnel"
         )),
-        (PathState::MtuExceeded, _) => mesh(format!(
+        (PathState::MtuExceeded, _) => mesh_path(format!(
             "the {kind} tunnel to {underlay} drops packets of {mtu} bytes, although small ones pass; set the MTU of both \
              nodes' network interfaces to that of the network between them"
         )),
@@ -168,7 +175,7 @@ mod tests {
             let exposure = Exposure { to: port.number, from, proxy_protocol: false, limits };
             let exposed = [(port, Exposed::new(service.clone(), exposure))].into();
             let tables = Tables { overlay: Some(Arc::new(overlay())), exposed, ..Tables::default() };
-            DesiredTunnel::of(&DesiredState { tables, ..DesiredState::default() }).port_owner
+            DesiredTunnel::from_state(&DesiredState { tables, ..DesiredState::default() }).port_owner
         };
         assert_eq!(owner(Transport::Udp, 6885), Some(service.clone()));
         assert_eq!((owner(Transport::Tcp, 6885), owner(Transport::Udp, 6886)), (None, None));

@@ -59,7 +59,8 @@ impl Prober {
 
     /// The responses since the last call, each with the tunnel address of its peer.
     pub fn responses(&self) -> Vec<(Ipv4Addr, ProbeSize)> {
-        let (mut buffer, mut responses) = (vec![0; self.payload.len() + 1], Vec::new());
+        let mut buffer = vec![0; self.payload.len() + 1];
+        let mut responses = Vec::new();
         for _ in 0..RESPONSES_MAX {
             let Ok((length, SocketAddr::V4(from))) = self.socket.recv_from(&mut buffer) else { break };
             let is_response = |size: &ProbeSize| from.port() == self.port && self.payload(*size) == &buffer[..length];
@@ -96,9 +97,9 @@ mod tests {
 
     #[test]
     fn only_unchanged_probes_count_as_responses() {
-        let [own, peer] = [(); 2].map(|()| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
+        let [socket, peer] = [(); 2].map(|()| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
         peer.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        let prober = Prober::new(own, peer.local_addr().unwrap().port(), 1420).unwrap();
+        let prober = Prober::new(socket, peer.local_addr().unwrap().port(), 1420).unwrap();
         let mut buffer = [0; 2000];
         for (size, expected_length) in [(ProbeSize::Full, 1392), (ProbeSize::Small, TOKEN_LENGTH)] {
             prober.send(Ipv4Addr::LOCALHOST, size);

@@ -66,7 +66,8 @@ mod tests {
     #[test]
     fn the_key_is_private_and_stable() {
         let directory = tempfile::tempdir().unwrap();
-        let (key, path) = (private_key(directory.path()).unwrap(), directory.path().join(KEY_FILE));
+        let key = private_key(directory.path()).unwrap();
+        let path = directory.path().join(KEY_FILE);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(*private_key(directory.path()).unwrap(), *key);
         fs::write(&path, "corrupt").unwrap();

@@ -32,10 +32,10 @@ use super::{Channels, Routing, publish};
 use crate::clock::{steady, until};
 use crate::docker::{Docker, RunningContainer, StartedContainer};
 use crate::host::{mtu, routes};
-use crate::network::expose::{EbpfSwitch, take_out};
+use crate::network::expose::{EbpfSwitch, remove_from_kernel};
 
 /// How often the host's routes and MTUs are read, and exited containers are removed.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(30);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 /// How often the setting of `orca dataplane off` and the device are checked, while there are peers.
 const CHECK_INTERVAL_MILLIS: u64 = 1000;
 /// The delay before a tunnel that failed is opened again with the same configuration.
@@ -56,7 +56,7 @@ pub struct TunnelTask {
     docker: Docker,
     channels: Arc<Channels>,
     key: Result<PrivateKey, String>,
-    known: watch::Sender<KnownPeers>,
+    known_peers: watch::Sender<KnownPeers>,
     desired: Option<Arc<DesiredTunnel>>,
     peers: PeerPlan,
     was_off: bool,
@@ -65,7 +65,7 @@ pub struct TunnelTask {
     /// The configuration that failed, and the time of the next attempt.
     failed: Option<(Config, Timestamp)>,
     adoption_failures: Failures,
-    review_at: Timestamp,
+    reconcile_at: Timestamp,
 }
 
 struct OpenTunnel {
@@ -79,7 +79,7 @@ struct OpenTunnel {
     /// The peers that were last written.
     written: Option<Vec<Peer>>,
     paths: BTreeMap<NodeId, PathMonitor>,
-    /// At most one. Its result is `None` if Docker did not respond.
+    /// The running scan, if there is one. Its result is `None` if Docker did not respond.
     scans: JoinSet<Option<Vec<RunningContainer>>>,
     scan_at: Option<Timestamp>,
     /// The replicas that the next scan attaches again.
@@ -98,27 +98,29 @@ impl TunnelTask {
             docker,
             channels,
             key: load_key(directory),
-            known: watch::Sender::new(store::known_peers(directory)),
+            known_peers: watch::Sender::new(store::known_peers(directory)),
             desired: None,
             peers: PeerPlan::default(),
             tunnel: Err(String::new()),
             failed: None,
             adoption_failures: Failures::default(),
-            review_at: steady(),
+            reconcile_at: steady(),
         };
+
         if !task.was_off && task.is_in_kernel() {
-            let known = task.known.borrow();
+            let known = task.known_peers.borrow();
             let reachable = known.iter().filter(|(_, peer)| peer.is_reachable).map(|(node, _)| *node).collect();
             publish(&task.channels.routing, Routing { is_open: true, reachable });
         }
+
         task.docker.postpone_migration(task.channels.routing.borrow().reachable.is_empty());
-        task.review_host();
+        task.refresh_host_state();
         task
     }
 
     /// Runs until it is dropped, which leaves the kernel as it is.
     pub async fn run(mut self, started: mpsc::Receiver<StartedContainer>, requested: mpsc::Receiver<StartedContainer>) {
-        let saving = store::save_peers(self.directory.clone(), self.known.subscribe());
+        let saving = store::save_peers(self.directory.clone(), self.known_peers.subscribe());
         tokio::join!(saving, self.handle_events(started, requested));
     }
 
@@ -130,34 +132,35 @@ impl TunnelTask {
         let channels = Arc::clone(&self.channels);
         let mut desired = channels.desired.subscribe();
         desired.mark_changed();
+
         loop {
-            let wake = self.next_timeout(steady());
+            let deadline = self.next_timeout(steady());
             tokio::select! {
                 // The desired state precedes the containers that it starts.
                 biased;
                 Ok(()) = desired.changed() => {
                     self.desired = desired.borrow_and_update().clone();
-                    self.review().await;
+                    self.reconcile().await;
                 }
                 Some(request) = started.recv() => self.handle_started(request).await,
                 Some(request) = requested.recv() => self.handle_started(request).await,
                 running = scan_result(&mut self.tunnel) => self.handle_scan(running).await,
                 () = channels.scan_requested.notified() => self.handle_scan_request(),
-                () = until(Some(wake)) => self.handle_timeout().await,
+                () = until(Some(deadline)) => self.handle_timeout().await,
             }
             self.publish_paths();
         }
     }
 
     fn next_timeout(&self, now: Timestamp) -> Timestamp {
-        let mut wake = self.review_at;
+        let mut deadline = self.reconcile_at;
         if !self.peers.eligible.is_empty() {
             // Probes are due at the same instants.
-            wake = wake.min(Timestamp((now.0 / CHECK_INTERVAL_MILLIS + 1) * CHECK_INTERVAL_MILLIS));
+            deadline = deadline.min(Timestamp((now.0 / CHECK_INTERVAL_MILLIS + 1) * CHECK_INTERVAL_MILLIS));
         }
-        let Ok(open) = &self.tunnel else { return wake };
+        let Ok(open) = &self.tunnel else { return deadline };
         let scan_at = open.scan_at.filter(|_| open.scans.is_empty());
-        open.paths.values().map(PathMonitor::poll_timeout).chain(scan_at).fold(wake, Timestamp::min)
+        open.paths.values().map(PathMonitor::poll_timeout).chain(scan_at).fold(deadline, Timestamp::min)
     }
 
     async fn handle_timeout(&mut self) {
@@ -166,14 +169,18 @@ impl TunnelTask {
         if is_removed {
             self.close(DISABLED.to_owned()).await;
         }
-        if is_removed || steady() >= self.review_at || self.switch.is_off() != self.was_off {
-            self.review().await;
+
+        if is_removed || steady() >= self.reconcile_at || self.switch.is_off() != self.was_off {
+            self.reconcile().await;
         }
-        let (Ok(open), now) = (&mut self.tunnel, steady()) else { return };
+
+        let now = steady();
+        let Ok(open) = &mut self.tunnel else { return };
         if open.scans.is_empty() && open.scan_at.take_if(|at| *at <= now).is_some() {
             let docker = self.docker.clone();
             open.scans.spawn(async move { timeout(SCAN_TIMEOUT, docker.running_containers()).await.ok()?.ok() });
         }
+
         let responses = open.prober.responses();
         for (node, path) in &mut open.paths {
             let Some(peer) = self.peers.eligible.get(node).map(|peer| node_address(peer.block)) else { continue };
@@ -187,7 +194,8 @@ impl TunnelTask {
             && open.overlay.is_routed(&container.project, container.address)
         {
             let overlay = Arc::clone(&open.overlay);
-            let attached = blocking(&open.attachments, move |it| it.attach(&overlay, vec![container])).await;
+            let attached =
+                run_blocking(&open.attachments, move |attachments| attachments.attach(&overlay, vec![container])).await;
             if let Err(error) = attached {
                 debug!(%error, "retrying with the next scan");
                 open.scan_at.get_or_insert(steady() + SCAN_RETRY);
@@ -208,45 +216,56 @@ impl TunnelTask {
     }
 
     async fn handle_scan(&mut self, running: Option<Vec<RunningContainer>>) {
-        let (Ok(open), Some(desired)) = (&mut self.tunnel, &self.desired) else { return };
+        let Ok(open) = &mut self.tunnel else { return };
+        let Some(desired) = &self.desired else { return };
         let Some(running) = running else {
             // A node without Docker still sends to its peers.
             match desired.has_routed_replicas {
                 true => open.scan_at = Some(steady() + SCAN_RETRY),
-                false => (open.scan_at, open.suspended) = (Some(steady() + REVIEW_INTERVAL), None),
+                false => {
+                    open.scan_at = Some(steady() + RECONCILE_INTERVAL);
+                    open.suspended = None;
+                }
             }
             return self.update().await;
         };
-        let (overlay, reconnected) = (Arc::clone(&open.overlay), open.reconnected.clone());
-        let attached = blocking(&open.attachments, move |it| it.attach_all(&overlay, running, &reconnected));
+
+        let overlay = Arc::clone(&open.overlay);
+        let reconnected = open.reconnected.clone();
+        let attached =
+            run_blocking(&open.attachments, move |attachments| attachments.attach_all(&overlay, running, &reconnected));
         match attached.await {
             Ok(()) => {
                 open.reconnected.clear();
-                (open.attach_failures, open.suspended) = (Failures::default(), None);
+                open.attach_failures = Failures::default();
+                open.suspended = None;
             }
             Err(error) => {
-                let has_failed = open.attach_failures.persist(steady());
+                let has_failed = open.attach_failures.record_and_check_expired(steady());
                 if has_failed {
                     open.suspended = Some(format!("{error}; restart that replica"));
                 }
-                open.scan_at = Some(steady() + if has_failed { REVIEW_INTERVAL } else { SCAN_RETRY });
+                open.scan_at = Some(steady() + if has_failed { RECONCILE_INTERVAL } else { SCAN_RETRY });
             }
         }
+
         self.update().await;
     }
 
     /// Opens, reconfigures or removes the tunnel, as the desired state and the host require.
-    async fn review(&mut self) {
-        self.review_host();
+    async fn reconcile(&mut self) {
+        self.refresh_host_state();
         let Some(desired) = self.desired.clone() else { return };
-        self.peers = desired.peers(&self.known.borrow(), is_local);
+        self.peers = desired.peers(&self.known_peers.borrow(), is_local);
+
         let (config, overlay) = match self.config(&desired) {
-            Ok(found) => found,
+            Ok(configured) => configured,
             Err(reason) => {
                 self.failed = None;
                 return self.close(reason).await;
             }
         };
+
         match &mut self.tunnel {
             Ok(open) if open.config == config => open.overlay = overlay,
             // Opening adopts the device and changes its MTU.
@@ -258,15 +277,17 @@ impl TunnelTask {
             Err(_) if self.failed.as_ref().is_some_and(|(failed, at)| *failed == config && steady() < *at) => {}
             Err(_) => self.open(config, overlay).await,
         }
+
         self.update().await;
     }
 
-    fn review_host(&mut self) {
-        self.review_at = steady() + REVIEW_INTERVAL;
+    fn refresh_host_state(&mut self) {
+        self.reconcile_at = steady() + RECONCILE_INTERVAL;
         self.was_off = self.switch.is_off();
         if self.key.is_err() {
             self.key = load_key(&self.directory);
         }
+
         self.channels.report.send_modify(|report| {
             report.key = self.key.as_ref().ok().map(|key| WireguardKey(public_key(key)));
             report.routes = routes::foreign();
@@ -281,7 +302,8 @@ impl TunnelTask {
         if self.was_off {
             return Err(DISABLED.to_owned());
         }
-        let (port, vni, range, block) = (overlay.port, overlay.vni, overlay.range, overlay.block);
+
+        let Overlay { port, vni, range, block, .. } = *overlay;
         let nodes = desired.addresses.values().copied().chain(self.peers.eligible.values().map(|peer| peer.underlay));
         if let Some(address) = routes::hidden_address(&overlay, nodes) {
             return Err(format!(
@@ -289,6 +311,7 @@ impl TunnelTask {
                  under [network] in cluster.toml"
             ));
         }
+
         // A route that appears later does not close the tunnel, which would break its connections.
         let keeps_range = match &self.tunnel {
             Ok(open) => open.config.range == range,
@@ -300,14 +323,17 @@ impl TunnelTask {
                  [network] in cluster.toml"
             ));
         }
+
         if let Some(service) = &desired.port_owner {
             return Err(format!("{service} exposes UDP port {port}; change `[network] tunnel_port` in cluster.toml"));
         }
+
         let kind = match overlay.kind {
             TunnelKind::Wireguard => Kind::Wireguard,
             TunnelKind::Vxlan => Kind::Vxlan,
         };
-        let (private_key, mtu) = (**self.key.as_ref().map_err(String::clone)?, self.mtu(&overlay));
+        let private_key = **self.key.as_ref().map_err(String::clone)?;
+        let mtu = self.mtu(&overlay);
         Ok((Config { kind, port, vni, range, block, mtu, private_key }, overlay))
     }
 
@@ -318,9 +344,6 @@ impl TunnelTask {
         let text = routes::read();
         let bridges =
             routes::of(&text).filter(|(device, route)| device.starts_with("br-") && overlay.block.contains(route));
-        let device_mtu = |device: &str| -> Option<u32> {
-            fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok()?.trim().parse().ok()
-        };
         bridges.filter_map(|(device, _)| device_mtu(device)).fold(mtu::container_mtu(&addresses), u32::max)
     }
 
@@ -331,25 +354,31 @@ impl TunnelTask {
 
     async fn open(&mut self, config: Config, overlay: Arc<Overlay>) {
         // The previous process may have stopped before it had attached the containers.
-        let is_serving = self.is_in_kernel() && self.known.borrow().values().any(|peer| peer.is_reachable);
+        let is_serving = self.is_in_kernel() && self.known_peers.borrow().values().any(|peer| peer.is_reachable);
         self.tunnel = Err(String::new());
-        let (pins, requested) = (self.pins.clone(), config.clone());
+
+        let pins = self.pins.clone();
+        let requested = config.clone();
         let opened = spawn_blocking(move || -> Result<(Tunnel, Prober), String> {
-            let (address, mtu) = (node_address(requested.block), requested.mtu);
+            let address = node_address(requested.block);
+            let mtu = requested.mtu;
             let tunnel = Tunnel::open(&pins, requested).map_err(|error| chain(&error))?;
             let prober =
                 Prober::open(address, mtu).map_err(|error| format!("cannot open the probe socket: {error}"))?;
             Ok((tunnel, prober))
         });
+
         let (tunnel, prober) = match opened.await.unwrap_or_else(|panicked| Err(panicked.to_string())) {
             Ok(opened) => opened,
             // The previous process's tunnel still carries connections.
-            Err(reason) if self.is_in_kernel() && !self.adoption_failures.persist(steady()) => {
-                (self.tunnel, self.review_at) = (Err(reason), steady() + SCAN_RETRY);
+            Err(reason) if self.is_in_kernel() && !self.adoption_failures.record_and_check_expired(steady()) => {
+                self.tunnel = Err(reason);
+                self.reconcile_at = steady() + SCAN_RETRY;
                 return;
             }
             Err(reason) => return self.fail(config, reason).await,
         };
+
         self.adoption_failures = Failures::default();
         info!(kind = %config.kind, port = config.port, mtu = config.mtu, "opened the tunnel between nodes");
         self.failed = None;
@@ -371,18 +400,22 @@ impl TunnelTask {
 
     /// Writes the peers, the containers and the internal endpoints to the kernel.
     async fn update(&mut self) {
-        let (Ok(open), Some(desired)) = (&mut self.tunnel, self.desired.clone()) else { return };
-        let none = BTreeMap::new();
-        let eligible = if open.suspended.is_some() { &none } else { &self.peers.eligible };
+        let Ok(open) = &mut self.tunnel else { return };
+        let Some(desired) = self.desired.clone() else { return };
+
+        let no_peers = BTreeMap::new();
+        let eligible = if open.suspended.is_some() { &no_peers } else { &self.peers.eligible };
         open.paths.retain(|node, _| eligible.contains_key(node));
         for node in eligible.keys() {
-            let was_working = self.known.borrow().get(node).is_some_and(|peer| peer.is_reachable);
+            let was_working = self.known_peers.borrow().get(node).is_some_and(|peer| peer.is_reachable);
             open.paths.entry(*node).or_insert_with(|| PathMonitor::new(was_working));
         }
+
         let peers: Vec<Peer> = eligible.values().cloned().collect();
         let changed_peers = (open.written.as_ref() != Some(&peers)).then(|| peers.clone());
+
         let overlay = Arc::clone(&open.overlay);
-        let updated = blocking(&open.attachments, move |attachments| {
+        let updated = run_blocking(&open.attachments, move |attachments| {
             let write = |attachments: &mut Attachments| -> io::Result<()> {
                 attachments.update(&overlay, &desired.internal_ports)?;
                 changed_peers.as_ref().map_or(Ok(()), |peers| attachments.tunnel.set_peers(peers))
@@ -390,6 +423,7 @@ impl TunnelTask {
             write(attachments).or_else(|_| write(attachments))?;
             Ok(attachments.containers.clone())
         });
+
         match updated.await {
             Ok(containers) => {
                 open.written = Some(peers);
@@ -414,7 +448,7 @@ impl TunnelTask {
         let open = std::mem::replace(&mut self.tunnel, Err(reason)).ok();
         self.publish_paths();
         publish(&self.channels.attached, BTreeMap::new());
-        take_out(open.map(|open| open.attachments), self.pins.clone(), Tunnel::remove).await;
+        remove_from_kernel(open.map(|open| open.attachments), self.pins.clone(), Tunnel::remove).await;
     }
 
     fn publish_paths(&self) {
@@ -426,27 +460,23 @@ impl TunnelTask {
         let state = |node: &NodeId| Some(open?.paths.get(node)?.state());
         let is_reachable = |node: &NodeId| state(node) == Some(PathState::Working);
         let eligible = &self.peers.eligible;
+
         let is_open = open.is_some_and(|open| open.suspended.is_none());
         publish(
             &self.channels.routing,
             Routing { is_open, reachable: eligible.keys().copied().filter(is_reachable).collect() },
         );
         self.docker.postpone_migration(self.channels.routing.borrow().reachable.is_empty());
-        let known = |(node, peer): (&NodeId, &Peer)| {
+
+        let known_peer = |(node, peer): (&NodeId, &Peer)| {
             (*node, KnownPeer { underlay: peer.underlay, is_reachable: is_reachable(node) })
         };
-        publish(&self.known, eligible.iter().map(known).collect());
+        publish(&self.known_peers, eligible.iter().map(known_peer).collect());
 
-        let path = |node: &NodeId, peer: &Peer| match &self.tunnel {
-            Err(reason) | Ok(OpenTunnel { suspended: Some(reason), .. }) => plan::mesh(reason.as_str()),
-            Ok(open) => {
-                let state = state(node).unwrap_or(PathState::Undecided);
-                plan::probed_path(&open.overlay, open.config.mtu, peer.underlay, state)
-            }
-        };
-        let excluded = self.peers.excluded.iter().map(|(node, reason)| (*node, plan::mesh(*reason)));
+        let excluded = self.peers.excluded.iter().map(|(node, reason)| (*node, plan::mesh_path(*reason)));
         let paths: BTreeMap<NodeId, PeerPath> =
-            eligible.iter().map(|(node, peer)| (*node, path(node, peer))).chain(excluded).collect();
+            eligible.iter().map(|(node, peer)| (*node, self.peer_path(node, peer))).chain(excluded).collect();
+
         self.channels.report.send_modify(|report| {
             for (node, path) in &paths {
                 if let Some(peer) = eligible.get(node).filter(|_| report.peers.get(node) != Some(path)) {
@@ -456,6 +486,21 @@ impl TunnelTask {
             report.peers = paths;
         });
     }
+
+    /// The path of the traffic to a peer that is eligible for the tunnel.
+    fn peer_path(&self, node: &NodeId, peer: &Peer) -> PeerPath {
+        match &self.tunnel {
+            Err(reason) | Ok(OpenTunnel { suspended: Some(reason), .. }) => plan::mesh_path(reason.as_str()),
+            Ok(open) => {
+                let state = open.paths.get(node).map_or(PathState::Undecided, PathMonitor::state);
+                plan::probed_path(&open.overlay, open.config.mtu, peer.underlay, state)
+            }
+        }
+    }
+}
+
+fn device_mtu(device: &str) -> Option<u32> {
+    fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok()?.trim().parse().ok()
 }
 
 fn load_key(directory: &Path) -> Result<PrivateKey, String> {
@@ -472,7 +517,7 @@ async fn scan_result(tunnel: &mut Result<OpenTunnel, String>) -> Option<Vec<Runn
     std::future::pending().await
 }
 
-fn blocking<T: Send + 'static, F: FnOnce(&mut Attachments) -> io::Result<T> + Send + 'static>(
+fn run_blocking<T: Send + 'static, F: FnOnce(&mut Attachments) -> io::Result<T> + Send + 'static>(
     attachments: &Arc<Mutex<Attachments>>,
     work: F,
 ) -> impl Future<Output = io::Result<T>> + use<T, F> {
@@ -481,17 +526,20 @@ fn blocking<T: Send + 'static, F: FnOnce(&mut Attachments) -> io::Result<T> + Se
     async move { running.await.map_err(io::Error::other)? }
 }
 
-/// Whether the route to an address stays on this machine. Connecting a UDP socket looks it up and sends nothing. Binding
-/// is no test, because `ip_nonlocal_bind` allows every address.
+/// Whether the route to an address stays on this machine.
 fn is_local(address: IpAddr) -> bool {
+    address.is_loopback() || address.is_unspecified() || has_local_route(address).unwrap_or(false)
+}
+
+/// Connecting a UDP socket looks up the route and sends nothing. Binding would prove nothing, because `ip_nonlocal_bind`
+/// allows every address.
+fn has_local_route(address: IpAddr) -> io::Result<bool> {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let look_up = || -> io::Result<bool> {
-        let socket = UdpSocket::bind((any, 0))?;
-        socket.connect((address, 9))?;
-        let mtu = if address.is_ipv4() { ip_mtu(&socket) } else { ipv6_mtu(&socket) }?;
-        Ok(socket.local_addr()?.ip() == address || mtu >= LOOPBACK_MTU)
-    };
-    address.is_loopback() || address.is_unspecified() || look_up().unwrap_or(false)
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.connect((address, 9))?;
+
+    let mtu = if address.is_ipv4() { ip_mtu(&socket) } else { ipv6_mtu(&socket) }?;
+    Ok(socket.local_addr()?.ip() == address || mtu >= LOOPBACK_MTU)
 }
 
 #[cfg(test)]
@@ -509,11 +557,13 @@ mod tests {
     #[tokio::test]
     async fn nodes_on_one_machine_report_a_key_and_open_no_tunnel() {
         let directory = tempfile::tempdir().unwrap();
-        let (switch, mut tasks) = (EbpfSwitch::of(directory.path().to_owned()), JoinSet::new());
+        let switch = EbpfSwitch::of(directory.path().to_owned());
+        let mut tasks = JoinSet::new();
         let handle =
             TunnelHandle::start(directory.path(), switch.clone(), no_engine(), CancellationToken::new(), &mut tasks);
         let key = handle.report().key;
         assert!(key.is_some());
+
         let overlay = Overlay {
             kind: TunnelKind::Vxlan,
             port: 6885,
@@ -527,10 +577,11 @@ mod tests {
         let tables = Tables { overlay: Some(Arc::new(overlay)), neighbours, ..Tables::default() };
         let number = DesiredStateVersion { term: 1, count: 1 };
         handle.configure(&DesiredState { number, tables, ..DesiredState::default() });
+
         let mut reports = handle.channels.report.subscribe();
         let reported = reports.wait_for(|report| !report.peers.is_empty());
         timeout(Duration::from_secs(20), reported).await.unwrap().unwrap();
-        assert_eq!(handle.report().peers[&NodeId(2)], plan::mesh("the peer runs on the same machine"));
+        assert_eq!(handle.report().peers[&NodeId(2)], plan::mesh_path("the peer runs on the same machine"));
         assert!(!handle.is_open() && !switch.pins_of_tunnel().exists());
     }
 }

@@ -20,8 +20,8 @@ use crate::host::routes;
 
 /// The interval between connection counts.
 pub const COUNT_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a remote replica counts as busy after it has left this node's hooks. Its own node needs one count and one
-/// report to notice a connection that was opened just before.
+/// How long a remote replica counts as busy after it has been removed from this node's connect hooks. Its own node
+/// needs one count and one report to notice a connection that was opened just before.
 const REMOTE_HOLD: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ pub struct Drains {
     /// The remote replicas in the hooks' current entries.
     remote: BTreeSet<ReplicaId>,
     /// Guards of remote replicas, each with its expiry.
-    held: Vec<(Instant, InFlightGuard)>,
+    remote_guards: Vec<(Instant, InFlightGuard)>,
     /// The addresses of all nodes' containers.
     range: Option<Ipv4Net>,
 }
@@ -49,8 +49,8 @@ struct DrainingReplica {
 
 impl Drains {
     /// Whether [`count`](Drains::count) must be called periodically.
-    pub fn is_waiting(&self) -> bool {
-        !self.draining.is_empty() || !self.held.is_empty()
+    pub fn needs_count(&self) -> bool {
+        !self.draining.is_empty() || !self.remote_guards.is_empty()
     }
 
     /// Starts draining the replicas that have left the tables. `local` and `remote` are the replicas that receive direct
@@ -66,16 +66,18 @@ impl Drains {
         let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
         let ready: BTreeSet<ReplicaId> = backends.map(|backend| backend.replica).collect();
         self.range = tables.overlay.as_ref().map(|overlay| overlay.range);
+
         for replica in std::mem::replace(&mut self.remote, remote).difference(&ready) {
-            self.held.push((Instant::now() + REMOTE_HOLD, services.delay_drain(*replica)));
+            self.remote_guards.push((Instant::now() + REMOTE_HOLD, services.delay_drain(*replica)));
         }
+
         self.draining.retain(|replica, _| !ready.contains(replica));
-        let mut has_docker = true;
+        let mut is_docker_responsive = true;
         for (replica, (service, port)) in std::mem::replace(&mut self.serving, local) {
             if ready.contains(&replica) {
                 // It keeps the connections that it had before eBPF was disabled.
                 self.serving.entry(replica).or_insert((service, port));
-            } else if has_docker && tables.services.contains_key(&service) {
+            } else if is_docker_responsive && tables.services.contains_key(&service) {
                 match timeout(DOCKER_TIMEOUT, docker.process(replica)).await {
                     Ok(Ok(Some((pid, _)))) => {
                         self.draining.insert(replica, DrainingReplica { pid, port, in_flight: Vec::new() });
@@ -84,20 +86,22 @@ impl Drains {
                     Ok(_) => {}
                     Err(_) => {
                         warn!(%replica, "Docker did not report the replica's network namespace; its connections will not be drained");
-                        has_docker = false;
+                        is_docker_responsive = false;
                     }
                 }
             }
         }
+
         self.count(services);
     }
 
     /// Counts the connections of draining replicas, and drops the replicas that can have none.
     pub fn count(&mut self, services: &Services) {
-        let (now, range) = (Instant::now(), self.range);
-        self.held.retain(|(expiry, _)| now < *expiry);
+        let now = Instant::now();
+        let range = self.range;
+        self.remote_guards.retain(|(expiry, _)| now < *expiry);
         self.draining.retain(|replica, draining| {
-            let Some(connections) = direct_connections(draining.pid, draining.port, range) else { return false };
+            let Some(connections) = count_direct_connections(draining.pid, draining.port, range) else { return false };
             draining.in_flight.resize_with(connections, || services.board(*replica));
             true
         });
@@ -106,18 +110,22 @@ impl Drains {
 
 /// The number of TCP connections that other containers have opened to a process. `None` if it has exited, or if it has
 /// neither a declared nor a listening port.
-fn direct_connections(pid: u32, declared_port: u16, range: Option<Ipv4Net>) -> Option<usize> {
-    let read = |table: &str| fs::read_to_string(format!("/proc/{pid}/net/{table}"));
-    let routes = read("route").ok()?;
-    let (near, host) = (routes::connected(&routes), routes::routers(&routes));
+fn count_direct_connections(pid: u32, declared_port: u16, range: Option<Ipv4Net>) -> Option<usize> {
+    let read_table = |table: &str| fs::read_to_string(format!("/proc/{pid}/net/{table}"));
+    let routes = read_table("route").ok()?;
+    let networks = routes::connected(&routes);
+    let host_addresses = routes::routers(&routes);
+
     // A kernel without IPv6 has no such table.
-    let tables = [read("tcp").ok()?, read("tcp6").unwrap_or_default()];
+    let tables = [read_table("tcp").ok()?, read_table("tcp6").unwrap_or_default()];
     let listeners = tables.iter().flat_map(|table| listening::listening(table));
     let listeners = listeners.filter(|address| !address.ip().to_canonical().is_loopback());
     let ports: BTreeSet<u16> =
         listeners.map(|address| address.port()).chain([declared_port]).filter(|port| *port != 0).collect();
+
     let is_direct = |(local, remote): &(SocketAddr, SocketAddr)| {
-        ports.contains(&local.port()) && local_replicas::is_from_container(remote.ip(), &near, &host, range)
+        ports.contains(&local.port())
+            && local_replicas::is_from_container(remote.ip(), &networks, &host_addresses, range)
     };
     let connections = tables.iter().flat_map(|table| listening::connections(table));
     (!ports.is_empty()).then(|| connections.filter(is_direct).count())
@@ -133,15 +141,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_remote_replica_stays_busy_until_its_node_has_counted() {
-        let (docker, services, mut drains) = (no_engine(), Services::default(), Drains::default());
+        let docker = no_engine();
+        let services = Services::default();
+        let mut drains = Drains::default();
         let db = upstream(Endpoint::default(), &[Reach::Via(NodeId(2))]);
         let tables = Tables { services: [("shop/db".parse().unwrap(), db)].into(), ..Tables::default() };
+
         drains.update(&tables, BTreeMap::new(), [ReplicaId(1)].into(), &docker, &services).await;
-        assert!(!drains.is_waiting());
+        assert!(!drains.needs_count());
+
         drains.update(&Tables::default(), BTreeMap::new(), BTreeSet::new(), &docker, &services).await;
-        assert!(drains.is_waiting());
+        assert!(drains.needs_count());
+
         tokio::time::advance(REMOTE_HOLD).await;
         drains.count(&services);
-        assert!(!drains.is_waiting());
+        assert!(!drains.needs_count());
     }
 }

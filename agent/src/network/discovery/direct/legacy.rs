@@ -39,6 +39,7 @@ struct Container {
     replica: ReplicaId,
     service: ServiceName,
     network: Ipv4Net,
+    /// Whether the container was replaced, so that its address is redirected.
     has_left: bool,
 }
 
@@ -49,7 +50,7 @@ impl LegacyAddresses {
         let (sender, listed) = oneshot::channel();
         let listing = tokio::spawn(async move {
             // Without a receiver, another process has taken over.
-            let _ = sender.send(list(&docker).await);
+            let _ = sender.send(list_legacy_containers(&docker).await);
         });
 
         LegacyAddresses {
@@ -64,7 +65,7 @@ impl LegacyAddresses {
     pub async fn update(&mut self, tables: &Tables) -> bool {
         let before = self.containers.clone();
         self.containers.extend(self.listed.try_recv().unwrap_or_default());
-        follow_tables(&mut self.containers, tables);
+        apply_tables(&mut self.containers, tables);
         if self.containers == before {
             return false;
         }
@@ -104,7 +105,7 @@ impl LegacyAddresses {
     }
 }
 
-async fn list(docker: &Docker) -> Containers {
+async fn list_legacy_containers(docker: &Docker) -> Containers {
     loop {
         if let (Ok(members), Ok(networks)) = tokio::join!(docker.residents(), docker.projects()) {
             let legacy = members.into_iter().filter(|member| !member.has_resolv_conf);
@@ -120,7 +121,7 @@ async fn list(docker: &Docker) -> Containers {
 }
 
 /// Marks the containers that are leaving, and forgets those whose service is gone or whose address was reused.
-fn follow_tables(containers: &mut Containers, tables: &Tables) {
+fn apply_tables(containers: &mut Containers, tables: &Tables) {
     if containers.is_empty() {
         return;
     }

@@ -55,7 +55,7 @@ impl Destinations {
     }
 }
 
-/// The blocks of the nodes that fail their probes and also have no replica in the tables. One condition is not enough:
+/// The blocks of the nodes that fail their probes and also have no replica in the tables. Neither condition alone is enough:
 /// connections outlast a blocked tunnel, and a node on which only Orca is down still responds to probes.
 pub fn lost_blocks(tables: &Tables, is_reached: impl Fn(NodeId) -> bool) -> BTreeSet<Ipv4Net> {
     let backends = || tables.services.values().flat_map(|upstream| &upstream.backends);
@@ -83,6 +83,7 @@ fn repair_all(destinations: &Destinations) {
     let tables = [("udp", Transport::Udp), ("udp6", Transport::Udp), ("tcp", Transport::Tcp), ("tcp6", Transport::Tcp)];
     // Reading a TCP table walks the connections of the whole machine.
     let tables = &tables[..if destinations.lost.is_empty() { 2 } else { 4 }];
+
     for caller in destinations.callers.iter().filter(|caller| caller.is_alive()) {
         let mut stale = BTreeMap::new();
         for &(table, transport) in tables {
@@ -96,10 +97,10 @@ fn repair_all(destinations: &Destinations) {
     }
 }
 
-/// `stale` has the sockets by their inodes.
+/// The keys of `stale` are the inodes of the sockets.
 fn repair_container(caller: Namespace, mut stale: BTreeMap<u64, (Transport, SocketAddr)>) {
     let mut resets = 0;
-    for (pid, descriptor, inode) in caller.processes().flat_map(sockets_of) {
+    for (pid, descriptor, inode) in caller.processes().flat_map(list_sockets) {
         let Some((transport, remote)) = stale.remove(&inode) else { continue };
         let repaired = duplicate(pid, descriptor, inode).map(Socket::from).and_then(|socket| match transport {
             // The hooks report the requested address, and then select a replica for it.
@@ -112,13 +113,14 @@ fn repair_container(caller: Namespace, mut stale: BTreeMap<u64, (Transport, Sock
             Err(error) => debug!(pid, %remote, %error, "cannot repair a socket whose replica is gone"),
         }
     }
+
     if resets > 0 {
         info!(pid = caller.pid, count = resets, "reset a container's connections to an unreachable node");
     }
 }
 
 /// The process, the descriptor and the inode of each socket that a process has open.
-fn sockets_of(pid: u32) -> impl Iterator<Item = (u32, RawFd, u64)> {
+fn list_sockets(pid: u32) -> impl Iterator<Item = (u32, RawFd, u64)> {
     fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().filter_map(move |entry| {
         let target = fs::read_link(entry.path()).ok()?;
         let inode = target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()?;
@@ -163,13 +165,15 @@ mod tests {
         };
         let services = [("shop/db".parse().unwrap(), upstream(Endpoint::default(), &[Reach::Via(NodeId(1))]))].into();
         let tables = Tables { overlay: Some(Arc::new(overlay)), services, ..Tables::default() };
+
         assert_eq!(lost_blocks(&tables, |node| node == NodeId(2)), [block(227)].into());
     }
 
     #[test]
     fn udp_follows_the_replicas_and_tcp_only_the_nodes() {
         let replicas = [Ipv4Addr::new(10, 225, 1, 2)].into();
-        let (networks, lost) = (vec![CONTAINER_CIDR], [block(226)].into());
+        let networks = vec![CONTAINER_CIDR];
+        let lost = [block(226)].into();
         let destinations = Destinations { networks, replicas, lost, ..Destinations::default() };
         let is_stale = |remote: &str| {
             [Transport::Udp, Transport::Tcp].map(|transport| destinations.is_stale(transport, remote.parse().unwrap()))
@@ -187,9 +191,11 @@ mod tests {
         let replicas = [Ipv4Addr::new(10, 225, 1, 2)].into();
         let before = Destinations { callers, replicas, ..Destinations::default() };
         assert!(before.have_shrunk(&Destinations::default()));
+
         let mut grown = before.clone();
         grown.replicas.insert(Ipv4Addr::new(10, 225, 1, 3));
         assert!(!grown.have_shrunk(&before) && before.have_shrunk(&grown));
+
         let lost = Destinations { lost: [block(226)].into(), ..before.clone() };
         assert!(lost.have_shrunk(&before) && !before.have_shrunk(&lost));
     }
@@ -201,10 +207,13 @@ mod tests {
             let listener = TcpListener::bind((address, 0)).unwrap();
             (TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0)
         };
-        let ((mut lost, _silent), (mut kept, mut peer)) = (connect("127.226.0.2"), connect("127.225.0.2"));
+        let (mut lost, _lost_peer) = connect("127.226.0.2");
+        let (mut kept, mut peer) = connect("127.225.0.2");
+
         let callers = [Namespace::open(std::process::id()).unwrap().0].into();
         let blocks = ["127.226.0.0/16".parse().unwrap()].into();
         repair_all(&Destinations { callers, lost: blocks, ..Destinations::default() });
+
         lost.set_nonblocking(true).unwrap();
         assert_eq!(lost.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
         peer.write_all(b"x").unwrap();

@@ -8,51 +8,55 @@ const CACHE: &str = "10.212.0.17:6379";
 
 /// One Orca process. Dropping it closes its sockets and leaves its pins, as `kill -9` does.
 struct Process {
-    names: Discovery,
+    discovery: Discovery,
     _tasks: JoinSet<()>,
     dataplane: DataPlane,
     runtime: Runtime,
 }
 
 impl Process {
-    /// Serves `cache.shop` with a replica that prefixes its responses with `says`.
-    fn start(directory: &Directory, says: &'static str, is_successor: bool) -> Process {
+    /// Serves `cache.shop` with a replica that prefixes its responses with `prefix`.
+    fn start(directory: &Directory, prefix: &'static str, is_successor: bool) -> Process {
         let process =
             Process::without_tables(directory, PreviousProcess { is_serving: is_successor, ..Default::default() });
-        process.apply(says);
+        process.apply(prefix);
         process
     }
 
     fn without_tables(directory: &Directory, previous: PreviousProcess) -> Process {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let (names, tasks, dataplane) = runtime.block_on(async {
+        let (discovery, tasks, dataplane) = runtime.block_on(async {
             let config =
                 orca_dataplane::Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Default::default() };
             let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
             let mut tasks = JoinSet::new();
-            let (callers, carriers) = (Callers::of_networks(Vec::new()), (dataplane.services(), Default::default()));
-            let (direct, switch) = (Direct::default(), directory.switch());
-            let names = Discovery::start_for(callers, direct, switch, no_engine(), carriers, previous, &mut tasks);
-            (names, tasks, dataplane)
+            let callers = Callers::from_networks(Vec::new());
+            let forwarding = (dataplane.services(), Default::default());
+            let direct = Direct::default();
+            let switch = directory.switch();
+            let discovery =
+                Discovery::start_with_callers(callers, direct, switch, no_engine(), forwarding, previous, &mut tasks);
+            (discovery, tasks, dataplane)
         });
-        Process { names, _tasks: tasks, dataplane, runtime }
+
+        Process { discovery, _tasks: tasks, dataplane, runtime }
     }
 
-    fn apply(&self, says: &'static str) {
-        let tables = Arc::new(cache(says));
+    fn apply(&self, prefix: &'static str) {
+        let tables = Arc::new(cache_tables(prefix));
         self.runtime.block_on(async {
             self.dataplane.apply(Arc::clone(&tables)).await;
-            self.names.apply(tables).await;
-            self.names.opened().await;
+            self.discovery.apply(tables).await;
+            self.discovery.opened().await;
         });
     }
 }
 
-fn cache(says: &'static str) -> Tables {
-    tables([("shop/cache", upstream(endpoint(17, false), &[replica(says)]))])
+fn cache_tables(prefix: &'static str) -> Tables {
+    tables([("shop/cache", upstream(endpoint(17, false), &[replica(prefix)]))])
 }
 
-fn on_a_host(test: impl FnOnce(&Directory) + Send + 'static) {
+fn with_host(test: impl FnOnce(&Directory) + Send + 'static) {
     if is_root()
         && let Err(panicked) = in_namespace(|| test(&Directory::new())).join()
     {
@@ -61,17 +65,17 @@ fn on_a_host(test: impl FnOnce(&Directory) + Send + 'static) {
 }
 
 /// The sockets of a host process on 0.0.0.0.
-fn wildcard(port: u16) -> (TcpListener, UdpSocket) {
+fn bind_wildcard(port: u16) -> (TcpListener, UdpSocket) {
     let address = (Ipv4Addr::UNSPECIFIED, port);
     (TcpListener::bind(address).unwrap(), UdpSocket::bind(address).unwrap())
 }
 
-fn tcp(to: &str) -> Result<String, io::ErrorKind> {
-    Container.ask(Ipv4Addr::UNSPECIFIED, to, "ping").map_err(|error| error.kind())
+fn request_tcp(to: &str) -> Result<String, io::ErrorKind> {
+    Container.request(Ipv4Addr::UNSPECIFIED, to, "ping").map_err(|error| error.kind())
 }
 
 /// The response and its source. The socket is not connected.
-fn udp(to: &str, request: &[u8]) -> (Vec<u8>, String) {
+fn request_udp(to: &str, request: &[u8]) -> (Vec<u8>, String) {
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.send_to(request, to).unwrap();
@@ -81,16 +85,16 @@ fn udp(to: &str, request: &[u8]) -> (Vec<u8>, String) {
 }
 
 #[track_caller]
-fn assert_served(says: &str) {
-    assert_eq!(tcp(CACHE), Ok(format!("{says} ping")));
-    assert_eq!(udp(CACHE, b"ping"), (format!("{says} ping").into_bytes(), CACHE.to_owned()));
-    let (response, from) = udp("10.212.0.1:53", &query("cache.shop.", RecordType::A));
-    assert_eq!((words(&response).as_str(), from.as_str()), ("NoError 10.212.0.17 1s", "10.212.0.1:53"));
+fn assert_served(prefix: &str) {
+    assert_eq!(request_tcp(CACHE), Ok(format!("{prefix} ping")));
+    assert_eq!(request_udp(CACHE, b"ping"), (format!("{prefix} ping").into_bytes(), CACHE.to_owned()));
+    let (response, from) = request_udp("10.212.0.1:53", &query("cache.shop.", RecordType::A));
+    assert_eq!((format_response(&response).as_str(), from.as_str()), ("NoError 10.212.0.17 1s", "10.212.0.1:53"));
 }
 
 #[track_caller]
 fn assert_refused(to: &str) {
-    assert_eq!(tcp(to), Err(io::ErrorKind::ConnectionRefused));
+    assert_eq!(request_tcp(to), Err(io::ErrorKind::ConnectionRefused));
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.connect(to).unwrap();
@@ -109,14 +113,15 @@ fn wait_until(condition: impl Fn() -> bool) {
 
 #[test]
 fn host_processes_and_services_use_the_same_ports_in_either_start_order() {
-    on_a_host(|directory| {
-        let first = (wildcard(6379), wildcard(53));
+    with_host(|directory| {
+        let first = (bind_wildcard(6379), bind_wildcard(53));
         let orca = Process::start(directory, "cache", false);
-        assert_eq!((orca.names.fault(), orca.names.connects()), (None, None));
+        assert_eq!((orca.discovery.fault(), orca.discovery.connects()), (None, None));
         assert_served("cache");
         drop(first);
 
-        let ((listener, socket), _resolver) = (wildcard(6379), wildcard(53));
+        let (listener, socket) = bind_wildcard(6379);
+        let _resolver = bind_wildcard(53);
         assert_served("cache");
         // The host process still gets the traffic for the host's own addresses.
         let client = TcpStream::connect("127.0.0.1:6379").unwrap();
@@ -126,21 +131,23 @@ fn host_processes_and_services_use_the_same_ports_in_either_start_order() {
 
         // A response that exceeds the MTU.
         ip("link set lo mtu 1500");
-        assert_eq!(udp(CACHE, &[b'x'; 9000]).0, [&b"cache "[..], &[b'x'; 9000]].concat());
+        assert_eq!(request_udp(CACHE, &[b'x'; 9000]).0, [&b"cache "[..], &[b'x'; 9000]].concat());
     });
 }
 
 #[test]
 fn a_virtual_address_never_reaches_a_host_process() {
-    on_a_host(|directory| {
-        let (_host, resolver, ssh) = (wildcard(6379), wildcard(53), wildcard(22));
+    with_host(|directory| {
+        let _host = bind_wildcard(6379);
+        let resolver = bind_wildcard(53);
+        let ssh = bind_wildcard(22);
         let orca = Process::start(directory, "first", false);
         for no_service in ["10.212.0.1:22", "10.212.255.254:6379"] {
             assert_refused(no_service);
         }
         // The forwarder accepts connections to every port of a service, and resets those that it does not allow.
         for (undeclared, (listener, _)) in [("10.212.0.17:53", &resolver), ("10.212.0.17:22", &ssh)] {
-            assert!(tcp(undeclared).is_err());
+            assert!(request_tcp(undeclared).is_err());
             listener.set_nonblocking(true).unwrap();
             assert_eq!(listener.accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
         }
@@ -159,8 +166,8 @@ fn a_virtual_address_never_reaches_a_host_process() {
 
 #[test]
 fn a_successor_takes_the_traffic_and_its_predecessor_serves_again_if_it_fails() {
-    on_a_host(|directory| {
-        let _host = wildcard(6379);
+    with_host(|directory| {
+        let _host = bind_wildcard(6379);
         let old = Process::start(directory, "old", false);
         let failing = Process::start(directory, "failing", true);
         assert_served("failing");
@@ -175,29 +182,30 @@ fn a_successor_takes_the_traffic_and_its_predecessor_serves_again_if_it_fails() 
 
 #[test]
 fn a_second_server_does_not_take_the_range_until_the_first_has_exited() {
-    on_a_host(|directory| {
-        let (first, other) = (Process::start(directory, "first", false), Directory::new());
+    with_host(|directory| {
+        let first = Process::start(directory, "first", false);
+        let other = Directory::new();
         let second = Process::start(&other, "second", false);
-        assert!(second.names.fault().unwrap().contains("another Orca server"));
+        assert!(second.discovery.fault().unwrap().contains("another Orca server"));
         assert_served("first");
         drop((first, second));
 
         // The program that the first one left would refuse the traffic for bound sockets.
         other.switch().turn(false).unwrap();
         let _second = Process::start(&other, "second", false);
-        wait_until(|| tcp(CACHE).is_ok());
+        wait_until(|| request_tcp(CACHE).is_ok());
         assert_served("second");
     });
 }
 
 #[test]
 fn nftables_replaces_ebpf_while_it_is_disabled() {
-    on_a_host(|directory| {
+    with_host(|directory| {
         let orca = Process::start(directory, "cache", false);
         directory.switch().turn(false).unwrap();
-        wait_until(|| orca.names.connects().is_some_and(|how| how.contains("orca dataplane on")));
+        wait_until(|| orca.discovery.connects().is_some_and(|description| description.contains("orca dataplane on")));
         assert_served("cache");
-        assert_eq!(orca.names.unstable_names(), None);
+        assert_eq!(orca.discovery.unstable_names(), None);
 
         // A firewall that reloads its configuration may delete all tables.
         let table = directory.switch().tproxy_table();
@@ -206,7 +214,7 @@ fn nftables_replaces_ebpf_while_it_is_disabled() {
         assert_served("cache");
 
         directory.switch().turn(true).unwrap();
-        wait_until(|| orca.names.connects().is_none());
+        wait_until(|| orca.discovery.connects().is_none());
         assert!(!table.exists());
         assert_served("cache");
     });
@@ -214,32 +222,32 @@ fn nftables_replaces_ebpf_while_it_is_disabled() {
 
 #[test]
 fn a_route_that_overlaps_the_range_is_reported_as_unstable_names() {
-    on_a_host(|directory| {
+    with_host(|directory| {
         ip("route add 10.0.0.0/8 dev lo");
         let orca = Process::start(directory, "cache", false);
 
-        assert!(orca.names.unstable_names().unwrap().contains("overlap 10.0.0.0/8"));
+        assert!(orca.discovery.unstable_names().unwrap().contains("overlap 10.0.0.0/8"));
     });
 }
 
 #[test]
 fn a_host_address_in_the_range_stays_reachable() {
-    on_a_host(|directory| {
+    with_host(|directory| {
         ip("address add 10.212.7.7/32 dev lo");
-        let _ssh = wildcard(22);
+        let _ssh = bind_wildcard(22);
         let orca = Process::start(directory, "cache", false);
-        assert!(orca.names.connects().unwrap().contains("10.212.7.7, an address of this host"));
+        assert!(orca.discovery.connects().unwrap().contains("10.212.7.7, an address of this host"));
         TcpStream::connect("10.212.7.7:22").unwrap();
 
-        assert!(orca.names.unstable_names().unwrap().contains("10.212.7.7"));
+        assert!(orca.discovery.unstable_names().unwrap().contains("10.212.7.7"));
         assert_served("cache");
     });
 }
 
 #[test]
-fn a_query_sent_while_no_process_runs_is_answered_from_the_stored_sockets() {
+fn a_query_sent_while_no_process_runs_is_served_from_the_stored_sockets() {
     for is_steered in [true, false] {
-        on_a_host(move |directory| {
+        with_host(move |directory| {
             directory.switch().turn(is_steered).unwrap();
             let (sockets, mut updates) = SocketStore::new(Vec::new());
             let first = Process::without_tables(directory, PreviousProcess { sockets, ..Default::default() });
@@ -255,21 +263,23 @@ fn a_query_sent_while_no_process_runs_is_answered_from_the_stored_sockets() {
 
             let passed = stored.iter().map(|(name, socket)| (name.clone(), socket.try_clone().unwrap())).collect();
             let (sockets, mut updates) = SocketStore::new(passed);
-            let previous = PreviousProcess { is_serving: false, sockets, tables: cache("first") };
+            let previous = PreviousProcess { is_serving: false, sockets, tables: cache_tables("first") };
             let second = Process::without_tables(directory, previous);
             if !is_steered {
                 second.apply("second");
             }
+
             let mut response = [0; 512];
             let length = client.recv(&mut response).unwrap();
-            assert_eq!(words(&response[..length]), "NoError 10.212.0.17 1s");
+            assert_eq!(format_response(&response[..length]), "NoError 10.212.0.17 1s");
             if is_steered {
                 second.apply("second");
             }
+
             waiting.set_read_timeout(Some(TIMEOUT)).unwrap();
             waiting.shutdown(std::net::Shutdown::Write).unwrap();
             assert_eq!(io::read_to_string(&waiting).unwrap(), "second ");
-            assert_eq!(second.names.fault(), None);
+            assert_eq!(second.discovery.fault(), None);
             assert_served("second");
             assert_eq!(updates.try_recv().unwrap().len(), stored.len(), "they are stored again");
         });

@@ -36,7 +36,7 @@ pub struct Pipes {
 
 impl Pipes {
     pub fn open() -> io::Result<Pipes> {
-        Pipes::assign([pipe()?, pipe()?])
+        Pipes::assign([open_pipe()?, open_pipe()?])
     }
 
     fn assign([first, second]: [OwnedFd; 2]) -> io::Result<Pipes> {
@@ -57,16 +57,21 @@ impl SplicedConnection {
 
     /// Duplicates the descriptors of another process's connection. `cookie` is its [cookie](SplicedConnection::cookie).
     pub fn adopt(cookie: u64, descriptors: &[OwnedFd]) -> io::Result<SplicedConnection> {
-        let (mut callers, mut replicas, mut pipes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut callers = Vec::new();
+        let mut replicas = Vec::new();
+        let mut pipes = Vec::new();
         for descriptor in descriptors {
             let group = match socket_cookie(descriptor) {
-                Ok(own) if own == cookie => &mut callers,
+                Ok(descriptor_cookie) if descriptor_cookie == cookie => &mut callers,
                 Ok(_) => &mut replicas,
                 Err(_) => &mut pipes,
             };
             group.push(descriptor.try_clone()?);
         }
-        let ([caller], [replica], pipes) = (exactly::<1>(callers)?, exactly::<1>(replicas)?, exactly::<2>(pipes)?);
+
+        let [caller] = exactly::<1>(callers)?;
+        let [replica] = exactly::<1>(replicas)?;
+        let pipes = exactly::<2>(pipes)?;
         Ok(SplicedConnection { caller: register(caller)?, replica: register(replica)?, pipes: Pipes::assign(pipes)? })
     }
 
@@ -108,13 +113,13 @@ pub fn reset(socket: impl AsFd) {
     let _ = connect_unspec(socket);
 }
 
-/// One descriptor for both ends, which halves the pipes' share of the store.
-fn pipe() -> io::Result<OwnedFd> {
+/// Opens a pipe with one descriptor for both ends, which halves the pipes' share of the store.
+fn open_pipe() -> io::Result<OwnedFd> {
     let (reader, _writer) = io::pipe()?;
-    let both = File::options().read(true).write(true).open(format!("/proc/self/fd/{}", reader.as_raw_fd()))?;
-    // Any capacity works.
-    let _ = fcntl_setpipe_size(&both, PIPE_BYTES);
-    Ok(both.into())
+    let pipe_file = File::options().read(true).write(true).open(format!("/proc/self/fd/{}", reader.as_raw_fd()))?;
+    // An error is ignored, because any capacity works.
+    let _ = fcntl_setpipe_size(&pipe_file, PIPE_BYTES);
+    Ok(pipe_file.into())
 }
 
 fn exactly<const COUNT: usize>(descriptors: Vec<OwnedFd>) -> io::Result<[OwnedFd; COUNT]> {
@@ -157,11 +162,13 @@ fn fill(from: &TcpStream, pipe: &OwnedFd) -> Result<usize, Errno> {
         Err(Errno::AGAIN) => Ok(0),
         other => other,
     };
+
     let moved = receive()?;
     let mut byte = [0_u8; 1];
     if moved > 0 || recv(from, &mut byte[..], RecvFlags::PEEK)?.0 == 0 {
         return Ok(moved);
     }
+
     match receive()? {
         // splice(2) never gets past urgent data (`MSG_OOB`). recv(2) skips it.
         0 => {

@@ -15,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::splice::DESCRIPTORS;
 use super::*;
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const REPLICA: ReplicaId = ReplicaId(0x2a);
 
 /// Behaves like systemd's store.
@@ -48,7 +48,7 @@ impl DescriptorStore for Arc<ServiceManager> {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.descriptors.lock().unwrap().retain(|(own, _)| own != name);
+        self.descriptors.lock().unwrap().retain(|(stored_name, _)| stored_name != name);
         self.changed.notify_all();
         Ok(())
     }
@@ -77,11 +77,13 @@ impl Machine {
             let config = Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Config::default() };
             let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
             let store = self.manager.clone().map(|manager| Box::new(manager) as Box<dyn DescriptorStore>);
-            let (store, directory) = (ConnectionStore { store, inherited }, self.directory.path());
+            let store = ConnectionStore { store, inherited };
+            let directory = self.directory.path();
             let connections =
                 PersistentConnections::start(dataplane.services(), store, directory, is_successor, TaskTracker::new());
             (dataplane, connections)
         });
+
         Process { runtime, connections, dataplane }
     }
 
@@ -89,7 +91,7 @@ impl Machine {
     fn wait_for_stored(&self, count: usize) {
         let manager = self.manager.as_ref().unwrap();
         let stored = manager.descriptors.lock().unwrap();
-        let (stored, _) = manager.changed.wait_timeout_while(stored, DEADLINE, |stored| stored.len() != count).unwrap();
+        let (stored, _) = manager.changed.wait_timeout_while(stored, TIMEOUT, |stored| stored.len() != count).unwrap();
         assert_eq!(stored.len(), count);
     }
 }
@@ -98,8 +100,9 @@ impl Process {
     /// The client's and the server's end of a connection that was held.
     fn connect(&self, destination: Destination) -> (Peer, Peer) {
         let _entered = self.runtime.enter();
-        let ((client, caller), (server, replica)) = (socket_pair(), socket_pair());
-        self.connections.reserve().unwrap().carry(caller, replica, destination, true).unwrap();
+        let (client, caller) = socket_pair();
+        let (server, replica) = socket_pair();
+        self.connections.reserve().unwrap().spawn_copy(caller, replica, destination, true).unwrap();
         (client, server)
     }
 
@@ -115,21 +118,21 @@ impl Process {
     fn hand_over(&self) {
         self.connections.hand_over();
         self.connections.tasks.close();
-        self.runtime.block_on(async { timeout(DEADLINE, self.connections.tasks.wait()).await }).unwrap();
+        self.runtime.block_on(async { timeout(TIMEOUT, self.connections.tasks.wait()).await }).unwrap();
     }
 }
 
 fn socket_pair() -> (Peer, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let peer = Peer::connect(listener.local_addr().unwrap()).unwrap();
-    peer.set_read_timeout(Some(DEADLINE)).unwrap();
-    peer.set_write_timeout(Some(DEADLINE)).unwrap();
-    let (own, _) = listener.accept().unwrap();
-    own.set_nonblocking(true).unwrap();
-    (peer, TcpStream::from_std(own).unwrap())
+    peer.set_read_timeout(Some(TIMEOUT)).unwrap();
+    peer.set_write_timeout(Some(TIMEOUT)).unwrap();
+    let (accepted, _) = listener.accept().unwrap();
+    accepted.set_nonblocking(true).unwrap();
+    (peer, TcpStream::from_std(accepted).unwrap())
 }
 
-fn seeded(seed: u64) -> Vec<u8> {
+fn random_bytes(seed: u64) -> Vec<u8> {
     let mut bytes = vec![0; 8 << 20];
     StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
     bytes
@@ -161,7 +164,9 @@ fn check_streams_survive(machine: &Machine, replace: impl Fn(Process) -> Process
     if machine.manager.is_some() {
         machine.wait_for_stored(DESCRIPTORS);
     }
-    let (request, response) = (seeded(1), seeded(2));
+
+    let request = random_bytes(1);
+    let response = random_bytes(2);
     let last = thread::scope(|scope| {
         scope.spawn(|| send_all(&client, &request));
         scope.spawn(|| send_all(&server, &response));
@@ -175,6 +180,7 @@ fn check_streams_survive(machine: &Machine, replace: impl Fn(Process) -> Process
         }
         process
     });
+
     assert_eq!((receive_all(&client), receive_all(&server)), (Ok(Vec::new()), Ok(Vec::new())));
     last.hand_over();
 }
@@ -230,9 +236,11 @@ fn a_reset_reaches_the_other_peer_also_across_a_crash() {
         let mut process = Some(machine.start());
         let (client, server) = process.as_ref().unwrap().connect(Destination::Local(REPLICA));
         machine.wait_for_stored(DESCRIPTORS);
+
         drop(process.take_if(|_| crashes));
         SockRef::from(&server).set_linger(Some(Duration::ZERO)).unwrap();
         drop(server);
+
         let _process = process.unwrap_or_else(|| machine.start());
         assert_eq!(receive_all(&client), Err(io::ErrorKind::ConnectionReset));
         machine.wait_for_stored(0);
@@ -285,7 +293,7 @@ fn pipes_are_reused_only_after_a_complete_connection_that_was_never_stored() {
             assert_eq!(receive_all(&server).unwrap(), b"request");
             SockRef::from(&server).set_linger((!is_complete).then_some(Duration::ZERO)).unwrap();
             drop(server);
-            process.runtime.block_on(async { timeout(DEADLINE, process.connections.tasks.wait()).await }).unwrap();
+            process.runtime.block_on(async { timeout(TIMEOUT, process.connections.tasks.wait()).await }).unwrap();
             assert_eq!(process.connections.spare_pipes().len(), spare);
         }
     }
@@ -304,8 +312,8 @@ fn the_stream_continues_after_urgent_data() {
 
 #[test]
 fn the_longest_names_are_parsed_and_fit_into_one_environment_variable() {
-    let name = Name { destination: Destination::Tunnel(ReplicaId(u64::MAX)), cookie: u64::MAX };
-    assert_eq!(Name::parse(&name.to_string()), Some(name));
+    let name = ConnectionName { destination: Destination::Tunnel(ReplicaId(u64::MAX)), cookie: u64::MAX };
+    assert_eq!(ConnectionName::parse(&name.to_string()), Some(name));
     assert!(!ConnectionStore::is_connection("orca-listener"));
     let listeners = 256 * "orca-forwarder:".len();
     assert!(CONNECTIONS_MAX * DESCRIPTORS * (name.to_string().len() + 1) + listeners < 128 << 10);

@@ -21,8 +21,8 @@ use tokio::time::timeout;
 use super::splice::DESCRIPTORS;
 
 /// The time to wait for space in the successor's queue. No process copies the connection meanwhile.
-const SEND_MAX: Duration = Duration::from_secs(5);
-/// The limit of systemd.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// systemd's limit for the name of a descriptor.
 const NAME_BYTES_MAX: usize = 255;
 
 /// The socket on which a successor receives connections.
@@ -53,10 +53,11 @@ impl TransferSocket {
     }
 
     fn try_receive(&self) -> io::Result<(String, Vec<OwnedFd>)> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
-        let mut ancillary = RecvAncillaryBuffer::new(&mut space);
+        let mut buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
+        let mut ancillary = RecvAncillaryBuffer::new(&mut buffer);
         let mut name = [0; NAME_BYTES_MAX];
         let received = recvmsg(&self.0, &mut [IoSliceMut::new(&mut name)], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+
         let descriptors = ancillary.drain().filter_map(|message| match message {
             RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
             _ => None,
@@ -70,12 +71,12 @@ impl TransferSocket {
 pub async fn send(path: &Path, name: &str, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
     socket.connect(path)?;
-    timeout(SEND_MAX, socket.async_io(Interest::WRITABLE, || try_send(&socket, name, descriptors))).await?
+    timeout(SEND_TIMEOUT, socket.async_io(Interest::WRITABLE, || try_send(&socket, name, descriptors))).await?
 }
 
 fn try_send(socket: &UnixDatagram, name: &str, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
-    let mut ancillary = SendAncillaryBuffer::new(&mut space);
+    let mut buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut buffer);
     if !ancillary.push(SendAncillaryMessage::ScmRights(descriptors)) {
         return Err(io::Error::other("too many file descriptors for one message"));
     }
