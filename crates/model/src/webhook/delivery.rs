@@ -507,9 +507,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_are_too_strange(body: Vec<u8>, name in 0..6usize, value in "\\PC*") {
+        fn arbitrary_deliveries_cause_no_panic(body: Vec<u8>, name in 0..ID_HEADERS.len(), value in "\\PC*") {
             let known = HMAC_HEADERS.into_iter().chain([TOKEN_HEADER]).nth(name).unwrap();
-            let all = [(known, value.as_str()), (EVENT_HEADERS[name % 5], "push"), (ID_HEADERS[name], value.as_str())];
+            let event = EVENT_HEADERS[name % EVENT_HEADERS.len()];
+            let all = [(known, value.as_str()), (event, "push"), (ID_HEADERS[name], value.as_str())];
             let _ = signature(headers(&all), None);
             prop_assert!(id(headers(&all)).is_none_or(|id| id.len() <= ID_LENGTH_MAX));
             let _ = parse(headers(&all), &body);
