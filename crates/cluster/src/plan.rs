@@ -44,36 +44,36 @@ pub struct Plan {
     pub parent: Generation,
     pub steps: Vec<Step>,
     pub waiting: BTreeMap<ServiceName, Vec<Waiting>>,
-    /// Services were not planned, so `waiting` says nothing about them.
+    /// Services were not planned, so `waiting` has no information about them.
     pub is_partial: bool,
 }
 
 pub fn plan(view: View<'_>, tables: &Tables, explain: Explain, default_min_healthy: Duration) -> Plan {
     let mut plan = Plan { parent: view.state.generation, ..Plan::default() };
-    plan.nodes(view);
+    plan.update_nodes(view);
     if !plan.steps.is_empty() {
         // The next plan handles the effect on services, once the state contains the node change.
         return plan;
     }
-    plan.clock(view);
-    plan.tunnel_keys(view);
+    plan.update_clock(view);
+    plan.update_tunnel_keys(view);
     let mut volume_steps = volume::next(view);
     if !volume_steps.is_empty() {
         plan.steps.append(&mut volume_steps);
         plan.is_partial = true;
         return plan;
     }
-    let mut room = schedule::Capacity::new(view);
+    let mut capacity = schedule::Capacity::new(view);
     for (name, deployed) in &view.state.services {
-        let mut next = rollout::next(view, name, deployed, tables, &mut room, explain, default_min_healthy);
-        let drained = |step: &Step| if let Step::Drain { replica } = step { Some(*replica) } else { None };
-        let leaving: BTreeSet<ReplicaId> = next.steps.iter().filter_map(drained).collect();
+        let mut next = rollout::next(view, name, deployed, tables, &mut capacity, explain, default_min_healthy);
+
+        let leaving: BTreeSet<ReplicaId> = next.steps.iter().filter_map(drained_replica).collect();
         // Report the outcomes of a service's runs before it is deleted.
         plan.steps.append(&mut cron::next(view, name, deployed, &leaving, explain));
-        let mut once = job::next(view, name, deployed, &mut room, explain);
-        plan.steps.append(&mut once.steps);
+        let mut attempts = job::next(view, name, deployed, &mut capacity, explain);
+        plan.steps.append(&mut attempts.steps);
         plan.steps.append(&mut next.steps);
-        next.waiting.append(&mut once.waiting);
+        next.waiting.append(&mut attempts.waiting);
         if !next.waiting.is_empty() {
             plan.waiting.insert(name.clone(), next.waiting);
         }
@@ -84,8 +84,12 @@ pub fn plan(view: View<'_>, tables: &Tables, explain: Explain, default_min_healt
     plan
 }
 
+fn drained_replica(step: &Step) -> Option<ReplicaId> {
+    if let Step::Drain { replica } = step { Some(*replica) } else { None }
+}
+
 impl Plan {
-    fn clock(&mut self, view: View<'_>) {
+    fn update_clock(&mut self, view: View<'_>) {
         let clock = view.inventory.clock();
         if Duration::from_millis(clock.ahead().abs_diff(view.state.clock_ahead)) >= SET_MIN {
             self.steps.push(Step::Clock { ahead: clock.ahead(), set: clock.set() });
@@ -93,25 +97,26 @@ impl Plan {
     }
 
     /// Only nodes with a block need a key, and there are none before cluster version 2.
-    fn tunnel_keys(&mut self, view: View<'_>) {
+    fn update_tunnel_keys(&mut self, view: View<'_>) {
         for node in view.state.overlay.blocks.keys().copied() {
-            let reported = view.inventory.observed(node).and_then(|seen| seen.facts.network.key);
+            let reported = view.inventory.observed(node).and_then(|observed| observed.facts.network.key);
             if let Some(key) = reported.filter(|key| view.state.overlay.keys.get(&node) != Some(key)) {
                 self.steps.push(Step::SetTunnelKey { node, key });
             }
         }
     }
 
-    fn nodes(&mut self, view: View<'_>) {
+    fn update_nodes(&mut self, view: View<'_>) {
         for (id, node) in &view.state.nodes {
-            let is_heard = view.inventory.heard(*id).is_some() && !view.inventory.is_silent(*id, view.now);
-            if node.dead && is_heard {
+            let is_reachable = view.inventory.heard(*id).is_some() && !view.inventory.is_silent(*id, view.now);
+            if node.dead && is_reachable {
                 self.steps.push(Step::Revive { node: *id });
             }
             if !node.dead && view.is_lost(*id) {
                 self.steps.push(Step::Bury { node: *id });
             }
         }
+
         // Remove one node at a time, so that the last server stays even if its removal was requested.
         let leaving = view.state.nodes.keys().find(|node| view.may_go(**node));
         self.steps.extend(leaving.map(|node| Step::Remove { node: *node }));

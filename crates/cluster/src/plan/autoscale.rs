@@ -53,14 +53,14 @@ impl Autoscaler {
             return None;
         }
         self.due = view.now + EVALUATE_EVERY;
-        let mut before = std::mem::take(&mut self.services);
+        let mut previous = std::mem::take(&mut self.services);
         let mut decision = Decision::default();
         // Computed only if a service grows, and shared, so that two services do not count on the same capacity.
-        let mut room = None;
+        let mut capacity = None;
         for (name, deployed) in &view.state.services {
             let current = deployed.wanted();
             let Some(autoscale) = deployed.spec().autoscale.as_deref().filter(|_| current > 0) else { continue };
-            let history = self.services.entry(name.clone()).or_insert(before.remove(name).unwrap_or_default());
+            let history = self.services.entry(name.clone()).or_insert(previous.remove(name).unwrap_or_default());
             let demand = history.measure(view, name, autoscale, current);
             let needed = demand.map_or(current, |demand| demand.needed(current));
             // New replicas distort the load, and a rollback may need the old ones.
@@ -70,7 +70,7 @@ impl Autoscaler {
 
             let stable = autoscale.bound(history.stabilized(view.now, current, autoscale));
             let replicas = match stable > current {
-                true => placeable(view, name, deployed, stable, room.get_or_insert_with(|| Capacity::new(view))),
+                true => placeable(view, name, deployed, stable, capacity.get_or_insert_with(|| Capacity::new(view))),
                 false => stable,
             };
             let constraint = match replicas {
@@ -107,6 +107,7 @@ impl History {
         if self.requests.len() > RATE_INTERVALS {
             self.requests.pop_front();
         }
+
         let demands = [cpu, requests];
         let largest = demands.into_iter().flatten().flatten().max_by_key(|demand| demand.needed(current))?;
         Some(if demands.contains(&Some(None)) { Demand { at_most: u32::MAX, ..largest } } else { largest })
@@ -132,28 +133,30 @@ impl History {
     }
 }
 
-/// The largest count up to `wanted` whose replicas the nodes can take, and at least the current one. A higher count would
-/// make a rollout fail for lack of capacity.
+/// The largest count up to `desired` whose replicas the nodes can take, and at least the current one. A higher count
+/// would make a rollout fail for lack of capacity.
 fn placeable<'a>(
     view: View<'a>,
     name: &'a ServiceName,
     deployed: &Deployed,
-    wanted: u32,
-    room: &mut Capacity<'a>,
+    desired: u32,
+    capacity: &mut Capacity<'a>,
 ) -> u32 {
     let current = deployed.wanted();
     let placed = view.state.placements_of(name).filter(|(_, placement)| {
         placement.revision == deployed.template()
             && matches!(placement.state, PlacementState::Serve | PlacementState::Prepare)
     });
+
     let missing = (current as usize).saturating_sub(placed.count());
-    let mut fits = |count: usize| (0..count).all(|_| room.place(name, deployed.spec()).is_ok());
+    let mut fits = |count: usize| (0..count).all(|_| capacity.place(name, deployed.spec()).is_ok());
     if !fits(missing) {
         return current;
     }
+
     // During a rollout, the old revision may grow too.
-    let each = if deployed.rollout.is_some() && !deployed.is_proven() { 2 } else { 1 };
-    (current..wanted).find(|_| !fits(each)).unwrap_or(wanted)
+    let placements_per_replica = if deployed.rollout.is_some() && !deployed.is_proven() { 2 } else { 1 };
+    (current..desired).find(|_| !fits(placements_per_replica)).unwrap_or(desired)
 }
 
 #[cfg(test)]
@@ -170,14 +173,18 @@ mod tests {
             scale_up_after: Duration::from_secs(up_secs),
             scale_down_after: Duration::from_secs(down_secs),
         };
-        let (mut history, mut now) = (History::default(), Timestamp(1_000_000));
+
+        let mut history = History::default();
+        let mut now = Timestamp(1_000_000);
         let mut counts = Vec::new();
+
         for needed in needs {
             now = now + EVALUATE_EVERY;
             history.record(now, *needed, &autoscale);
             current = history.stabilized(now, current, &autoscale);
             counts.push(current);
         }
+
         counts
     }
 

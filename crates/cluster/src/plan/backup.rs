@@ -54,9 +54,10 @@ pub enum BackupObstacle {
 }
 
 /// The volumes to back up that exist or have existed, and their node.
-fn placed(state: &State, name: &ServiceName) -> Option<(NodeId, BTreeSet<VolumeName>)> {
+fn placed_volumes(state: &State, name: &ServiceName) -> Option<(NodeId, BTreeSet<VolumeName>)> {
     let has_run = state.placements_of(name).next().is_some();
-    let is_new = |volume: &VolumeName| state.volumes.get(volume).is_some_and(|one| one.status == VolumeStatus::New);
+    let is_new =
+        |volume: &VolumeName| state.volumes.get(volume).is_some_and(|record| record.status == VolumeStatus::New);
     let home = |volume: &VolumeName| state.volume_home(&volume.project, &volume.volume);
     let mut volumes = state.backed_up_volumes(name);
     volumes.retain(|volume| home(volume).is_some() && (has_run || !is_new(volume)));
@@ -72,19 +73,21 @@ pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>,
         if state.backed_up_volumes(name).is_empty() {
             return Err(BackupObstacle::NoVolume(name.clone()));
         }
-        placed(state, name).ok_or_else(|| BackupObstacle::NoHome(name.clone()))?;
+        placed_volumes(state, name).ok_or_else(|| BackupObstacle::NoHome(name.clone()))?;
     }
+
     // An agent of a version 1 cluster runs only one command for each batch.
-    let merges = state.has_volume_records();
-    let is_wanted = |name: &ServiceName| only.is_none_or(|only| only == name);
-    let mut services: Vec<_> = state.services.iter().filter(|(name, _)| merges || is_wanted(name)).collect();
+    let merges_groups = state.has_volume_records();
+    let is_selected = |name: &ServiceName| only.is_none_or(|only| only == name);
+    let mut services: Vec<_> = state.services.iter().filter(|(name, _)| merges_groups || is_selected(name)).collect();
     services.retain(|(name, deployed)| deployed.removal.is_none() || only == Some(*name));
     services.sort_by_key(|(_, deployed)| deployed.spec().before_backup().is_none());
     let mut groups: Vec<(Vec<&ServiceName>, NodeId, BTreeSet<VolumeName>)> = Vec::new();
+
     for (name, deployed) in services {
-        let Some((node, mut volumes)) = placed(state, name) else { continue };
+        let Some((node, mut volumes)) = placed_volumes(state, name) else { continue };
         let mut names = vec![name];
-        if merges {
+        if merges_groups {
             let (sharing, others): (Vec<_>, _) = groups.into_iter().partition(|group| !group.2.is_disjoint(&volumes));
             groups = others;
             for (more_names, _, more_volumes) in sharing {
@@ -97,52 +100,61 @@ pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>,
         names.sort();
         groups.push((names, node, volumes));
     }
-    groups.retain(|(names, _, volumes)| !volumes.is_empty() && names.iter().any(|name| is_wanted(name)));
+
+    groups.retain(|(names, _, volumes)| !volumes.is_empty() && names.iter().any(|name| is_selected(name)));
     let mut batches: Vec<_> =
         groups.into_iter().map(|(names, node, volumes)| batch(view, &names, node, volumes)).collect();
-    batches.sort_by(|one, other| (one.node, &one.service).cmp(&(other.node, &other.service)));
+    batches.sort_by(|batch, other| (batch.node, &batch.service).cmp(&(other.node, &other.service)));
     Ok(batches)
 }
 
 /// Services that have a volume whose data was lost with all nodes and is not restored yet.
 pub fn without_data(state: &State) -> Vec<ServiceName> {
     let is_lost = |volume: VolumeName| state.backups.volumes.get(&volume).is_some_and(|record| record.lost);
-    let found = state.services.iter().filter(|(name, _)| state.volumes_of(name).into_iter().any(is_lost));
-    found.map(|(name, _)| name.clone()).collect()
+    let affected = state.services.iter().filter(|(name, _)| state.volumes_of(name).into_iter().any(is_lost));
+    affected.map(|(name, _)| name.clone()).collect()
 }
 
 /// Removes volumes from their batches, and returns them with their services.
-pub fn leave_out(batches: &mut Vec<Batch>, is_left: impl Fn(&VolumeName) -> bool) -> Vec<(ServiceName, VolumeName)> {
-    let mut left = Vec::new();
+pub fn leave_out(
+    batches: &mut Vec<Batch>,
+    is_excluded: impl Fn(&VolumeName) -> bool,
+) -> Vec<(ServiceName, VolumeName)> {
+    let mut excluded = Vec::new();
     for batch in batches.iter_mut() {
-        let (gone, there): (BTreeSet<_>, _) = std::mem::take(&mut batch.volumes).into_iter().partition(&is_left);
-        batch.volumes = there;
-        left.extend(gone.into_iter().map(|volume| (batch.service.clone(), volume)));
+        let (removed, remaining): (BTreeSet<_>, _) =
+            std::mem::take(&mut batch.volumes).into_iter().partition(&is_excluded);
+        batch.volumes = remaining;
+        excluded.extend(removed.into_iter().map(|volume| (batch.service.clone(), volume)));
     }
+
     batches.retain(|batch| !batch.volumes.is_empty());
-    left
+    excluded
 }
 
 fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: BTreeSet<VolumeName>) -> Batch {
     let state = view.state;
     let members = || names.iter().filter_map(|name| Some((*name, state.services.get(name)?)));
     let pause = members().filter_map(|(_, deployed)| deployed.spec().backup.as_ref()?.pause).min();
-    let pause = pause.or(state.settings.backup.as_ref().and_then(|all| all.pause)).unwrap_or(BackupSettings::PAUSE);
+    let pause =
+        pause.or(state.settings.backup.as_ref().and_then(|settings| settings.pause)).unwrap_or(BackupSettings::PAUSE);
     let service = names[0].clone();
     if is_free(state, &volumes) {
         return Batch { service, node, volumes, copied: CopyConsistency::AtRest, before: Vec::new(), pause };
     }
+
     let before = members().filter(|(_, deployed)| !deployed.stopped).filter_map(|(name, deployed)| {
         let command = deployed.spec().before_backup()?.to_vec();
-        Some(PreBackupCommand { service: name.clone(), replica: running(view, name, node), command })
+        Some(PreBackupCommand { service: name.clone(), replica: running_replica(view, name, node), command })
     });
+
     let before: Vec<_> = before.collect();
     let copied = if before.is_empty() { CopyConsistency::InUse } else { CopyConsistency::Prepared };
     Batch { service, node, volumes, copied, before, pause }
 }
 
 /// A running replica on this node, a ready one if possible.
-fn running(view: View<'_>, name: &ServiceName, node: NodeId) -> Option<ReplicaId> {
+fn running_replica(view: View<'_>, name: &ServiceName, node: NodeId) -> Option<ReplicaId> {
     let placed = view.state.placements_of(name);
     let serving = placed.filter(|(_, placement)| placement.state == PlacementState::Serve && placement.node == node);
     let running = serving.filter_map(|(id, _)| {

@@ -1,4 +1,4 @@
-//! The reasons for which the planner gives up a rollout, a move or a run. It emits them as values, and the leader's
+//! The reasons for which the planner aborts a rollout, a move or a run. It emits them as values, and the leader's
 //! [`Explain`] function turns each into the text that the state stores. The wording is therefore outside this crate.
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub enum FailureCause<'a> {
     },
     /// No replica was ready for a scheduled run.
     NoReadyReplica,
-    /// With the reason of each node, unless there is room by now.
+    /// No node had capacity. `refused` has each node's reason, unless capacity has since become available.
     NoRoom {
         refused: Option<&'a BTreeMap<NodeId, NodeRejection>>,
     },

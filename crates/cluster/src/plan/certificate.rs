@@ -2,6 +2,8 @@
 //! [record](orca_model::certificate::HostCertificate::order_at) determines the backoff after a failure.
 
 pub mod reachability;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use crate::view::View;
 
 /// How long a failure is kept for a host that is no longer used, so that adding the host again does not bypass the
 /// backoff.
-const FAILURE_KEPT: Duration = Duration::from_secs(60 * 60);
+const FAILURE_RETENTION: Duration = Duration::from_secs(60 * 60);
 /// The limit on concurrent orders. Each takes seconds, and the CA is shared with other clients.
 pub const ORDERS_MAX: usize = 4;
 
@@ -30,16 +32,19 @@ pub fn wanted(state: &State) -> BTreeSet<String> {
     if settings.acme_email.is_none() {
         return BTreeSet::new();
     }
+
     let services = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
     let own = own_hosts(services().map(|(_, deployed)| deployed.spec()));
     let needs_order = |host: &&String| is_public(host, settings) && protected_wildcard(state, host).is_none();
     let mut names: BTreeSet<String> = settings.domain.iter().filter(needs_order).cloned().collect();
+
     for (name, deployed) in services().filter(|(_, deployed)| deployed.spec().edge.tls == Tls::Auto) {
         let hosts = deployed.spec().routes.iter().map(|route| &route.host).filter(|host| !own.contains(host));
         let subjects = hosts.map(|host| subject(state, &name.project, host));
         let subjects = subjects.filter(|host| can_order(settings, host) && !own.contains(host));
         names.extend(subjects.map(|host| host.to_string()));
     }
+
     names
 }
 
@@ -61,6 +66,7 @@ pub fn subject(state: &State, project: &Label, host: &spec::Host) -> spec::Host 
     {
         return wildcard;
     }
+
     if let spec::Host::Exact(name) = host
         && state.previews.contains_key(project)
         && let Some((_, parent)) = name.split_once('.')
@@ -70,6 +76,7 @@ pub fn subject(state: &State, project: &Label, host: &spec::Host) -> spec::Host 
             return wildcard;
         }
     }
+
     host.clone()
 }
 
@@ -97,8 +104,8 @@ pub fn untrusted(settings: &Settings, host: &spec::Host) -> Option<Untrusted> {
 
 /// The hosts for which a service supplies a certificate, regardless of the settings of other services on the same host.
 pub fn own_hosts<'a>(services: impl IntoIterator<Item = &'a Service>) -> BTreeSet<&'a spec::Host> {
-    let bring = services.into_iter().filter(|spec| matches!(spec.edge.tls, Tls::Own { .. }));
-    bring.flat_map(|spec| &spec.routes).map(|route| &route.host).collect()
+    let with_own_certificate = services.into_iter().filter(|spec| matches!(spec.edge.tls, Tls::Own { .. }));
+    with_own_certificate.flat_map(|spec| &spec.routes).map(|route| &route.host).collect()
 }
 
 /// Whether a certificate for this name can be requested from the CA. Let's Encrypt is used only for names that can
@@ -115,12 +122,13 @@ pub fn is_public(host: &str, settings: &Settings) -> bool {
 /// The hosts whose order should start now, longest waiting first.
 pub fn due(state: &State, wall: Timestamp) -> Vec<String> {
     // The first order creates the account that all others use.
-    let places = if account(state).is_some() { ORDERS_MAX } else { 1 };
-    let free = places.saturating_sub(under_way(state).count());
+    let concurrency = if account(state).is_some() { ORDERS_MAX } else { 1 };
+    let free = concurrency.saturating_sub(under_way(state).count());
     let order = |host: String| Some((order_at(state, &host, wall)?, host));
     let mut due: Vec<_> = wanted(state).into_iter().filter_map(order).collect();
     due.retain(|(at, _)| *at <= wall);
     due.sort();
+
     // A domain and its wildcard use the same TXT record name, which some providers overwrite.
     let domain = |host: &str| host.trim_start_matches("*.").to_owned();
     let mut busy: BTreeSet<String> = under_way(state).map(domain).collect();
@@ -136,10 +144,10 @@ pub fn under_way(state: &State) -> impl Iterator<Item = &str> {
 /// address.
 pub fn account(state: &State) -> Option<&Account> {
     let settings = &state.settings;
-    let is_theirs = |account: &&Account| {
+    let matches_settings = |account: &&Account| {
         account.directory == settings.acme_directory() && Some(&account.email) == settings.acme_email.as_ref()
     };
-    state.certificates.account.as_ref().filter(is_theirs)
+    state.certificates.account.as_ref().filter(matches_settings)
 }
 
 /// The proxies' internal credentials, if they are valid for the current settings.
@@ -174,11 +182,11 @@ pub fn renewal(not_before: Timestamp, not_after: Timestamp) -> Timestamp {
 }
 
 /// The renewal time within the CA's suggested window (RFC 9773, section 4.2). An earlier choice is kept while it lies
-/// in the window. `chance` is a random number that spreads the load on the CA.
-pub fn renewal_within(start: Timestamp, end: Timestamp, before: Option<Timestamp>, chance: u32) -> Timestamp {
+/// in the window. The `random` number spreads the load on the CA.
+pub fn renewal_within(start: Timestamp, end: Timestamp, previous: Option<Timestamp>, random: u32) -> Timestamp {
     let is_within = |at: &Timestamp| (start..=end).contains(at);
-    let share = end.since(start).as_millis() * u128::from(chance) / u128::from(u32::MAX);
-    before.filter(is_within).unwrap_or(start + Duration::from_millis(u64::try_from(share).unwrap_or(0)))
+    let offset_ms = end.since(start).as_millis() * u128::from(random) / u128::from(u32::MAX);
+    previous.filter(is_within).unwrap_or(start + Duration::from_millis(u64::try_from(offset_ms).unwrap_or(0)))
 }
 
 /// The certificates for which the CA can be queried for renewal information: those that it issued and that will be
@@ -194,19 +202,21 @@ pub fn renewable(state: &State) -> impl Iterator<Item = (&str, &Issued)> {
 /// The hosts to drop: no service uses them, and their certificate has expired. It is kept until then, so that a
 /// redeployed service needs no new order, unless it hides a wildcard that is being renewed.
 pub fn forgotten(state: &State, wall: Timestamp) -> Vec<&str> {
-    let wanted = wanted(state);
+    let needed = wanted(state);
     let is_superseded = |host: &str, issued: &Issued| {
-        let wildcard = wildcard_of(host).filter(|wildcard| wanted.contains(wildcard));
+        let wildcard = wildcard_of(host).filter(|wildcard| needed.contains(wildcard));
         let other = wildcard.and_then(|wildcard| state.certificates.hosts.get(&wildcard)?.issued.as_ref());
         other.is_some_and(|other| wall < other.not_after && (issued.is_staging() || !other.is_staging()))
     };
-    let is_over = |host: &str, record: &HostCertificate| {
-        let failed = record.failures.back().is_some_and(|last| wall < last.at + FAILURE_KEPT);
-        let is_useless = |issued: &Issued| issued.not_after <= wall || is_superseded(host, issued);
-        record.order.is_none() && !failed && record.issued.as_ref().is_none_or(is_useless)
+
+    let is_obsolete = |host: &str, record: &HostCertificate| {
+        let failed = record.failures.back().is_some_and(|last| wall < last.at + FAILURE_RETENTION);
+        let is_unusable = |issued: &Issued| issued.not_after <= wall || is_superseded(host, issued);
+        record.order.is_none() && !failed && record.issued.as_ref().is_none_or(is_unusable)
     };
+
     let hosts = state.certificates.hosts.iter();
-    let hosts = hosts.filter(|(host, record)| !wanted.contains(host.as_str()) && is_over(host, record));
+    let hosts = hosts.filter(|(host, record)| !needed.contains(host.as_str()) && is_obsolete(host, record));
     hosts.map(|(host, _)| host.as_str()).collect()
 }
 
@@ -253,292 +263,6 @@ pub fn warnings(state: &State, settings: &Settings) -> Vec<String> {
 /// once.
 pub fn is_shown(view: View<'_>, host: &str) -> bool {
     let order = view.state.certificates.hosts.get(host).and_then(|record| record.order.as_ref());
-    let shown = order.and_then(|order| order.challenge.as_ref());
-    shown.is_some_and(|(_, generation)| view.acknowledged_by_heard(*generation))
-}
-
-#[cfg(test)]
-mod tests {
-    use orca_model::certificate::{CertificateFailure, FAILURES_KEPT, Problem};
-    use orca_model::command::{Command, Entry};
-    use orca_model::event::Actor;
-    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedValue};
-    use orca_model::spec::acme::{Acme, DnsProvider, DnsZone, ExternalAccount};
-    use orca_model::state::preview::{LIFETIME, Preview};
-
-    use super::*;
-    use crate::apply::Apply as _;
-    use crate::apply::put::tests::put;
-
-    fn failed(minutes: u64, problem: Problem) -> CertificateFailure {
-        CertificateFailure { at: Timestamp(minutes * 60_000), problem, detail: String::new(), retry_at: None }
-    }
-
-    fn state(failures: Vec<CertificateFailure>, asked: bool) -> State {
-        let mut state = State::default();
-        let record = HostCertificate { failures: failures.into(), asked, ..HostCertificate::default() };
-        state.certificates.hosts.insert("a.test".to_owned(), record);
-        state
-    }
-
-    /// The minute at which an order starts.
-    fn minute(state: &State) -> u64 {
-        order_at(state, "a.test", Timestamp(u64::MAX)).unwrap().0 / 60_000
-    }
-
-    /// The minutes at which the first orders start if each fails with this problem.
-    fn attempts(problem: Problem, asked: bool) -> Vec<u64> {
-        let mut minutes: Vec<u64> = Vec::new();
-        for _ in 0..12 {
-            let kept = &minutes[minutes.len().saturating_sub(FAILURES_KEPT)..];
-            let next = minute(&state(kept.iter().map(|at| failed(*at, problem)).collect(), asked));
-            minutes.push(next.max(minutes.last().copied().unwrap_or(0)));
-        }
-        minutes
-    }
-
-    #[test]
-    fn pauses_grow_and_nobody_gets_past_the_limit() {
-        use Problem::{Dns, Interrupted, Unreachable};
-        assert_eq!(attempts(Dns, false), [0, 1, 3, 8, 23, 83, 143, 203, 263, 323, 383, 443]);
-        // Port 443 is tried immediately.
-        assert_eq!(attempts(Problem::Connection, false)[..8], [0, 0, 1, 3, 8, 23, 83, 143]);
-        assert_eq!(attempts(Problem::Rejected, false)[..4], [0, 60, 180, 420]);
-        assert_eq!(minute(&state(vec![failed(0, Dns), failed(5, Unreachable)], false)), 6);
-        assert_eq!(minute(&state(vec![failed(7, Interrupted)], false)), 7);
-        // Manual retries get five attempts, and then at most one every 12 minutes.
-        let manual = attempts(Dns, true);
-        assert_eq!(manual[..7], [0, 0, 0, 0, 0, 12, 24]);
-        assert!((0..).zip(&manual[4..]).all(|(refills, minute)| *minute >= refills * 12), "{manual:?}");
-        let told = |minute| CertificateFailure {
-            retry_at: Some(Timestamp(minute * 60_000)),
-            ..failed(1, Problem::RateLimited)
-        };
-        assert_eq!(minute(&state(vec![told(90)], false)), 90);
-        // The delay is bounded, so retries neither spin nor stop.
-        assert_eq!(minute(&state(vec![told(0)], false)), 2);
-        assert_eq!(minute(&state(vec![told(u64::from(u32::MAX))], false)), 1 + 7 * 24 * 60);
-    }
-
-    /// A state with only one service, whose domain has these order failures.
-    fn ordering(failures: Vec<CertificateFailure>, keys: &str) -> State {
-        let mut state = state(failures, false);
-        state.settings.acme_email = Some("ops@example.test".to_owned());
-        state.settings.acme_directory = Some("https://ca.example.test/dir".to_owned());
-        let text = format!("[[service]]\nname = \"web\"\nimage = \"a\"\nport = 1\n{keys}\n");
-        let command = Command::PutServices(put("shop", &text));
-        state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
-        state
-    }
-
-    fn add_zone(state: &mut State, zone: &str) {
-        let provider = DnsProvider::Exec { program: "/hook".to_owned() };
-        let zone = DnsZone { zone: zone.to_owned(), provider, name_servers: Vec::new(), propagation_timeout: None };
-        state.settings.acme = Some(Box::new(Acme { eab: None, dns: vec![zone] }));
-    }
-
-    /// Stores a certificate from the current CA that expires at this minute.
-    fn issue(state: &mut State, host: &str, expires: u64) {
-        let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
-        let issued = Issued {
-            chain: String::new(),
-            key: SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value },
-            directory: state.settings.acme_directory().to_owned(),
-            issuer: "R11".to_owned(),
-            not_before: Timestamp(0),
-            not_after: Timestamp(expires * 60_000),
-            renew_at: Timestamp(expires * 40_000),
-        };
-        state.certificates.hosts.entry(host.to_owned()).or_default().issued = Some(issued);
-    }
-
-    #[test]
-    fn a_failed_renewal_is_retried_before_the_certificate_expires() {
-        let mut state = state([200, 201, 203, 208, 260].map(|at| failed(at, Problem::Dns)).into(), false);
-        assert_eq!(minute(&state), 320);
-        issue(&mut state, "a.test", 300);
-        assert_eq!(minute(&state), 270);
-    }
-
-    #[test]
-    fn a_staging_certificate_never_replaces_a_valid_trusted_one() {
-        let mut state = state(vec![], true);
-        issue(&mut state, "a.test", 900);
-        issue(&mut state, "*.b.test", 600);
-        state.settings.acme_directory = Some("https://acme-staging-v02.api.letsencrypt.org/directory".to_owned());
-        assert_eq!(minute(&state), 900, "even on request");
-        assert_eq!(order_at(&state, "x.b.test", Timestamp(0)), Some(Timestamp(600 * 60_000)));
-        assert_eq!(order_at(&state, "new.test", Timestamp(0)), Some(Timestamp(0)));
-        assert!(has_trusted(&state, "a.test", Timestamp(0)) && has_trusted(&state, "x.b.test", Timestamp(0)));
-        assert!(!has_trusted(&state, "x.b.test", Timestamp(600 * 60_000)));
-        issue(&mut state, "a.test", 900);
-        assert_eq!(minute(&state), 0, "a staging certificate is replaced");
-        assert!(!has_trusted(&state, "a.test", Timestamp(0)));
-    }
-
-    #[test]
-    fn a_staging_certificate_never_replaces_a_supplied_wildcard() {
-        let other = "[[service]]\nname = \"other\"\nimage = \"a\"\nport = 1\ndomain = \"*.example.com\"";
-        let mut state =
-            ordering(vec![], &format!("domains = [\"a.example.com\", \"a.b.example.com\"]\ntls = \"auto\"\n{other}"));
-        state.settings.domain = Some("orca.example.com".to_owned());
-        let other = state.services.get_mut(&"shop/other".parse().unwrap()).unwrap();
-        let spec = &mut other.revisions.get_mut(&other.target).unwrap().spec;
-        spec.edge.tls =
-            Tls::Own { certificate: "${secrets.CERT}".parse().unwrap(), key: "${secrets.KEY}".parse().unwrap() };
-        assert_eq!(Vec::from_iter(wanted(&state)), ["a.b.example.com", "a.example.com", "orca.example.com"]);
-        state.settings.acme_directory = Some("https://acme-staging-v02.api.letsencrypt.org/directory".to_owned());
-        assert_eq!(Vec::from_iter(wanted(&state)), ["a.b.example.com"]);
-    }
-
-    #[test]
-    fn wildcards_are_ordered_in_configured_zones() {
-        let mut state = state(vec![], false);
-        let text = "[[service]]\nname = \"web\"\nimage = \"a\"\nport = 1\n\
-                    domains = [\"a.test\", \"*.a.test\", \"*.b.test\"]\n";
-        let command = Command::PutServices(put("shop", text));
-        state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
-        state.settings.acme_email = Some("ops@example.test".to_owned());
-        state.settings.acme_directory = Some("https://ca.example.test/dir".to_owned());
-        add_zone(&mut state, "a.test");
-        assert_eq!(wanted(&state).into_iter().collect::<Vec<_>>(), ["*.a.test", "a.test"]);
-        assert_eq!([proof(&state, "*.a.test"), proof(&state, "a.test")], [ChallengeKind::Dns; 2]);
-        let why = |name: &str| untrusted(&state.settings, &spec::Host::Wildcard(name.to_owned()));
-        assert_eq!((why("a.test"), why("b.test")), (None, Some(Untrusted::Wildcard)));
-    }
-
-    #[test]
-    fn previews_share_a_wildcard() {
-        let mut state = ordering(vec![], "domains = [\"pr-1.a.test\", \"pr-2.a.test\", \"pr-1.b.test\"]");
-        state.certificates.hosts.clear();
-        add_zone(&mut state, "a.test");
-        assert_eq!(wanted(&state).len(), 3, "an ordinary project");
-        let label = |text: &str| Label::new(text).unwrap();
-        let preview = Preview {
-            name: label("pr-1"),
-            from: label("blog"),
-            since: Timestamp(0),
-            lifetime: LIFETIME,
-            announced: false,
-        };
-        state.previews.insert(label("shop"), preview);
-        assert_eq!(wanted(&state).into_iter().collect::<Vec<_>>(), ["*.a.test", "pr-1.b.test"]);
-        // An earlier certificate is no longer renewed, and must not hide the wildcard.
-        issue(&mut state, "pr-1.a.test", 900);
-        assert!(forgotten(&state, Timestamp(1)).is_empty());
-        issue(&mut state, "*.a.test", 900);
-        assert_eq!(forgotten(&state, Timestamp(1)), ["pr-1.a.test"]);
-
-        // No wildcard is ordered if a service supplies it.
-        let own = "[[service]]\nname = \"own\"\nimage = \"a\"\nport = 1\ndomain = \"*.a.test\"\n\
-                   tls = { cert = \"${secrets.C}\", key = \"${secrets.K}\" }\n";
-        let command = Command::PutServices(put("blog", own));
-        state.apply(2, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
-        assert_eq!(wanted(&state).into_iter().collect::<Vec<_>>(), ["pr-1.b.test"]);
-    }
-
-    #[test]
-    fn a_plan_warns_about_a_missing_secret_and_a_missing_address() {
-        let eab = ExternalAccount { key_id: "1".to_owned(), hmac_key: "${secrets.EAB}".parse().unwrap() };
-        let acme = Some(Box::new(Acme { eab: Some(eab), dns: Vec::new() }));
-        let found = warnings(&State::default(), &Settings { acme, ..Settings::default() });
-        assert_eq!(found.len(), 2, "{found:?}");
-        assert!(found[0].contains("orca secrets set EAB --settings") && found[1].contains("`acme_email`"), "{found:?}");
-        let mut complete = ordering(vec![], "");
-        add_zone(&mut complete, "a.test");
-        assert!(warnings(&complete, &complete.settings).is_empty());
-    }
-
-    /// Let's Encrypt pauses a name after 1,152 consecutive failures, and forgives one per day.
-    #[test]
-    fn a_host_that_never_validates_is_not_paused_by_the_ca() {
-        const DAY: u64 = 24 * 3_600_000;
-        let mut record = HostCertificate::default();
-        let mut starts: Vec<u64> = Vec::new();
-        while starts.len() < 1_500 {
-            let at = record.order_at(Settings::ACME_DIRECTORY, Timestamp(u64::MAX)).unwrap();
-            starts.push(at.0);
-            assert!((starts.len() as u64) < 1_152 + at.0 / DAY, "order {}", starts.len());
-            record.failures.push_back(CertificateFailure { at, ..failed(0, Problem::Dns) });
-            if record.failures.len() > FAILURES_KEPT {
-                record.failures.pop_front();
-            }
-        }
-        assert!(starts.iter().filter(|at| **at < DAY).count() >= 24, "the first day has hourly orders");
-        assert!(starts.windows(2).all(|pair| pair[1] - pair[0] < 2 * DAY));
-    }
-
-    #[test]
-    fn what_failed_by_a_clock_that_was_ahead_holds_up_nothing() {
-        let failures = (0..3).map(|n| failed(1_000_000 + n, Problem::Dns)).collect();
-        let state = ordering(failures, "domain = \"a.test\"");
-        assert_eq!(due(&state, Timestamp(10 * 60_000)), ["a.test"]);
-        assert_eq!(due(&state, Timestamp(1_000_003 * 60_000)), [""; 0]);
-    }
-
-    #[test]
-    fn hosts_have_certificates_ordered_unless_somebody_brings_one_or_wants_none() {
-        let orders = |keys: &str| wanted(&ordering(vec![], keys)).into_iter().collect::<Vec<_>>();
-        let www = "redirects = [{ from = \"www.a.test\", to = \"https://a.test\" }]";
-        assert_eq!(orders(&format!("domains = [\"a.test\", \"*.a.test\"]\n{www}")), ["a.test", "www.a.test"]);
-        assert_eq!(orders("domain = \"a.test\"\ntls = \"off\""), [""; 0]);
-        assert_eq!(orders("routes = [\"/*\"]"), [""; 0]);
-        let mut state = ordering(vec![], "domain = \"a.test\"\nroutes = [\"/a\"]");
-        let own = "[[service]]\nname = \"own\"\nimage = \"a\"\nport = 1\ndomain = \"a.test\"\n\
-                   tls = { cert = \"${secrets.C}\", key = \"${secrets.K}\" }\n";
-        let command = Command::PutServices(put("blog", own));
-        state.apply(2, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
-        state.settings.domain = Some("orca.test".to_owned());
-        assert_eq!(wanted(&state).into_iter().collect::<Vec<_>>(), ["orca.test"]);
-    }
-
-    #[test]
-    fn a_host_that_nobody_names_is_forgotten_when_its_certificate_is_over() {
-        let hour = |hours: u64| Timestamp(hours * 3_600_000);
-        let state = ordering(vec![failed(0, Problem::Dns)], "domain = \"b.test\"");
-        assert_eq!(forgotten(&state, Timestamp(1)), [""; 0], "a new try must not come sooner for it");
-        assert_eq!(forgotten(&state, hour(1)), ["a.test"]);
-        assert_eq!(forgotten(&ordering(vec![], "domain = \"a.test\""), hour(1)), [""; 0]);
-    }
-
-    #[test]
-    fn the_other_port_has_its_turn_when_one_cannot_be_reached() {
-        use Problem::{Connection, Dns, Interrupted};
-        let proof = |failures: &[Problem]| {
-            let failures = failures.iter().map(|problem| failed(0, *problem)).collect();
-            proof(&state(failures, false), "a.test")
-        };
-        assert_eq!(proof(&[]), ChallengeKind::Http);
-        assert_eq!(proof(&[Connection]), ChallengeKind::Tls);
-        assert_eq!(proof(&[Connection, Connection]), ChallengeKind::Http);
-        assert_eq!(proof(&[Connection, Interrupted]), ChallengeKind::Http);
-        assert_eq!(proof(&[Connection, Dns]), ChallengeKind::Http);
-    }
-
-    #[test]
-    fn a_time_to_renew_stays_while_the_authority_still_suggests_it() {
-        let (start, end) = (Timestamp(1_000), Timestamp(3_000));
-        assert_eq!(renewal_within(start, end, None, 0), start);
-        assert_eq!(renewal_within(start, end, None, u32::MAX), end);
-        assert_eq!(renewal_within(start, end, Some(Timestamp(1_500)), u32::MAX), Timestamp(1_500));
-        assert_eq!(renewal_within(start, end, Some(Timestamp(9_000)), u32::MAX / 2).0 / 100, 19);
-        // The window has passed, so the certificate must be replaced now.
-        assert_eq!(renewal_within(start, start, Some(end), 7), start);
-    }
-
-    #[test]
-    fn no_authority_is_asked_about_names_that_it_cannot_know() {
-        let lets_encrypt = Settings::default();
-        let own = Settings { acme_directory: Some("https://ca.example.test/dir".to_owned()), ..Settings::default() };
-        for (host, to_lets_encrypt, to_own) in [
-            ("shop.example.com", true, true),
-            ("shop.test", false, true),
-            ("shop.localhost", false, false),
-            ("localhost", false, false),
-            ("10.0.0.5", false, false),
-            ("box", false, false),
-        ] {
-            assert_eq!((is_public(host, &lets_encrypt), is_public(host, &own)), (to_lets_encrypt, to_own), "{host}");
-        }
-    }
+    let challenge = order.and_then(|order| order.challenge.as_ref());
+    challenge.is_some_and(|(_, generation)| view.acknowledged_by_heard(*generation))
 }

@@ -32,20 +32,22 @@ pub fn next<'a>(
     view: View<'a>,
     name: &'a ServiceName,
     deployed: &'a Deployed,
-    room: &mut Capacity<'a>,
+    capacity: &mut Capacity<'a>,
     explain: Explain,
 ) -> Next {
     let mut pass = Pass { view, explain, name, deployed, next: Next::default() };
     for attempt in deployed.attempts.going() {
         match attempt.replica {
-            None => pass.place(attempt, room),
-            Some(replica) => pass.follow(attempt, replica),
+            None => pass.place(attempt, capacity),
+            Some(replica) => pass.monitor(attempt, replica),
         }
     }
+
     let is_job = deployed.spec().job.is_some() && deployed.is_scheduled();
     if is_job && !deployed.attempts.going().any(Attempt::is_run) {
-        pass.run();
+        pass.plan_run();
     }
+
     pass.next
 }
 
@@ -58,11 +60,13 @@ struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    fn place(&mut self, attempt: &Attempt, room: &mut Capacity<'a>) {
-        let (service, number) = (self.name.clone(), attempt.number);
-        if let Some(reason) = self.obsolete(attempt) {
+    fn place(&mut self, attempt: &Attempt, capacity: &mut Capacity<'a>) {
+        let service = self.name.clone();
+        let number = attempt.number;
+        if let Some(reason) = self.obsolete_reason(attempt) {
             return self.cancel(attempt, Cancelled::Because { reason });
         }
+
         let Some(record) = self.deployed.revisions.get(&attempt.revision) else {
             return self.end(attempt, AttemptResult::NotBegun { reason: "its revision no longer exists".to_owned() });
         };
@@ -71,39 +75,45 @@ impl<'a> Pass<'a> {
             let reason = format!("{} is no longer being deployed", attempt.revision);
             return self.end(attempt, AttemptResult::NotBegun { reason });
         }
-        let is_late = placed_by(attempt).is_some_and(|at| self.view.now >= at);
+
+        let is_late = placement_deadline(attempt).is_some_and(|at| self.view.now >= at);
         if attempt.is_run()
             && !is_late
-            && let Some(needs) = missing_dependency(self.view, self.name, self.deployed)
+            && let Some(dependency) = missing_dependency(self.view, self.name, self.deployed)
         {
-            return self.next.waiting.push(Waiting::ForDependency { service: needs });
+            return self.next.waiting.push(Waiting::ForDependency { service: dependency });
         }
+
         if is_late {
             // The caller expects the command to run now, not at an arbitrary later time.
             let reason = "no node had capacity for it in time, or a dependency was not ready".to_owned();
             return self.end(attempt, AttemptResult::NotBegun { reason });
         }
+
         if let Some((volume, _)) = self.view.state.unavailable_volume(self.name, &record.spec) {
             return self.next.waiting.push(Waiting::ForVolume { volume: volume.clone() });
         }
+
         if let Some((replica, _)) = self.view.state.removed_writers(self.name, &record.spec).first() {
             return self.next.waiting.push(Waiting::ForStop { replica: *replica });
         }
+
         let mut spec = Cow::Borrowed(&record.spec);
         // A release command or a one-off command would wait forever for the GPUs that the service's replicas have.
         if spec.job.is_none() && spec.resources.gpu.is_some() {
             spec.to_mut().resources.gpu = None;
         }
-        match room.place(self.name, &spec) {
+
+        match capacity.place(self.name, &spec) {
             Ok(node) => {
                 self.next.steps.push(Step::PlaceAttempt { service, number, node });
-                self.next.steps.extend(room.gpu_step());
+                self.next.steps.extend(capacity.gpu_step());
             }
             Err(refused) => self.next.waiting.push(Waiting::ForRoom { refused }),
         }
     }
 
-    fn follow(&mut self, attempt: &Attempt, replica: ReplicaId) {
+    fn monitor(&mut self, attempt: &Attempt, replica: ReplicaId) {
         let View { state, inventory, now, .. } = self.view;
         let Some(placement) = state.placements.get(&replica) else {
             return self.end(attempt, AttemptResult::Unknown { reason: "its node was removed".to_owned() });
@@ -118,17 +128,19 @@ impl<'a> Pass<'a> {
             }
             return self.end(attempt, result);
         }
+
         self.next.waiting.push(Waiting::ForAttempt { number: attempt.number });
         if attempt.cancelled.is_some() {
             return;
         }
-        if let Some(reason) = self.obsolete(attempt) {
+
+        if let Some(reason) = self.obsolete_reason(attempt) {
             self.cancel(attempt, Cancelled::Because { reason });
-        } else if let Some(reason) = report.and_then(|report| self.hopeless(attempt, placement, report)) {
+        } else if let Some(reason) = report.and_then(|report| self.persistent_start_error(attempt, placement, report)) {
             self.cancel(attempt, Cancelled::Because { reason });
         } else if !is_dead
             && !inventory.is_silent(placement.node, now)
-            && now >= self.due_by(attempt, placement, report)
+            && now >= self.completion_deadline(attempt, placement, report)
         {
             self.cancel(attempt, Cancelled::TimedOut { after_secs: self.timeout(attempt).as_secs() });
         }
@@ -136,21 +148,31 @@ impl<'a> Pass<'a> {
 
     /// The error that has blocked the start for a new replica's whole readiness timeout, such as a failing image pull.
     /// The node would otherwise retry forever.
-    fn hopeless(&self, attempt: &Attempt, placement: &Placement, report: &ReplicaReport) -> Option<String> {
-        let trouble = report.trouble.as_ref().filter(|trouble| trouble.cause.precedes_start())?;
-        if self.view.now < starts_by(self.deployed, placement) {
+    fn persistent_start_error(
+        &self,
+        attempt: &Attempt,
+        placement: &Placement,
+        report: &ReplicaReport,
+    ) -> Option<String> {
+        let error = report.trouble.as_ref().filter(|error| error.cause.precedes_start())?;
+        if self.view.now < start_deadline(self.deployed, placement) {
             return None;
         }
-        Some(self.in_words(attempt, report, trouble))
+        Some(self.describe_start_error(attempt, report, error))
     }
 
-    fn in_words(&self, attempt: &Attempt, report: &ReplicaReport, trouble: &ReplicaError) -> String {
+    fn describe_start_error(&self, attempt: &Attempt, report: &ReplicaReport, error: &ReplicaError) -> String {
         let spec = self.deployed.revisions.get(&attempt.revision).map_or(self.deployed.spec(), |record| &record.spec);
-        (self.explain)(self.view, self.name, FailureCause::Start { spec, report, cause: &trouble.cause }).cause
+        (self.explain)(self.view, self.name, FailureCause::Start { spec, report, cause: &error.cause }).cause
     }
 
     /// The deadline of an attempt, excluding the time to pull its image.
-    fn due_by(&self, attempt: &Attempt, placement: &Placement, report: Option<&ReplicaReport>) -> Timestamp {
+    fn completion_deadline(
+        &self,
+        attempt: &Attempt,
+        placement: &Placement,
+        report: Option<&ReplicaReport>,
+    ) -> Timestamp {
         ready_from(placement, report, self.view.now) + self.timeout(attempt)
     }
 
@@ -159,17 +181,18 @@ impl<'a> Pass<'a> {
     }
 
     /// Why the attempt is no longer needed.
-    fn obsolete(&self, attempt: &Attempt) -> Option<String> {
+    fn obsolete_reason(&self, attempt: &Attempt) -> Option<String> {
         let Deployed { removal, stopped, rollout, .. } = self.deployed;
         if removal.is_some() {
             return Some("its service is being removed".to_owned());
         }
+
         match &attempt.purpose {
             AttemptPurpose::Release => {
-                let is_wanted = self.deployed.wanted() > 0
+                let is_needed = self.deployed.wanted() > 0
                     && self.deployed.template() == attempt.revision
                     && rollout.as_ref().is_some_and(|rollout| rollout.direction == Direction::Forward);
-                (!is_wanted).then(|| format!("{} is no longer being deployed", attempt.revision))
+                (!is_needed).then(|| format!("{} is no longer being deployed", attempt.revision))
             }
             AttemptPurpose::Job { .. } => stopped.then(|| "the job was stopped by `orca stop`".to_owned()),
             AttemptPurpose::Command { .. } => None,
@@ -181,35 +204,40 @@ impl<'a> Pass<'a> {
         if !matches!(report.phase, Phase::Ended | Phase::Gone) {
             return None;
         }
+
         // The container may have exited just before the stop request.
         if let Some(Exit { code, out_of_memory, last_lines, .. }) = &report.last_exit {
             let last_lines = if *code == 0 { Vec::new() } else { last_lines.clone() };
             return Some(AttemptResult::Exited { code: *code, out_of_memory: *out_of_memory, last_lines });
         }
+
         if let Some(cancelled) = &attempt.cancelled {
             return Some(AttemptResult::Cancelled(cancelled.clone()));
         }
-        let Some(trouble) = &report.trouble else {
+
+        let Some(error) = &report.trouble else {
             return Some(AttemptResult::Unknown { reason: "its container no longer exists".to_owned() });
         };
-        let reason = self.in_words(attempt, report, trouble);
-        Some(match trouble.cause.precedes_start() {
+        let reason = self.describe_start_error(attempt, report, error);
+        Some(match error.cause.precedes_start() {
             true => AttemptResult::NotBegun { reason },
             false => AttemptResult::Unknown { reason },
         })
     }
 
     /// Decides whether an idle job should run.
-    fn run(&mut self) {
+    fn plan_run(&mut self) {
         let service = self.name.clone();
         if let Some(at) = next_try(self.deployed) {
-            let last = self.deployed.attempts.last_run().expect("it is what is tried again");
+            let last = self.deployed.attempts.last_run().expect("a retry follows an earlier run");
             if self.view.now >= at {
-                let (purpose, tries) = (last.purpose.clone(), last.tries + 1);
+                let purpose = last.purpose.clone();
+                let tries = last.tries + 1;
                 self.next.steps.push(Step::AddAttempt { service, purpose, tries });
             }
             return;
         }
+
         let template = self.deployed.template();
         let has_run = self.deployed.attempts.all.iter().any(|attempt| attempt.is_run() && attempt.revision == template);
         let runs_on_deploy = self.deployed.spec().job.as_ref().is_some_and(|job| job.run_on_deploy);
@@ -220,27 +248,28 @@ impl<'a> Pass<'a> {
 
     /// Whether a service that should run depends on it.
     fn is_awaited(&self) -> bool {
-        let depends = |(name, other): (&ServiceName, &Deployed)| {
+        self.view.state.services.iter().any(|(name, other)| {
             name.project == self.name.project
                 && other.spec().depends_on.contains(&self.name.service)
                 && (other.wanted() > 0 || other.attempts.going().any(Attempt::is_run))
-        };
-        self.view.state.services.iter().any(depends)
+        })
     }
 
     fn cancel(&mut self, attempt: &Attempt, cancelled: Cancelled) {
-        let (service, number) = (self.name.clone(), attempt.number);
+        let service = self.name.clone();
+        let number = attempt.number;
         self.next.steps.push(Step::CancelAttempt { service, number, cancelled });
     }
 
     fn end(&mut self, attempt: &Attempt, result: AttemptResult) {
-        let (service, number) = (self.name.clone(), attempt.number);
+        let service = self.name.clone();
+        let number = attempt.number;
         self.next.steps.push(Step::EndAttempt { service, number, result });
     }
 }
 
 /// The deadline for placing an attempt. An unscheduled job run, such as one that a service waits for, has none.
-fn placed_by(attempt: &Attempt) -> Option<Timestamp> {
+fn placement_deadline(attempt: &Attempt) -> Option<Timestamp> {
     match attempt.purpose {
         AttemptPurpose::Job { due: None } => None,
         AttemptPurpose::Job { due: Some(_) } | AttemptPurpose::Release | AttemptPurpose::Command { .. } => {
@@ -269,46 +298,56 @@ pub fn missing_dependency(view: View<'_>, name: &ServiceName, deployed: &Deploye
 
 /// The first dependency of this specification that does not meet its condition.
 pub(super) fn unready_dependency(view: View<'_>, name: &ServiceName, spec: &Service) -> Option<Label> {
-    let is_met = |needs: &Label| {
-        let other = ServiceName::new(name.project.clone(), needs.clone());
-        if let Some(job) = view.state.services.get(&other).filter(|other| other.spec().job.is_some()) {
-            return job.is_completed();
-        }
-        let far_enough = |phase| match spec.conditions.get(needs).copied().unwrap_or_default() {
-            Condition::Started => matches!(phase, Phase::Starting | Phase::Ready | Phase::Unready),
-            Condition::Healthy | Condition::Completed => phase == Phase::Ready,
-        };
-        view.state.placements_of(&other).any(|(id, placement)| {
-            placement.state == PlacementState::Serve
-                && view.inventory.replica(placement.node, id).is_some_and(|report| far_enough(report.phase))
-        })
+    spec.depends_on.iter().find(|dependency| !is_dependency_met(view, name, spec, dependency)).cloned()
+}
+
+fn is_dependency_met(view: View<'_>, name: &ServiceName, spec: &Service, dependency: &Label) -> bool {
+    let other = ServiceName::new(name.project.clone(), dependency.clone());
+    if let Some(job) = view.state.services.get(&other).filter(|other| other.spec().job.is_some()) {
+        return job.is_completed();
+    }
+
+    let meets_condition = |phase| match spec.conditions.get(dependency).copied().unwrap_or_default() {
+        Condition::Started => matches!(phase, Phase::Starting | Phase::Ready | Phase::Unready),
+        Condition::Healthy | Condition::Completed => phase == Phase::Ready,
     };
-    spec.depends_on.iter().find(|needs| !is_met(needs)).cloned()
+
+    view.state.placements_of(&other).any(|(id, placement)| {
+        placement.state == PlacementState::Serve
+            && view.inventory.replica(placement.node, id).is_some_and(|report| meets_condition(report.phase))
+    })
 }
 
 /// The time until which an attempt's start errors are tolerated.
-fn starts_by(deployed: &Deployed, placement: &Placement) -> Timestamp {
+fn start_deadline(deployed: &Deployed, placement: &Placement) -> Timestamp {
     placement.since + deployed.spec().deploy.ready_timeout
 }
 
 /// When the result of [`next`] would change with time alone, and why.
 pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
-    let of_service = |deployed: &Deployed| {
-        let again = next_try(deployed).filter(|_| deployed.is_scheduled()).map(|at| (at, "a run is retried"));
-        let ends = deployed.attempts.going().filter_map(|attempt| {
-            let Some(replica) = attempt.replica else {
-                return placed_by(attempt).map(|at| (at, "an attempt's placement times out"));
-            };
-            let placement = view.state.placements.get(&replica).filter(|_| attempt.cancelled.is_none())?;
-            let starts = starts_by(deployed, placement);
-            if starts > view.now {
-                return Some((starts, "an attempt's start times out"));
-            }
-            let from = ready_from(placement, view.inventory.replica(placement.node, replica), view.now);
-            Some((from + timeout(deployed, attempt), "an attempt times out"))
-        });
-        again.into_iter().chain(ends).collect::<Vec<_>>()
-    };
-    let all = view.state.services.values().filter(|deployed| !deployed.attempts.is_empty()).flat_map(of_service);
+    let all = view
+        .state
+        .services
+        .values()
+        .filter(|deployed| !deployed.attempts.is_empty())
+        .flat_map(|deployed| service_deadlines(view, deployed));
     all.filter(|(at, _)| *at > view.now).min_by_key(|(at, _)| *at)
+}
+
+fn service_deadlines(view: View<'_>, deployed: &Deployed) -> Vec<(Timestamp, &'static str)> {
+    let retry = next_try(deployed).filter(|_| deployed.is_scheduled()).map(|at| (at, "a run is retried"));
+    let timeouts = deployed.attempts.going().filter_map(|attempt| {
+        let Some(replica) = attempt.replica else {
+            return placement_deadline(attempt).map(|at| (at, "an attempt's placement times out"));
+        };
+        let placement = view.state.placements.get(&replica).filter(|_| attempt.cancelled.is_none())?;
+        let start_limit = start_deadline(deployed, placement);
+        if start_limit > view.now {
+            return Some((start_limit, "an attempt's start times out"));
+        }
+        let from = ready_from(placement, view.inventory.replica(placement.node, replica), view.now);
+        Some((from + timeout(deployed, attempt), "an attempt times out"))
+    });
+
+    retry.into_iter().chain(timeouts).collect()
 }

@@ -12,7 +12,7 @@ use orca_model::time::Timestamp;
 use crate::view::View;
 
 /// Shorter outages and recoveries are not reported, because a crash-looping replica may be briefly ready each time.
-const LASTS: Duration = Duration::from_secs(60);
+const REPORT_AFTER: Duration = Duration::from_secs(60);
 
 /// The time since which each service's status has differed from its last reported status.
 #[derive(Debug, Default)]
@@ -20,30 +20,31 @@ pub struct Outages(BTreeMap<ServiceName, Timestamp>);
 
 impl Outages {
     pub fn next(&mut self, view: View<'_>) -> Vec<Step> {
-        let mut before = std::mem::take(&mut self.0);
+        let mut previous = std::mem::take(&mut self.0);
         let mut steps = Vec::new();
         for (name, deployed) in &view.state.services {
-            let is_news = match deployed.down {
+            let has_changed = match deployed.down {
                 true => deployed.removal.is_none() && is_served(view, name),
                 // A rollout has its own notifications.
                 false => deployed.wanted() > 0 && deployed.rollout.is_none() && !is_served(view, name),
             };
-            if !is_news {
+            if !has_changed {
                 continue;
             }
-            let since = before.remove(name).unwrap_or(view.now);
+            let since = previous.remove(name).unwrap_or(view.now);
             self.0.insert(name.clone(), since);
-            if view.now.since(since) >= LASTS {
+            if view.now.since(since) >= REPORT_AFTER {
                 let service = name.clone();
                 steps.push(if deployed.down { Step::Up { service } } else { Step::Down { service } });
             }
         }
+
         steps
     }
 
     /// Overdue entries are skipped, because they are not waiting on a timer.
     pub fn deadline(&self, now: Timestamp) -> Option<(Timestamp, &'static str)> {
-        let due = self.0.values().map(|since| *since + LASTS).filter(|at| *at > now).min();
+        let due = self.0.values().map(|since| *since + REPORT_AFTER).filter(|at| *at > now).min();
         due.map(|at| (at, "an outage or a recovery is due to be reported"))
     }
 }

@@ -15,41 +15,48 @@ pub fn next(view: View<'_>) -> Vec<Step> {
 
 fn step(view: View<'_>, project: &Label, preview: &Preview) -> Option<Step> {
     let project = || project.clone();
-    match remains(view, &project()) {
-        Remains::Nothing => Some(Step::ForgetPreview { project: project() }),
-        Remains::Leaving => None,
-        Remains::Services if view.now < preview.announced_from() || view.state.is_permanent_preview(&project()) => None,
-        Remains::Services if view.now >= preview.ends() => Some(Step::EndPreview { project: project() }),
-        Remains::Services if !preview.announced => Some(Step::AnnouncePreview { project: project() }),
-        Remains::Services => None,
+    match remaining_services(view, &project()) {
+        Remaining::Nothing => Some(Step::ForgetPreview { project: project() }),
+        Remaining::Leaving => None,
+        Remaining::Services if view.now < preview.announced_from() || view.state.is_permanent_preview(&project()) => {
+            None
+        }
+        Remaining::Services if view.now >= preview.ends() => Some(Step::EndPreview { project: project() }),
+        Remaining::Services if !preview.announced => Some(Step::AnnouncePreview { project: project() }),
+        Remaining::Services => None,
     }
 }
 
 /// The remaining services of a preview.
-enum Remains {
+enum Remaining {
     Services,
     /// All of them are being removed, with their volumes.
     Leaving,
     Nothing,
 }
 
-fn remains(view: View<'_>, project: &Label) -> Remains {
+fn remaining_services(view: View<'_>, project: &Label) -> Remaining {
     let mut services = view.state.services.iter().filter(|(name, _)| name.project == *project).peekable();
     if services.peek().is_none() {
-        return Remains::Nothing;
+        return Remaining::Nothing;
     }
     let is_leaving = services.all(|(_, deployed)| deployed.removal.is_some_and(|removal| removal.volumes));
-    if is_leaving { Remains::Leaving } else { Remains::Services }
+    if is_leaving { Remaining::Leaving } else { Remaining::Services }
 }
 
 /// When the result of [`next`] would change with time alone, and why.
 pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
-    let previews =
-        view.state.previews.iter().filter(|(project, _)| matches!(remains(view, project), Remains::Services));
+    let previews = view
+        .state
+        .previews
+        .iter()
+        .filter(|(project, _)| matches!(remaining_services(view, project), Remaining::Services));
+
     let previews = previews.filter(|(_, preview)| preview.lifetime != Preview::PERMANENT);
-    let moments = previews.flat_map(|(_, preview)| {
+    let deadlines = previews.flat_map(|(_, preview)| {
         let announced = (!preview.announced).then(|| preview.announced_from());
         [announced, Some(preview.ends())].into_iter().flatten()
     });
-    moments.filter(|at| *at > view.now).min().map(|at| (at, "a preview expires"))
+
+    deadlines.filter(|at| *at > view.now).min().map(|at| (at, "a preview expires"))
 }

@@ -26,42 +26,45 @@ struct Movable<'a> {
 
 pub fn plan(view: View<'_>) -> Rebalance {
     let state = view.state;
-    let (mut movable, mut fixed) = (Vec::new(), Vec::new());
-    let mut fix = |replica, placement: &Placement, reason| {
-        let (service, node) = (placement.service.clone(), state.node_name(placement.node));
+    let mut movable = Vec::new();
+    let mut fixed = Vec::new();
+    let mut record_fixed = |replica, placement: &Placement, reason| {
+        let service = placement.service.clone();
+        let node = state.node_name(placement.node);
         fixed.push(Fixed { replica, service, node, reason });
     };
     for (name, deployed) in &state.services {
-        let obstacle = obstacle(view, name, deployed);
+        let blocker = service_blocker(view, name, deployed);
         for (replica, placement) in state.placements_of(name).filter(|(_, placement)| is_serving(placement)) {
             let is_drained = state.nodes.get(&placement.node).is_none_or(|node| node.duty != Availability::Serve);
-            match obstacle.clone().or(is_drained.then_some(RebalanceObstacle::NodeDrained)) {
-                Some(reason) => fix(replica, placement, reason),
+            match blocker.clone().or(is_drained.then_some(RebalanceObstacle::NodeDrained)) {
+                Some(reason) => record_fixed(replica, placement, reason),
                 None => movable.push(Movable { replica, placement, spec: deployed.spec(), node: placement.node }),
             }
         }
     }
-    let mut room = Capacity::without_transient_load(view);
-    improve(&mut room, &mut movable, state.nodes.len());
+    let mut capacity = Capacity::without_transient_load(view);
+    improve(&mut capacity, &mut movable, state.nodes.len());
 
     let mut moves = Vec::new();
     for &Movable { replica, placement, spec, node } in &movable {
         if node != placement.node {
-            let (from, to) = (state.node_name(placement.node), state.node_name(node));
+            let from = state.node_name(placement.node);
+            let to = state.node_name(node);
             moves.push(PlannedMove { replica, service: placement.service.clone(), from, to, to_id: node });
-        } else if let Some(refused) = room.refused_elsewhere(&placement.service, spec, node) {
-            let refused = refused.into_iter().map(|(node, why)| (state.node_name(node), why)).collect();
-            fix(replica, placement, RebalanceObstacle::NoOtherNode(refused));
+        } else if let Some(refused) = capacity.refused_elsewhere(&placement.service, spec, node) {
+            let refused = refused.into_iter().map(|(node, rejection)| (state.node_name(node), rejection)).collect();
+            record_fixed(replica, placement, RebalanceObstacle::NoOtherNode(refused));
         }
     }
-    let counts = |id: &NodeId| {
+    let nodes = state.nodes.keys().filter(|id| !state.is_witness(**id)).map(|id| {
         let before = state.placements.values().filter(|placement| placement.node == *id && is_serving(placement));
         let before = before.count();
-        let movable_before = movable.iter().filter(|one| one.placement.node == *id).count();
-        let movable_after = movable.iter().filter(|one| one.node == *id).count();
+        let movable_before = movable.iter().filter(|candidate| candidate.placement.node == *id).count();
+        let movable_after = movable.iter().filter(|candidate| candidate.node == *id).count();
         NodeReplicas { name: state.node_name(*id), before, after: before - movable_before + movable_after }
-    };
-    Rebalance { moves, fixed, nodes: state.nodes.keys().filter(|id| !state.is_witness(**id)).map(counts).collect() }
+    });
+    Rebalance { moves, fixed, nodes: nodes.collect() }
 }
 
 fn is_serving(placement: &Placement) -> bool {
@@ -69,7 +72,7 @@ fn is_serving(placement: &Placement) -> bool {
 }
 
 /// Why no replica of this service can move.
-fn obstacle(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<RebalanceObstacle> {
+fn service_blocker(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<RebalanceObstacle> {
     let spec = deployed.spec();
     if let Some(volume) = spec.volumes.first() {
         return Some(match &volume.source {
@@ -77,46 +80,58 @@ fn obstacle(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<R
             VolumeSource::Host(path) => RebalanceObstacle::HostPath(path.clone()),
         });
     }
+
     if let Some((volume, _)) = view.state.detected_volumes(name, spec).next() {
         return Some(RebalanceObstacle::Volume(volume.volume.clone()));
     }
+
     let serving: Vec<_> = view.state.placements_of(name).filter(|(_, placement)| is_serving(placement)).collect();
-    let is_ready = |(id, placement): &(ReplicaId, &Placement)| {
-        placement.revision == deployed.template()
-            && !view.inventory.is_silent(placement.node, view.now)
-            && view.inventory.replica(placement.node, *id).is_some_and(|report| report.phase == Phase::Ready)
-    };
-    let obstacles = [
+    let blockers = [
         (spec.placement.node.is_some(), RebalanceObstacle::Pinned),
         // Packed replicas would follow the spread ones that leave their node, and the plan would not end.
         (spec.placement.strategy == PlacementStrategy::Binpack, RebalanceObstacle::Packed),
         (spec.is_swapped(), RebalanceObstacle::Recreate),
         (deployed.removal.is_some(), RebalanceObstacle::Removal),
         (deployed.rollout.is_some(), RebalanceObstacle::Rollout),
-        (serving.len() != deployed.wanted() as usize || !serving.iter().all(is_ready), RebalanceObstacle::NotReady),
+        (
+            serving.len() != deployed.wanted() as usize
+                || !serving.iter().all(|(id, placement)| is_ready(view, deployed, *id, placement)),
+            RebalanceObstacle::NotReady,
+        ),
     ];
-    let first = obstacles.into_iter().find_map(|(applies, obstacle)| applies.then_some(obstacle));
+
+    let first = blockers.into_iter().find_map(|(applies, blocker)| applies.then_some(blocker));
     first.or_else(|| job::missing_dependency(view, name, deployed).map(RebalanceObstacle::Dependency))
+}
+
+fn is_ready(view: View<'_>, deployed: &Deployed, id: ReplicaId, placement: &Placement) -> bool {
+    placement.revision == deployed.template()
+        && !view.inventory.is_silent(placement.node, view.now)
+        && view.inventory.replica(placement.node, id).is_some_and(|report| report.phase == Phase::Ready)
 }
 
 /// Relocates replicas until none has a better node. Each move improves the spread of one service, or keeps it and lowers
 /// the higher load of its two nodes, so this ends long before the bound.
-fn improve<'a>(room: &mut Capacity<'a>, movable: &mut [Movable<'a>], nodes: usize) {
-    let relocate = |room: &mut Capacity<'a>, one: &mut Movable<'a>, improve| {
-        let placement: &'a Placement = one.placement;
-        let better = room.relocate(&placement.service, one.spec, one.node, improve);
-        one.node = better.unwrap_or(one.node);
-        better.is_some()
-    };
-    for one in movable.iter_mut().rev() {
-        relocate(room, one, RelocationReason::Spread);
+fn improve<'a>(capacity: &mut Capacity<'a>, movable: &mut [Movable<'a>], nodes: usize) {
+    for candidate in movable.iter_mut().rev() {
+        relocate(capacity, candidate, RelocationReason::Spread);
     }
+
     for _ in 0..movable.len() * nodes {
-        // The youngest first: it has the fewest sessions and the coldest caches.
-        movable.sort_by_cached_key(|one| Reverse((room.load(one.node), one.replica)));
-        if !movable.iter_mut().any(|one| relocate(room, one, RelocationReason::SpreadOrLoad)) {
+        // The youngest replica moves first, because it has the fewest sessions and the coldest caches.
+        movable.sort_by_cached_key(|candidate| Reverse((capacity.load(candidate.node), candidate.replica)));
+        if !movable.iter_mut().any(|candidate| relocate(capacity, candidate, RelocationReason::SpreadOrLoad)) {
             break;
         }
     }
+
     movable.sort_by(|a, b| (&a.placement.service, a.replica).cmp(&(&b.placement.service, b.replica)));
+}
+
+/// Moves a replica to a better node in the plan. Returns whether there was one.
+fn relocate<'a>(capacity: &mut Capacity<'a>, candidate: &mut Movable<'a>, reason: RelocationReason) -> bool {
+    let placement: &'a Placement = candidate.placement;
+    let better = capacity.relocate(&placement.service, candidate.spec, candidate.node, reason);
+    candidate.node = better.unwrap_or(candidate.node);
+    better.is_some()
 }

@@ -38,15 +38,16 @@ const LOAD_SCALE: u128 = 1_000_000;
 #[derive(Debug, Clone)]
 pub struct Capacity<'a> {
     view: View<'a>,
-    nodes: BTreeMap<NodeId, Used<'a>>,
+    nodes: BTreeMap<NodeId, NodeUsage<'a>>,
     /// The nodes to which this plan has assigned new volumes, by project and name.
     volumes: BTreeMap<(Label, Label), NodeId>,
     /// The GPUs of the last reservation.
     assigned: Vec<&'a GpuId>,
 }
 
+/// The reservations and the load of one node.
 #[derive(Debug, Clone, Default)]
-struct Used<'a> {
+struct NodeUsage<'a> {
     memory: u64,
     cpu: u64,
     /// The assigned GPUs. A device is listed twice while a prepared replica waits for it.
@@ -57,12 +58,12 @@ struct Used<'a> {
     load: u64,
     /// The load of jobs and other one-off containers.
     transient_load: u64,
-    replicas: BTreeMap<&'a ServiceName, Count>,
+    replicas: BTreeMap<&'a ServiceName, ReplicaCount>,
 }
 
 /// Replicas of one service on one node.
 #[derive(Debug, Clone, Copy, Default)]
-struct Count {
+struct ReplicaCount {
     all: u32,
     /// The replicas that stay. Only these count for spread, because a rollout is about to remove the others.
     staying: u32,
@@ -75,14 +76,15 @@ struct Count {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     /// The availability of the node's engine is not known yet.
-    unsure: bool,
+    is_engine_unknown: bool,
     /// It lacks the label over whose values the replicas are spread.
-    apart: bool,
+    lacks_label: bool,
     /// Replicas with the same value of that label.
-    beside: u32,
+    same_label: u32,
     /// With `binpack`, the share of the node that stays unreserved. Otherwise zero.
     unreserved: u64,
-    here: u32,
+    /// The replicas of the service that stay on this node.
+    same_node: u32,
     /// The load including this replica.
     load: u64,
     /// Includes replicas that are about to be removed.
@@ -99,95 +101,93 @@ pub enum RelocationReason {
 
 impl Rank {
     fn spread(&self) -> (bool, bool, u32, u32) {
-        (self.unsure, self.apart, self.beside, self.here)
+        (self.is_engine_unknown, self.lacks_label, self.same_label, self.same_node)
     }
 }
 
 impl<'a> Capacity<'a> {
     pub fn new(view: View<'a>) -> Capacity<'a> {
-        let empty = |node: &NodeId| {
-            let facts = view.inventory.observed(*node).map(|seen| &seen.facts);
-            let capacity = facts.map(|facts| (facts.memory, facts.cpu)).unwrap_or_default();
-            (*node, Used { capacity, ..Used::default() })
-        };
         let workers = view.state.nodes.keys().filter(|node| !view.state.is_witness(**node));
-        let mut nodes: BTreeMap<NodeId, Used<'_>> = workers.map(empty).collect();
+        let mut nodes: BTreeMap<NodeId, NodeUsage<'_>> =
+            workers.map(|node| (*node, NodeUsage::empty(view, *node))).collect();
+
         for (name, deployed) in &view.state.services {
             let mut missing = deployed.wanted() as usize;
             let mut old = Vec::new();
             for (_, placement) in view.state.placements_of(name) {
-                let (Some(used), Some((spec, stays))) = (nodes.get_mut(&placement.node), spec_of(view, placement))
+                let (Some(usage), Some((spec, stays))) = (nodes.get_mut(&placement.node), spec_of(view, placement))
                 else {
                     continue;
                 };
-                used.take(name, spec, stays);
-                used.gpus.extend(&placement.gpus);
+                usage.reserve(name, spec, stays);
+                usage.gpus.extend(&placement.gpus);
                 match placement.state {
                     _ if stays => missing = missing.saturating_sub(1),
-                    PlacementState::Serve => old.push((placement.node, used.load_of(spec))),
-                    PlacementState::Once { .. } => used.transient_load += used.load_of(spec),
+                    PlacementState::Serve => old.push((placement.node, usage.load_of(spec))),
+                    PlacementState::Once { .. } => usage.transient_load += usage.load_of(spec),
                     PlacementState::Prepare | PlacementState::Drain { .. } | PlacementState::Stop { .. } => {}
                 }
             }
             // The oldest are replaced first.
             for (node, load) in old.into_iter().rev().take(missing) {
-                let Some(used) = nodes.get_mut(&node) else { continue };
-                used.load += load;
-                let count = used.replicas.entry(name).or_default();
+                let Some(usage) = nodes.get_mut(&node) else { continue };
+                usage.load += load;
+                let count = usage.replicas.entry(name).or_default();
                 count.outgoing += 1;
                 count.outgoing_load += load;
             }
         }
+
         Capacity { view, nodes, volumes: BTreeMap::new(), assigned: Vec::new() }
     }
 
     /// Releases the capacity of this replica.
     pub fn give_back(&mut self, placement: &'a Placement) {
-        if let (Some(used), Some((spec, stays))) = (self.nodes.get_mut(&placement.node), spec_of(self.view, placement))
+        if let (Some(usage), Some((spec, stays))) = (self.nodes.get_mut(&placement.node), spec_of(self.view, placement))
         {
-            used.give_back(&placement.service, spec, stays);
+            usage.release(&placement.service, spec, stays);
             for gpu in &placement.gpus {
-                if let Some(index) = used.gpus.iter().position(|assigned| *assigned == gpu) {
-                    used.gpus.swap_remove(index);
+                if let Some(index) = usage.gpus.iter().position(|assigned| *assigned == gpu) {
+                    usage.gpus.swap_remove(index);
                 }
             }
         }
     }
 
-    /// For decisions that outlast the jobs that run now.
+    /// Ignores the load of one-off containers, for decisions that outlast the current jobs.
     pub fn without_transient_load(view: View<'a>) -> Capacity<'a> {
-        let mut room = Capacity::new(view);
-        room.nodes.values_mut().for_each(|used| used.transient_load = 0);
-        room
+        let mut capacity = Capacity::new(view);
+        capacity.nodes.values_mut().for_each(|usage| usage.transient_load = 0);
+        capacity
     }
 
     /// Chooses a node for one more replica of this service and reserves its resources there.
     pub fn place(&mut self, name: &'a ServiceName, spec: &Service) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
-        let (_, node) = self.best(name, spec, None)?;
-        self.set_aside(node, name, spec);
+        let (_, node) = self.best_node(name, spec, None)?;
+        self.reserve_with_gpus(node, name, spec);
         Ok(node)
     }
 
-    /// The same for a replica of the old revision during a rollout: it is spread among the replicas of all revisions.
+    /// Places a replica of the old revision during a rollout. It is spread among the replicas of all revisions.
     pub fn place_old(
         &mut self,
         name: &'a ServiceName,
         spec: &Service,
     ) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
         let mut all = self.clone();
-        for count in all.nodes.values_mut().filter_map(|used| used.replicas.get_mut(name)) {
+        for count in all.nodes.values_mut().filter_map(|usage| usage.replicas.get_mut(name)) {
             count.staying = count.all;
         }
-        let (_, node) = all.best(name, spec, None)?;
-        self.set_aside(node, name, spec);
+        let (_, node) = all.best_node(name, spec, None)?;
+        self.reserve_with_gpus(node, name, spec);
         Ok(node)
     }
 
-    /// The same on this node only.
+    /// Reserves resources for one more replica on this node, or returns why the node cannot take it.
     pub fn place_on(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service) -> Result<(), NodeRejection> {
-        let used = self.nodes.get(&node).ok_or(NodeRejection::NotHeard)?;
-        self.refusal(node, used, (name, spec), &self.homes(name, spec))?;
-        self.set_aside(node, name, spec);
+        let usage = self.nodes.get(&node).ok_or(NodeRejection::NotHeard)?;
+        self.check_node(node, usage, (name, spec), &self.volume_nodes(name, spec))?;
+        self.reserve_with_gpus(node, name, spec);
         Ok(())
     }
 
@@ -198,22 +198,25 @@ impl<'a> Capacity<'a> {
         name: &'a ServiceName,
         spec: &Service,
         from: NodeId,
-        improve: RelocationReason,
+        reason: RelocationReason,
     ) -> Option<NodeId> {
-        let seen = self.view.inventory.observed(from)?;
-        self.nodes.get_mut(&from)?.leave(name, spec, true);
-        let used = &self.nodes[&from];
-        let present = used.rank(seen, (name, spec), &self.spread(name, spec));
+        let observed = self.view.inventory.observed(from)?;
+        self.nodes.get_mut(&from)?.uncount_replica(name, spec, true);
+        let usage = &self.nodes[&from];
+        let present = usage.rank(observed, (name, spec), &self.spread(name, spec));
+
         // Without a margin, nodes of almost the same size would exchange replicas for no gain.
-        let margin = used.load_of(spec).div_ceil(2);
-        let better = self.best(name, spec, Some(from)).ok().filter(|(rank, _)| {
-            let is_lighter = improve == RelocationReason::SpreadOrLoad && rank.load + margin <= present.load;
+        let margin = usage.load_of(spec).div_ceil(2);
+        let better = self.best_node(name, spec, Some(from)).ok().filter(|(rank, _)| {
+            let is_lighter = reason == RelocationReason::SpreadOrLoad && rank.load + margin <= present.load;
             rank.spread() < present.spread() || rank.spread() == present.spread() && is_lighter
         });
+
         match better {
-            Some((_, node)) => self.set_aside(node, name, spec),
-            None => self.nodes.get_mut(&from)?.enter(name, spec, true),
+            Some((_, node)) => self.reserve_with_gpus(node, name, spec),
+            None => self.nodes.get_mut(&from)?.count_replica(name, spec, true),
         }
+
         better.map(|(_, node)| node)
     }
 
@@ -224,14 +227,14 @@ impl<'a> Capacity<'a> {
         spec: &Service,
         node: NodeId,
     ) -> Option<BTreeMap<NodeId, NodeRejection>> {
-        self.best(name, spec, Some(node)).err().filter(|refused| !refused.is_empty())
+        self.best_node(name, spec, Some(node)).err().filter(|refused| !refused.is_empty())
     }
 
     pub fn load(&self, node: NodeId) -> u64 {
-        self.nodes.get(&node).map_or(0, |used| used.load + used.transient_load)
+        self.nodes.get(&node).map_or(0, |usage| usage.load + usage.transient_load)
     }
 
-    fn best(
+    fn best_node(
         &self,
         name: &ServiceName,
         spec: &Service,
@@ -240,17 +243,19 @@ impl<'a> Capacity<'a> {
         let mut refused = BTreeMap::new();
         let mut best: Option<(bool, Rank, NodeId)> = None;
         let preferred = self.nodes_of_host_paths(name, spec);
-        let beside = self.spread(name, spec);
-        let homes = self.homes(name, spec);
-        for (node, used) in self.nodes.iter().filter(|(node, _)| Some(**node) != except) {
-            match self.refusal(*node, used, (name, spec), &homes) {
-                Ok(seen) => {
-                    let rank = used.rank(seen, (name, spec), &beside);
+        let label_counts = self.spread(name, spec);
+        let volume_nodes = self.volume_nodes(name, spec);
+
+        for (node, usage) in self.nodes.iter().filter(|(node, _)| Some(**node) != except) {
+            match self.check_node(*node, usage, (name, spec), &volume_nodes) {
+                Ok(observed) => {
+                    let rank = usage.rank(observed, (name, spec), &label_counts);
                     best = best.into_iter().chain([(!preferred.contains(node), rank, *node)]).min();
                 }
                 Err(reason) => _ = refused.insert(*node, reason),
             }
         }
+
         best.map(|(_, rank, node)| (rank, node)).ok_or(refused)
     }
 
@@ -262,6 +267,7 @@ impl<'a> Capacity<'a> {
                 |volume| matches!((&volume.source, location), (VolumeSource::Host(own), Location::Host(path)) if own == path),
             )
         };
+
         let records = self.view.state.volumes.iter().filter(|(volume, record)| {
             spec.replicas_max() <= 1 && is_mounted(&record.location) && volume.project == name.project
         });
@@ -269,13 +275,13 @@ impl<'a> Capacity<'a> {
     }
 
     /// Reserves capacity on this node for a replica of this service.
-    fn set_aside(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service) {
+    fn reserve_with_gpus(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service) {
         let gpus = self.select_gpus(node, spec).unwrap_or_default();
         self.reserve(node, name, spec, gpus);
     }
 
     /// Repeats the last reservation of a trial in which other replicas had released their capacity.
-    pub fn set_aside_as(&mut self, trial: &Capacity<'a>, node: NodeId, name: &'a ServiceName, spec: &Service) {
+    pub fn reserve_as(&mut self, trial: &Capacity<'a>, node: NodeId, name: &'a ServiceName, spec: &Service) {
         self.reserve(node, name, spec, trial.assigned.clone());
     }
 
@@ -293,25 +299,28 @@ impl<'a> Capacity<'a> {
     fn select_gpus(&self, node: NodeId, spec: &Service) -> Result<Vec<&'a GpuId>, GpuShortage> {
         let Some(request) = spec.resources.gpu else { return Ok(Vec::new()) };
         let View { state, inventory, .. } = self.view;
-        let seen = inventory.observed(node);
+        let observed = inventory.observed(node);
+
         // A node that was declared dead still runs its old replicas when it returns, and their devices are not recorded.
-        let has_orphan = seen.into_iter().flat_map(|seen| &seen.replicas).any(|(id, report)| {
+        let has_orphan = observed.into_iter().flat_map(|observed| &observed.replicas).any(|(id, report)| {
             let record = || state.services.get(&report.service)?.revisions.get(&report.revision);
             !matches!(report.phase, Phase::Ended | Phase::Gone)
                 && !state.placements.contains_key(id)
                 && record().is_none_or(|record| record.spec.resources.gpu.is_some())
         });
+
         let is_free = |gpu: &GpuId| {
-            !has_orphan && self.nodes.get(&node).is_some_and(|used| used.gpus.iter().all(|assigned| *assigned != gpu))
+            !has_orphan && self.nodes.get(&node).is_some_and(|usage| usage.gpus.iter().all(|assigned| *assigned != gpu))
         };
-        request.select(seen.map_or(&[][..], |seen| seen.facts.gpus.as_slice()), is_free)
+        request.select(observed.map_or(&[][..], |observed| observed.facts.gpus.as_slice()), is_free)
     }
 
     fn reserve(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service, gpus: Vec<&'a GpuId>) {
-        if let Some(used) = self.nodes.get_mut(&node) {
-            used.take(name, spec, true);
-            used.gpus.extend(gpus.iter().copied());
+        if let Some(usage) = self.nodes.get_mut(&node) {
+            usage.reserve(name, spec, true);
+            usage.gpus.extend(gpus.iter().copied());
         }
+
         self.assigned = gpus;
         self.release_outgoing(node, name);
         for volume in spec.named_volumes() {
@@ -321,18 +330,20 @@ impl<'a> Capacity<'a> {
 
     /// A successor was placed on this node: one old replica, on the same node if there is one, no longer counts as load.
     fn release_outgoing(&mut self, node: NodeId, name: &ServiceName) {
-        let has_outgoing = |used: &Used<'_>| used.replicas.get(name).is_some_and(|count| count.outgoing_load > 0);
-        let holders = self.nodes.iter_mut().filter(|(_, used)| has_outgoing(used));
-        let Some((_, used)) = holders.min_by_key(|(id, _)| **id != node) else { return };
-        let Some(count) = used.replicas.get_mut(name) else { return };
-        let one = count.outgoing_load / u64::from(count.outgoing);
+        let has_outgoing =
+            |usage: &NodeUsage<'_>| usage.replicas.get(name).is_some_and(|count| count.outgoing_load > 0);
+        let holders = self.nodes.iter_mut().filter(|(_, usage)| has_outgoing(usage));
+        let Some((_, usage)) = holders.min_by_key(|(id, _)| **id != node) else { return };
+        let Some(count) = usage.replicas.get_mut(name) else { return };
+
+        let replica_load = count.outgoing_load / u64::from(count.outgoing);
         count.outgoing -= 1;
-        count.outgoing_load -= one;
-        used.load -= one;
+        count.outgoing_load -= replica_load;
+        usage.load -= replica_load;
     }
 
     /// The nodes that have the service's own and shared volumes. Each volume's data exists on one node only.
-    fn homes(&self, name: &ServiceName, spec: &Service) -> BTreeSet<NodeId> {
+    fn volume_nodes(&self, name: &ServiceName, spec: &Service) -> BTreeSet<NodeId> {
         let state = self.view.state;
         if state.has_volume_records() {
             let is_new = |volume: &&Label| state.current_volume(&VolumeName::of(name, volume)).is_none();
@@ -342,36 +353,38 @@ impl<'a> Capacity<'a> {
             });
             return state.mounted_volumes(name, spec).map(|(_, record)| record.node).chain(new).collect();
         }
+
         let own = state.services.get(name).and_then(|deployed| deployed.home).filter(|_| spec.keeps_data());
         let placed = spec.named_volumes().filter_map(|volume| {
             let new = self.volumes.get(&(name.project.clone(), volume.clone())).copied();
             state.volume_home(&name.project, volume).or(new).or_else(|| state.reader_of_volume(name, volume))
         });
+
         own.into_iter().chain(placed).collect()
     }
 
     /// How many replicas stay for each value of the label that they are spread over, if there is one.
     fn spread(&self, name: &ServiceName, spec: &Service) -> BTreeMap<Option<&'a str>, u32> {
-        let mut beside = BTreeMap::new();
-        let Some(key) = &spec.placement.spread else { return beside };
-        for (node, used) in &self.nodes {
-            let value = self.view.inventory.observed(*node).and_then(|seen| label(seen, key));
-            *beside.entry(value).or_default() += used.replicas.get(name).map_or(0, |count| count.staying);
+        let mut label_counts = BTreeMap::new();
+        let Some(key) = &spec.placement.spread else { return label_counts };
+        for (node, usage) in &self.nodes {
+            let value = self.view.inventory.observed(*node).and_then(|observed| label(observed, key));
+            *label_counts.entry(value).or_default() += usage.replicas.get(name).map_or(0, |count| count.staying);
         }
-        beside
+        label_counts
     }
 
     /// The node's last report, if it can take the replica.
-    fn refusal(
+    fn check_node(
         &self,
         id: NodeId,
-        used: &Used<'_>,
+        usage: &NodeUsage<'_>,
         (name, spec): (&ServiceName, &Service),
-        homes: &BTreeSet<NodeId>,
+        volume_nodes: &BTreeSet<NodeId>,
     ) -> Result<&'a Observed, NodeRejection> {
         let View { state, inventory, now, .. } = self.view;
         let node = state.nodes.get(&id).filter(|node| !node.dead && !inventory.is_silent(id, now));
-        let (Some(node), Some(seen)) = (node, inventory.observed(id)) else {
+        let (Some(node), Some(observed)) = (node, inventory.observed(id)) else {
             return Err(NodeRejection::NotHeard);
         };
         if let Some(pin) = &spec.placement.node
@@ -379,29 +392,35 @@ impl<'a> Capacity<'a> {
         {
             return Err(NodeRejection::Pinned { to: pin.clone() });
         }
-        if let Some(home) = homes.iter().find(|home| **home != id) {
+
+        if let Some(home) = volume_nodes.iter().find(|home| **home != id) {
             return Err(NodeRejection::VolumeElsewhere { on: state.node_name(*home) });
         }
+
         let deployed = state.services.get(name);
         match node.duty {
             Availability::Serve => {}
             // A move off this node has failed, and its services return to their data.
-            Availability::Drain | Availability::Leave if homes.contains(&id) && state.is_stopped_for_move(name) => {}
+            Availability::Drain | Availability::Leave
+                if volume_nodes.contains(&id) && state.is_stopped_for_move(name) => {}
             Availability::Drain | Availability::Leave => return Err(NodeRejection::Drained),
         }
-        for (key, wanted) in &spec.placement.labels {
-            let has = label(seen, key);
-            if has != Some(wanted) {
+
+        for (key, required) in &spec.placement.labels {
+            let actual = label(observed, key);
+            if actual != Some(required) {
                 return Err(NodeRejection::Label {
                     key: key.clone(),
-                    wanted: wanted.clone(),
-                    has: has.map(str::to_owned),
+                    wanted: required.clone(),
+                    has: actual.map(str::to_owned),
                 });
             }
         }
-        if let (Engine::Unreachable { reason }, false) = (&seen.facts.containers, spec.is_module()) {
+
+        if let (Engine::Unreachable { reason }, false) = (&observed.facts.containers, spec.is_module()) {
             return Err(NodeRejection::NoEngine { reason: reason.clone() });
         }
+
         if let (Source::Image(image), Some(deployed)) = (&spec.source, deployed) {
             // Two revisions can have different images of one name.
             let record = deployed.records_at_stake().find(|record| record.spec == *spec);
@@ -409,33 +428,39 @@ impl<'a> Capacity<'a> {
                 record.or_else(|| deployed.records_at_stake().find(|record| record.spec.source == spec.source));
             let record = record.unwrap_or_else(|| deployed.target_record());
             if let Some(local) = &record.local {
-                let (wanted, has) = (&local.architecture, &seen.facts.architecture);
-                let is_suitable =
-                    |node: &NodeId| inventory.observed(*node).is_some_and(|it| it.facts.architecture == *wanted);
-                // Without a suitable node, the replica is placed and fails at once, instead of waiting for capacity.
-                if has != wanted && self.nodes.keys().any(is_suitable) {
-                    return Err(NodeRejection::Architecture { wanted: wanted.clone(), has: has.clone() });
+                let required = &local.architecture;
+                let actual = &observed.facts.architecture;
+                let is_suitable = |node: &NodeId| {
+                    inventory.observed(*node).is_some_and(|other| other.facts.architecture == *required)
+                };
+                // Without a suitable node, the replica is placed and fails immediately, instead of waiting for capacity.
+                if actual != required && self.nodes.keys().any(is_suitable) {
+                    return Err(NodeRejection::Architecture { wanted: required.clone(), has: actual.clone() });
                 }
             } else if !record.built_on.is_empty() && !record.built_on.contains(&id) {
                 let on = record.built_on.iter().map(|node| state.node_name(*node)).collect();
                 return Err(NodeRejection::ImageElsewhere { image: image.clone(), on });
             }
         }
+
         self.select_gpus(id, spec).map_err(NodeRejection::Gpu)?;
-        if let Some(wanted) = spec.resources.memory {
-            let (free, total) = (Memory(seen.facts.memory.0.saturating_sub(used.memory)), seen.facts.memory);
-            if wanted > free {
-                return Err(NodeRejection::Memory { wanted, free, total });
+        if let Some(requested) = spec.resources.memory {
+            let free = Memory(observed.facts.memory.0.saturating_sub(usage.memory));
+            let total = observed.facts.memory;
+            if requested > free {
+                return Err(NodeRejection::Memory { wanted: requested, free, total });
             }
         }
-        if let Some(wanted) = spec.resources.cpu {
-            let total = seen.facts.cpu;
-            let free = Cpu(u32::try_from(u64::from(total.0).saturating_sub(used.cpu)).unwrap_or(0));
-            if wanted > free {
-                return Err(NodeRejection::Cpu { wanted, free, total });
+
+        if let Some(requested) = spec.resources.cpu {
+            let total = observed.facts.cpu;
+            let free = Cpu(u32::try_from(u64::from(total.0).saturating_sub(usage.cpu)).unwrap_or(0));
+            if requested > free {
+                return Err(NodeRejection::Cpu { wanted: requested, free, total });
             }
         }
-        Ok(seen)
+
+        Ok(observed)
     }
 }
 
@@ -447,13 +472,19 @@ fn share(part: u64, total: u64) -> u64 {
 }
 
 /// The value of a node's label.
-fn label<'a>(seen: &'a Observed, key: &str) -> Option<&'a str> {
+fn label<'a>(observed: &'a Observed, key: &str) -> Option<&'a str> {
     let architecture =
-        || Some(seen.facts.architecture.as_str()).filter(|known| key == ARCHITECTURE && !known.is_empty());
-    seen.facts.labels.get(key).map(String::as_str).or_else(architecture)
+        || Some(observed.facts.architecture.as_str()).filter(|known| key == ARCHITECTURE && !known.is_empty());
+    observed.facts.labels.get(key).map(String::as_str).or_else(architecture)
 }
 
-impl<'a> Used<'a> {
+impl<'a> NodeUsage<'a> {
+    fn empty(view: View<'_>, node: NodeId) -> NodeUsage<'a> {
+        let facts = view.inventory.observed(node).map(|observed| &observed.facts);
+        let capacity = facts.map(|facts| (facts.memory, facts.cpu)).unwrap_or_default();
+        NodeUsage { capacity, ..NodeUsage::default() }
+    }
+
     /// The load that one replica adds to this node.
     fn load_of(&self, spec: &Service) -> u64 {
         let memory = spec.resources.memory.map_or(LOAD_MEMORY_MIN.0, |memory| memory.0.max(LOAD_MEMORY_MIN.0));
@@ -464,63 +495,63 @@ impl<'a> Used<'a> {
 
     /// The shares of this node's memory, CPU and GPUs that stay unreserved with one more replica. GPUs count only for a
     /// replica that needs some.
-    fn unreserved_with(&self, seen: &Observed, spec: &Service) -> u64 {
+    fn unreserved_with(&self, observed: &Observed, spec: &Service) -> u64 {
         let Resources { memory, cpu, gpu } = spec.resources;
         let unreserved = |reserved: u64, total: u64| share(total.saturating_sub(reserved), total);
         let (Memory(memory_total), Cpu(cpu_total)) = self.capacity;
         let gpus = |request: GpuRequest| {
-            unreserved(self.gpus.len() as u64 + u64::from(request.count), seen.facts.gpus.len() as u64)
+            unreserved(self.gpus.len() as u64 + u64::from(request.count), observed.facts.gpus.len() as u64)
         };
         unreserved(self.memory + memory.map_or(0, |memory| memory.0), memory_total)
             + unreserved(self.cpu + cpu.map_or(0, |cpu| u64::from(cpu.0)), cpu_total.into())
             + gpu.map_or(0, gpus)
     }
 
-    /// For one more replica of this service; `beside` is the result of [`Capacity::spread`].
+    /// Ranks this node for one more replica of this service. `label_counts` is the result of [`Capacity::spread`].
     fn rank<'s>(
         &self,
-        seen: &'s Observed,
+        observed: &'s Observed,
         (name, spec): (&ServiceName, &Service),
-        beside: &BTreeMap<Option<&'s str>, u32>,
+        label_counts: &BTreeMap<Option<&'s str>, u32>,
     ) -> Rank {
-        let value = spec.placement.spread.as_ref().map(|key| label(seen, key));
+        let value = spec.placement.spread.as_ref().map(|key| label(observed, key));
         let count = self.replicas.get(name).copied().unwrap_or_default();
         Rank {
-            unsure: !spec.is_module() && seen.facts.containers == Engine::Unknown,
-            apart: value == Some(None),
-            beside: value.and_then(|value| beside.get(&value)).copied().unwrap_or(0),
+            is_engine_unknown: !spec.is_module() && observed.facts.containers == Engine::Unknown,
+            lacks_label: value == Some(None),
+            same_label: value.and_then(|value| label_counts.get(&value)).copied().unwrap_or(0),
             unreserved: match spec.placement.strategy {
                 PlacementStrategy::Spread => 0,
-                PlacementStrategy::Binpack => self.unreserved_with(seen, spec),
+                PlacementStrategy::Binpack => self.unreserved_with(observed, spec),
             },
-            here: count.staying,
+            same_node: count.staying,
             load: self.load - count.outgoing_load + self.transient_load + self.load_of(spec),
             all: count.all,
             memory: self.memory,
         }
     }
 
-    fn take(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
+    fn reserve(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
         self.memory += spec.resources.memory.map_or(0, |memory| memory.0);
         self.cpu += spec.resources.cpu.map_or(0, |cpu| u64::from(cpu.0));
-        self.enter(name, spec, stays);
+        self.count_replica(name, spec, stays);
     }
 
-    fn give_back(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
+    fn release(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
         self.memory -= spec.resources.memory.map_or(0, |memory| memory.0);
         self.cpu -= spec.resources.cpu.map_or(0, |cpu| u64::from(cpu.0));
-        self.leave(name, spec, stays);
+        self.uncount_replica(name, spec, stays);
     }
 
     /// Counts a replica for spread and load, without reserving anything.
-    fn enter(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
+    fn count_replica(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
         self.load += u64::from(stays) * self.load_of(spec);
         let count = self.replicas.entry(name).or_default();
         count.all += 1;
         count.staying += u32::from(stays);
     }
 
-    fn leave(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
+    fn uncount_replica(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
         self.load -= u64::from(stays) * self.load_of(spec);
         let count = self.replicas.entry(name).or_default();
         count.all -= 1;

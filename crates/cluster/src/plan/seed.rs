@@ -19,29 +19,34 @@ pub fn node(
 ) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
     let state = view.state;
     let names: Vec<ServiceName> =
-        services.iter().map(|it| ServiceName::new(project.clone(), it.name.clone())).collect();
+        services.iter().map(|spec| ServiceName::new(project.clone(), spec.name.clone())).collect();
     let home = names.iter().zip(services).find_map(|(name, spec)| {
         let record = spec.named_volumes().find_map(|volume| state.current_volume(&VolumeName::of(name, volume)));
         record.map(|record| record.node).or_else(|| state.data_node(name))
     });
+
     if let Some(home) = home {
         return Ok(home);
     }
-    let mut room = Capacity::new(view);
+
+    let mut capacity = Capacity::new(view);
     for name in &names {
         for (_, placement) in state.placements_of(name) {
-            room.give_back(placement);
+            capacity.give_back(placement);
         }
     }
+
     let mut nodes: Vec<NodeId> = state.nodes.keys().copied().filter(|node| !state.is_witness(*node)).collect();
-    nodes.sort_by_key(|node| (Some(*node) != preferred, room.load(*node)));
+    nodes.sort_by_key(|node| (Some(*node) != preferred, capacity.load(*node)));
     let mut refused = BTreeMap::new();
+
     for node in nodes {
-        let mut trial = room.clone();
+        let mut trial = capacity.clone();
         match names.iter().zip(services).try_for_each(|(name, spec)| trial.place_on(node, name, spec)) {
             Ok(()) => return Ok(node),
             Err(reason) => _ = refused.insert(node, reason),
         }
     }
+
     Err(refused)
 }

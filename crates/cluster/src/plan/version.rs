@@ -75,25 +75,32 @@ pub struct Explanation {
 }
 
 pub fn explain(view: View<'_>, to: ClusterVersion) -> Explanation {
-    let names = |wanted| {
-        let nodes = obstacles(view, to).filter(|(_, obstacle)| *obstacle == wanted);
+    let names = |kind| {
+        let nodes = obstacles(view, to).filter(|(_, obstacle)| *obstacle == kind);
         let names: Vec<String> = nodes.map(|(node, _)| view.state.node_name(node)).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
-    let (older, unknown) = (names(VersionObstacle::Older), names(VersionObstacle::Unknown));
+
+    let older = names(VersionObstacle::Older);
+    let unknown = names(VersionObstacle::Unknown);
     let causes = [
         older.as_ref().map(|names| format!("an older orca runs on {names}")),
         unknown.as_ref().map(|names| format!("there is no current report from {names}")),
     ];
+
     let steps = [
         older.map(|names| format!("upgrade orca on {names}")),
         unknown.map(|names| format!("start the new orca on {names} (or remove a lost node with `orca node rm`)")),
     ];
+
     let join = |parts: [Option<String>; 2]| parts.into_iter().flatten().collect::<Vec<_>>().join(" and ");
-    let (cause, steps, seconds) = (join(causes), join(steps), RAISE_AFTER.as_secs());
+    let cause = join(causes);
+    let steps = join(steps);
+    let seconds = RAISE_AFTER.as_secs();
     if cause.is_empty() {
         let next_step = format!("try again in {seconds} s");
         return Explanation { cause: "the last node was upgraded only moments ago".to_owned(), next_step };
     }
+
     Explanation { cause, next_step: format!("{steps}; the cluster version is raised {seconds} s later") }
 }

@@ -15,21 +15,22 @@ use orca_model::volume::{Location, RetainedReason, VolumeKind, VolumeRecord, Vol
 
 use crate::view::View;
 
-/// At most one step for each volume.
+/// The next steps for volumes, at most one for each.
 pub fn next(view: View<'_>) -> Vec<Step> {
     if !view.state.has_volume_records() {
         return Vec::new();
     }
+
     let mut steps = BTreeMap::new();
-    let of_records = view.state.volumes.iter().filter_map(|(name, record)| {
+    let record_steps = view.state.volumes.iter().filter_map(|(name, record)| {
         Some((name.clone(), current_step(view, name, record).or_else(|| retained_step(view, record))?))
     });
-    let of_replicas = view.state.services.iter().flat_map(|(name, deployed)| adoptions(view, name, deployed));
+    let adoption_steps = view.state.services.iter().flat_map(|(name, deployed)| adoptions(view, name, deployed));
     let reports = || view.state.nodes.keys().filter_map(|node| Some((*node, fresh_report(view, *node)?)));
-    let of_leftovers = reports().flat_map(|(node, report)| {
+    let leftover_steps = reports().flat_map(|(node, report)| {
         report.leftovers.iter().filter_map(move |leftover| leftover_step(view.state, node, leftover))
     });
-    let of_unrecorded = reports().flat_map(|(node, report)| {
+    let unrecorded_steps = reports().flat_map(|(node, report)| {
         report.unrecorded.iter().filter_map(move |reported| {
             // A node derives the name from the Docker volume, which a rename does not change.
             let location = Location::named(reported);
@@ -37,9 +38,10 @@ pub fn next(view: View<'_>) -> Vec<Step> {
             Some((name.clone(), unrecorded_step(view.state, node, name, location)?))
         })
     });
+
     // One service at a time gets its records from one node: a later plan sees where the first ones are.
     let mut adopted_on: BTreeMap<_, NodeId> = BTreeMap::new();
-    for (volume, step) in of_records.chain(of_replicas).chain(of_leftovers).chain(of_unrecorded) {
+    for (volume, step) in record_steps.chain(adoption_steps).chain(leftover_steps).chain(unrecorded_steps) {
         if let VolumeStep::Adopt { kind, node, .. } = &step
             && let Some(service) = kind.service()
             && *adopted_on.entry(ServiceName::new(volume.project.clone(), service.clone())).or_insert(*node) != *node
@@ -48,12 +50,13 @@ pub fn next(view: View<'_>) -> Vec<Step> {
         }
         steps.entry(volume).or_insert(step);
     }
+
     steps.into_iter().map(|(volume, step)| Step::Volume { volume, step }).collect()
 }
 
 /// The last report of a node, however old.
 pub(crate) fn report(view: View<'_>, node: NodeId) -> Option<&VolumeReport> {
-    view.inventory.observed(node).map(|seen| &seen.volumes)
+    view.inventory.observed(node).map(|observed| &observed.volumes)
 }
 
 fn fresh_report(view: View<'_>, node: NodeId) -> Option<&VolumeReport> {
@@ -69,12 +72,13 @@ fn current_step(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> Opt
     let state = view.state;
     let presence = fresh_report(view, record.node).and_then(|report| report.presence(&record.copy_desired_state()));
     let is_host = matches!(record.location, Location::Host(_));
+
     match (record.status, presence) {
         (VolumeStatus::Absent, _) => record.retained.is_empty().then_some(VolumeStep::Forget),
         (VolumeStatus::Deleting, _) => {
             // The content of a host directory is never deleted.
-            let is_gone = is_host || presence == Some(&Presence::Absent) || !state.nodes.contains_key(&record.node);
-            (is_gone && !is_mounted(state, name)).then_some(VolumeStep::Forget)
+            let is_deleted = is_host || presence == Some(&Presence::Absent) || !state.nodes.contains_key(&record.node);
+            (is_deleted && !is_mounted(state, name)).then_some(VolumeStep::Forget)
         }
         (VolumeStatus::New | VolumeStatus::Missing, Some(Presence::Present)) => Some(VolumeStep::Found),
         (VolumeStatus::Ready, Some(Presence::Absent)) if is_superfluous(state, name, record) => {
@@ -93,10 +97,12 @@ fn current_step(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> Opt
 fn is_mounted(state: &State, volume: &VolumeName) -> bool {
     state.placements.values().any(|placement| {
         let may_start = matches!(placement.state, PlacementState::Serve | PlacementState::Prepare);
-        let revision = state.services.get(&placement.service).and_then(|it| it.revisions.get(&placement.revision));
+        let revision =
+            state.services.get(&placement.service).and_then(|deployed| deployed.revisions.get(&placement.revision));
         may_start
-            && revision
-                .is_some_and(|it| state.mounted_volumes(&placement.service, &it.spec).any(|(own, _)| own == volume))
+            && revision.is_some_and(|record| {
+                state.mounted_volumes(&placement.service, &record.spec).any(|(own, _)| own == volume)
+            })
     })
 }
 
@@ -107,18 +113,19 @@ fn settled_owner<'a>(
     record: &VolumeRecord,
 ) -> Option<(ServiceName, &'a Deployed)> {
     let service = ServiceName::new(name.project.clone(), record.kind.service()?.clone());
-    let deployed = state.services.get(&service).filter(|it| it.rollout.is_none() && it.removal.is_none())?;
+    let deployed =
+        state.services.get(&service).filter(|deployed| deployed.rollout.is_none() && deployed.removal.is_none())?;
     Some((service, deployed))
 }
 
-/// Whether the service of an image or host volume does without it.
+/// Whether the service of an image or host volume no longer uses it.
 fn is_superfluous(state: &State, name: &VolumeName, record: &VolumeRecord) -> bool {
     settled_owner(state, name, record).is_some_and(|(service, deployed)| {
         state.detected_volumes(&service, deployed.spec()).all(|(own, _)| own != name)
     })
 }
 
-/// Whether an image volume was given up by scaling or by a declaration, and its last replica is gone. One that another
+/// Whether an image volume was released by scaling or by a declaration, and its last replica is gone. One that another
 /// mount hides stays until a user deletes it.
 fn is_released(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> bool {
     let (VolumeKind::Image { path, .. }, Some((service, deployed))) =
@@ -130,16 +137,19 @@ fn is_released(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> bool
     let may_use = |(id, placement): (ReplicaId, &Placement)| {
         placement.node == record.node
             && fresh_report(view, record.node).is_none_or(|report| {
-                report.unscanned.contains(&id) || report.paths_of(id).any(|(_, it)| it.location == record.location)
+                report.unscanned.contains(&id)
+                    || report.paths_of(id).any(|(_, found)| found.location == record.location)
             })
     };
+
     (spec.replicas_max() > 1 || spec.container.ephemeral_paths.contains(path))
         && !view.state.placements_of(&service).any(may_use)
 }
 
 fn retained_step(view: View<'_>, record: &VolumeRecord) -> Option<VolumeStep> {
     record.retained.iter().find_map(|copy| {
-        let (node, location) = (copy.node, copy.location.clone());
+        let node = copy.node;
+        let location = copy.location.clone();
         let presence = fresh_report(view, node).and_then(|report| report.presence(&copy.desired(record.id)));
         let is_unreachable = matches!(location, Location::Host(_)) || !view.state.nodes.contains_key(&node);
         if presence == Some(&Presence::Absent) || copy.deleting && is_unreachable {
@@ -150,12 +160,14 @@ fn retained_step(view: View<'_>, record: &VolumeRecord) -> Option<VolumeStep> {
     })
 }
 
-/// Records for the data of a service's one replica.
+/// The steps that create records for the data of a service's only replica.
 fn adoptions(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Vec<(VolumeName, VolumeStep)> {
-    let (state, spec) = (view.state, deployed.spec());
+    let state = view.state;
+    let spec = deployed.spec();
     if spec.replicas_max() > 1 || deployed.removal.is_some_and(|removal| removal.volumes) {
         return Vec::new();
     }
+
     let is_source = source_of_data(state, name, deployed);
     for (id, placement) in state.placements_of(name).filter(|(id, placement)| is_source(*id, placement)) {
         let Some(report) = fresh_report(view, placement.node) else { continue };
@@ -164,7 +176,8 @@ fn adoptions(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Vec<(Vo
             continue;
         }
         let adopt = data.filter_map(|(path, found)| {
-            let (service, path) = (name.service.clone(), path.clone());
+            let service = name.service.clone();
+            let path = path.clone();
             let (volume, kind) = match &found.location {
                 Location::Docker(_) if spec.keeps_image_path(&path) => {
                     (VolumeName::of_image(name, &path), VolumeKind::Image { service, path })
@@ -183,6 +196,7 @@ fn adoptions(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Vec<(Vo
         // The records of one service come from one replica.
         return adopt.collect();
     }
+
     Vec::new()
 }
 
@@ -194,13 +208,17 @@ fn source_of_data<'a>(
     deployed: &'a Deployed,
 ) -> impl Fn(ReplicaId, &Placement) -> bool + use<'a> {
     let mut placements = state.placements_of(name).map(|(_, placement)| placement);
-    let oldest = placements.find(|placement| placement.state == PlacementState::Serve).map(|it| it.revision);
+    let oldest =
+        placements.find(|placement| placement.state == PlacementState::Serve).map(|placement| placement.revision);
+
     move |id, placement| match placement.state {
         PlacementState::Serve => Some(placement.revision) == oldest,
         PlacementState::Prepare => false,
         PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::Once { .. } => {
-            let is_command =
-                deployed.attempts.of(id).is_some_and(|it| matches!(it.purpose, AttemptPurpose::Command { .. }));
+            let is_command = deployed
+                .attempts
+                .of(id)
+                .is_some_and(|attempt| matches!(attempt.purpose, AttemptPurpose::Command { .. }));
             oldest.is_none() && !is_command
         }
     }
@@ -218,6 +236,7 @@ fn leftover_step(state: &State, node: NodeId, leftover: &Leftover) -> Option<(Vo
     if record.is_some_and(|record| record.has_copy(node, location)) {
         return None;
     }
+
     let is_needed = match state.services.get(service) {
         Some(deployed) => {
             deployed.spec().keeps_image_path(path)
@@ -228,6 +247,7 @@ fn leftover_step(state: &State, node: NodeId, leftover: &Leftover) -> Option<(Vo
         // It is unknown whether this was the service's only replica.
         None => false,
     };
+
     let kind = VolumeKind::Image { service: service.service.clone(), path: path.clone() };
     let location = location.clone();
     let step = match state.current_volume(&volume) {
@@ -235,6 +255,7 @@ fn leftover_step(state: &State, node: NodeId, leftover: &Leftover) -> Option<(Vo
         Some(record) if has_returned(record, &location) => VolumeStep::Adopt { kind, node, location },
         Some(_) | None => VolumeStep::Retain { kind, node, location, reason: RetainedReason::Replaced },
     };
+
     Some((volume, step))
 }
 
@@ -252,19 +273,20 @@ fn unrecorded_step(state: &State, node: NodeId, name: &VolumeName, location: Loc
         }
         Some(_) => Some(VolumeStep::Retain { kind, node, location, reason: RetainedReason::Superseded }),
         // Services that only read a volume have one on each of their nodes, filled from the image.
-        None if state.placements.values().any(|placement| reads(state, placement, name)) => None,
+        None if state.placements.values().any(|placement| mounts_named_volume(state, placement, name)) => None,
         None => Some(VolumeStep::Adopt { kind, node, location }),
     }
 }
 
-fn reads(state: &State, placement: &Placement, volume: &VolumeName) -> bool {
-    let revision = state.services.get(&placement.service).and_then(|it| it.revisions.get(&placement.revision));
+fn mounts_named_volume(state: &State, placement: &Placement, volume: &VolumeName) -> bool {
+    let revision =
+        state.services.get(&placement.service).and_then(|deployed| deployed.revisions.get(&placement.revision));
     placement.service.project == volume.project
-        && revision.is_some_and(|it| it.spec.named_volumes().any(|own| *own == volume.volume))
+        && revision.is_some_and(|record| record.spec.named_volumes().any(|own| *own == volume.volume))
 }
 
 /// The replicas on a node that it must scan again before they are replaced; see
-/// [`VolumeGoal::rescan`](orca_model::volume::scan::DesiredVolumes::rescan).
+/// [`DesiredVolumes::rescan`](orca_model::volume::scan::DesiredVolumes::rescan).
 pub(crate) fn rescans(view: View<'_>, node: NodeId) -> BTreeMap<ReplicaId, Revision> {
     let Some(report) = report(view, node) else { return BTreeMap::new() };
     let rescan = report.paths.keys().filter_map(|id| {
@@ -274,6 +296,7 @@ pub(crate) fn rescans(view: View<'_>, node: NodeId) -> BTreeMap<ReplicaId, Revis
             && may_get_data(view.state, report, *id, placement, deployed);
         is_due.then_some((*id, deployed.target))
     });
+
     rescan.collect()
 }
 
@@ -303,7 +326,7 @@ fn is_being_replaced(state: &State, id: ReplicaId, placement: &Placement, deploy
         && !deployed.spec().is_module()
         && (placement.revision != deployed.template()
             || is_drained()
-            || moves().any(|one| one.replica == id && one.is_open()))
+            || moves().any(|planned_move| planned_move.replica == id && planned_move.is_open()))
 }
 
 /// Whether a replica has an image volume that would be adopted if it had a file.
@@ -327,10 +350,10 @@ pub(crate) fn lacks_data(view: View<'_>, id: ReplicaId, placement: &Placement, t
     view.state.detected_volumes(&placement.service, target).any(|(_, record)| {
         let mut paths = report.into_iter().flat_map(|report| report.image_paths_of(id));
         // A prepared container is recreated by its node if its mounts have changed.
-        let has_another = placement.state == PlacementState::Serve
+        let has_other_location = placement.state == PlacementState::Serve
             && paths
                 .any(|(path, found)| record.kind.path() == Some(path.as_str()) && found.location != record.location);
-        record.node != placement.node || has_another
+        record.node != placement.node || has_other_location
     })
 }
 
@@ -338,13 +361,6 @@ pub(crate) fn lacks_data(view: View<'_>, id: ReplicaId, placement: &Placement, t
 /// directory. A host directory holds data before its first report, so it cannot wait for a record.
 pub(crate) fn may_share_host_directory(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> bool {
     let state = view.state;
-    let is_directory = |host: &String| {
-        let location = Location::Host(host.clone());
-        let mut reported = state
-            .placements_of(name)
-            .flat_map(|(id, placement)| report(view, placement.node).into_iter().flat_map(move |it| it.paths_of(id)));
-        !reported.any(|(_, found)| found.location == location && found.content == Content::NotDirectory)
-    };
     let is_mounted = |host: &String| {
         let old = state.placements_of(name).filter(|(_, placement)| {
             placement.revision != deployed.template()
@@ -353,7 +369,18 @@ pub(crate) fn may_share_host_directory(view: View<'_>, name: &ServiceName, deplo
         let mut specs = old.filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
         specs.any(|old| old.spec.written_host_paths().any(|own| own == host))
     };
-    state.has_volume_records() && deployed.spec().exclusive_host_paths().any(|it| is_mounted(it) && is_directory(it))
+
+    state.has_volume_records()
+        && deployed.spec().exclusive_host_paths().any(|host| is_mounted(host) && may_be_directory(view, name, host))
+}
+
+/// Whether no node has reported that this host path of the service is not a directory.
+fn may_be_directory(view: View<'_>, name: &ServiceName, host: &str) -> bool {
+    let location = Location::Host(host.to_owned());
+    let mut reported = view.state.placements_of(name).flat_map(|(id, placement)| {
+        report(view, placement.node).into_iter().flat_map(move |report| report.paths_of(id))
+    });
+    !reported.any(|(_, found)| found.location == location && found.content == Content::NotDirectory)
 }
 
 /// The records that `orca rm --volumes` deletes with this service. A preview also takes along volumes that its services no
@@ -371,5 +398,6 @@ pub(crate) fn erased_with<'a>(
             && (is_own || is_preview && state.services_using(volume).is_empty())
             && !state.is_volume_shared(name, &volume.volume)
     });
+
     named.chain(state.detected_records(name))
 }

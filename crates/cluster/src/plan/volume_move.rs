@@ -60,6 +60,7 @@ pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<M
     let state = view.state;
     let from = state.volumes.get(volume).ok_or_else(|| VolumeMoveObstacle::NoVolume(volume.clone()))?.node;
     let group = state.volume_group([volume]);
+
     for name in std::iter::once(volume).chain(&group.volumes) {
         let record = &state.volumes[name];
         if record.status != VolumeStatus::Ready {
@@ -69,10 +70,11 @@ pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<M
             return Err(VolumeMoveObstacle::Scattered { one: volume.clone(), other: name.clone() });
         }
         if let (Location::Host(path), true) = (&record.location, to != Some(from)) {
-            let (volume, path, node) = (name.clone(), path.clone(), state.node_name(from));
-            return Err(VolumeMoveObstacle::HostDirectory { volume, path, node });
+            let node = state.node_name(from);
+            return Err(VolumeMoveObstacle::HostDirectory { volume: name.clone(), path: path.clone(), node });
         }
     }
+
     let to = match to {
         Some(to) if to == from => to,
         _ if !is_reachable(view, from) => return Err(VolumeMoveObstacle::SourceUnreachable(state.node_name(from))),
@@ -80,6 +82,7 @@ pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<M
         None => choose_target(view, &group, from)
             .map_err(|reasons| VolumeMoveObstacle::NoTarget { volume: volume.clone(), reasons })?,
     };
+
     let VolumeGroup { volumes, services } = group;
     Ok(MovePlan { volumes, services, from: state.node_name(from), to: state.node_name(to), from_id: from, to_id: to })
 }
@@ -89,16 +92,18 @@ fn is_reachable(view: View<'_>, node: NodeId) -> bool {
 }
 
 fn choose_target(view: View<'_>, group: &VolumeGroup, from: NodeId) -> Result<NodeId, Vec<Unsuitable>> {
-    let room = Capacity::without_transient_load(view);
+    let capacity = Capacity::without_transient_load(view);
     let mut nodes: Vec<NodeId> = view.state.nodes.keys().copied().filter(|node| *node != from).collect();
-    nodes.sort_by_key(|node| room.load(*node));
+    nodes.sort_by_key(|node| capacity.load(*node));
     let mut reasons = Vec::new();
+
     for node in nodes {
         match check_target(view, group, node) {
             Ok(()) => return Ok(node),
             Err(reason) => reasons.push(reason),
         }
     }
+
     Err(reasons)
 }
 
@@ -109,21 +114,27 @@ pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(
         service: service.cloned(),
         reason,
     };
+
     if view.state.is_witness(to) {
         return Err(unsuitable(None, NodeRejection::NoEngine { reason: "this node is a witness".to_owned() }));
     }
+
     if !is_reachable(view, to) {
         return Err(unsuitable(None, NodeRejection::NotHeard));
     }
+
     if view.state.nodes[&to].duty != Availability::Serve {
         return Err(unsuitable(None, NodeRejection::Drained));
     }
+
     let mut moved = view.state.clone();
     for volume in &group.volumes {
         if let Some(record) = moved.volumes.get_mut(volume) {
-            (record.node, record.status) = (to, VolumeStatus::Ready);
+            record.node = to;
+            record.status = VolumeStatus::Ready;
         }
     }
+
     for service in &group.services {
         for (replica, _) in view.state.placements_of(service) {
             moved.placements.remove(&replica);
@@ -132,13 +143,15 @@ pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(
             deployed.home = deployed.home.map(|_| to);
         }
     }
-    let mut room = Capacity::new(View { state: &moved, ..view });
+
+    let mut capacity = Capacity::new(View { state: &moved, ..view });
     for (name, deployed) in group.services.iter().filter_map(|service| moved.services.get_key_value(service)) {
         let replicas = if deployed.removal.is_some() { 0 } else { deployed.replicas_of(deployed.spec()).max(1) };
         for _ in 0..replicas {
-            room.place_on(to, name, deployed.spec()).map_err(|reason| unsuitable(Some(name), reason))?;
+            capacity.place_on(to, name, deployed.spec()).map_err(|reason| unsuitable(Some(name), reason))?;
         }
     }
+
     Ok(())
 }
 
@@ -157,7 +170,17 @@ pub fn future_replica(state: &State, service: &ServiceName) -> Option<DesiredRep
     let template = deployed.revisions.get(&deployed.template())?;
     let registry = template.spec.registry.iter().flat_map(|registry| [&registry.username, &registry.password]);
     let credentials: BTreeSet<&str> = registry.flat_map(|text| text.secrets()).collect();
-    let means = |name: &str| Some(state.secret(&service.project, name).filter(|_| credentials.contains(name))?.0);
+    let resolve_secret =
+        |name: &str| Some(state.secret(&service.project, name).filter(|_| credentials.contains(name))?.0);
     let newest = deployed.target_record();
-    Some(desired_replica(service, deployed.template(), DesiredPhase::Prepare, template, newest, means, BTreeMap::new()))
+
+    Some(desired_replica(
+        service,
+        deployed.template(),
+        DesiredPhase::Prepare,
+        template,
+        newest,
+        resolve_secret,
+        BTreeMap::new(),
+    ))
 }

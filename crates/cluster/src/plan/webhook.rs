@@ -29,15 +29,18 @@ pub fn pull_result(deployed: &Deployed, revision: Revision) -> PullResult {
     if TaggedImage::of(&record.spec.source).is_none() {
         return PullResult::Immutable;
     }
+
     if let Some(digest) = &record.digest {
         let earlier: Vec<&String> =
             deployed.revisions.range(..revision).filter_map(|(_, record)| record.digest.as_ref()).collect();
         return if earlier.is_empty() || earlier.contains(&digest) { PullResult::Unchanged } else { PullResult::New };
     }
+
     let receipt = deployed.receipts.iter().rev().find(|receipt| receipt.revision == revision);
     if let Some(failure) = receipt.and_then(|receipt| receipt.failure.as_ref()) {
         return PullResult::Failed(failure.cause.clone());
     }
+
     match deployed.rollout.as_ref().filter(|rollout| rollout.to == revision).map(|rollout| &rollout.direction) {
         Some(Direction::Forward) => PullResult::Pending,
         Some(Direction::Back { why }) => PullResult::Failed(why.cause.clone()),
@@ -50,21 +53,24 @@ pub fn pull_result(deployed: &Deployed, revision: Revision) -> PullResult {
 pub fn may_prune(state: &State, project: &Project) -> Result<bool, String> {
     let own =
         state.services.iter().filter(|(name, deployed)| name.project == project.name && deployed.removal.is_none());
-    let (kept, gone): (Vec<_>, Vec<_>) = own.partition(|(name, _)| project.services.contains_key(&name.service));
-    if gone.is_empty() {
+    let (kept, removed): (Vec<_>, Vec<_>) = own.partition(|(name, _)| project.services.contains_key(&name.service));
+    if removed.is_empty() {
         return Ok(false);
     }
-    let all = kept.len() + gone.len();
-    if project.services.is_empty() || gone.len() * 2 > all {
-        let gone = gone.len();
+
+    let total = kept.len() + removed.len();
+    if project.services.is_empty() || removed.len() * 2 > total {
+        let removed = removed.len();
         return Err(format!(
-            "{gone} of {all} services of {} are no longer in its file; they were not removed, because that may be a \
+            "{removed} of {total} services of {} are no longer in its file; they were not removed, because that may be a \
              mistake; remove them with `orca deploy --prune`",
             project.name
         ));
     }
-    if let Some((name, _)) = gone.iter().find(|(_, deployed)| deployed.stopped) {
+
+    if let Some((name, _)) = removed.iter().find(|(_, deployed)| deployed.stopped) {
         return Err(format!("{name} was stopped manually, so no service of {} was removed", project.name));
     }
+
     Ok(true)
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// The longest a replica waits for its next try.
+/// The longest delay before a restart.
 pub const DELAY_MAX: Duration = Duration::from_secs(300);
 /// A replica's failure count is reset after it has been ready for this long.
 pub const STABLE_AFTER: Duration = Duration::from_secs(10);
@@ -12,7 +12,7 @@ pub const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// takes a second or two to start them. Docker Swarm monitors updates for the same duration.
 pub const STEADY_AFTER: Duration = Duration::from_secs(5);
 
-/// How long to wait after this many failures in a row, counting this one.
+/// The delay after this many consecutive failures, including the latest.
 pub fn restart_delay(failures: u32) -> Duration {
     match failures {
         0 | 1 => Duration::ZERO,
@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn setting_up_is_tried_again_every_half_minute_at_least() {
+    fn the_setup_delay_doubles_to_thirty_seconds() {
         let seconds: Vec<u64> = (1..=7).map(|n| setup_delay(n).as_secs()).collect();
         assert_eq!(seconds, [1, 2, 4, 8, 16, 30, 30]);
     }

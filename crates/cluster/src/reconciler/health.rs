@@ -135,14 +135,14 @@ impl Health {
     /// Classifies the result of an action. Returns `None` unless that action is the probe in progress.
     pub fn outcome(
         &self,
-        finished: ActionId,
+        finished_action: ActionId,
         result: Option<&Result<(), ProbeFailure>>,
         policy: ProbeTimeoutPolicy,
         now: Timestamp,
     ) -> Option<ProbeOutcome> {
         let Schedule::InProgress { action, slow_after, .. } = self.schedule else { return None };
 
-        (action == finished).then(|| match result {
+        (action == finished_action).then(|| match result {
             None => ProbeOutcome::Unknown,
             Some(Ok(())) if slow_after.is_some_and(|limit| now > limit) => ProbeOutcome::Slow,
             Some(Ok(())) => ProbeOutcome::Pass,
@@ -235,6 +235,7 @@ impl Health {
             for_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
             listening,
         };
+
         Some(ReplicaError { at: self.last_result_at, cause, retry_at: None })
     }
 
@@ -270,10 +271,10 @@ fn readiness_of_image() -> Probe {
     }
 }
 
-/// The readiness probe of a container: the one that was given, else the image's own check, else that its port accepts
+/// The readiness probe of a container: the configured one, else the image's own check, else that its port accepts
 /// connections, if it has one.
-pub fn readiness_of_container(given: Option<&Probe>, has_check: bool, port: Option<u16>) -> Option<Probe> {
-    match (given, port) {
+pub fn readiness_of_container(configured: Option<&Probe>, has_check: bool, port: Option<u16>) -> Option<Probe> {
+    match (configured, port) {
         (Some(probe), _) => Some(probe.clone()),
         (None, _) if has_check => Some(readiness_of_image()),
         (None, Some(_)) => Some(default_readiness()),

@@ -13,11 +13,12 @@ use super::ActionId;
 
 #[derive(Debug, Default)]
 pub struct Runs {
+    /// Keyed by replica and cron expression.
     all: BTreeMap<(ReplicaId, String), Run>,
 }
 
 /// A run's replica, schedule, due time and start deadline.
-type Due = (ReplicaId, String, Timestamp, Timestamp);
+type DueRun = (ReplicaId, String, Timestamp, Timestamp);
 
 #[derive(Debug)]
 struct Run {
@@ -32,14 +33,14 @@ impl Runs {
     /// Replaces the runs with those of this desired state. A run's delay is read from the wall clock only when the run
     /// is new, so a later clock change cannot make it late.
     pub fn set(&mut self, desired: &DesiredState, clock: &WallClock, now: Timestamp) {
-        let mut before = std::mem::take(&mut self.all);
-        for (replica, wanted) in &desired.replicas {
-            for (cron, due) in &wanted.runs {
+        let mut previous = std::mem::take(&mut self.all);
+        for (replica, desired_replica) in &desired.replicas {
+            for (cron, due) in &desired_replica.runs {
                 let key = (*replica, cron.clone());
-                let known = before.remove(&key).filter(|run| run.due == *due);
+                let known = previous.remove(&key).filter(|run| run.due == *due);
                 let run = known.unwrap_or_else(|| {
-                    let left = (*due + RUN_WITHIN).since(clock.at(now)).min(RUN_WITHIN);
-                    Run { due: *due, until: now + left, state: RunState::Waiting, action: None }
+                    let remaining = (*due + RUN_WITHIN).since(clock.at(now)).min(RUN_WITHIN);
+                    Run { due: *due, until: now + remaining, state: RunState::Waiting, action: None }
                 });
                 self.all.insert(key, run);
             }
@@ -47,43 +48,44 @@ impl Runs {
     }
 
     /// Marks the runs as restored from the checkpoint. A previous agent may have started any of them.
-    pub fn forget(&mut self) {
+    pub fn mark_restored(&mut self) {
         for run in self.all.values_mut() {
             run.state = RunState::Unknown;
         }
     }
 
-    /// The runs to start now, each of which must be passed to [`begun`](Runs::begun). The flag is true if a run will
-    /// never start.
-    pub fn due(&mut self, now: Timestamp, is_ready: impl Fn(ReplicaId) -> bool) -> (Vec<Due>, bool) {
-        let mut begin = Vec::new();
-        let mut late = false;
+    /// The runs to start now, each of which must be passed to [`mark_started`](Runs::mark_started). The flag is true if
+    /// a run will never start.
+    pub fn poll_due(&mut self, now: Timestamp, is_ready: impl Fn(ReplicaId) -> bool) -> (Vec<DueRun>, bool) {
+        let mut due_runs = Vec::new();
+        let mut has_expired = false;
         for (key, run) in self.all.iter_mut().filter(|(_, run)| run.state == RunState::Waiting) {
             if now >= run.until {
                 run.state = RunState::TooLate;
-                late = true;
+                has_expired = true;
             } else if is_ready(key.0) {
-                begin.push((key.0, key.1.clone(), run.due, run.until));
+                due_runs.push((key.0, key.1.clone(), run.due, run.until));
             }
         }
-        (begin, late)
+
+        (due_runs, has_expired)
     }
 
-    pub fn begun(&mut self, replica: ReplicaId, cron: &str, action: ActionId) {
+    pub fn mark_started(&mut self, replica: ReplicaId, cron: &str, action: ActionId) {
         if let Some(run) = self.all.get_mut(&(replica, cron.to_owned())) {
             run.state = RunState::Going;
             run.action = Some(action);
         }
     }
 
-    pub fn ended(&mut self, action: ActionId, state: RunState) {
+    pub fn record_result(&mut self, action: ActionId, state: RunState) {
         if let Some(run) = self.all.values_mut().find(|run| run.action == Some(action)) {
             run.state = state;
         }
     }
 
-    pub fn of(&self, replica: ReplicaId) -> BTreeMap<String, RunReport> {
-        let runs = self.all.range((replica, String::new())..).take_while(|((of, _), _)| *of == replica);
+    pub fn reports(&self, replica: ReplicaId) -> BTreeMap<String, RunReport> {
+        let runs = self.all.range((replica, String::new())..).take_while(|((owner, _), _)| *owner == replica);
         runs.map(|((_, cron), run)| (cron.clone(), RunReport { due: run.due, state: run.state.clone() })).collect()
     }
 
@@ -149,45 +151,49 @@ pub(super) mod tests {
     }
 
     /// The runs that start now, given the replica's readiness.
-    fn begins(runs: &mut Runs, now: Timestamp, ready: bool) -> Vec<Timestamp> {
-        let (begin, _) = runs.due(now, |_| ready);
-        for (at, (replica, cron, ..)) in begin.iter().enumerate() {
-            runs.begun(*replica, cron, ActionId(now.0 + at as u64));
+    fn start_due_runs(runs: &mut Runs, now: Timestamp, ready: bool) -> Vec<Timestamp> {
+        let (due_runs, _) = runs.poll_due(now, |_| ready);
+        for (index, (replica, cron, ..)) in due_runs.iter().enumerate() {
+            runs.mark_started(*replica, cron, ActionId(now.0 + index as u64));
         }
-        begin.into_iter().map(|(_, _, due, _)| due).collect()
+        due_runs.into_iter().map(|(_, _, due, _)| due).collect()
     }
 
     fn states(runs: &Runs) -> Vec<RunState> {
-        runs.of(R1).into_values().map(|run| run.state).collect()
+        runs.reports(R1).into_values().map(|run| run.state).collect()
     }
 
     #[test]
-    fn a_run_begins_once_when_its_replica_is_ready_however_often_it_is_said() {
+    fn a_repeated_run_starts_once_when_its_replica_is_ready() {
         let mut runs = Runs::default();
         runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
-        assert_eq!(begins(&mut runs, DUE, false), []);
-        assert_eq!(begins(&mut runs, DUE, true), [DUE]);
+        assert_eq!(start_due_runs(&mut runs, DUE, false), []);
+        assert_eq!(start_due_runs(&mut runs, DUE, true), [DUE]);
+
         runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
-        assert_eq!((begins(&mut runs, DUE, true), states(&runs)), (vec![], vec![RunState::Going]));
+        assert_eq!((start_due_runs(&mut runs, DUE, true), states(&runs)), (vec![], vec![RunState::Going]));
+
         let failed = RunState::Failed { reason: "trap".to_owned() };
-        runs.ended(ActionId(DUE.0), failed.clone());
+        runs.record_result(ActionId(DUE.0), failed.clone());
         runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
-        assert_eq!((begins(&mut runs, DUE, true), states(&runs)), (vec![], vec![failed]));
+        assert_eq!((start_due_runs(&mut runs, DUE, true), states(&runs)), (vec![], vec![failed]));
+
         let next = DUE + Duration::from_secs(60);
         runs.set(&desired(&[("a", next)]), &WallClock::default(), DUE);
-        assert_eq!(begins(&mut runs, next, true), [next]);
-        runs.ended(ActionId(next.0), RunState::Done);
+        assert_eq!(start_due_runs(&mut runs, next, true), [next]);
+
+        runs.record_result(ActionId(next.0), RunState::Done);
         assert_eq!(states(&runs), [RunState::Done]);
     }
 
     #[test]
-    fn what_an_agent_before_may_have_begun_is_not_begun_again() {
+    fn a_run_from_the_checkpoint_is_not_started_again() {
         let mut runs = Runs::default();
         runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
-        runs.forget();
+        runs.mark_restored();
         // The leader repeats the run and adds a new one.
         runs.set(&desired(&[("a", DUE), ("b", DUE)]), &WallClock::default(), DUE);
-        assert_eq!(begins(&mut runs, DUE, true).len(), 1);
+        assert_eq!(start_due_runs(&mut runs, DUE, true).len(), 1);
         assert_eq!(states(&runs), [RunState::Unknown, RunState::Going]);
     }
 
@@ -196,27 +202,35 @@ pub(super) mod tests {
         let mut runs = Runs::default();
         runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
         assert_eq!(runs.deadline().map(|(at, _)| at), Some(DUE + RUN_WITHIN));
-        assert_eq!(runs.due(DUE + RUN_WITHIN, |_| false), (vec![], true));
-        assert_eq!((begins(&mut runs, DUE + RUN_WITHIN, true), states(&runs)), (vec![], vec![RunState::TooLate]));
+        assert_eq!(runs.poll_due(DUE + RUN_WITHIN, |_| false), (vec![], true));
+        assert_eq!(
+            (start_due_runs(&mut runs, DUE + RUN_WITHIN, true), states(&runs)),
+            (vec![], vec![RunState::TooLate])
+        );
+
         assert_eq!(runs.deadline(), None);
     }
 
     #[test]
-    fn a_clock_that_is_set_makes_no_run_late() {
-        let (mut runs, mut clock) = (Runs::default(), WallClock::default());
-        let (now, hour) = (Timestamp(9_000_000), Duration::from_secs(3_600));
+    fn a_clock_change_makes_no_run_late() {
+        let mut runs = Runs::default();
+        let mut clock = WallClock::default();
+        let now = Timestamp(9_000_000);
+        let hour = Duration::from_secs(3_600);
         clock.read(DUE + Duration::from_secs(60), now);
         runs.set(&desired(&[("a", DUE)]), &clock, now);
         clock.read(DUE + hour, now);
-        assert_eq!(begins(&mut runs, now + Duration::from_secs(239), true), [DUE]);
+        assert_eq!(start_due_runs(&mut runs, now + Duration::from_secs(239), true), [DUE]);
+
         // The clock was set back before the run arrived. The run may wait no longer than any other.
         let next = DUE + hour;
         clock.read(DUE, now);
         runs.set(&desired(&[("a", next)]), &clock, now);
         assert_eq!(runs.deadline().map(|(at, _)| at), Some(now + RUN_WITHIN));
+
         // The run was already too late when it arrived.
         let late = DUE - hour;
         runs.set(&desired(&[("a", late)]), &clock, now);
-        assert_eq!((begins(&mut runs, now, true), states(&runs)), (vec![], vec![RunState::TooLate]));
+        assert_eq!((start_due_runs(&mut runs, now, true), states(&runs)), (vec![], vec![RunState::TooLate]));
     }
 }

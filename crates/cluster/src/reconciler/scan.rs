@@ -11,8 +11,8 @@ use orca_model::volume::scan::{DesiredVolumes, Presence, VolumeReport};
 /// Bounds the time until the first file in an image volume, or the loss of a volume, is noticed. A rollout requests a scan
 /// of its own.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// After a scan that failed.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The delay after a failed scan.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Scans {
@@ -35,17 +35,17 @@ impl Scans {
         }
     }
 
-    /// The container of this replica may have other volumes, or other content in them, than the last scan found.
+    /// Requests a scan, because this replica's volumes or their content may have changed since the last one.
     pub(super) fn invalidate(&mut self, replica: ReplicaId) {
         self.changed.insert(replica);
         self.is_requested = true;
     }
 
-    /// The same, if the replica may have an image volume that no record names.
+    /// Invalidates the scan of a replica only if it may have an image volume that no record names.
     pub(super) fn invalidate_unrecorded(&mut self, replica: ReplicaId) {
         let is_recorded = |location: &Location| self.desired.copies.iter().any(|copy| copy.location == *location);
-        let has_one = self.report.image_paths_of(replica).any(|(_, found)| !is_recorded(&found.location));
-        if has_one || self.running.as_ref().is_some_and(|covered| covered.contains(&replica)) {
+        let has_unrecorded = self.report.image_paths_of(replica).any(|(_, found)| !is_recorded(&found.location));
+        if has_unrecorded || self.running.as_ref().is_some_and(|covered| covered.contains(&replica)) {
             self.invalidate(replica);
         }
     }
@@ -55,6 +55,7 @@ impl Scans {
         if self.running.is_some() || !is_due {
             return None;
         }
+
         self.is_requested = false;
         self.running = Some(std::mem::take(&mut self.changed));
         // A later desired state may create a new volume under the same name while this scan runs.
@@ -69,7 +70,7 @@ impl Scans {
         self.has_failed = result.is_none();
         let Some(mut report) = result else {
             self.changed.extend(covered);
-            self.next = now + RETRY_PAUSE;
+            self.next = now + RETRY_DELAY;
             return (false, BTreeSet::new());
         };
         self.next = now + SCAN_INTERVAL;
@@ -77,8 +78,8 @@ impl Scans {
             copy.delete && *presence == Presence::Absent && self.desired.copies.contains(copy)
         });
         report.copies.extend(deleted.cloned());
-        let is_news = std::mem::replace(&mut self.report, report) != self.report;
-        (is_news, covered)
+        let has_changed = std::mem::replace(&mut self.report, report) != self.report;
+        (has_changed, covered)
     }
 
     pub(super) fn report<T>(&self, replicas: &BTreeMap<ReplicaId, T>) -> VolumeReport {

@@ -38,9 +38,9 @@ const SCALE: u64 = 1_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Demand {
     pub load: ReplicaLoad,
-    /// For the measured load. It exceeds the current count only if the load exceeds the tolerance.
+    /// The count for the measured load. It exceeds the current count only if the load exceeds the tolerance.
     pub at_least: u32,
-    /// If the unmeasured proxies or replicas are busy too.
+    /// The count if the unmeasured proxies or replicas are busy too.
     pub at_most: u32,
 }
 
@@ -97,8 +97,8 @@ impl Demand {
 impl RequestCounts {
     pub fn of(view: View<'_>, name: &ServiceName) -> RequestCounts {
         let reachable = view.inventory.all().filter(|(node, _)| !view.inventory.is_silent(*node, view.now));
-        let counts = reachable.map(|(node, seen)| {
-            let traffic = &seen.traffic;
+        let counts = reachable.map(|(node, observed)| {
+            let traffic = &observed.traffic;
             // A node reports a changed counter within the interval, so an older report still holds for that time.
             let at = traffic.at.max(view.now - REPORT_INTERVAL);
             (node, RequestCount { started: traffic.started, at, requests: traffic.total(name).requests })
@@ -109,10 +109,16 @@ impl RequestCounts {
     /// The demand of the requests since `earlier`. Each proxy has its own interval, because nodes report at different times.
     pub fn demand(&self, view: View<'_>, earlier: &RequestCounts, target: u32, current: u32) -> Demand {
         let rate = |node: &NodeId| {
-            let (now, then) = (self.0.get(node)?, earlier.0.get(node)?);
-            let millis = now.at.0.checked_sub(then.at.0).filter(|millis| *millis > 0 && now.started == then.started)?;
-            Some(now.requests.saturating_sub(then.requests).saturating_mul(1_000 * SCALE) / millis)
+            let latest = self.0.get(node)?;
+            let previous = earlier.0.get(node)?;
+            let millis = latest
+                .at
+                .0
+                .checked_sub(previous.at.0)
+                .filter(|millis| *millis > 0 && latest.started == previous.started)?;
+            Some(latest.requests.saturating_sub(previous.requests).saturating_mul(1_000 * SCALE) / millis)
         };
+
         let proxies = view.state.nodes.iter().filter(|(_, node)| !node.dead && !node.witness);
         let rates: Vec<Option<u64>> = proxies.map(|(id, _)| rate(id)).collect();
         let total = rates.iter().flatten().fold(0_u64, |total, rate| total.saturating_add(*rate));
@@ -126,8 +132,11 @@ impl CpuHistory {
     pub fn measure(&mut self, view: View<'_>, name: &ServiceName, target: u32, current: u32) -> Option<Demand> {
         let deployed = view.state.services.get(name)?;
         let warm = std::mem::take(&mut self.warm);
-        let mut used = CpuUse { total: 0, measured: 0, uncertain: 0, is_limited: true };
-        for (id, placement) in view.state.placements_of(name).filter(|(_, it)| it.state == PlacementState::Serve) {
+        let mut usage = CpuUse { total: 0, measured: 0, uncertain: 0, is_limited: true };
+
+        for (id, placement) in
+            view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve)
+        {
             // A running container uses some memory, so none means that the node has no sample yet.
             let report = view.inventory.replica(placement.node, id).filter(|report| {
                 is_warm(report.phase, view.now.since(report.since), warm.get(&id) == Some(&report.restarts))
@@ -135,35 +144,38 @@ impl CpuHistory {
                     && !view.inventory.is_silent(placement.node, view.now)
             });
             let Some(report) = report else {
-                used.uncertain += 1;
+                usage.uncertain += 1;
                 continue;
             };
             self.warm.insert(id, report.restarts);
             let limit = deployed.revisions.get(&placement.revision).and_then(|record| record.spec.resources.cpu);
-            used.total += u64::from(report.usage.cpu.0) * 100 * SCALE / u64::from(limit.unwrap_or(Cpu(1_000)).0.max(1));
-            used.measured += 1;
-            used.uncertain += u32::from(report.phase != Phase::Ready);
-            used.is_limited &= limit.is_some();
+            usage.total +=
+                u64::from(report.usage.cpu.0) * 100 * SCALE / u64::from(limit.unwrap_or(Cpu(1_000)).0.max(1));
+            usage.measured += 1;
+            usage.uncertain += u32::from(report.phase != Phase::Ready);
+            usage.is_limited &= limit.is_some();
         }
-        (used.measured > 0).then(|| self.demand(used, target, current))
+
+        (usage.measured > 0).then(|| self.demand(usage, target, current))
     }
 
-    fn demand(&mut self, used: CpuUse, target: u32, current: u32) -> Demand {
-        let of = |total: u64| Demand::new(ScalingMetric::Cpu, total, used.measured, target, current);
-        let demand = of(used.total);
+    fn demand(&mut self, usage: CpuUse, target: u32, current: u32) -> Demand {
+        let demand_for = |total: u64| Demand::new(ScalingMetric::Cpu, total, usage.measured, target, current);
+        let demand = demand_for(usage.total);
         let mut at_least = demand.at_least;
-        if used.is_limited && demand.load.value >= SATURATED_PERCENT.max(u64::from(target) + SATURATED_MARGIN) {
+        if usage.is_limited && demand.load.value >= SATURATED_PERCENT.max(u64::from(target) + SATURATED_MARGIN) {
             // The baseline stays the same during saturation, so the estimate does not grow while new replicas start.
             let baseline = self.unsaturated.iter().copied().min().unwrap_or(0);
-            let estimate = of(baseline.saturating_mul(STEP_FACTOR)).at_least;
-            at_least = at_least.max(estimate).max(2 * used.measured.min(current));
+            let estimate = demand_for(baseline.saturating_mul(STEP_FACTOR)).at_least;
+            at_least = at_least.max(estimate).max(2 * usage.measured.min(current));
         } else {
-            self.unsaturated.push_back(used.total);
+            self.unsaturated.push_back(usage.total);
             if self.unsaturated.len() > BASELINE_MEASUREMENTS {
                 self.unsaturated.pop_front();
             }
         }
-        Demand { at_least, at_most: at_least.saturating_add(used.uncertain), ..demand }
+
+        Demand { at_least, at_most: at_least.saturating_add(usage.uncertain), ..demand }
     }
 }
 
@@ -200,15 +212,16 @@ mod tests {
         let mut counts = Vec::new();
         for &(measured, percent) in measurements {
             let total = u64::from(measured) * percent * SCALE;
-            let used = CpuUse { total, measured, uncertain: current - measured, is_limited: true };
-            current = history.demand(used, target, current).needed(current);
+            let usage = CpuUse { total, measured, uncertain: current - measured, is_limited: true };
+            current = history.demand(usage, target, current).needed(current);
             counts.push(current);
         }
+
         counts
     }
 
     #[test]
-    fn a_tenfold_step_that_saturates_the_replicas_is_covered_at_once() {
+    fn a_tenfold_step_that_saturates_the_replicas_is_covered_immediately() {
         // The second measurement includes the start of the step. The new replicas are slow to start.
         let measurements = [(2, 45), (2, 54), (2, 100), (2, 100), (2, 100), (2, 100), (2, 100), (2, 50), (18, 50)];
         assert_eq!(cpu_counts(50, 2, &measurements), [2, 2, 18, 18, 18, 18, 18, 18, 18]);

@@ -60,11 +60,11 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
     if let Some(volume) = shared.filter(|_| volumes.iter().any(is_elsewhere)) {
         return Err(BackupObstacle::Shared(volume));
     }
-    let is_gone = |volume: &VolumeName| {
+    let lacks_data = |volume: &VolumeName| {
         let status = state.volumes.get(volume).map(|record| record.status);
         is_elsewhere(volume) || matches!(status, Some(VolumeStatus::Missing | VolumeStatus::Lost))
     };
-    let required = volumes.iter().filter(|volume| is_gone(volume)).cloned().collect();
+    let required = volumes.iter().filter(|volume| lacks_data(volume)).cloned().collect();
     Ok(Restore { node, volumes, required })
 }
 
@@ -82,14 +82,16 @@ impl Restore {
                 stops.push(name);
             }
         }
+
         Ok(stops)
     }
 
-    /// Warnings for a restore of the newest backups. `all` is the content of the node's repository, which lacks the backups of
-    /// other nodes if each has its own directory, and those from before a change of `repository`.
-    pub fn newer_elsewhere(&self, state: &State, all: &[Snapshot]) -> Vec<String> {
+    /// Warnings for a restore of the newest backups. `snapshots` is the content of the node's repository, which lacks
+    /// the backups of other nodes if each has its own directory, and those from before a change of `repository`.
+    pub fn newer_elsewhere(&self, state: &State, snapshots: &[Snapshot]) -> Vec<String> {
         let recorded = self.volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
-        let absent = recorded.filter(|last| !all.iter().any(|one| one.volume == last.volume && one.at >= last.at));
+        let absent = recorded
+            .filter(|last| !snapshots.iter().any(|snapshot| snapshot.volume == last.volume && snapshot.at >= last.at));
         let warnings = absent.map(|last| {
             format!(
                 "the newest backup of {} is {}, taken {}, but the repository on {} does not have it; an older one is \
@@ -100,23 +102,24 @@ impl Restore {
                 state.node_name(self.node)
             )
         });
+
         warnings.collect()
     }
 
-    /// Whether the volumes can be replaced. Replicas on another node that is dead are given up.
+    /// Whether the volumes can be replaced. Replicas on another node that is dead are ignored.
     pub fn is_free(&self, state: &State) -> bool {
-        let is_given_up = |node: NodeId| node != self.node && state.nodes.get(&node).is_none_or(|node| node.dead);
+        let is_abandoned = |node: NodeId| node != self.node && state.nodes.get(&node).is_none_or(|node| node.dead);
         let is_stopped =
-            |name: &ServiceName| state.placements_of(name).all(|(_, placement)| is_given_up(placement.node));
+            |name: &ServiceName| state.placements_of(name).all(|(_, placement)| is_abandoned(placement.node));
         users(state, &self.volumes).iter().all(is_stopped)
     }
 }
 
 /// Warns if the newest backup is of a volume that was created after another one of the same name was deleted.
-pub fn recreated_volume_warning(chosen: &Snapshot, all: &[Snapshot]) -> Option<String> {
+pub fn recreated_volume_warning(chosen: &Snapshot, snapshots: &[Snapshot]) -> Option<String> {
     let id = chosen.volume_id()?;
     let cluster = &chosen.origin.as_ref()?.cluster;
-    let earlier = all
+    let earlier = snapshots
         .iter()
         .filter(|other| other.volume == chosen.volume && other.volume_id().is_some_and(|other| other != id))
         .filter(|other| other.origin.as_ref().is_some_and(|origin| origin.cluster == *cluster))
@@ -136,15 +139,15 @@ pub fn recreated_volume_warning(chosen: &Snapshot, all: &[Snapshot]) -> Option<S
 /// command could print their data.
 pub fn drill_snapshots(
     state: &State,
-    mut all: Vec<Snapshot>,
+    mut snapshots: Vec<Snapshot>,
     volumes: &BTreeSet<VolumeName>,
     cluster: &str,
 ) -> Result<BTreeMap<VolumeName, String>, Unavailable> {
-    all.retain(|one| state.is_own_backup(one));
+    snapshots.retain(|snapshot| state.is_own_backup(snapshot));
     let required: BTreeSet<_> =
-        all.iter().map(|one| &one.volume).filter(|one| volumes.contains(*one)).cloned().collect();
-    let selection = set::select(&all, SnapshotQuery { volumes, required: &required, id: None, cluster })?;
-    Ok(selection.snapshots.into_iter().map(|one| (one.volume, one.id)).collect())
+        snapshots.iter().map(|snapshot| &snapshot.volume).filter(|volume| volumes.contains(*volume)).cloned().collect();
+    let selection = set::select(&snapshots, SnapshotQuery { volumes, required: &required, id: None, cluster })?;
+    Ok(selection.snapshots.into_iter().map(|snapshot| (snapshot.volume, snapshot.id)).collect())
 }
 
 /// The check of a service that has a `check` command.
@@ -153,10 +156,12 @@ pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
     let spec = deployed.spec();
     let backup = spec.backup.as_ref().filter(|backup| !backup.check.is_empty())?;
     let Workload::Container(container) = workload(spec, deployed.target_record()) else { return None };
+
     let declared = spec.volumes.iter().map(|volume| (volume.path.clone(), declared_name(name, &volume.source)));
     let detected = state.detected_volumes(name, spec);
     let detected = detected.filter_map(|(volume, record)| Some((record.kind.path()?.to_owned(), volume.clone())));
     let env = spec.env.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.resolve(|_| None).ok()?)));
+
     Some(Check {
         command: backup.check.clone(),
         timeout: backup.check_timeout.unwrap_or(Preparation::CHECK_TIMEOUT),
@@ -199,6 +204,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
             let command = Command::Admit(NewNode::server(name, "", SealingPublicKey(Opaque(vec![]))));
             let _applied = state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
         }
+
         deploy(&mut state, "shop", FILE);
         for (id, name) in [(1, "data"), (2, "out")] {
             let record = VolumeRecord {
@@ -213,6 +219,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
             };
             state.volumes.insert(volume(name), record);
         }
+
         state
     }
 

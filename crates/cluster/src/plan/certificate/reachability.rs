@@ -39,15 +39,16 @@ struct Check {
 }
 
 impl Reachability {
-    /// Follows the state. `wanted` has the hosts that need a certificate. Returns those to order again because a node
-    /// has returned.
-    pub fn handle_state(&mut self, state: &State, wanted: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
-        let failing: BTreeSet<&String> = failing(state).filter(|host| wanted.contains(*host)).collect();
+    /// Updates the checks from the state. `needed_hosts` has the hosts that need a certificate. Returns those to order
+    /// again because a node has returned.
+    pub fn handle_state(&mut self, state: &State, needed_hosts: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
+        let failing: BTreeSet<&String> = failing(state).filter(|host| needed_hosts.contains(*host)).collect();
         self.checks.retain(|host, _| failing.contains(host));
         for host in failing {
             let check = Check { since: now, next: Some(now + INTERVAL), passed: false, second_order: None };
             self.checks.entry(host.clone()).or_insert(check);
         }
+
         let has_returned = self.dead.iter().any(|id| state.nodes.get(id).is_some_and(|node| !node.dead));
         self.dead = state.nodes.iter().filter(|(_, node)| node.dead).map(|(id, _)| *id).collect();
         self.checks.keys().filter(|host| has_returned && is_waiting(state, host)).cloned().collect()
@@ -75,11 +76,13 @@ impl Reachability {
         if !is_waiting(state, host) {
             return false;
         }
+
         let had_passed = std::mem::replace(&mut check.passed, passed);
         if passed && !had_passed {
             check.second_order = Some(now + SECOND_ORDER_AFTER);
             return true;
         }
+
         passed && check.second_order.take_if(|at| *at <= now).is_some()
     }
 
@@ -127,11 +130,13 @@ pub fn dead_nodes(state: &State, resolved: &[IpAddr], detail: &str) -> Vec<Strin
         let word = word.trim_end_matches(['.', ':']);
         word.parse::<IpAddr>().ok().or_else(|| word.parse::<SocketAddr>().ok().map(|address| address.ip()))
     });
+
     let addresses: BTreeSet<IpAddr> = mentioned.chain(resolved.iter().copied()).collect();
     let describe = |node: &Node| {
         let address = address(node).filter(|address| addresses.contains(address))?;
         Some(format!("{} ({address})", node.name))
     };
+
     state.nodes.values().filter(|node| node.dead).filter_map(describe).collect()
 }
 
@@ -165,10 +170,11 @@ mod tests {
             root: None,
             witness: false,
         };
+
         state.nodes.insert(NodeId(2), node);
     }
 
-    fn wanted() -> BTreeSet<String> {
+    fn needed_hosts() -> BTreeSet<String> {
         BTreeSet::from([HOST.to_owned()])
     }
 
@@ -182,8 +188,9 @@ mod tests {
 
     #[test]
     fn an_order_starts_once_when_the_check_begins_to_pass() {
-        let (state, mut checks) = (failed(Problem::Dns), Reachability::default());
-        assert!(checks.handle_state(&state, &wanted(), Timestamp(0)).is_empty());
+        let state = failed(Problem::Dns);
+        let mut checks = Reachability::default();
+        assert!(checks.handle_state(&state, &needed_hosts(), Timestamp(0)).is_empty());
         assert_eq!(checks.poll_check(Timestamp(0)), None);
         let orders = [false, true, true, false, true].map(|passed| check(&mut checks, &state, passed));
         assert_eq!(orders, [false, true, false, false, true]);
@@ -191,36 +198,39 @@ mod tests {
 
     #[test]
     fn a_failed_early_order_is_repeated_once() {
-        let (state, mut checks) = (failed(Problem::Dns), Reachability::default());
-        checks.handle_state(&state, &wanted(), Timestamp(0));
+        let state = failed(Problem::Dns);
+        let mut checks = Reachability::default();
+        checks.handle_state(&state, &needed_hosts(), Timestamp(0));
         let orders: Vec<usize> = (0..200).filter(|_| check(&mut checks, &state, true)).collect();
         assert_eq!(orders, [0, 60]);
     }
 
     #[test]
     fn a_check_that_passes_during_an_order_counts_after_that_order_fails() {
-        let (mut state, mut checks) = (failed(Problem::Dns), Reachability::default());
+        let mut state = failed(Problem::Dns);
+        let mut checks = Reachability::default();
         state.certificates.hosts.get_mut(HOST).unwrap().order = Some(Order { begun: Timestamp(0), challenge: None });
-        checks.handle_state(&state, &wanted(), Timestamp(0));
+        checks.handle_state(&state, &needed_hosts(), Timestamp(0));
         assert!(!check(&mut checks, &state, true));
         assert!(check(&mut checks, &failed(Problem::Dns), true));
     }
 
     #[test]
     fn other_failures_and_unused_hosts_are_not_checked() {
-        for (problem, wanted) in [(Problem::RateLimited, wanted()), (Problem::Dns, BTreeSet::new())] {
+        for (problem, needed_hosts) in [(Problem::RateLimited, needed_hosts()), (Problem::Dns, BTreeSet::new())] {
             let mut checks = Reachability::default();
-            checks.handle_state(&failed(problem), &wanted, Timestamp(0));
+            checks.handle_state(&failed(problem), &needed_hosts, Timestamp(0));
             assert_eq!(checks.poll_timeout(), None);
         }
     }
 
     #[test]
     fn an_order_starts_when_a_node_returns() {
-        let (mut state, mut checks) = (failed(Problem::Connection), Reachability::default());
+        let mut state = failed(Problem::Connection);
+        let mut checks = Reachability::default();
         let orders = [false, true, false, false].map(|dead| {
             set_node(&mut state, "192.0.2.7:6880", dead);
-            checks.handle_state(&state, &wanted(), Timestamp(0)).len()
+            checks.handle_state(&state, &needed_hosts(), Timestamp(0)).len()
         });
         assert_eq!(orders, [0, 0, 1, 0]);
     }
@@ -232,10 +242,13 @@ mod tests {
         for detail in ["192.0.2.7: Fetching http://a.test/: Timeout", "dial tcp 192.0.2.7:80: connect: no route"] {
             assert_eq!(dead_nodes(&state, &[], detail), ["n2 (192.0.2.7)"], "{detail}");
         }
+
         assert_eq!(dead_nodes(&state, &["192.0.2.7".parse().unwrap()], ""), ["n2 (192.0.2.7)"]);
         assert!(dead_nodes(&state, &[], "192.0.2.77: Timeout").is_empty());
+
         set_node(&mut state, "[2001:db8::7]:6880", true);
         assert_eq!(dead_nodes(&state, &[], "dial tcp [2001:db8::7]:80: timeout"), ["n2 (2001:db8::7)"]);
+
         set_node(&mut state, "192.0.2.7:6880", false);
         assert!(dead_nodes(&state, &[], "192.0.2.7: Timeout").is_empty());
     }

@@ -15,7 +15,8 @@ impl<'a> Pass<'a> {
     /// The settled revision, if more of its replicas may start beside the target's. Data that is on one node, or that only
     /// one container may use, rules that out.
     fn replaceable_settled(&self) -> Option<&'a RevisionRecord> {
-        let (state, deployed) = (self.view.state, self.deployed);
+        let state = self.view.state;
+        let deployed = self.deployed;
         let record = deployed.settled_record()?;
         let spec = &record.spec;
         let has_data = self.is_pinned
@@ -24,97 +25,109 @@ impl<'a> Pass<'a> {
             || state.detected_volumes(self.name, spec).next().is_some()
             || state.unavailable_volume(self.name, spec).is_some()
             || self.spec.exclusive_host_paths().any(|path| spec.written_host_paths().any(|own| own == path));
+
         let is_held = !deployed.is_proven() && deployed.wanted() > 0 && spec.job.is_none();
         (state.version >= ClusterVersion::V2 && is_held && !has_data).then_some(record)
     }
 
     /// Maintains the replicas of a canary that gets `weight` per cent of the requests.
-    pub(super) fn keep_canary(&mut self, weight: u8, room: &mut Capacity<'a>) {
+    pub(super) fn keep_canary(&mut self, weight: u8, capacity: &mut Capacity<'a>) {
         if self.replaceable_settled().is_none() {
             // The new replicas make up for missing old ones.
-            let wanted = self.deployed.wanted() as usize;
-            return self.place_up_to(wanted.saturating_sub(self.stale.len()).max(1), usize::MAX, room);
+            let desired = self.deployed.wanted() as usize;
+            return self.place_up_to(desired.saturating_sub(self.stale.len()).max(1), usize::MAX, capacity);
         }
-        let (unwanted, staying) = self.fresh.iter().copied().partition(|standing| standing.drained);
-        let missing = self.retire_surplus(staying, unwanted, self.share(weight));
-        self.place_up_to(self.fresh.len() + missing, usize::MAX, room);
+        let (obsolete, staying) = self.fresh.iter().copied().partition(|replica| replica.drained);
+        let missing = self.retire_surplus(staying, obsolete, self.replicas_for_share(weight));
+        self.place_up_to(self.fresh.len() + missing, usize::MAX, capacity);
     }
 
     /// Maintains the replicas of the settled revision. It keeps its own count, so that a rollback needs no new replicas.
-    pub(super) fn keep_settled(&mut self, canary_weight: Option<u8>, room: &mut Capacity<'a>) {
-        let is_given_up = self.next.steps.iter().any(|step| matches!(step, Step::GiveUp { .. }));
-        let is_idle = canary_weight.is_none() && self.deployed.rollout.as_ref().is_some_and(|it| it.from_zero);
-        let Some(settled) = self.replaceable_settled().filter(|_| !is_given_up && !is_idle) else { return };
-        let (staying, unwanted) = self.sort_stale(settled);
-        let least = match canary_weight {
-            Some(weight) => self.share(100 - weight),
+    pub(super) fn keep_settled(&mut self, canary_weight: Option<u8>, capacity: &mut Capacity<'a>) {
+        let is_aborted = self.next.steps.iter().any(|step| matches!(step, Step::GiveUp { .. }));
+        let is_idle =
+            canary_weight.is_none() && self.deployed.rollout.as_ref().is_some_and(|rollout| rollout.from_zero);
+        let Some(settled) = self.replaceable_settled().filter(|_| !is_aborted && !is_idle) else { return };
+
+        let (staying, obsolete) = self.partition_stale(settled);
+        let min_ready = match canary_weight {
+            Some(weight) => self.replicas_for_share(100 - weight),
             // A ready replica leaves only while the target's count is available.
-            None if !self.excludes() && unwanted.iter().any(|it| it.drained) => self.deployed.wanted() as usize,
+            None if !self.is_stop_first() && obsolete.iter().any(|replica| replica.drained) => {
+                self.deployed.wanted() as usize
+            }
             None => 0,
         };
+
         let can_start = unready_dependency(self.view, self.name, &settled.spec).is_none();
-        if self.excludes() && !(unwanted.is_empty() && self.leaving.is_empty()) {
+        if self.is_stop_first() && !(obsolete.is_empty() && self.leaving.is_empty()) {
             // Stop-first, and only if the successors can start.
-            if can_start && room.clone().place_old(self.name, &settled.spec).is_ok() {
-                self.next.steps.extend(unwanted.iter().map(|standing| Step::Drain { replica: standing.id }));
+            if can_start && capacity.clone().place_old(self.name, &settled.spec).is_ok() {
+                self.next.steps.extend(obsolete.iter().map(|replica| Step::Drain { replica: replica.id }));
             }
             return;
         }
+
         let missing =
-            self.retire_surplus(staying, unwanted, least.max(self.deployed.replicas_of(&settled.spec) as usize));
+            self.retire_surplus(staying, obsolete, min_ready.max(self.deployed.replicas_of(&settled.spec) as usize));
         if can_start {
-            self.place_settled(settled, missing, room);
+            self.place_settled(settled, missing, capacity);
         }
     }
 
     /// The old replicas that count as capacity, and those that are to be replaced. Replicas of a rollout that was
     /// superseded count while they are ready, except those of a canary: they would get the old revision's share.
-    fn sort_stale(&self, settled: &RevisionRecord) -> (Vec<PlacedReplica<'a>>, Vec<PlacedReplica<'a>>) {
-        let (mut staying, mut unwanted) = (Vec::new(), Vec::new());
-        for standing in &self.stale {
-            let Some(record) = self.deployed.record_for(standing.placement.revision) else { continue };
+    fn partition_stale(&self, settled: &RevisionRecord) -> (Vec<PlacedReplica<'a>>, Vec<PlacedReplica<'a>>) {
+        let mut staying = Vec::new();
+        let mut obsolete = Vec::new();
+        for replica in &self.stale {
+            let Some(record) = self.deployed.record_for(replica.placement.revision) else { continue };
             // It may be the only replica that serves such a route.
             if record.spec.routes.iter().any(|route| !settled.spec.routes.contains(route)) {
                 continue;
             }
-            let counts = record.template == settled.template
-                || standing.is_ready() && !self.deployed.is_unpromoted_canary(record);
-            if counts && !standing.drained { staying.push(*standing) } else { unwanted.push(*standing) }
+            let is_capacity = record.template == settled.template
+                || replica.is_ready() && !self.deployed.is_unpromoted_canary(record);
+            if is_capacity && !replica.drained { staying.push(*replica) } else { obsolete.push(*replica) }
         }
-        (staying, unwanted)
+
+        (staying, obsolete)
     }
 
-    /// Drains the `unwanted` replicas of a group, and those beyond `desired`, as far as `desired` ready ones remain.
+    /// Drains the `obsolete` replicas of a group, and those beyond `desired`, as far as `desired` ready ones remain.
     /// Returns the number of replicas that the group lacks.
     fn retire_surplus(
         &mut self,
         mut staying: Vec<PlacedReplica<'a>>,
-        unwanted: Vec<PlacedReplica<'a>>,
+        obsolete: Vec<PlacedReplica<'a>>,
         desired: usize,
     ) -> usize {
-        let mut ready = staying.iter().chain(&unwanted).filter(|standing| standing.is_ready()).count();
+        let mut ready = staying.iter().chain(&obsolete).filter(|replica| replica.is_ready()).count();
         let settled = self.settled_template();
-        staying.sort_by_key(|standing| (!standing.is_ready(), standing.placement.revision != settled, standing.id));
+        staying.sort_by_key(|replica| (!replica.is_ready(), replica.placement.revision != settled, replica.id));
         let excess = staying.split_off(desired.min(staying.len()));
-        let promised = if self.excludes() { 0 } else { self.least(self.deployed.wanted() as usize) };
-        let candidates = unwanted.iter().map(|it| (it, false)).chain(excess.iter().map(|it| (it, true)));
-        for (standing, is_excess) in candidates {
-            let may_go = match standing.is_ready() {
-                true => ready > desired && self.remaining_ready() > promised,
+        let guaranteed = if self.is_stop_first() { 0 } else { self.min_available(self.deployed.wanted() as usize) };
+        let candidates =
+            obsolete.iter().map(|replica| (replica, false)).chain(excess.iter().map(|replica| (replica, true)));
+
+        for (replica, is_excess) in candidates {
+            let may_retire = match replica.is_ready() {
+                true => ready > desired && self.remaining_ready() > guaranteed,
                 false => is_excess || ready >= desired,
             };
-            if may_go {
-                ready -= usize::from(standing.is_ready());
-                self.step(Step::Drain { replica: standing.id });
+            if may_retire {
+                ready -= usize::from(replica.is_ready());
+                self.step(Step::Drain { replica: replica.id });
             }
         }
+
         desired - staying.len()
     }
 
-    fn place_settled(&mut self, settled: &RevisionRecord, count: usize, room: &mut Capacity<'a>) {
+    fn place_settled(&mut self, settled: &RevisionRecord, count: usize, capacity: &mut Capacity<'a>) {
         for _ in 0..count {
-            match room.place_old(self.name, &settled.spec) {
-                Ok(node) => self.place(Step::PlaceSettled { service: self.name.clone(), node }, room),
+            match capacity.place_old(self.name, &settled.spec) {
+                Ok(node) => self.place(Step::PlaceSettled { service: self.name.clone(), node }, capacity),
                 // `orca why` explains the first reason, which is the release command while there is one.
                 Err(_) if self.deployed.attempts.going().any(|attempt| attempt.purpose == AttemptPurpose::Release) => {
                     return;
@@ -126,12 +139,12 @@ impl<'a> Pass<'a> {
 
     /// The ready replicas of all revisions that this plan does not drain.
     fn remaining_ready(&self) -> usize {
-        let ready = self.fresh.iter().chain(&self.stale).filter(|standing| standing.is_ready());
-        ready.filter(|standing| !self.next.steps.contains(&Step::Drain { replica: standing.id })).count()
+        let ready = self.fresh.iter().chain(&self.stale).filter(|replica| replica.is_ready());
+        ready.filter(|replica| !self.next.steps.contains(&Step::Drain { replica: replica.id })).count()
     }
 
     /// The replicas that this percentage of the requests needs.
-    fn share(&self, percent: u8) -> usize {
+    fn replicas_for_share(&self, percent: u8) -> usize {
         (self.deployed.wanted() as usize * usize::from(percent)).div_ceil(100)
     }
 }

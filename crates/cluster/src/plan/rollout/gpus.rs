@@ -16,18 +16,19 @@ use super::{Capacity, Pass, PlacedReplica};
 
 impl<'a> Pass<'a> {
     /// Whether another replica still has one of this replica's GPUs.
-    pub(super) fn awaits_gpus(&self, standing: &PlacedReplica<'_>) -> bool {
-        self.stale.iter().chain(&self.leaving).any(|other| other.placement.shares_gpu_with(standing.placement))
+    pub(super) fn awaits_gpus(&self, replica: &PlacedReplica<'_>) -> bool {
+        self.stale.iter().chain(&self.leaving).any(|other| other.placement.shares_gpu_with(replica.placement))
     }
 
     /// Drains the old replicas whose successors are prepared.
     pub(super) fn release_gpus(&mut self) {
-        if self.excludes()
+        if self.is_stop_first()
             || self.retains_old_replicas()
-            || !self.fresh.iter().all(|standing| standing.is_ready() || standing.is_prepared())
+            || !self.fresh.iter().all(|replica| replica.is_ready() || replica.is_prepared())
         {
             return;
         }
+
         let is_awaited = |old: &mut PlacedReplica<'a>| {
             self.fresh.iter().any(|new| new.could_start() && new.placement.shares_gpu_with(old.placement))
         };
@@ -37,39 +38,40 @@ impl<'a> Pass<'a> {
     }
 
     /// Prepares one successor with the GPUs of old replicas, if the last placement failed and that would let it succeed.
-    pub(super) fn take_over_gpus(&mut self, room: &mut Capacity<'a>) {
-        if self.spec.resources.gpu.is_none() || self.excludes() {
+    pub(super) fn take_over_gpus(&mut self, capacity: &mut Capacity<'a>) {
+        if self.spec.resources.gpu.is_none() || self.is_stop_first() {
             return;
         }
+
         let Some(Waiting::ForRoom { refused }) = self.next.waiting.last() else { return };
         let mut stale = self.stale.clone();
-        stale.sort_by_key(|standing| (standing.is_ready(), standing.id));
-        let leaving = self.successor(&self.leaving, refused, room);
+        stale.sort_by_key(|replica| (replica.is_ready(), replica.id));
+        let leaving = self.place_successor(&self.leaving, refused, capacity);
         let is_leaving = leaving.is_some();
-        let Some((node, trial)) = leaving.or_else(|| self.successor(&stale, refused, room)) else {
+        let Some((node, trial)) = leaving.or_else(|| self.place_successor(&stale, refused, capacity)) else {
             // The result may change when their GPUs are free.
-            if self.leaving.iter().any(|standing| !standing.placement.gpus.is_empty()) {
+            if self.leaving.iter().any(|replica| !replica.placement.gpus.is_empty()) {
                 self.next.waiting.pop();
             }
             return;
         };
         // The rollout can continue, so the lack of capacity is not reported.
         self.next.waiting.pop();
-        let moves = self.next.steps.iter().any(Step::moves_replicas);
+        let moves_replicas = self.next.steps.iter().any(Step::moves_replicas);
         let is_steady = self.leaving.is_empty() && self.fresh.iter().all(PlacedReplica::is_ready);
-        if !moves && (is_leaving || is_steady) {
-            room.set_aside_as(&trial, node, self.name, self.spec);
-            self.place(Step::Prepare { service: self.name.clone(), node }, room);
+        if !moves_replicas && (is_leaving || is_steady) {
+            capacity.reserve_as(&trial, node, self.name, self.spec);
+            self.place(Step::Prepare { service: self.name.clone(), node }, capacity);
         }
     }
 
     /// The node for a successor of the first of these replicas that can have one, and the trial that placed it there. It may
     /// need the GPUs of several replicas on that node.
-    fn successor(
+    fn place_successor(
         &self,
         holders: &[PlacedReplica<'a>],
         refused: &BTreeMap<NodeId, NodeRejection>,
-        room: &Capacity<'a>,
+        capacity: &Capacity<'a>,
     ) -> Option<(NodeId, Capacity<'a>)> {
         holders.iter().enumerate().find_map(|(index, first)| {
             let node = first.placement.node;
@@ -77,7 +79,7 @@ impl<'a> Pass<'a> {
                 return None;
             }
             let same_node: Vec<_> = holders[index..].iter().filter(|holder| holder.placement.node == node).collect();
-            let mut trial = room.clone();
+            let mut trial = capacity.clone();
             let last = same_node.iter().position(|holder| {
                 trial.give_back(holder.placement);
                 trial.place_on(node, self.name, self.spec).is_ok()

@@ -12,16 +12,17 @@ use crate::plan::cause::FailureCause;
 
 impl<'a> Pass<'a> {
     /// Leaves in `fresh` only the replicas that count towards the desired number.
-    pub(super) fn advance_moves(&mut self, room: &mut Capacity<'a>) {
+    pub(super) fn advance_moves(&mut self, capacity: &mut Capacity<'a>) {
         let state = self.view.state;
         let Some(moves) = state.moves.get(self.name) else { return };
+
         let mut is_busy = !self.leaving.is_empty() || !self.next.steps.is_empty();
         // At most one is starting, and all pending ones come after it.
-        for one in moves.iter().filter(|one| one.is_open()) {
-            match (self.movable(one), &one.phase) {
-                (Err(reason), _) => self.end_move(one, Some(reason.to_owned())),
-                (Ok(()), MovePhase::Starting { successor }) => self.await_successor(one, *successor),
-                (Ok(()), MovePhase::Pending) if !is_busy => self.start_move(one, room),
+        for planned_move in moves.iter().filter(|planned_move| planned_move.is_open()) {
+            match (self.check_movable(planned_move), &planned_move.phase) {
+                (Err(reason), _) => self.end_move(planned_move, Some(reason.to_owned())),
+                (Ok(()), MovePhase::Starting { successor }) => self.await_successor(planned_move, *successor),
+                (Ok(()), MovePhase::Pending) if !is_busy => self.start_move(planned_move, capacity),
                 (Ok(()), MovePhase::Pending | MovePhase::Done { .. } | MovePhase::Failed { .. }) => {}
             }
             is_busy = true;
@@ -29,67 +30,76 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether the move still applies. If not, its successor becomes an ordinary replica, which may be one too many.
-    fn movable(&self, one: &Move) -> Result<(), &'static str> {
+    fn check_movable(&self, planned_move: &Move) -> Result<(), &'static str> {
         if self.deployed.removal.is_some() || self.deployed.wanted() == 0 {
             return Err("the service was stopped or removed");
         }
+
         if self.deployed.rollout.is_some() {
             return Err("a rollout of the service has started");
         }
+
         if self.is_pinned {
             return Err("the service has data on its node");
         }
-        match self.fresh.iter().find(|standing| standing.id == one.replica) {
+
+        match self.fresh.iter().find(|replica| replica.id == planned_move.replica) {
             None => Err("the replica no longer exists"),
             Some(old) if old.drained => Err("its node is being drained"),
             Some(_) => Ok(()),
         }
     }
 
-    fn start_move(&mut self, one: &Move, room: &mut Capacity<'a>) {
+    fn start_move(&mut self, planned_move: &Move, capacity: &mut Capacity<'a>) {
         let refusal = match self.missing_dependency() {
-            Some(needs) => Some(format!("it depends on `{needs}`, which is not ready")),
-            None => room.place_on(one.to, self.name, self.spec).err().map(|why| self.refused(one.to, &why)),
+            Some(dependency) => Some(format!("it depends on `{dependency}`, which is not ready")),
+            None => capacity
+                .place_on(planned_move.to, self.name, self.spec)
+                .err()
+                .map(|rejection| self.rejection_message(planned_move.to, &rejection)),
         };
+
         match refusal {
-            Some(reason) => self.end_move(one, Some(reason)),
-            None => self.place(Step::StartMove { service: self.name.clone(), replica: one.replica }, room),
+            Some(reason) => self.end_move(planned_move, Some(reason)),
+            None => self.place(Step::StartMove { service: self.name.clone(), replica: planned_move.replica }, capacity),
         }
     }
 
-    fn await_successor(&mut self, one: &Move, id: ReplicaId) {
+    fn await_successor(&mut self, planned_move: &Move, id: ReplicaId) {
         let Some(successor) = self.take_fresh(id) else {
-            return self.end_move(one, Some(format!("its successor {id} was lost with its node")));
+            return self.end_move(planned_move, Some(format!("its successor {id} was lost with its node")));
         };
         let failure = if successor.drained {
-            Some(self.refused(one.to, &"it is drained"))
+            Some(self.rejection_message(planned_move.to, &"it is drained"))
         } else if successor.is_ready() {
             None
         } else if self.has_failed(&successor) {
-            let cause = self.explained(FailureCause::Replica { spec: self.spec, id, report: successor.report }).cause;
+            let cause =
+                self.describe_failure(FailureCause::Replica { spec: self.spec, id, report: successor.report }).cause;
             Some(format!("its successor {id} did not become ready: {cause}"))
         } else {
-            let trouble = successor.report.and_then(|report| report.trouble.clone());
-            return self.wait(Waiting::ForReady { replica: id, since: successor.placement.since, trouble });
+            let error = successor.report.and_then(|report| report.trouble.clone());
+            return self.wait(Waiting::ForReady { replica: id, since: successor.placement.since, trouble: error });
         };
         if failure.is_none() {
-            self.take_fresh(one.replica);
+            self.take_fresh(planned_move.replica);
             self.fresh.push(successor);
         }
-        self.step(Step::Drain { replica: if failure.is_none() { one.replica } else { id } });
-        self.end_move(one, failure);
+
+        self.step(Step::Drain { replica: if failure.is_none() { planned_move.replica } else { id } });
+        self.end_move(planned_move, failure);
     }
 
     fn take_fresh(&mut self, id: ReplicaId) -> Option<PlacedReplica<'a>> {
-        let index = self.fresh.iter().position(|standing| standing.id == id)?;
+        let index = self.fresh.iter().position(|replica| replica.id == id)?;
         Some(self.fresh.remove(index))
     }
 
-    fn refused(&self, node: NodeId, why: &dyn std::fmt::Display) -> String {
-        format!("{} cannot run it: {why}", self.view.state.node_name(node))
+    fn rejection_message(&self, node: NodeId, rejection: &dyn std::fmt::Display) -> String {
+        format!("{} cannot run it: {rejection}", self.view.state.node_name(node))
     }
 
-    fn end_move(&mut self, one: &Move, failure: Option<String>) {
-        self.step(Step::EndMove { service: self.name.clone(), replica: one.replica, failure });
+    fn end_move(&mut self, planned_move: &Move, failure: Option<String>) {
+        self.step(Step::EndMove { service: self.name.clone(), replica: planned_move.replica, failure });
     }
 }

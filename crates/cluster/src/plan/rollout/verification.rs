@@ -144,7 +144,7 @@ impl<'a> Pass<'a> {
             let is_tolerated = is_first_deploy && (has_time || replica.is_ready());
 
             let cause = FailureCause::Replica { spec: self.spec, id: replica.id, report: Some(report) };
-            (is_unhealthy && !is_tolerated).then(|| self.explained(cause))
+            (is_unhealthy && !is_tolerated).then(|| self.describe_failure(cause))
         })
     }
 
@@ -162,7 +162,7 @@ impl<'a> Pass<'a> {
 
         let comparison = self.compare_errors(rollout, verification);
         let cause = FailureCause::RequestErrors { new: comparison.new, old: comparison.old };
-        (comparison.verdict() == ErrorVerdict::Failing).then(|| self.explained(cause))
+        (comparison.verdict() == ErrorVerdict::Failing).then(|| self.describe_failure(cause))
     }
 
     fn compare_errors(&self, rollout: &Rollout, verification: &Verification) -> Comparison {
@@ -193,8 +193,8 @@ impl<'a> Pass<'a> {
             return None;
         }
 
-        let mut held = self.view.state.routes.iter().filter(|(_, holder)| *holder == self.name);
-        held.find_map(|(route, _)| {
+        let mut held_routes = self.view.state.routes.iter().filter(|(_, holder)| *holder == self.name);
+        held_routes.find_map(|(route, _)| {
             let successor = tables.routes.get(route)?;
             let is_serving = !tables.services.get(successor)?.backends.is_empty();
             let deployed = self.view.state.services.get(successor)?;
@@ -234,7 +234,7 @@ fn has_crashed(report: &ReplicaReport, restarts: u32) -> bool {
 }
 
 fn fails_probe(report: &ReplicaReport) -> bool {
-    let cause = report.trouble.as_ref().map(|trouble| &trouble.cause);
+    let cause = report.trouble.as_ref().map(|error| &error.cause);
 
     report.phase == Phase::Unready && matches!(cause, Some(Cause::ProbeFailing { .. }))
 }

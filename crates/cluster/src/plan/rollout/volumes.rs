@@ -21,26 +21,28 @@ impl Pass<'_> {
     pub(super) fn waits_for_volume(&mut self) -> bool {
         let unavailable = self.view.state.unavailable_volume(self.name, self.spec);
         let Some((volume, record)) = unavailable.filter(|_| self.deployed.wanted() > 0) else { return false };
+
         self.wait(Waiting::ForVolume { volume: volume.clone() });
         let is_deleting = record.status == VolumeStatus::Deleting;
         match &self.deployed.rollout {
             Some(rollout) if !is_deleting => match rollout.direction {
                 Direction::Forward => {
-                    self.give_up(rollout, self.explained(FailureCause::VolumeUnavailable { volume, record }))
+                    self.abort(rollout, self.describe_failure(FailureCause::VolumeUnavailable { volume, record }))
                 }
                 Direction::Back { .. } => self.settle(rollout, Outcome::Failed),
             },
             Some(_) | None => {
-                for standing in self.fresh.iter().chain(&self.stale).copied().collect::<Vec<_>>() {
-                    let replica = standing.id;
-                    if standing.is_prepared() {
+                for placed in self.fresh.iter().chain(&self.stale).copied().collect::<Vec<_>>() {
+                    let replica = placed.id;
+                    if placed.is_prepared() {
                         self.step(Step::Stop { replica, erase: false });
-                    } else if is_deleting || !standing.is_ready() && !standing.silent {
+                    } else if is_deleting || !placed.is_ready() && !placed.unreachable {
                         self.step(Step::Drain { replica });
                     }
                 }
             }
         }
+
         true
     }
 
@@ -72,6 +74,7 @@ impl Pass<'_> {
         let state = self.view.state;
         let is_alive = |node| state.nodes.get(&node).is_some_and(|node| !node.dead);
         let mut waits = false;
+
         for (volume, record) in erased_with(state, self.name, self.deployed) {
             let is_marked = matches!(record.status, VolumeStatus::Deleting | VolumeStatus::Absent)
                 && record.retained.iter().all(|copy| copy.deleting);
@@ -84,6 +87,7 @@ impl Pass<'_> {
             }
             waits |= !is_marked || is_pending;
         }
+
         waits
     }
 }

@@ -51,10 +51,11 @@ impl TableCache {
         let is_reusable = last.is_some_and(|last| has_same_cluster_inputs(&last, state));
         let mut has_changed = !is_reusable || self.entries.len() != state.services.len();
         let mut entries = Vec::with_capacity(state.services.len());
-        let mut before = std::mem::take(&mut self.entries).into_iter().peekable();
+        let mut previous = std::mem::take(&mut self.entries).into_iter().peekable();
+
         for (name, deployed) in state.services.entries() {
-            while before.next_if(|entry| entry.name < *name).is_some() {}
-            match before.next_if(|entry| entry.name == *name) {
+            while previous.next_if(|entry| entry.name < *name).is_some() {}
+            match previous.next_if(|entry| entry.name == *name) {
                 Some(entry) if is_reusable && entry.is_current(view, deployed) => entries.push(entry),
                 outdated => {
                     has_changed = true;
@@ -62,6 +63,7 @@ impl TableCache {
                 }
             }
         }
+
         let services: BTreeMap<ServiceName, Arc<Upstream>> =
             entries.iter().map(|entry| (entry.name.clone(), Arc::clone(&entry.upstream))).collect();
         self.entries = entries;
@@ -71,6 +73,7 @@ impl TableCache {
                 self.routes = routes;
             }
         }
+
         let tables = assemble(view, services, self.routes.clone());
         debug_assert_eq!(tables, super::tables(view));
         tables
@@ -87,6 +90,7 @@ impl TableCache {
                 None => localize(view, shared, node),
             }
         }
+
         debug_assert_eq!(own, super::tables_of(view, tables, node));
         own
     }
@@ -106,12 +110,14 @@ impl Entry {
                 });
             }
         }
+
         if let Some(outdated) = outdated {
             share(&mut local, &outdated.local);
             if outdated.upstream == shared {
                 shared = outdated.upstream;
             }
         }
+
         let placements = view.state.placements_of(name);
         let replicas = placements.map(|(id, placement)| (id, placement.clone(), serving(view, id, placement)));
         Entry {
@@ -125,9 +131,9 @@ impl Entry {
 
     fn is_current(&self, view: View<'_>, deployed: &Arc<Deployed>) -> bool {
         let placements = view.state.placements_of(&self.name);
-        let now = placements.map(|(id, placement)| (id, placement, serving(view, id, placement)));
-        let before = self.replicas.iter().map(|(id, placement, address)| (*id, placement, *address));
-        Arc::ptr_eq(&self.deployed, deployed) && now.eq(before)
+        let current = placements.map(|(id, placement)| (id, placement, serving(view, id, placement)));
+        let previous = self.replicas.iter().map(|(id, placement, address)| (*id, placement, *address));
+        Arc::ptr_eq(&self.deployed, deployed) && current.eq(previous)
     }
 }
 
@@ -139,12 +145,12 @@ fn serving(view: View<'_>, replica: ReplicaId, placement: &Placement) -> Serving
 }
 
 /// Compares everything that entries and routes depend on, apart from services and their placements.
-fn has_same_cluster_inputs(before: &State, now: &State) -> bool {
-    before.version == now.version
-        && before.settings.service_cidr() == now.settings.service_cidr()
-        && before.routes.is_shared_with(&now.routes)
-        && before.secrets.is_shared_with(&now.secrets)
-        && before.previews == now.previews
-        && before.overlay == now.overlay
-        && before.volume_move == now.volume_move
+fn has_same_cluster_inputs(previous: &State, current: &State) -> bool {
+    previous.version == current.version
+        && previous.settings.service_cidr() == current.settings.service_cidr()
+        && previous.routes.is_shared_with(&current.routes)
+        && previous.secrets.is_shared_with(&current.secrets)
+        && previous.previews == current.previews
+        && previous.overlay == current.overlay
+        && previous.volume_move == current.volume_move
 }

@@ -55,7 +55,7 @@ impl Replica {
 
         // An earlier probe's error no longer applies to a ready replica.
         if running.ready && !running.is_on_trial() {
-            self.trouble = None;
+            self.error = None;
         }
     }
 
@@ -89,12 +89,12 @@ impl Replica {
             running.ready = true;
             running.ready_since = Some(now);
             self.since = now;
-            self.became_ready(now);
+            self.record_ready(now);
         }
     }
 
     /// Handles a status change of the image's health check, which matters only if that check is used as the probe.
-    pub fn checked(&mut self, now: Timestamp) {
+    pub fn handle_check_change(&mut self, now: Timestamp) {
         if let Stage::Running(running) = &mut self.stage
             && let Some(health) = running.readiness.as_mut().filter(|health| health.probe.check == Check::OfImage)
         {
@@ -135,7 +135,12 @@ impl Replica {
     }
 
     /// Handles the result of a probe, which is `None` if it could not be run. Returns whether a report is due.
-    pub fn take_probe(&mut self, action: ActionId, result: Option<&Result<(), ProbeFailure>>, now: Timestamp) -> bool {
+    pub fn handle_probe_result(
+        &mut self,
+        action: ActionId,
+        result: Option<&Result<(), ProbeFailure>>,
+        now: Timestamp,
+    ) -> bool {
         let Some((kind, outcome)) = self.probe_outcome(action, result, now) else { return false };
         let Stage::Running(running) = &mut self.stage else { return false };
         let Some(health) = running.health_mut(kind) else { return false };
@@ -175,8 +180,8 @@ impl Replica {
     fn handle_trial_verdict(&mut self, kind: ProbeKind, verdict: Verdict) {
         let Stage::Running(running) = &self.stage else { return };
         match verdict {
-            Verdict::Passed if !running.is_on_trial() => self.trouble = None,
-            Verdict::Failed => self.trouble = running.health(kind).and_then(|health| health.error(self.port(), None)),
+            Verdict::Passed if !running.is_on_trial() => self.error = None,
+            Verdict::Failed => self.error = running.health(kind).and_then(|health| health.error(self.port(), None)),
             Verdict::Passed | Verdict::Open => {}
         }
     }
@@ -205,7 +210,7 @@ impl Replica {
             let deadline = start_timeout.map(|timeout| health.started + timeout + START_TIMEOUT_MARGIN);
             let is_starting = !health.passed_once && self.exiting_since.is_none();
             running.has_start_timed_out = is_starting && deadline.is_some_and(|deadline| now >= deadline);
-            self.trouble = Some(error);
+            self.error = Some(error);
         }
     }
 
@@ -216,7 +221,7 @@ impl Replica {
             && let Some(failure) = &health.last
         {
             let cause = Cause::NotAlive { check: health.check_text(self.port()), saw: failure.clone() };
-            self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
+            self.error = Some(ReplicaError { at: now, cause, retry_at: None });
         }
     }
 
@@ -253,18 +258,20 @@ impl Replica {
         probes.find(|health| health.has_timed_out())?.error(self.port(), None)
     }
 
-    pub fn take_listening(&mut self, action: ActionId, sockets: Option<Vec<SocketAddr>>) -> bool {
+    pub fn handle_listening(&mut self, action: ActionId, sockets: Option<Vec<SocketAddr>>) -> bool {
         let Stage::Running(running) = &mut self.stage else { return false };
         if running.inspecting != Some(action) {
             return false;
         }
+
         running.inspecting = None;
         let tries = running.readiness.as_ref().map_or(0, |health| health.tries);
         running.inspect_after = tries.max(INSPECT_AFTER).saturating_mul(2);
         running.listening.clone_from(&sockets);
-        if let Some(ReplicaError { cause: Cause::ProbeFailing { listening, .. }, .. }) = &mut self.trouble {
+        if let Some(ReplicaError { cause: Cause::ProbeFailing { listening, .. }, .. }) = &mut self.error {
             *listening = sockets;
         }
+
         true
     }
 

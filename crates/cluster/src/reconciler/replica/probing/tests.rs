@@ -36,7 +36,7 @@ impl Harness {
     fn start(desired: DesiredReplica) -> Harness {
         let mut replica = Replica::new(ReplicaId(1), desired.service.clone(), desired.revision, Stage::Stopped, START);
         replica.desired = Some(Arc::new(desired));
-        replica.running(Some(address()), START, START);
+        replica.mark_running(Some(address()), START, START);
         Harness { replica, now: START, actions: 0, pending: Vec::new(), restarts: Vec::new() }
     }
 
@@ -51,9 +51,9 @@ impl Harness {
         let end = self.now + Duration::from_secs(seconds);
         while self.now < end {
             for (_, action, result) in self.pending.extract_if(.., |(at, ..)| *at <= self.now) {
-                self.replica.take_probe(action, result.as_ref(), self.now);
+                self.replica.handle_probe_result(action, result.as_ref(), self.now);
             }
-            while let Some(operation) = self.replica.want(self.now) {
+            while let Some(operation) = self.replica.next_operation(self.now) {
                 let is_liveness = operation == NextOperation::Probe(ProbeKind::Liveness);
                 self.execute(operation, if is_liveness { liveness } else { readiness });
             }
@@ -75,15 +75,15 @@ impl Harness {
                     Response::EngineDown => (Duration::ZERO, None),
                 };
                 self.pending.push((self.now + delay, action, result));
-                self.replica.begin(action, operation, None, self.now);
+                self.replica.start_operation(action, operation, None, self.now);
             }
             NextOperation::Restart => {
                 self.restarts.push(self.now.since(START).as_secs());
-                self.replica.begin(action, operation, Some(PendingOperation::Restarting), self.now);
-                self.replica.take_result(action, ActionResult::Stopped, self.now);
-                self.replica.running(Some(address()), self.now, self.now);
+                self.replica.start_operation(action, operation, Some(PendingOperation::Restarting), self.now);
+                self.replica.handle_result(action, ActionResult::Stopped, self.now);
+                self.replica.mark_running(Some(address()), self.now, self.now);
             }
-            NextOperation::Inspect => self.replica.begin(action, operation, None, self.now),
+            NextOperation::Inspect => self.replica.start_operation(action, operation, None, self.now),
             other => panic!("unexpected operation {other:?}"),
         }
     }

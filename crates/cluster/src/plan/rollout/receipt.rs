@@ -1,0 +1,83 @@
+//! Measures a service's traffic before, during and after a rollout, and records it in the rollout's receipt.
+
+use orca_model::command::step::Step;
+use orca_model::state::{Baseline, Direction, Outcome, Receipt, Rollout, RolloutFailure, Window};
+
+use super::{AFTER_WINDOW, Pass};
+
+impl Pass<'_> {
+    /// Whether the rollout's baseline counters are missing or can be taken closer to its start. The initial baseline is
+    /// the last counts before the rollout, which may be one report old. The first counts after the start are better, as
+    /// long as the rollout cannot have affected requests: no table lists its replicas, and none is leaving.
+    pub(super) fn needs_baseline(&self, rollout: &Rollout) -> bool {
+        let Some(baseline) = &rollout.baseline else { return true };
+        baseline.at < rollout.started
+            && self.view.inventory.all().all(|(_, observed)| observed.traffic.at >= rollout.started)
+            && self.leaving.is_empty()
+            && !self.fresh.iter().any(|replica| replica.placement.since >= rollout.started && replica.is_ready())
+            && self.view.tally(self.name) != baseline.tally
+    }
+
+    pub(super) fn record_baseline(&mut self) {
+        let at = self.view.counted_at();
+        let tally = self.view.tally(self.name);
+        let before = self.view.recent.get(self.name).cloned().unwrap_or_default();
+        self.step(Step::Begin { service: self.name.clone(), baseline: Baseline { at, tally, before } });
+    }
+
+    pub(super) fn settle(&mut self, rollout: &Rollout, outcome: Outcome) {
+        let failure = match &rollout.direction {
+            Direction::Forward => None,
+            Direction::Back { why } => Some(why.clone()),
+        };
+        let receipt = Box::new(self.receipt(rollout, outcome, failure));
+        self.step(Step::Settle { service: self.name.clone(), receipt });
+    }
+
+    pub(super) fn receipt(&self, rollout: &Rollout, outcome: Outcome, failure: Option<RolloutFailure>) -> Receipt {
+        let counted_at = self.view.counted_at();
+        let (before, during): (Window, Window) = match &rollout.baseline {
+            Some(baseline) => {
+                let counted = self.view.counted_since(self.name, &baseline.tally, baseline.at);
+                (baseline.before.clone(), Window::between(baseline.at, counted_at, &counted))
+            }
+            None => Default::default(),
+        };
+
+        Receipt {
+            revision: rollout.to,
+            from: rollout.from,
+            outcome,
+            started: rollout.started,
+            ended: self.view.now,
+            replaced: rollout.replaced,
+            before,
+            during: Window { cut: during.cut.saturating_add(rollout.cut), ..during },
+            after: None,
+            failure,
+            gap_ms: self.gap_ms(rollout, outcome),
+            was_ready: outcome != Outcome::Done && rollout.verification.is_some(),
+            tally: self.view.tally(self.name),
+        }
+    }
+
+    /// The time from the removal of the old replicas until the new ones served, if the new ones had to wait for the
+    /// old.
+    fn gap_ms(&self, rollout: &Rollout, outcome: Outcome) -> Option<u64> {
+        let left = rollout.left.filter(|_| outcome == Outcome::Done)?;
+        let verified_from = rollout.verification.as_ref().map(|verification| verification.started);
+        let served = verified_from.filter(|started| *started >= left).unwrap_or(self.view.now);
+        u64::try_from(served.since(left).as_millis()).ok()
+    }
+
+    pub(super) fn complete_receipts(&mut self) {
+        let Some(receipt) = self.deployed.receipts.back() else { return };
+        let due = receipt.during.to + AFTER_WINDOW;
+        let counted_at = self.view.counted_at();
+        if receipt.after.is_none() && (counted_at >= due || self.deployed.rollout.is_some()) {
+            let counted = self.view.counted_since(self.name, &receipt.tally, receipt.during.to);
+            let after = Window::between(receipt.during.to, counted_at, &counted);
+            self.step(Step::Complete { service: self.name.clone(), revision: receipt.revision, after });
+        }
+    }
+}

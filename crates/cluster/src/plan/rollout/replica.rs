@@ -1,0 +1,63 @@
+//! A replica's placement together with its node's latest report.
+
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::{Phase, ReplicaReport};
+use orca_model::state::{Placement, PlacementState};
+use orca_model::time::Timestamp;
+
+use crate::plan::next::ready_from;
+
+/// A replica and its node's report on it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PlacedReplica<'a> {
+    pub(super) id: ReplicaId,
+    pub(super) placement: &'a Placement,
+    pub(super) report: Option<&'a ReplicaReport>,
+    /// Its node was declared dead.
+    pub(super) lost: bool,
+    /// Its node is unreachable, so its last report cannot justify stopping another replica.
+    pub(super) unreachable: bool,
+    /// Its node is drained, and the replica can move.
+    pub(super) drained: bool,
+}
+
+impl PlacedReplica<'_> {
+    pub(super) fn is_ready(&self) -> bool {
+        !self.lost && !self.unreachable && self.report.is_some_and(|report| report.phase == Phase::Ready)
+    }
+
+    /// Whether the replica fails a probe that was changed while it was running.
+    pub(super) fn fails_new_probe(&self) -> bool {
+        self.report.is_some_and(|report| report.on_trial && report.trouble.is_some())
+    }
+
+    pub(super) fn is_on_trial(&self) -> bool {
+        self.report.is_some_and(|report| report.on_trial)
+    }
+
+    /// Whether the replica is ready according to the current probes.
+    pub(super) fn is_settled(&self) -> bool {
+        self.is_ready() && !self.is_on_trial()
+    }
+
+    /// See [`ready_from`].
+    pub(super) fn ready_from(&self, now: Timestamp) -> Timestamp {
+        // A pull on an unreachable node may have finished long ago.
+        ready_from(self.placement, self.report.filter(|_| !self.lost && !self.unreachable), now)
+    }
+
+    pub(super) fn is_prepared(&self) -> bool {
+        self.placement.state == PlacementState::Prepare
+    }
+
+    /// Whether the replica only needs to be started, or already was. A prepared replica on an unreachable node does not
+    /// count.
+    pub(super) fn could_start(&self) -> bool {
+        let is_known = !self.lost && !self.unreachable;
+        !self.is_prepared() || is_known && self.report.is_some_and(|report| report.phase == Phase::Prepared)
+    }
+
+    pub(super) fn is_gone(&self) -> bool {
+        self.lost || self.report.is_some_and(|report| report.phase == Phase::Gone)
+    }
+}

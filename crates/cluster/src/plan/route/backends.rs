@@ -1,0 +1,209 @@
+//! Builds one service's entry in the routing tables: its backends, their weights, and its proxy settings.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use orca_model::id::{NodeId, Revision, ServiceName};
+use orca_model::network;
+use orca_model::route::{Absence, Backend, Endpoint, Reach, Rewrite, Upstream};
+use orca_model::spec::{Service, Strategy};
+use orca_model::state::{Deployed, Direction, Placement, PlacementState, Rollout, State};
+use orca_model::version::ClusterVersion;
+
+use super::{is_routed, unready};
+use crate::view::View;
+
+/// The approximate sum of a service's backend weights when they are unequal.
+const WEIGHT_TOTAL: u32 = 1000;
+/// The port at which containers reach a module, as in `http://name`.
+const MODULE_PORT: u16 = 80;
+/// The approximate duration of a graceful WebSocket close.
+const CLOSE_TIME: Duration = Duration::from_secs(1);
+
+/// A service's entry in the tables, without its replicas on the `hidden` nodes. A new input must also be compared in
+/// [`cache`](super::cache).
+pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, hidden: &[NodeId]) -> Upstream {
+    let spec = deployed.spec();
+    // A service may be switching between a container and a module.
+    let is_module =
+        |revision| deployed.revisions.get(&revision).map_or(spec.is_module(), |record| record.spec.is_module());
+    let template = deployed.template();
+    let mut old = Vec::new();
+    let mut new = Vec::new();
+    let mut has_placement = false;
+    let lists_portless = lists_portless(view.state, name, deployed);
+
+    for (replica, placement) in view.state.placements_of(name) {
+        if placement.state != PlacementState::Serve {
+            continue;
+        }
+        has_placement = true;
+
+        let Some(report) = view.serving_report(replica, placement) else { continue };
+        let address = if lists_portless { report.address } else { report.service_address() };
+        let reachable = is_module(placement.revision) || address.is_some();
+        if !reachable || hidden.contains(&placement.node) {
+            continue;
+        }
+
+        let Placement { revision, node, .. } = *placement;
+        let protocol = deployed.record_for(revision).map_or(spec.edge.protocol, |record| record.spec.edge.protocol);
+        let routed = address.filter(|address| is_routed(view.state, placement, *address));
+        let backend = Backend { replica, revision, reach: Reach::Via(node), routed, weight: 1, protocol };
+        if placement.revision == template { new.push(backend) } else { old.push(backend) }
+    }
+
+    if let Some(rollout) = &deployed.rollout {
+        split_traffic(deployed, rollout, &mut old, &mut new);
+    }
+
+    let mut backends = old;
+    backends.append(&mut new);
+
+    let is_abandoned = deployed.settled.is_none() && deployed.rollout.is_none();
+    let is_swapped = deployed.rollout.as_ref().is_some_and(|rollout| rollout.left.is_some());
+    let is_moved = view.state.is_stopped_for_move(name) && deployed.removal.is_none();
+    let absence = match deployed.wanted() {
+        _ if is_moved => Absence::Failing,
+        _ if deployed.stopped || deployed.removal.is_some() => Absence::Stopped,
+        0 => Absence::ScaledToZero,
+        _ if is_swapped || is_abandoned || has_placement && deployed.settled.is_some() => Absence::Failing,
+        _ => Absence::Starting,
+    };
+
+    let module = match backends.as_slice() {
+        [] => spec.is_module(),
+        backends => backends.iter().any(|backend| is_module(backend.revision)),
+    };
+
+    // With replicas of two revisions, use the longest timeout so that neither is cut short by the other's setting.
+    let records = backends.iter().filter_map(|backend| deployed.record_for(backend.revision));
+    let response_timeout =
+        records.clone().map(|record| record.spec.response_timeout()).max().unwrap_or_else(|| spec.response_timeout());
+    let response_head_max = records.filter_map(|record| record.spec.response_head_max).max().or(spec.response_head_max);
+
+    let deploy = &spec.deploy;
+    let hold = (is_swapped || is_moved).then_some(deploy.hold);
+    let websocket_drain = match is_swapped {
+        // Their backend stops now, and no replacement is available in the meantime.
+        true => Duration::ZERO,
+        // Leave clients time to respond before the drain timeout.
+        false => deploy.websocket_drain.min(deploy.drain_timeout.saturating_sub(CLOSE_TIME)),
+    };
+
+    let leaving = view
+        .state
+        .placements_of(name)
+        .filter_map(|(replica, placement)| match placement.state {
+            PlacementState::Serve | PlacementState::Prepare | PlacementState::Once { .. } => None,
+            PlacementState::Drain { .. } => Some((replica, websocket_drain)),
+            PlacementState::Stop { .. } => Some((replica, Duration::ZERO)),
+        })
+        .collect();
+
+    let edge = spec.edge.clone();
+    // An older node would ignore these fields, and nodes would disagree.
+    let is_v2 = view.state.version >= ClusterVersion::V2;
+    let rewrites = if is_v2 { rewrites(deployed, &backends) } else { BTreeMap::new() };
+    let measured = is_v2 && is_measured(deployed);
+    let secrets = edge
+        .secrets()
+        .filter_map(|secret| Some((secret.to_owned(), view.state.secret(&name.project, secret)?.0)))
+        .collect();
+
+    let endpoint = Endpoint {
+        address: deployed.address_index.and_then(|index| network::address(view.state.settings.service_cidr(), index)),
+        port: if module { Some(spec.port.unwrap_or(MODULE_PORT)) } else { spec.listens_on().map(|(port, _)| port) },
+        internal: spec.internal,
+    };
+
+    Upstream {
+        unready: if is_v2 { unready::replicas(view, name, &backends, hidden) } else { Vec::new() },
+        backends,
+        absence,
+        response_timeout,
+        response_head_max,
+        module,
+        hold,
+        leaving,
+        edge,
+        rewrites,
+        secrets,
+        endpoint,
+        dotted_aliases: spec.dotted_aliases.iter().filter(|_| deployed.removal.is_none()).cloned().collect(),
+        measured,
+        follows_deadlines: is_v2 && spec.follows_deadlines(),
+    }
+}
+
+/// Removes or weights backends according to the rollout's strategy. `new` has those of the current template.
+fn split_traffic(deployed: &Deployed, rollout: &Rollout, old: &mut Vec<Backend>, new: &mut Vec<Backend>) {
+    // During a rollback, the replicas of the new revision leave.
+    let is_forward = rollout.direction == Direction::Forward;
+    let is_complete = new.len() >= deployed.wanted() as usize;
+    let (candidates, previous) = if is_forward { (new, old) } else { (old, new) };
+
+    match deployed.revisions.get(&rollout.to).map(|record| record.spec.deploy.strategy) {
+        // An aborted revision gets no more requests once there are enough replicas without it.
+        _ if !is_forward && is_complete => candidates.clear(),
+        // During `min_healthy_secs` the old replicas run without requests, unless no new one is ready.
+        Some(Strategy::BlueGreen) if is_forward && rollout.verification.is_some() && !candidates.is_empty() => {
+            previous.clear()
+        }
+        // All traffic switches together, provided that the old replicas still serve.
+        Some(Strategy::BlueGreen) if is_forward && !previous.is_empty() => candidates.clear(),
+        Some(Strategy::Canary { weight }) if !rollout.promoted && !previous.is_empty() && !candidates.is_empty() => {
+            distribute_weight(candidates, u32::from(weight));
+            distribute_weight(previous, 100 - u32::from(weight));
+        }
+        _ => {}
+    }
+}
+
+/// The share of requests that an unpromoted canary receives.
+pub(super) fn canary_weight(deployed: &Deployed) -> Option<u8> {
+    let rollout = deployed.rollout.as_ref().filter(|rollout| rollout.direction == Direction::Forward)?;
+    match deployed.revisions.get(&rollout.to)?.spec.deploy.strategy {
+        Strategy::Canary { weight } if !rollout.promoted => Some(weight),
+        Strategy::Canary { .. } | Strategy::Rolling | Strategy::Recreate | Strategy::BlueGreen => None,
+    }
+}
+
+/// Whether a canary with `auto_promote` runs. This includes its start, so that connections opened meanwhile count later.
+fn is_measured(deployed: &Deployed) -> bool {
+    canary_weight(deployed).is_some()
+        && deployed.spec().deploy.auto_promote.is_some()
+        && deployed.settled_record().is_some_and(|settled| settled.template != deployed.template())
+}
+
+/// Whether the replicas of a service without a port are listed, with port 0, so that its name works on every node. They
+/// are not while a port is being added or removed, because routes and exposed ports could then lead to them.
+fn lists_portless(state: &State, name: &ServiceName, deployed: &Deployed) -> bool {
+    let has_port = |spec: &Service| spec.is_module() || spec.listens_on().is_some();
+    if state.version < ClusterVersion::V2 || has_port(deployed.spec()) {
+        return false;
+    }
+
+    let serves_port = state.placements_of(name).any(|(_, placement)| {
+        let record = deployed.revisions.get(&placement.revision);
+        placement.state == PlacementState::Serve && record.is_some_and(|record| has_port(&record.spec))
+    });
+
+    let has_route = deployed.settled_record().is_some_and(|record| !record.spec.routes.is_empty())
+        || state.routes.values().any(|holder| holder == name);
+    !serves_port && !has_route
+}
+
+fn rewrites(deployed: &Deployed, backends: &[Backend]) -> BTreeMap<Revision, Rewrite> {
+    let rewrite = |revision| Some((revision, Rewrite::between(&deployed.record_for(revision)?.spec, deployed.spec())?));
+    let others = backends.iter().map(|backend| backend.revision).filter(|revision| *revision != deployed.template());
+    others.filter_map(rewrite).collect()
+}
+
+/// Sets equal weights, so that these backends together receive this percentage of the requests.
+fn distribute_weight(backends: &mut [Backend], percent: u32) {
+    let weight = WEIGHT_TOTAL * percent / 100 / u32::try_from(backends.len()).unwrap_or(u32::MAX).max(1);
+    for backend in backends {
+        backend.weight = u16::try_from(weight).unwrap_or(u16::MAX).max(1);
+    }
+}

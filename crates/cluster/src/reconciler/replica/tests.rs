@@ -1,0 +1,161 @@
+use orca_model::id::Label;
+use orca_model::report::replica::{Cause, ExitReason, ProbeFailure};
+
+use super::*;
+use crate::reconciler::{ActionResult, Condition};
+
+const START: Timestamp = Timestamp(1_000_000);
+
+/// A replica that has run for a minute and has been ready for nearly as long.
+fn serving() -> Replica {
+    let label = Label::new("web").unwrap();
+    let service = ServiceName::new(label.clone(), label);
+    let mut replica = Replica::new(ReplicaId(1), service, Revision(1), Stage::Stopped, START);
+    replica.desired = Some(Arc::new(crate::reconciler::run::tests::job(&[])));
+    replica.mark_running(None, START, START);
+    replica
+}
+
+fn exited(code: i64) -> Condition {
+    Condition::Exited(Exited { code, out_of_memory: false, last_lines: vec!["bye".to_owned()] })
+}
+
+fn fail_probes(replica: &mut Replica, times: u32) {
+    for _ in 0..times {
+        replica.start_probe(ProbeKind::Readiness, ActionId(1), START);
+        replica.handle_probe_result(ActionId(1), Some(&Err(ProbeFailure::Refused)), START);
+    }
+}
+
+fn inspect_sockets(replica: &mut Replica, sockets: &[&str]) {
+    assert_eq!(replica.next_operation(START), Some(NextOperation::Inspect));
+    let Stage::Running(running) = &mut replica.stage else { panic!("the replica is running") };
+    running.inspecting = Some(ActionId(9));
+    let sockets = sockets.iter().map(|socket| socket.parse().unwrap()).collect();
+    assert!(replica.handle_listening(ActionId(9), Some(sockets)));
+    assert_eq!(replica.next_operation(START), None);
+}
+
+fn set_busy(replica: &mut Replica, pending: PendingOperation) {
+    replica.stage = Stage::Busy(ActionId(9), pending);
+}
+
+fn exit_reason_and_failures(replica: &Replica) -> (Option<ExitReason>, u32) {
+    (replica.last_exit.as_ref().map(|exit| exit.ending.clone()), replica.failures)
+}
+
+#[test]
+fn the_wait_for_an_exit_status_does_not_count_as_uptime() {
+    let mut replica = serving();
+    let Stage::Running(running) = &mut replica.stage else { panic!("the replica is running") };
+    running.ready = false;
+    running.ready_since = None;
+    replica.ready_after_ms = None;
+    replica.failures = 2;
+    replica.handle_exiting(START);
+    assert_eq!(replica.deadline(), None);
+    assert!(!replica.mark_ready_if_steady(START + backoff::STEADY_AFTER));
+    assert_eq!((replica.phase(), replica.ready_after_ms), (Phase::Starting, None));
+
+    replica.handle_exit(Exited::default(), START + backoff::STEADY_AFTER + backoff::STABLE_AFTER);
+    assert_eq!(replica.failures, 3);
+}
+
+#[test]
+fn a_process_that_listens_late_is_inspected_again() {
+    let mut replica = serving();
+    replica.desired = Some(Arc::new(DesiredReplica {
+        readiness: Some(crate::reconciler::health::default_readiness()),
+        ..crate::reconciler::run::tests::job(&[])
+    }));
+
+    replica.mark_running(None, START, START);
+    fail_probes(&mut replica, 3);
+    inspect_sockets(&mut replica, &[]);
+    fail_probes(&mut replica, 3);
+    inspect_sockets(&mut replica, &["127.0.0.1:8000"]);
+    let Some(ReplicaError { cause: Cause::ProbeFailing { listening, .. }, .. }) = &replica.error else {
+        panic!("{:?}", replica.error)
+    };
+    assert_eq!(listening.as_deref(), Some(&["127.0.0.1:8000".parse().unwrap()][..]));
+}
+
+#[test]
+fn a_restart_that_the_engine_refuses_is_tried_again() {
+    let mut replica = serving();
+    replica.stage = Stage::Busy(ActionId(9), PendingOperation::Restarting);
+    let no_engine = Cause::NoEngine { reason: "connection refused".to_owned() };
+    replica.handle_result(ActionId(9), ActionResult::Failed(no_engine.clone()), START);
+    assert_eq!(replica.phase(), Phase::BackOff);
+    assert!(replica.holds_volumes(), "it may be running");
+    assert_eq!(replica.next_operation(START), None);
+
+    let (due, _) = replica.deadline().unwrap();
+    assert_eq!(replica.next_operation(due), Some(NextOperation::Restart));
+    assert_eq!(replica.error.map(|error| error.cause), Some(no_engine));
+}
+
+#[test]
+fn an_exit_during_an_engine_outage_is_a_failure_only_with_an_error_code() {
+    let later = START + Duration::from_secs(60);
+    for (code, expected) in [
+        (SIGTERMED, (Some(ExitReason::WithEngine), 0)),
+        (0, (Some(ExitReason::WithEngine), 0)),
+        (1, (Some(ExitReason::Own), 1)),
+    ] {
+        let mut replica = serving();
+        replica.handle_discovery(None, exited(code), later);
+        assert_eq!(exit_reason_and_failures(&replica), expected, "{code}");
+    }
+
+    // The very first list implies nothing about when or why the replica exited.
+    let mut replica = serving();
+    replica.stage = Stage::Unknown;
+    replica.handle_discovery(None, exited(SIGTERMED), later);
+    assert_eq!(exit_reason_and_failures(&replica), (Some(ExitReason::Own), 1));
+}
+
+#[test]
+fn setup_errors_are_cleared_when_the_replica_starts() {
+    let mut replica = serving();
+
+    set_busy(&mut replica, PendingOperation::Fetching);
+    let cause = Cause::PullFailed { image: "web:1".to_owned(), reason: "EOF".to_owned(), present: false };
+    replica.handle_result(ActionId(9), ActionResult::Failed(cause), START);
+    set_busy(&mut replica, PendingOperation::Fetching);
+    assert!(replica.error.is_some());
+    let fetched = ActionResult::Fetched { image: "web:1".to_owned(), digest: None, pulled: None };
+    replica.handle_result(ActionId(9), fetched, START);
+    assert_eq!(replica.error, None);
+
+    replica.wait_for_volume("web/data".to_owned(), ReplicaId(7), START);
+    set_busy(&mut replica, PendingOperation::Starting);
+    assert!(replica.error.is_some());
+    replica.handle_result(ActionId(9), ActionResult::Started { address: None, has_check: false }, START);
+    assert_eq!(replica.error, None);
+    // The previous exit is reported until the replica is ready.
+    replica.handle_exit(Exited { code: 1, ..Exited::default() }, START);
+    replica.desired = Some(Arc::new(DesiredReplica {
+        readiness: Some(crate::reconciler::health::default_readiness()),
+        ..crate::reconciler::run::tests::job(&[])
+    }));
+    set_busy(&mut replica, PendingOperation::Starting);
+    replica.handle_result(ActionId(9), ActionResult::Started { address: None, has_check: false }, START);
+    assert_eq!(replica.error.map(|error| error.cause), Some(Cause::Exited));
+}
+
+#[test]
+fn an_exit_just_before_an_engine_outage_is_attributed_to_the_engine() {
+    let no_engine = || ActionResult::Failed(Cause::NoEngine { reason: "connection refused".to_owned() });
+    for (pause, expected) in
+        [(Duration::from_secs(2), (Some(ExitReason::WithEngine), 0)), (ENGINE_STOP_MAX * 2, (Some(ExitReason::Own), 1))]
+    {
+        let mut replica = serving();
+        replica.handle_exit(Exited { code: SIGTERMED, ..Exited::default() }, START + Duration::from_secs(60));
+        assert_eq!(exit_reason_and_failures(&replica), (Some(ExitReason::Own), 1));
+        let now = START + Duration::from_secs(60) + pause;
+        replica.stage = Stage::Busy(ActionId(9), PendingOperation::Starting);
+        replica.handle_result(ActionId(9), no_engine(), now);
+        assert_eq!(exit_reason_and_failures(&replica), expected);
+    }
+}

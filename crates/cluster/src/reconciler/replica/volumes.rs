@@ -1,0 +1,92 @@
+//! The volumes that a replica uses exclusively. The reconciler starts no replica while another one holds such a volume.
+
+use orca_model::desired::{DesiredPhase, Workload};
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::{Cause, ReplicaError};
+use orca_model::spec::VolumeSource;
+use orca_model::time::Timestamp;
+use orca_model::volume::Location;
+
+use super::{PendingOperation, Replica, RetryFrom, Stage};
+
+impl Replica {
+    /// Whether its process may be running, so that its volumes are not free.
+    pub fn holds_volumes(&self) -> bool {
+        match &self.stage {
+            // A prepared replica has never been started. Otherwise the checkpoint would record that it should run.
+            Stage::Unknown | Stage::Unreadable(_) => self.desired_phase() != DesiredPhase::Prepare,
+            Stage::Running(_) => true,
+            Stage::Busy(_, pending) => match pending {
+                PendingOperation::Starting | PendingOperation::Restarting | PendingOperation::Stopping => true,
+                PendingOperation::Fetching | PendingOperation::Creating | PendingOperation::Removing => false,
+            },
+            Stage::BackOff { retry_from, .. } => matches!(retry_from, RetryFrom::Stop | RetryFrom::Restart),
+            Stage::Pending | Stage::Stopped | Stage::Ended | Stage::Gone => false,
+        }
+    }
+
+    /// Writable named volumes, as the runtime knows them.
+    pub fn volumes(&self) -> Vec<String> {
+        let Some(desired) = &self.desired else { return Vec::new() };
+        let Workload::Container(container) = &desired.workload else { return Vec::new() };
+
+        container
+            .volumes
+            .iter()
+            .filter(|volume| !volume.read_only)
+            .filter_map(|volume| match &volume.source {
+                VolumeSource::Named(name) => Some(format!("{}/{name}", self.service.project)),
+                VolumeSource::Host(_) => None,
+            })
+            .collect()
+    }
+
+    /// The first volume that the two replicas cannot use concurrently. Services that share a volume can use it
+    /// together.
+    pub fn contended_volume(&self, other: &Replica) -> Option<String> {
+        let other_volumes = if self.service == other.service { other.volumes() } else { Vec::new() };
+        self.volumes().into_iter().find(|volume| other_volumes.contains(volume))
+    }
+
+    /// The first image volume or host directory that the two replicas cannot use concurrently. These become exclusive
+    /// while replicas run, so two may hold one until the leader has stopped one of them.
+    pub fn contended_mount(&self, other: &Replica) -> Option<String> {
+        let is_contended = |own: &&Location| other.exclusive_mounts().any(|other_mount| other_mount == *own);
+        let contended = self.exclusive_mounts().find(is_contended).filter(|_| self.service == other.service);
+        contended.map(|(Location::Docker(name) | Location::Host(name))| name.clone())
+    }
+
+    /// A Docker volume or host path to which both replicas write, whatever their services are.
+    pub fn common_storage(&self, other: &Replica) -> Option<String> {
+        let own = self.container()?;
+        let common = other.exclusive_mounts().find(|location| match location {
+            Location::Docker(_) => self.exclusive_mounts().any(|mounted| mounted == *location),
+            // The host directory of a new service has no record yet.
+            Location::Host(path) => {
+                own.volumes.iter().any(|mount| !mount.read_only && mount.source == VolumeSource::Host(path.clone()))
+            }
+        });
+
+        common.map(|(Location::Docker(name) | Location::Host(name))| name.clone())
+    }
+
+    fn exclusive_mounts(&self) -> impl Iterator<Item = &Location> {
+        let mounts = self.container().into_iter().flat_map(|container| container.mounts.values());
+        mounts.filter(|mount| mount.exclusive).map(|mount| &mount.location)
+    }
+
+    /// Records that the replica must wait for a volume that another replica holds. Always returns false.
+    pub fn wait_for_volume(&mut self, volume: String, by: ReplicaId, now: Timestamp) -> bool {
+        let cause = Cause::VolumeBusy { volume, by };
+        if self.error.as_ref().map(|error| &error.cause) != Some(&cause) {
+            self.error = Some(ReplicaError { at: now, cause, retry_at: None });
+        }
+
+        // The backoff has expired, so the replica now waits only for the volume.
+        if matches!(self.stage, Stage::BackOff { .. }) {
+            self.enter(Stage::Stopped, now);
+        }
+
+        false
+    }
+}

@@ -1,0 +1,716 @@
+use orca_model::desired::{Container, DesiredReplica, RUN_WITHIN};
+use orca_model::id::{Label, Revision, ServiceName};
+use orca_model::report::replica::ProbeFailure;
+use orca_model::route::{Absence, Backend, Reach, Tables, Upstream};
+use orca_model::spec::{Check, HostAccess, SecretsAs, Volume, VolumeSource};
+
+use super::run::tests::job;
+use super::*;
+
+fn desired(count: u64) -> DesiredState {
+    let number = DesiredStateVersion { term: 1, count };
+    let tables = Tables { number, ..Tables::default() };
+    DesiredState { number, generation: Generation(count), tables, ..DesiredState::default() }
+}
+
+pub(super) fn container() -> DesiredReplica {
+    let volume = Volume {
+        path: "/data".to_owned(),
+        source: VolumeSource::Named(Label::new("data").unwrap()),
+        subpath: None,
+        backup: None,
+        read_only: false,
+    };
+
+    let workload = Workload::Container(Container {
+        mounts: BTreeMap::new(),
+        image: "web:1".to_owned(),
+        digest: None,
+        pull: false,
+        registry: None,
+        command: vec![],
+        content: None,
+        awaits_digest: false,
+        secrets_as: SecretsAs::default(),
+        volumes: vec![volume],
+        host: HostAccess::default(),
+        init: None,
+        options: Default::default(),
+        gpus: Vec::new(),
+    });
+
+    DesiredReplica { workload, ..job(&[]) }
+}
+
+fn discovered(id: u64, condition: Condition) -> DiscoveredReplica {
+    let DesiredReplica { service, revision, .. } = container();
+    DiscoveredReplica { replica: ReplicaId(id), service, revision, digest: None, condition }
+}
+
+fn unreadable() -> Condition {
+    Condition::Unreadable { container: "0123456789ab".to_owned(), reason: "no".to_owned() }
+}
+
+fn next_tables(node: &mut Reconciler) -> Option<(ActionId, DesiredStateVersion)> {
+    let Action { id, task } = node.poll_action()?;
+    let Task::Apply { tables, .. } = task else { panic!("{task:?}") };
+    Some((id, tables.number))
+}
+
+#[test]
+fn a_path_change_applies_the_tables_again_after_those_in_progress() {
+    let now = Timestamp(1_000) + ORIENTATION_MAX;
+    let mut node = Reconciler::new(None, Timestamp(1_000));
+    node.handle_desired_state(desired(1), now);
+    let (first, number) = next_tables(&mut node).unwrap();
+    node.handle_path_change(now);
+    assert!(next_tables(&mut node).is_none());
+
+    let applied = || ActionResult::Applied { number, generation: Generation(1) };
+    node.handle_finished(first, applied(), now);
+    let (second, repeated) = next_tables(&mut node).unwrap();
+    assert_eq!((repeated, node.observed().1.0), (number, number));
+    assert!(node.is_busy());
+
+    node.handle_finished(second, applied(), now);
+    assert!(next_tables(&mut node).is_none() && !node.is_busy());
+}
+
+#[test]
+fn a_scheduled_run_may_wait_for_its_replica_as_long_as_it_may_be_late() {
+    let start = Timestamp(1_000) + ORIENTATION_MAX;
+    let mut node = Reconciler::new(None, Timestamp(1_000));
+    node.handle_desired_state(
+        DesiredState { replicas: BTreeMap::from([(ReplicaId(1), Arc::new(job(&[("a", start)])))]), ..desired(1) },
+        start,
+    );
+
+    let run = loop {
+        let Action { id, task } = node.poll_action().expect("the run is eventually started");
+        let result = match task {
+            Task::Fetch { .. } => ActionResult::Fetched { image: "m".to_owned(), digest: None, pulled: None },
+            Task::Create { .. } => ActionResult::Created,
+            Task::Start { .. } => ActionResult::Started { address: None, has_check: false },
+            Task::Apply { tables, generation, .. } => ActionResult::Applied { number: tables.number, generation },
+            Task::Run { due, until, .. } => break (due, until),
+            other => panic!("{other:?}"),
+        };
+        node.handle_finished(id, result, start);
+    };
+    assert_eq!(run, (start, start + RUN_WITHIN));
+}
+
+const FIRST: &str = "172.18.0.2:8080";
+const SECOND: &str = "172.18.0.3:8080";
+
+fn socket(address: &str) -> Option<SocketAddr> {
+    Some(address.parse().unwrap())
+}
+
+fn add_serving_replica(desired: &mut DesiredState, replica: u64, address: &str) {
+    let template = DesiredReplica { port: Some(8080), ..container() };
+    let template = match &template.workload {
+        Workload::Container(container) => {
+            let container = Container { volumes: Vec::new(), ..container.clone() };
+            DesiredReplica { workload: Workload::Container(container), ..template }
+        }
+        Workload::Module(_) => unreachable!("it is a container"),
+    };
+
+    let replica = ReplicaId(replica);
+    let service = ServiceName::new(Label::new("shop").unwrap(), Label::new(&format!("web-{replica}")).unwrap());
+    let revision = Revision(1);
+    let reach = Reach::Here(address.parse().unwrap());
+    let backend = Backend { replica, revision, reach, routed: None, weight: 1, protocol: Default::default() };
+    let upstream = Upstream {
+        backends: vec![backend],
+        absence: Absence::Failing,
+        response_timeout: Duration::from_secs(60),
+        module: false,
+        response_head_max: None,
+        measured: false,
+        follows_deadlines: false,
+        unready: Vec::new(),
+        dotted_aliases: Default::default(),
+        rewrites: Default::default(),
+        edge: Default::default(),
+        secrets: Default::default(),
+        hold: None,
+        leaving: Default::default(),
+        endpoint: Default::default(),
+    };
+
+    desired.tables.services.insert(service.clone(), Arc::new(upstream));
+    desired.replicas.insert(replica, Arc::new(DesiredReplica { service, ..template }));
+}
+
+/// Executes the reconciler's actions against simulated replicas, and records the tables in use.
+struct Harness {
+    node: Reconciler,
+    tables: Arc<Tables>,
+    /// The address at which each replica responds.
+    listeners: BTreeMap<ReplicaId, SocketAddr>,
+}
+
+impl Harness {
+    fn run_actions(&mut self, now: Timestamp) {
+        while let Some(Action { id, task }) = self.node.poll_action() {
+            let result = match task {
+                Task::Apply { tables, generation, .. } => {
+                    self.tables = tables;
+                    ActionResult::Applied { number: self.tables.number, generation }
+                }
+                Task::Probe { replica, address, .. } => {
+                    let responds = address.is_some() && self.listeners.get(&replica).copied() == address;
+                    ActionResult::Probed(if responds { Ok(()) } else { Err(ProbeFailure::Refused) })
+                }
+                Task::Start { replica, .. } => {
+                    ActionResult::Started { address: self.listeners.get(&replica).copied(), has_check: false }
+                }
+                other => panic!("{other:?}"),
+            };
+            self.node.handle_finished(id, result, now);
+        }
+
+        self.node.invariants();
+    }
+
+    fn handle_event(&mut self, event: RuntimeEvent, now: Timestamp) {
+        self.node.handle_seen(event, now);
+        self.run_actions(now);
+    }
+
+    /// The replicas that the proxy routes to, and their addresses.
+    fn routed(&self) -> BTreeMap<u64, String> {
+        let backends = self.tables.services.values().flat_map(|upstream| &upstream.backends);
+        backends.map(|backend| (backend.replica.0, backend.reach.address().unwrap().to_string())).collect()
+    }
+
+    fn report(&self, replica: u64) -> ReplicaReport {
+        ReplicaReport::clone(&self.node.observed().0[&ReplicaId(replica)])
+    }
+}
+
+#[test]
+fn a_restart_without_the_engine_keeps_running_containers_in_service() {
+    let start = Timestamp(1_000);
+    let mut checkpoint = desired(1);
+    add_serving_replica(&mut checkpoint, 1, FIRST);
+    add_serving_replica(&mut checkpoint, 2, SECOND);
+    let upstream = Arc::make_mut(checkpoint.tables.services.values_mut().last().unwrap());
+    upstream.unready = std::mem::take(&mut upstream.backends);
+
+    let mut node = Reconciler::new(Some(checkpoint), start);
+    for (id, address) in [(1, FIRST), (2, SECOND)] {
+        let running = Condition::Running { address: socket(address), since: start, has_check: true };
+        node.handle_seen(RuntimeEvent::Found(discovered(id, running)), start);
+    }
+
+    let phases: Vec<Phase> = node.observed().0.values().map(|report| report.phase).collect();
+    assert_eq!(phases, [Phase::Ready, Phase::Starting]);
+    let mut actions = std::iter::from_fn(|| node.poll_action());
+    assert!(actions.any(|action| matches!(action.task, Task::Apply { .. })), "the addresses are known");
+}
+
+/// Two serving replicas, discovered at the addresses in the checkpoint's tables.
+fn two_serving_replicas(start: Timestamp) -> Harness {
+    let mut checkpoint = desired(1);
+    add_serving_replica(&mut checkpoint, 1, FIRST);
+    add_serving_replica(&mut checkpoint, 2, SECOND);
+    let listeners = [(1, FIRST), (2, SECOND)].map(|(id, address)| (ReplicaId(id), socket(address).unwrap()));
+    let mut node = Reconciler::new(Some(checkpoint), start);
+    assert!(node.poll_action().is_none(), "the owners of the addresses are not known yet");
+    assert_eq!(node.poll_timeout().unwrap().0, start + ORIENTATION_MAX);
+
+    let running = |address| Condition::Running { address: socket(address), since: start, has_check: false };
+    node.handle_seen(RuntimeEvent::All(vec![discovered(1, running(FIRST)), discovered(2, running(SECOND))]), start);
+    let mut harness = Harness { node, tables: Arc::default(), listeners: listeners.into() };
+    harness.run_actions(start);
+    let expected = BTreeMap::from([(1, FIRST.to_owned()), (2, SECOND.to_owned())]);
+    assert_eq!(harness.routed(), expected);
+
+    harness
+}
+
+#[test]
+fn a_replica_leaves_the_tables_before_its_exit_status_is_known() {
+    let now = Timestamp(1_000_000);
+    let replica = ReplicaId(1);
+    let mut harness = two_serving_replicas(now);
+    harness.handle_event(RuntimeEvent::Exiting { replica }, now);
+    // Another container responds at its address.
+    let later = now + Duration::from_secs(10);
+    harness.node.handle_timeout(later);
+    harness.run_actions(later);
+    assert_eq!(harness.routed(), BTreeMap::from([(2, SECOND.to_owned())]));
+    assert_eq!((harness.report(1).phase, harness.report(1).last_exit), (Phase::Unready, None));
+
+    harness.handle_event(RuntimeEvent::Exited { replica, exited: Exited { code: 3, ..Exited::default() } }, later);
+    let report = harness.report(1);
+    assert_eq!((report.last_exit.map(|exit| exit.code), report.failures), (Some(3), 1));
+    let restarted = later + backoff::DELAY_MAX;
+    harness.node.handle_timeout(restarted);
+    harness.run_actions(restarted);
+    assert_eq!((harness.report(1).phase, harness.routed().len()), (Phase::Ready, 2));
+}
+
+#[test]
+fn a_process_that_exits_before_its_start_returns_is_never_ready() {
+    let now = Timestamp(1_000_000);
+    let replica = ReplicaId(1);
+    let mut harness = two_serving_replicas(now);
+
+    // The first restart has no delay. Its start is not executed yet.
+    harness.node.handle_seen(RuntimeEvent::Exited { replica, exited: Exited::default() }, now);
+    assert_eq!(harness.report(1).phase, Phase::Starting);
+
+    harness.handle_event(RuntimeEvent::Exiting { replica }, now);
+    assert_ne!(harness.report(1).phase, Phase::Ready);
+    assert!(!harness.routed().contains_key(&1));
+}
+
+#[test]
+fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner() {
+    let now = Timestamp(1_000_000);
+    let mut harness = two_serving_replicas(now);
+    // Both are taken off their network, and put back in the other order.
+    for replica in [1, 2] {
+        harness
+            .handle_event(RuntimeEvent::Running { replica: ReplicaId(replica), address: None, has_check: false }, now);
+        assert!(!harness.routed().contains_key(&replica));
+        let report = harness.report(replica);
+        let container = format!("orca-shop-web-r{replica}-r{replica}");
+        let cause = Cause::Disconnected { network: "orca-shop".to_owned(), container };
+        assert_eq!((report.phase, report.address), (Phase::Unready, None));
+        assert_eq!(report.trouble.map(|error| error.cause), Some(cause));
+    }
+    assert!(harness.routed().is_empty());
+    // A disconnected replica is not probed, so it is neither marked unhealthy nor restarted.
+    let later = now + Duration::from_secs(60);
+    harness.node.handle_timeout(later);
+    harness.run_actions(later);
+    assert_eq!(harness.report(1).restarts, 0);
+
+    // The replica has a new address but has not responded there yet.
+    harness
+        .handle_event(RuntimeEvent::Running { replica: ReplicaId(2), address: socket(FIRST), has_check: false }, later);
+    assert!(harness.routed().is_empty());
+    harness.listeners =
+        BTreeMap::from([(ReplicaId(2), socket(FIRST).unwrap()), (ReplicaId(1), socket(SECOND).unwrap())]);
+    let retry_at = later + Duration::from_secs(1);
+    harness.node.handle_timeout(retry_at);
+    harness.run_actions(retry_at);
+    // No leader is needed for it.
+    assert_eq!(harness.routed(), BTreeMap::from([(2, FIRST.to_owned())]));
+    harness.handle_event(
+        RuntimeEvent::Running { replica: ReplicaId(1), address: socket(SECOND), has_check: false },
+        retry_at,
+    );
+    assert_eq!(harness.routed(), BTreeMap::from([(1, SECOND.to_owned()), (2, FIRST.to_owned())]));
+    assert_eq!((harness.report(1).phase, harness.report(1).trouble), (Phase::Ready, None));
+    assert_eq!(harness.report(1).address, socket(SECOND));
+}
+
+#[test]
+fn a_container_that_cannot_be_inspected_after_a_restart_gets_no_requests_until_its_address_is_known() {
+    let now = Timestamp(1_000_000);
+    let mut checkpoint = desired(1);
+    add_serving_replica(&mut checkpoint, 1, FIRST);
+    add_serving_replica(&mut checkpoint, 2, SECOND);
+    let listeners = [(1, SECOND), (2, FIRST)].map(|(id, address)| (ReplicaId(id), socket(address).unwrap()));
+    let node = Reconciler::new(Some(checkpoint), now);
+    let mut harness = Harness { node, tables: Arc::default(), listeners: listeners.into() };
+    let running = |address| Condition::Running { address: socket(address), since: now, has_check: false };
+    harness.handle_event(RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, running(FIRST))]), now);
+    assert_eq!(harness.routed(), BTreeMap::from([(2, FIRST.to_owned())]));
+
+    harness.handle_event(RuntimeEvent::Found(discovered(1, running(SECOND))), now);
+    assert_eq!(harness.routed(), BTreeMap::from([(1, SECOND.to_owned()), (2, FIRST.to_owned())]));
+}
+
+#[test]
+fn an_exited_replica_leaves_the_tables_before_its_address_is_reassigned() {
+    let now = Timestamp(1_000_000);
+    let mut harness = two_serving_replicas(now);
+    harness.listeners.insert(ReplicaId(1), socket("172.18.0.4:8080").unwrap());
+    harness.node.handle_seen(RuntimeEvent::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
+    let (id, number) = next_tables(&mut harness.node).expect("tables are applied before the restart");
+    assert!(harness.tables.services.len() == 2, "the route stays and reports the missing backend");
+
+    harness.node.handle_finished(id, ActionResult::Applied { number, generation: Generation(1) }, now);
+    harness.run_actions(now);
+    let expected = BTreeMap::from([(1, "172.18.0.4:8080".to_owned()), (2, SECOND.to_owned())]);
+    let later = now + Duration::from_secs(5);
+    harness.node.handle_timeout(later);
+    harness.run_actions(later);
+    assert_eq!(harness.routed(), expected, "the restarted replica is routed at its new address");
+}
+
+#[test]
+fn the_replica_list_reveals_changes_during_a_gap_in_events() {
+    let now = Timestamp(1_000_000);
+    let mut harness = two_serving_replicas(now);
+    let later = now + Duration::from_secs(9);
+    let running = |address, since| Condition::Running { address: socket(address), since, has_check: false };
+    harness.handle_event(
+        RuntimeEvent::All(vec![discovered(1, running(SECOND, now)), discovered(2, running(FIRST, now))]),
+        later,
+    );
+    assert!(harness.routed().is_empty(), "neither has responded at its new address");
+    assert_eq!(harness.report(1).phase, Phase::Starting);
+
+    // A replica that was restarted in between is a new process, regardless of its address.
+    let mut harness = two_serving_replicas(now);
+    harness.listeners.clear();
+    harness.handle_event(
+        RuntimeEvent::All(vec![discovered(1, running(FIRST, later)), discovered(2, running(SECOND, now))]),
+        later,
+    );
+    assert_eq!((harness.report(1).phase, harness.report(2).phase), (Phase::Starting, Phase::Ready));
+}
+
+#[test]
+fn an_address_event_during_a_start_overrides_the_start_result() {
+    let now = Timestamp(1_000_000);
+    let mut harness = two_serving_replicas(now);
+    harness.node.handle_seen(RuntimeEvent::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
+    let mut start = None;
+
+    while let Some(Action { id, task }) = harness.node.poll_action() {
+        match task {
+            Task::Apply { tables, generation, .. } => {
+                harness.tables = tables;
+                let number = harness.tables.number;
+                harness.node.handle_finished(id, ActionResult::Applied { number, generation }, now);
+            }
+            Task::Start { .. } => start = Some(id),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    let start = start.expect("the replica restarts immediately");
+    harness
+        .node
+        .handle_seen(RuntimeEvent::Running { replica: ReplicaId(1), address: socket(FIRST), has_check: false }, now);
+    harness.node.handle_seen(RuntimeEvent::Running { replica: ReplicaId(1), address: None, has_check: false }, now);
+    harness.node.handle_finished(start, ActionResult::Started { address: socket(FIRST), has_check: false }, now);
+    harness.run_actions(now);
+    assert_eq!((harness.report(1).phase, harness.report(1).address), (Phase::Unready, None));
+    assert!(!harness.routed().contains_key(&1));
+}
+
+#[test]
+fn tables_that_could_not_be_applied_are_tried_again_and_do_not_hold_up_later_ones() {
+    let start = Timestamp(1_000) + ORIENTATION_MAX;
+    let mut node = Reconciler::new(None, Timestamp(1_000));
+    node.handle_desired_state(desired(1), start);
+    let (id, first) = next_tables(&mut node).unwrap();
+    let failed = || ActionResult::Failed(Cause::Refused { reason: "the agent failed at it".to_owned() });
+    node.handle_finished(id, failed(), start);
+    assert!(next_tables(&mut node).is_none(), "it would be tried without a pause");
+    assert_eq!(node.observed().1.0, DesiredStateVersion::default(), "they are not acknowledged");
+
+    let (retry_at, _reason) = node.poll_timeout().unwrap();
+    assert_eq!(retry_at, start + APPLY_RETRY_DELAY);
+    node.handle_timeout(retry_at);
+    let (id, second) = next_tables(&mut node).unwrap();
+    assert_eq!(second, first);
+    node.handle_finished(id, failed(), retry_at);
+    node.handle_desired_state(desired(2), retry_at);
+    node.handle_timeout(retry_at + APPLY_RETRY_DELAY);
+    let (id, third) = next_tables(&mut node).unwrap();
+    assert_eq!(third.count, 2);
+    node.handle_finished(
+        id,
+        ActionResult::Applied { number: third, generation: Generation(2) },
+        retry_at + APPLY_RETRY_DELAY,
+    );
+    assert_eq!((node.observed().1.0, node.poll_timeout()), (third, None));
+}
+
+#[test]
+fn tables_are_acknowledged_once_the_predecessor_stops_routing() {
+    let now = Timestamp(1_000);
+    let mut node = Reconciler::new(Some(desired(1)), now);
+    node.handle_legacy(HandoverCounters { is_choosing: true, ..HandoverCounters::default() }, now);
+    let (id, number) = next_tables(&mut node).unwrap();
+    node.handle_finished(id, ActionResult::Applied { number, generation: Generation(1) }, now);
+    assert_eq!(node.observed().1, Default::default());
+
+    node.take_changed();
+    node.handle_legacy(HandoverCounters::default(), now);
+    assert!(node.take_changed(), "it is worth a report");
+    assert_eq!(node.observed().1, (number, Generation(1)));
+}
+
+#[test]
+fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
+    let start = Timestamp(1_000);
+    let mut checkpoint = desired(1);
+    checkpoint.replicas.insert(ReplicaId(1), Arc::new(job(&[])));
+    let mut node = Reconciler::new(Some(checkpoint), start);
+    let action = node.poll_action().expect("the fetch starts immediately");
+    assert!(matches!(action.task, Task::Fetch { .. }), "{:?}", action.task);
+    assert!(node.poll_action().is_none(), "the module cannot respond yet");
+
+    // It takes longer to compile than a first report waits.
+    let (reports, _reason) = node.poll_timeout().unwrap();
+    assert_eq!(reports, start + ORIENTATION_MAX);
+    node.handle_timeout(reports);
+    assert!(node.is_oriented(reports) && node.poll_action().is_none());
+    let later = reports + Duration::from_secs(10);
+    // Progress is included in the next report without triggering one, and is cleared when the fetch finishes.
+    node.take_changed();
+    let pulling = Pulling { bytes: 1, total: Some(2) };
+    node.handle_pulls(&BTreeMap::from([(action.id, pulling), (ActionId(99), pulling)]));
+    assert!(!node.take_changed());
+    assert_eq!(node.observed().0[&ReplicaId(1)].pulling, Some(pulling));
+    node.handle_finished(action.id, ActionResult::Fetched { image: "m".to_owned(), digest: None, pulled: None }, later);
+    assert_eq!(node.observed().0[&ReplicaId(1)].pulling, None);
+    let created = node.poll_action().expect("the module is created");
+    node.handle_finished(created.id, ActionResult::Created, later);
+    let started = node.poll_action().expect("it is started");
+    node.handle_finished(started.id, ActionResult::Started { address: None, has_check: false }, later);
+    assert!(next_tables(&mut node).is_some());
+}
+
+#[test]
+fn a_module_that_is_never_loaded_does_not_keep_the_others_from_being_served() {
+    let start = Timestamp(1_000);
+    let container = container();
+    // Running containers wait for a module no longer than for a first report. Otherwise a longer wait is harmless.
+    for (other_replica, predecessor, longest) in [
+        (None, false, MODULE_WAIT_MAX),
+        (Some(container.clone()), false, ORIENTATION_MAX),
+        (Some(container), true, MODULE_WAIT_MAX),
+    ] {
+        let mut checkpoint = desired(1);
+        checkpoint.replicas.insert(ReplicaId(1), Arc::new(job(&[])));
+        checkpoint.replicas.extend(other_replica.map(|container| (ReplicaId(2), Arc::new(container))));
+        let mut node = Reconciler::new(Some(checkpoint), start);
+        node.handle_legacy(HandoverCounters { is_choosing: predecessor, ..HandoverCounters::default() }, start);
+        let fetch = node.poll_action().expect("the module is fetched");
+        assert!(matches!(fetch.task, Task::Fetch { .. }), "{:?}", fetch.task);
+        node.handle_timeout(start + ORIENTATION_MAX - Duration::from_millis(1));
+        assert!(next_tables(&mut node).is_none());
+        node.handle_timeout(start + longest - Duration::from_millis(1));
+        assert!(next_tables(&mut node).is_none());
+        node.handle_timeout(start + longest);
+        assert!(next_tables(&mut node).is_some());
+    }
+}
+
+/// A node that has just found its first replica running with an image health check, and is querying that check.
+fn discover_with_check(desired: DesiredReplica, start: Timestamp) -> (Reconciler, ActionId) {
+    let mut checkpoint = self::desired(1);
+    checkpoint.replicas.insert(ReplicaId(1), Arc::new(desired));
+    let mut node = Reconciler::new(Some(checkpoint), start);
+    let (tables, number) = next_tables(&mut node).unwrap();
+    node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
+    let running = Condition::Running { address: None, since: start, has_check: true };
+    node.handle_seen(RuntimeEvent::All(vec![discovered(1, running)]), start);
+    let probe = next_probe(&mut node).expect("the check is queried immediately");
+    (node, probe)
+}
+
+fn next_probe(node: &mut Reconciler) -> Option<ActionId> {
+    let Action { id, task } = node.poll_action()?;
+    let Task::Probe { probe, purpose: ProbeKind::Readiness, .. } = task else { panic!("{task:?}") };
+    assert_eq!(probe.check, Check::OfImage);
+    Some(id)
+}
+
+fn phase_and_cause(node: &Reconciler, id: u64) -> (Phase, Option<Cause>) {
+    let (reports, _) = node.observed();
+    let report = &reports[&ReplicaId(id)];
+    (report.phase, report.trouble.as_ref().map(|error| error.cause.clone()))
+}
+
+fn phase_and_exit_code(node: &Reconciler) -> (Phase, Option<i64>) {
+    let report = &node.observed().0[&ReplicaId(1)];
+    (report.phase, report.last_exit.as_ref().map(|exit| exit.code))
+}
+
+fn phase(node: &Reconciler) -> Phase {
+    node.observed().0[&ReplicaId(1)].phase
+}
+
+#[test]
+fn the_check_of_an_image_is_the_readiness_probe_of_a_container_that_has_no_other() {
+    let start = Timestamp(1_000_000);
+    let failure = |code| ProbeFailure::Exit { code, output: "no database".to_owned() };
+    let (mut node, probe) = discover_with_check(container(), start);
+    node.handle_finished(probe, ActionResult::Probed(Err(failure(1))), start);
+    assert_eq!(phase(&node), Phase::Starting);
+    let error = node.observed().0[&ReplicaId(1)].trouble.clone().map(|error| error.cause);
+    let Some(Cause::ProbeFailing { check, saw: observed, .. }) = error else { panic!("{error:?}") };
+    assert_eq!((check.as_str(), observed), (health::CHECK_OF_IMAGE, failure(1)));
+
+    // The engine reports that the check passes, and later that it fails. Each event triggers an immediate query.
+    node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    let probe = next_probe(&mut node).unwrap();
+    node.handle_finished(probe, ActionResult::Probed(Ok(())), start);
+    assert_eq!(phase(&node), Phase::Ready);
+    node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    let probe = next_probe(&mut node).unwrap();
+    // The status changes again during the query, so the result may be stale.
+    node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    node.handle_finished(probe, ActionResult::Probed(Err(failure(1))), start);
+    assert_eq!(phase(&node), Phase::Unready);
+    let probe = next_probe(&mut node).expect("the check is queried again");
+    node.handle_finished(probe, ActionResult::Probed(Ok(())), start);
+    assert_eq!(phase(&node), Phase::Ready);
+    // A failing check removes the replica from the routes but does not stop it.
+    assert!(node.poll_action().is_none());
+}
+
+#[test]
+fn an_unresponsive_engine_does_not_change_readiness() {
+    let start = Timestamp(1_000_000);
+    let (mut node, probe) = discover_with_check(container(), start);
+    node.handle_finished(probe, ActionResult::Probed(Ok(())), start);
+    let mut now = start;
+
+    for _ in 0..5 {
+        (now, _) = node.poll_timeout().expect("another query is scheduled");
+        node.handle_timeout(now);
+        let probe = next_probe(&mut node).unwrap();
+        node.handle_finished(probe, ActionResult::Unprobed, now);
+        assert_eq!(phase(&node), Phase::Ready);
+    }
+
+    // After a gap in the engine's events, the check is queried immediately.
+    let running = Condition::Running { address: None, since: start, has_check: true };
+    node.handle_seen(RuntimeEvent::All(vec![discovered(1, running)]), now);
+    assert!(next_probe(&mut node).is_some());
+}
+
+#[test]
+fn a_configured_readiness_probe_replaces_the_image_check_until_it_is_removed() {
+    let start = Timestamp(1_000_000);
+    let with_probe = DesiredReplica { readiness: Some(health::default_readiness()), ..container() };
+    let mut checkpoint = desired(1);
+    checkpoint.replicas.insert(ReplicaId(1), Arc::new(with_probe));
+    let mut node = Reconciler::new(Some(checkpoint), start);
+    let (tables, number) = next_tables(&mut node).unwrap();
+    node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
+    let running = Condition::Running { address: None, since: start, has_check: true };
+    node.handle_seen(RuntimeEvent::All(vec![discovered(1, running)]), start);
+    let Action { id, task } = node.poll_action().unwrap();
+    assert!(matches!(&task, Task::Probe { probe, .. } if probe.check == Check::Tcp), "{task:?}");
+    node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    node.handle_finished(id, ActionResult::Probed(Ok(())), start);
+    assert!(node.poll_action().is_none(), "the image's check is not queried");
+
+    let without = DesiredState { replicas: BTreeMap::from([(ReplicaId(1), Arc::new(container()))]), ..desired(2) };
+    node.handle_desired_state(without, start);
+    assert!(next_tables(&mut node).is_some());
+    let probe = next_probe(&mut node).expect("the image's check is queried now");
+    node.handle_finished(probe, ActionResult::Probed(Err(ProbeFailure::TimedOut)), start);
+    assert_eq!(phase(&node), Phase::Ready, "a probe that has never passed does not affect readiness");
+}
+
+#[test]
+fn an_unreadable_container_does_not_count_as_removed() {
+    let start = Timestamp(1_000_000);
+    let mut checkpoint = desired(1);
+    checkpoint.replicas.extend([1, 2].map(|id| (ReplicaId(id), Arc::new(container()))));
+    let mut node = Reconciler::new(Some(checkpoint), start);
+    assert!(next_tables(&mut node).is_some());
+
+    node.handle_seen(RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, Condition::Created)]), start);
+    assert!(node.poll_action().is_none(), "it may run, and have the volume that the other one needs");
+    assert!(!node.is_oriented(start), "it may be known in a moment, and serve");
+    assert!(node.is_oriented(start + ORIENTATION_MAX));
+    let cause = Cause::Unreadable { container: "0123456789ab".to_owned(), reason: "no".to_owned() };
+    assert_eq!(phase_and_cause(&node, 1), (Phase::Pending, Some(cause)));
+    let busy = Cause::VolumeBusy { volume: "job/data".to_owned(), by: ReplicaId(1) };
+    assert_eq!(phase_and_cause(&node, 2).1, Some(busy));
+
+    let running = Condition::Running { address: None, since: Timestamp(1_000), has_check: false };
+    node.handle_seen(RuntimeEvent::Found(discovered(1, running)), start);
+    assert_eq!(phase_and_cause(&node, 1), (Phase::Ready, None));
+    // A replica that is unreadable after a gap is not considered gone either.
+    node.handle_seen(RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, Condition::Created)]), start);
+    assert_eq!(phase_and_cause(&node, 1), (Phase::Ready, None));
+    assert!(node.poll_action().is_none());
+    node.invariants();
+}
+
+#[test]
+fn an_unreadable_container_is_unrouted_and_stopped_before_its_removal() {
+    let start = Timestamp(1_000_000);
+    let mut checkpoint = desired(1);
+    checkpoint.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { duty: DesiredPhase::Stop, ..container() }));
+    let mut node = Reconciler::new(Some(checkpoint), start);
+    let (tables, number) = next_tables(&mut node).unwrap();
+    node.handle_seen(RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(7, unreadable())]), start);
+    assert!(node.poll_action().is_none(), "the proxy may still send it requests");
+
+    node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
+    // The other replica is an orphan, and may also be running.
+    for id in [1, 7] {
+        let Action { id: stop, task } = node.poll_action().unwrap();
+        assert!(matches!(task, Task::Stop { replica: ReplicaId(target), .. } if target == id), "{task:?}");
+        node.handle_finished(stop, ActionResult::Stopped, start);
+    }
+
+    for id in [1, 7] {
+        let Action { task, .. } = node.poll_action().unwrap();
+        assert!(matches!(task, Task::Remove { replica: ReplicaId(target), .. } if target == id), "{task:?}");
+    }
+}
+
+/// An agent with a one-off container that is either in its checkpoint or newly assigned.
+fn run_one_off(checkpoint: bool, condition: Option<Condition>) -> (Reconciler, Vec<String>) {
+    let now = Timestamp(1_000_000);
+    let mut desired = desired(1);
+    desired.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { duty: DesiredPhase::Once, ..container() }));
+    let mut node = Reconciler::new(checkpoint.then(|| desired.clone()), now);
+    node.handle_seen(RuntimeEvent::All(condition.map(|condition| discovered(1, condition)).into_iter().collect()), now);
+    node.handle_desired_state(desired, now);
+    let mut tasks = Vec::new();
+
+    while let Some(Action { id, task }) = node.poll_action() {
+        let (name, result) = match task {
+            Task::Apply { tables, generation, .. } => ("", ActionResult::Applied { number: tables.number, generation }),
+            Task::Fetch { .. } => {
+                ("fetch", ActionResult::Fetched { image: "web:1".to_owned(), digest: None, pulled: None })
+            }
+            // The container was created earlier and no longer exists.
+            Task::Create { .. } if checkpoint => ("create", ActionResult::Failed(Cause::Lost)),
+            Task::Create { .. } => ("create", ActionResult::Created),
+            Task::Start { .. } => ("start", ActionResult::Started { address: None, has_check: true }),
+            other => panic!("{other:?}"),
+        };
+        tasks.extend(Some(name.to_owned()).filter(|name| !name.is_empty()));
+        node.handle_finished(id, result, now);
+        node.invariants();
+    }
+
+    (node, tasks)
+}
+
+#[test]
+fn a_one_off_container_starts_at_most_once_across_agent_restarts() {
+    let now = Timestamp(1_000_000);
+    let exited = |code| Exited { code, ..Exited::default() };
+
+    let (mut node, tasks) = run_one_off(false, None);
+    assert_eq!(tasks, ["fetch", "create", "start"]);
+    node.handle_seen(RuntimeEvent::Exited { replica: ReplicaId(1), exited: exited(3) }, now);
+    assert_eq!((node.poll_action().is_none(), phase_and_exit_code(&node)), (true, (Phase::Ended, Some(3))));
+    // The container is removed externally, but its result is already known.
+    node.handle_seen(RuntimeEvent::Vanished { replica: ReplicaId(1) }, now);
+    assert_eq!((node.poll_action().is_none(), phase_and_exit_code(&node)), (true, (Phase::Ended, Some(3))));
+
+    let (node, tasks) = run_one_off(true, Some(Condition::Exited(exited(0))));
+    assert_eq!((tasks.len(), phase_and_exit_code(&node)), (0, (Phase::Ended, Some(0))));
+    let (_, tasks) = run_one_off(true, Some(Condition::Created));
+    assert_eq!(tasks, ["start"]);
+    let (node, tasks) = run_one_off(true, None);
+    assert_eq!(
+        (tasks, phase_and_exit_code(&node)),
+        (vec!["fetch".to_owned(), "create".to_owned()], (Phase::Ended, None))
+    );
+}
