@@ -22,29 +22,36 @@ const CHANGES: usize = 200;
 fn main() -> Result<(), Box<dyn Error>> {
     let count: u64 = std::env::args().nth(1).map_or(Ok(1000), |text| text.parse())?;
     let local: SocketAddr = "127.0.0.1:0".parse()?;
-    let (mut tables, mut secrets) = (Tables::default(), DecryptedSecrets::default());
+    let mut tables = Tables::default();
+    let mut secrets = DecryptedSecrets::default();
     for number in 0..count {
-        let (service, host) = (format!("web{number}"), format!("web{number}.test"));
+        let service = format!("web{number}");
+        let host = format!("web{number}.test");
         let name = ServiceName::new(Label::new("example")?, Label::new(service.as_str())?);
         let key = KeyPair::generate()?;
         let certificate = CertificateParams::new([host.clone()])?.self_signed(&key)?;
+
         tables.routes.insert(RouteKey::try_from(format!("{host}/"))?, name.clone());
         tables.services.insert(name, Arc::new(upstream(number)));
         tables.certificates.chains.insert(host.clone(), certificate.pem());
         secrets.keys.insert(KeyName::Host(host), Zeroizing::new(key.serialize_der()));
     }
+
     let mut unready = tables.clone();
     Arc::make_mut(unready.services.values_mut().next().ok_or("at least one service is needed")?).backends.pop();
 
     let config = Config { http: vec![local], https: vec![local], workers: 1, ..Config::default() };
     let plane = DataPlane::start(config, Arc::new(NoModules))?;
-    let (runtime, secrets) = (tokio::runtime::Builder::new_current_thread().build()?, Arc::new(secrets));
+    let runtime = tokio::runtime::Builder::new_current_thread().build()?;
+    let secrets = Arc::new(secrets);
+
     let apply = |tables: &Tables| {
         let tables = Arc::new(tables.clone());
-        let began = Instant::now();
+        let started_at = Instant::now();
         runtime.block_on(plane.apply_with(tables, Arc::clone(&secrets)));
-        began.elapsed()
+        started_at.elapsed()
     };
+
     println!("first tables with {count} services and certificates: {:.2?}", apply(&tables));
     let mut times: Vec<Duration> = [&unready, &tables].into_iter().cycle().take(CHANGES).map(apply).collect();
     times.sort();

@@ -1,7 +1,7 @@
-//! What it costs to connect to a service's virtual address where the kernel leads to the replica, beside a connection to the
-//! replica's own address: `bench/direct.sh` makes the two namespaces that this runs in.
+//! Compares the time to connect to a service's virtual address, which the kernel rewrites, with the time to connect to the
+//! replica's own address. `bench/direct.sh` creates the two network namespaces.
 //!
-//!   direct CALLER REPLICA ADDRESS COUNT    two files of namespaces, and the replica's address
+//!   direct CALLER REPLICA ADDRESS COUNT    the two namespace files, the replica's address and the number of rounds
 
 #![expect(clippy::print_stdout, reason = "figures are all it is for")]
 
@@ -35,7 +35,9 @@ impl Drop for Pinned {
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [caller, replica, address, count] = &arguments[..] else { return Err("see the head of this file".into()) };
-    let (address, count): (SocketAddrV4, usize) = (address.parse()?, count.parse()?);
+    let address: SocketAddrV4 = address.parse()?;
+    let count: usize = count.parse()?;
+
     let pins = Pinned(format!("/sys/fs/bpf/orca-bench-{}", std::process::id()).into());
     let mut direct = Direct::open(&pins.0)?;
     let network = Ipv4Addr::new(10, 9, 0, 0);
@@ -48,33 +50,31 @@ fn main() -> Result<(), Box<dyn Error>> {
     }])?;
     direct.admit(File::open(caller)?, network)?;
 
-    let enter = |namespace: &str| -> io::Result<()> {
-        move_into_link_name_space(File::open(namespace)?.as_fd(), Some(LinkNameSpaceType::Network))?;
-        Ok(())
-    };
     let listener = thread::scope(|scope| {
-        let listen = || enter(replica).and_then(|()| TcpListener::bind(address));
+        let listen = || enter_namespace(replica).and_then(|()| TcpListener::bind(address));
         scope.spawn(listen).join().map_err(|_| io::Error::other("the replica panicked"))?
     })?;
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             // A disconnected caller needs no response.
-            let _ = answer(stream);
+            let _ = echo_byte(stream);
         }
     });
-    enter(caller)?;
+
+    enter_namespace(caller)?;
     let mut series = SERIES.map(|_| Vec::with_capacity(count));
     // Interleaved, so that all series run under the same conditions.
     for round in 0..count + count / 10 {
-        for at in 0..SERIES.len() {
-            let at = (at + round) % SERIES.len();
-            let took = ask(if at == 2 { SERVICE } else { address })?;
+        for index in 0..SERIES.len() {
+            let index = (index + round) % SERIES.len();
+            let elapsed = measure_round_trip(if index == 2 { SERVICE } else { address })?;
             // The first rounds are a warm-up.
             if round >= count / 10 {
-                series[at].push(took);
+                series[index].push(elapsed);
             }
         }
     }
+
     let medians = series.map(|mut series| {
         series.sort_unstable();
         series[series.len() / 2].as_nanos() as f64 / 1000.0
@@ -85,7 +85,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn answer(mut stream: TcpStream) -> io::Result<()> {
+fn enter_namespace(path: &str) -> io::Result<()> {
+    move_into_link_name_space(File::open(path)?.as_fd(), Some(LinkNameSpaceType::Network))?;
+    Ok(())
+}
+
+fn echo_byte(mut stream: TcpStream) -> io::Result<()> {
     let mut byte = [0];
     stream.read_exact(&mut byte)?;
     stream.write_all(&byte)?;
@@ -94,13 +99,13 @@ fn answer(mut stream: TcpStream) -> io::Result<()> {
 }
 
 /// Connects, sends a byte and gets it back.
-fn ask(address: SocketAddrV4) -> io::Result<Duration> {
-    let began = Instant::now();
+fn measure_round_trip(address: SocketAddrV4) -> io::Result<Duration> {
+    let started_at = Instant::now();
     let mut stream = TcpStream::connect(address)?;
     stream.write_all(&[1])?;
     stream.read_exact(&mut [0])?;
-    let took = began.elapsed();
+    let elapsed = started_at.elapsed();
     // A reset leaves no port in TIME_WAIT.
     socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
-    Ok(took)
+    Ok(elapsed)
 }

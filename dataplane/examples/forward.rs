@@ -19,7 +19,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let server: SocketAddr = arguments.next().ok_or(usage)?.parse()?;
     let workers = arguments.next().map_or(Ok(1), |text| text.parse())?;
 
-    let (mut protocol, mut https) = (Protocol::Http1, Vec::new());
+    let mut protocol = Protocol::Http1;
+    let mut https = Vec::new();
     for argument in arguments {
         match argument.as_str() {
             "h2c" => protocol = Protocol::H2c,
@@ -30,8 +31,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let limits = Limits { connections_per_source_max: u32::MAX, ..Limits::default() };
     let config = Config { http: vec![listen], https, workers, limits, ..Config::default() };
     let plane = DataPlane::start(config, Arc::new(NoModules))?;
+
     let name = ServiceName::new(Label::new("example")?, Label::new("server")?);
-    let (replica, revision, reach) = (ReplicaId(1), Revision(1), Reach::Here(server));
+    let replica = ReplicaId(1);
+    let revision = Revision(1);
+    let reach = Reach::Here(server);
     let backend = Backend { replica, revision, reach, routed: None, weight: 1, protocol };
     let upstream = Upstream {
         backends: vec![backend],
@@ -55,6 +59,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         services: BTreeMap::from([(name, Arc::new(upstream))]),
         ..Tables::default()
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         plane.apply(Arc::new(tables)).await;

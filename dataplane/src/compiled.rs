@@ -39,6 +39,7 @@ impl Compiled {
             Some(before) if has_same_secrets && has_same_certificates(&self.tables, &tables) => Arc::clone(before),
             before => Arc::new(Certificates::new(&tables, &secrets, before.as_deref(), &PROVIDER)),
         });
+
         let mut rules = HashMap::with_capacity(self.rules.len());
         let mut changed = Tables::default();
         for (name, upstream) in &tables.services {
@@ -49,16 +50,20 @@ impl Compiled {
             }
         }
         rules.extend(compiler.read(&changed, &secrets));
+
         Compiled { tables, secrets, certificates, rules: Arc::new(rules) }
     }
 }
 
 fn has_same_certificates(before: &Tables, after: &Tables) -> bool {
-    // Much cheaper than finding the service of every route.
-    let has_own =
-        |tables: &Tables| tables.services.values().any(|upstream| matches!(upstream.edge.tls, Tls::Own { .. }));
+    // Checking the services first is much cheaper than finding the service of every route.
     before.certificates == after.certificates
-        && (!(has_own(before) || has_own(after)) || own_certificates(before).eq(own_certificates(after)))
+        && (!(has_own_certificate(before) || has_own_certificate(after))
+            || own_certificates(before).eq(own_certificates(after)))
+}
+
+fn has_own_certificate(tables: &Tables) -> bool {
+    tables.services.values().any(|upstream| matches!(upstream.edge.tls, Tls::Own { .. }))
 }
 
 /// The routes of services that supply their own certificate, with the settings that determine it.
@@ -109,6 +114,7 @@ pub(crate) mod tests {
         let compiler = RuleCompiler::new();
         let before = Compiled::default().next(Arc::new(tables()), Arc::default(), &compiler, true);
         let after = before.next(Arc::new(after), Arc::new(secrets), &compiler, true);
+
         let mut reused = Vec::new();
         if Arc::ptr_eq(before.certificates.as_ref().unwrap(), after.certificates.as_ref().unwrap()) {
             reused.push("certificates");

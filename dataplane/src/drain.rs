@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Anything older is expected to run for a while longer.
-const SLOW: Duration = Duration::from_millis(500);
-/// A request without a response is taken for a long poll from this age on.
+const SLOW_AGE: Duration = Duration::from_millis(500);
+/// A request without a response is treated as a long poll from this age on.
 pub const REQUEST_AGE_MAX: Duration = Duration::from_secs(5);
-/// A response that is still being sent is taken for a stream from this age on.
+/// A response that is still being sent is treated as a stream from this age on.
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The work in flight in one worker.
@@ -76,17 +76,13 @@ impl Activity {
     pub fn unfinished(&self, now: Instant) -> Unfinished {
         self.is_timed.store(true, Ordering::Relaxed);
         let count = self.untimed.load(Ordering::Relaxed);
-        let of_entry = |(began, stage): &(Instant, Stage)| {
-            let age = now.saturating_duration_since(*began);
-            let has_ordinary = match stage {
-                Stage::Request => age < REQUEST_AGE_MAX,
-                Stage::Response => age < RESPONSE_AGE_MAX,
-                Stage::Connection => false,
-            };
-            Unfinished { count: 1, has_slow: age >= SLOW, has_ordinary }
-        };
         let untimed = Unfinished { count, has_slow: count > 0, has_ordinary: false };
-        self.timed().entries.values().map(of_entry).fold(untimed, Add::add)
+
+        self.timed()
+            .entries
+            .values()
+            .map(|(started_at, stage)| Unfinished::of(*stage, now.saturating_duration_since(*started_at)))
+            .fold(untimed, Add::add)
     }
 
     fn timed(&self) -> MutexGuard<'_, Timed> {
@@ -114,6 +110,19 @@ impl Drop for Active {
     }
 }
 
+impl Unfinished {
+    /// The summary of a single request or connection.
+    fn of(stage: Stage, age: Duration) -> Unfinished {
+        let has_ordinary = match stage {
+            Stage::Request => age < REQUEST_AGE_MAX,
+            Stage::Response => age < RESPONSE_AGE_MAX,
+            Stage::Connection => false,
+        };
+
+        Unfinished { count: 1, has_slow: age >= SLOW_AGE, has_ordinary }
+    }
+}
+
 impl Add for Unfinished {
     type Output = Unfinished;
 
@@ -131,27 +140,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_is_judged_by_its_age_and_by_whether_it_has_a_response() {
+    fn work_is_classified_by_its_age_and_stage() {
         let activity = Arc::new(Activity::default());
         let start = Instant::now();
-        let judged = |now| {
+        let summary_at = |now| {
             let Unfinished { count, has_slow, has_ordinary } = activity.unfinished(now);
             (count, has_slow, has_ordinary)
         };
         let earlier = activity.begin(Stage::Request);
-        assert_eq!(judged(start), (1, true, false), "it began before the stop");
+        assert_eq!(summary_at(start), (1, true, false), "it started before the shutdown");
         drop(earlier);
 
         let request = activity.begin(Stage::Request);
-        assert_eq!(judged(start), (1, false, true));
-        let began = activity.timed().entries[&0].0;
-        assert_eq!(judged(began + RESPONSE_AGE_MAX), (1, true, true), "a slow request");
-        assert_eq!(judged(began + REQUEST_AGE_MAX), (1, true, false), "a long poll");
+        assert_eq!(summary_at(start), (1, false, true));
+        let started_at = activity.timed().entries[&0].0;
+        assert_eq!(summary_at(started_at + RESPONSE_AGE_MAX), (1, true, true), "a slow request");
+        assert_eq!(summary_at(started_at + REQUEST_AGE_MAX), (1, true, false), "a long poll");
         request.responds();
-        assert_eq!(judged(began + RESPONSE_AGE_MAX), (1, true, false), "a stream");
+        assert_eq!(summary_at(started_at + RESPONSE_AGE_MAX), (1, true, false), "a stream");
         drop(request);
 
         let _connection = activity.begin(Stage::Connection);
-        assert_eq!(judged(start), (1, false, false));
+        assert_eq!(summary_at(start), (1, false, false));
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::compiled::Compiled;
 use crate::config::{AccessLog, Config, DecryptedSecrets};
 use crate::drain::Unfinished;
-use crate::listeners::{Listeners, StartError, addresses_of, are_free, bind, deal};
+use crate::listeners::{Listeners, StartError, addresses_of, bind, ensure_free, worker_share};
 use crate::mesh::NoMesh;
 use crate::now;
 use crate::proxy::middleware::https;
@@ -48,10 +48,10 @@ struct Shared {
     secure_addresses: Vec<SocketAddr>,
     /// The listeners to hand over to the next process; empty once they are no longer used.
     listeners: Mutex<Listeners>,
-    /// For the requests of modules.
+    /// Selects replicas for the requests that modules send.
     services: Services,
     access_log: Option<WriteStatus>,
-    rulebook: RuleCompiler,
+    rule_compiler: RuleCompiler,
     connection_limit: Arc<ConnectionLimit>,
     /// Locked during an update, so that all workers receive tables in the same order.
     compiled: tokio::sync::Mutex<Compiled>,
@@ -60,8 +60,8 @@ struct Shared {
 }
 
 struct Worker {
-    orders: mpsc::UnboundedSender<WorkerCommand>,
-    book: Arc<MetricsRegistry>,
+    commands: mpsc::UnboundedSender<WorkerCommand>,
+    metrics: Arc<MetricsRegistry>,
 }
 
 impl DataPlane {
@@ -69,8 +69,8 @@ impl DataPlane {
     pub fn start(config: Config, modules: Arc<dyn Modules>) -> Result<DataPlane, StartError> {
         let workers = config.workers.max(1);
         // Checks both before binding any: `[::]:80` may include `0.0.0.0:80`, which would look like a conflict.
-        are_free(&config.http)?;
-        are_free(&config.https)?;
+        ensure_free(&config.http)?;
+        ensure_free(&config.https)?;
         let listeners = Listeners { http: bind(&config.http, workers)?, https: bind(&config.https, workers)? };
         DataPlane::start_with(config, listeners, modules)
     }
@@ -86,51 +86,57 @@ impl DataPlane {
         if http.is_empty() && https.is_empty() {
             return Err(StartError::NoListener);
         }
+
         let addresses = addresses_of(http).map_err(StartError::Inherited)?;
         let secure_addresses = addresses_of(https).map_err(StartError::Inherited)?;
-        // The default port for a URL without one.
-        let is_usual = |address: &&SocketAddr| address.port() == https::PORT;
-        let https_port = secure_addresses.iter().find(is_usual).or(secure_addresses.first()).map(SocketAddr::port);
+        let https_port = preferred_https_port(&secure_addresses);
+
         let log = match config.access_log {
             AccessLog::Off => None,
             AccessLog::File(path) => Some(Log::start(path).map_err(StartError::AccessLog)?),
         };
         let access_log = log.as_ref().map(Log::fault);
+
         let neighbours = config.neighbours.unwrap_or_else(|| Arc::new(NoMesh));
         let routed = RoutedReplicas::default();
-        let count = config.workers.max(1);
+        let worker_count = config.workers.max(1);
         let admission = Arc::new(Admission::new(&config.limits));
         let windows = Arc::<WindowBudget>::default();
         let connection_limit = Arc::<ConnectionLimit>::default();
-        let services_book = MetricsRegistry::default();
-        let mut workers = Vec::with_capacity(count);
-        for index in 0..count {
-            let of_scheme = |listeners, addresses, scheme| {
-                let dealt = deal(listeners, addresses, index, count).map_err(StartError::Inherited)?;
-                Ok(dealt.into_iter().map(move |listener| (listener, scheme)))
-            };
-            let mut of_worker: Vec<_> = of_scheme(http, &addresses, Scheme::Http)?.collect();
-            of_worker.extend(of_scheme(https, &secure_addresses, Scheme::Https)?);
-            let book = Arc::new(services_book.sibling());
-            let parts = worker::WorkerConfig {
+        let service_metrics = MetricsRegistry::default();
+
+        let mut workers = Vec::with_capacity(worker_count);
+        for index in 0..worker_count {
+            let mut sockets = Vec::new();
+            for (listeners, addresses, scheme) in
+                [(http, &addresses, Scheme::Http), (https, &secure_addresses, Scheme::Https)]
+            {
+                let share = worker_share(listeners, addresses, index, worker_count).map_err(StartError::Inherited)?;
+                sockets.extend(share.into_iter().map(|listener| (listener, scheme)));
+            }
+
+            let metrics = Arc::new(service_metrics.sibling());
+            let worker_config = worker::WorkerConfig {
                 limits: config.limits.clone(),
                 trusted_proxies: config.trusted_proxies.clone(),
                 modules: Arc::clone(&modules),
                 neighbours: Arc::clone(&neighbours),
                 routed: routed.clone(),
-                book: Arc::clone(&book),
+                book: Arc::clone(&metrics),
                 admission: Arc::clone(&admission),
                 windows: Arc::clone(&windows),
                 log: log.clone(),
                 https_port,
                 api: config.api,
             };
+
             let limit = Arc::clone(&connection_limit);
-            let entrance = WorkerListeners { listeners: of_worker, chooser: book.chooser(), limit };
-            let orders = spawn(index, parts, entrance).map_err(StartError::Worker)?;
-            workers.push(Worker { orders, book });
+            let worker_listeners = WorkerListeners { listeners: sockets, chooser: metrics.chooser(), limit };
+            let commands = spawn_worker(index, worker_config, worker_listeners).map_err(StartError::Worker)?;
+            workers.push(Worker { commands, metrics });
         }
-        let orders = workers.iter().map(|worker| worker.orders.downgrade()).collect();
+
+        let commands = workers.iter().map(|worker| worker.commands.downgrade()).collect();
         Ok(DataPlane(Arc::new(Shared {
             started: now(),
             workers,
@@ -141,12 +147,12 @@ impl DataPlane {
                 Arc::downgrade(&modules),
                 Arc::downgrade(&neighbours),
                 routed,
-                orders,
-                services_book,
+                commands,
+                service_metrics,
                 config.limits.hold_time_max,
             ),
             access_log,
-            rulebook: RuleCompiler::new(),
+            rule_compiler: RuleCompiler::new(),
             connection_limit,
             compiled: tokio::sync::Mutex::default(),
             serving: tokio::sync::watch::Sender::new(false),
@@ -160,34 +166,36 @@ impl DataPlane {
 
     /// Switches to these tables. After it returns, no request is routed to a replica that is not in them; requests in
     /// flight continue.
-    pub async fn apply_with(&self, tables: Arc<Tables>, opened: Arc<DecryptedSecrets>) {
+    pub async fn apply_with(&self, tables: Arc<Tables>, secrets: Arc<DecryptedSecrets>) {
         let mut compiled = self.0.compiled.lock().await;
         self.0.connection_limit.set(tables.http_connections_per_second);
         let serves_tls = !self.0.secure_addresses.is_empty();
-        *compiled = compiled.next(Arc::clone(&tables), opened, &self.0.rulebook, serves_tls);
+        *compiled = compiled.next(Arc::clone(&tables), secrets, &self.0.rule_compiler, serves_tls);
+
         let mut applied = Vec::with_capacity(self.0.workers.len());
         for worker in &self.0.workers {
-            let (done, is_done) = oneshot::channel();
-            // A worker that has exited serves nothing and needs no tables.
-            let order = WorkerCommand::Apply {
+            let (done, completion) = oneshot::channel();
+            let command = WorkerCommand::Apply {
                 tables: Arc::clone(&tables),
                 certificates: compiled.certificates.clone(),
                 rules: Arc::clone(&compiled.rules),
                 done,
             };
-            match worker.orders.send(order) {
-                Ok(()) => applied.push(is_done),
+            // A worker that has exited serves nothing and needs no tables.
+            match worker.commands.send(command) {
+                Ok(()) => applied.push(completion),
                 Err(_) => tracing::warn!("a proxy worker has stopped and cannot apply new tables"),
             }
         }
         self.0.services.apply(&tables);
-        for is_done in applied {
-            let _ = is_done.await;
+
+        for completion in applied {
+            let _ = completion.await;
         }
         self.0.serving.send_replace(true);
     }
 
-    /// Returns when it has tables and accepts connections.
+    /// Returns when the proxy has tables and accepts connections.
     pub async fn serving(&self) {
         // The sender lives in `self`.
         let _ = self.0.serving.subscribe().wait_for(|serving| *serving).await;
@@ -198,11 +206,11 @@ impl DataPlane {
         self.0.access_log.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Everything counted since the start.
+    /// The traffic counters since the proxy started.
     pub fn traffic(&self, now: Timestamp) -> Traffic {
         let mut traffic = Traffic { at: now, started: self.0.started, ..Traffic::default() };
         for worker in &self.0.workers {
-            worker.book.add_to(&mut traffic);
+            worker.metrics.add_to(&mut traffic);
         }
         self.0.services.add_to(&mut traffic);
         traffic
@@ -212,7 +220,7 @@ impl DataPlane {
     pub fn take_observations(&self) -> Observations {
         let mut observations = self.0.services.take_observations();
         for worker in &self.0.workers {
-            worker.book.take_rejections(&mut observations);
+            worker.metrics.take_rejections(&mut observations);
         }
         observations
     }
@@ -222,13 +230,13 @@ impl DataPlane {
         // The order matters: a request routed in between is in flight when that count is read, and a worker that has
         // exited has counted all its requests.
         let is_choosing = self.expects_requests();
-        let is_final = self.0.workers.iter().all(|worker| worker.orders.is_closed());
+        let is_final = self.0.workers.iter().all(|worker| worker.commands.is_closed());
         HandoverCounters { is_choosing, is_final, traffic: self.traffic(now) }
     }
 
-    /// Requests that wait for a replica now.
+    /// The number of requests that are waiting for a replica.
     pub fn held(&self) -> usize {
-        self.0.workers.iter().map(|worker| worker.book.held()).sum()
+        self.0.workers.iter().map(|worker| worker.metrics.held()).sum()
     }
 
     /// The same tables, for requests that originate in this process.
@@ -241,12 +249,12 @@ impl DataPlane {
         Arc::clone(&self.0.connection_limit)
     }
 
-    /// Where it serves plain HTTP.
+    /// The addresses of the plain HTTP listeners.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.0.addresses.clone()
     }
 
-    /// Where it serves HTTPS.
+    /// The addresses of the HTTPS listeners.
     pub fn secure_addresses(&self) -> Vec<SocketAddr> {
         self.0.secure_addresses.clone()
     }
@@ -255,9 +263,7 @@ impl DataPlane {
     /// listener, and so to the remaining process.
     pub fn listeners(&self) -> io::Result<Listeners> {
         let Listeners { http, https } = &*self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner);
-        let copies =
-            |listeners: &[TcpListener]| listeners.iter().map(TcpListener::try_clone).collect::<io::Result<_>>();
-        Ok(Listeners { http: copies(http)?, https: copies(https)? })
+        Ok(Listeners { http: duplicate_listeners(http)?, https: duplicate_listeners(https)? })
     }
 
     /// The requests and connections in flight, including those that are forwarded or come from other nodes.
@@ -268,65 +274,78 @@ impl DataPlane {
     /// The requests in flight that clients sent to this node's proxy.
     pub fn unfinished_in_proxy(&self) -> Unfinished {
         let now = Instant::now();
-        let workers = self.0.workers.iter().map(|worker| worker.book.activity.unfinished(now));
-        workers.fold(Unfinished::default(), |all, one| all + one)
+        let workers = self.0.workers.iter().map(|worker| worker.metrics.activity.unfinished(now));
+        workers.fold(Unfinished::default(), |total, worker| total + worker)
     }
 
     /// Whether a listener or a client's connection can still bring a request.
     pub fn expects_requests(&self) -> bool {
-        self.0.workers.iter().any(|worker| worker.book.is_choosing())
+        self.0.workers.iter().any(|worker| worker.metrics.is_choosing())
     }
 
     /// Keeps accepting, but closes each connection after its next response. Returns when the idle connections are closed.
     pub async fn end_keep_alive(&self) {
-        self.order_all(|done| WorkerCommand::EndKeepAlive { done }).await;
+        self.broadcast(|done| WorkerCommand::EndKeepAlive { done }).await;
     }
 
     /// Stops accepting, closes idle connections, lets requests and upgraded connections finish, and aborts the rest
     /// after the grace period. Another call can shorten that period.
     pub async fn shutdown(self, grace: Duration) {
         *self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner) = Listeners::default();
-        self.order_all(|done| WorkerCommand::Shutdown { grace, done }).await;
+        self.broadcast(|done| WorkerCommand::Shutdown { grace, done }).await;
     }
 
-    async fn order_all(&self, order: impl Fn(oneshot::Sender<()>) -> WorkerCommand) {
-        let mut ending = Vec::with_capacity(self.0.workers.len());
+    async fn broadcast(&self, command: impl Fn(oneshot::Sender<()>) -> WorkerCommand) {
+        let mut completions = Vec::with_capacity(self.0.workers.len());
         for worker in &self.0.workers {
-            let (done, is_done) = oneshot::channel();
-            if worker.orders.send(order(done)).is_ok() {
-                ending.push(is_done);
+            let (done, completion) = oneshot::channel();
+            if worker.commands.send(command(done)).is_ok() {
+                completions.push(completion);
             }
         }
-        for is_done in ending {
+
+        for completion in completions {
             // The sender is dropped when the command has been executed.
-            let _ = is_done.await;
+            let _ = completion.await;
         }
     }
 }
 
-fn spawn(
+/// Prefers the default port, which a URL does not need to specify.
+fn preferred_https_port(addresses: &[SocketAddr]) -> Option<u16> {
+    addresses.iter().find(|address| address.port() == https::PORT).or(addresses.first()).map(SocketAddr::port)
+}
+
+fn duplicate_listeners(listeners: &[TcpListener]) -> io::Result<Vec<TcpListener>> {
+    listeners.iter().map(TcpListener::try_clone).collect()
+}
+
+/// Starts a worker thread, and returns its command channel once its runtime exists.
+fn spawn_worker(
     index: usize,
-    parts: worker::WorkerConfig,
-    entrance: WorkerListeners,
+    worker_config: worker::WorkerConfig,
+    worker_listeners: WorkerListeners,
 ) -> io::Result<mpsc::UnboundedSender<WorkerCommand>> {
     // Bounded in practice: each sender waits for its command to complete before it sends another.
-    let (orders, incoming) = mpsc::unbounded_channel();
-    let runtime_is_made = std::sync::mpsc::sync_channel(1);
-    let (made, is_made) = runtime_is_made;
+    let (commands, incoming) = mpsc::unbounded_channel();
+    let (started_sender, started) = std::sync::mpsc::sync_channel(1);
+
     std::thread::Builder::new().name(format!("proxy-{index}")).spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build_local(Default::default());
         let runtime = match runtime {
             Ok(runtime) => runtime,
             Err(error) => {
-                let _ = made.send(Err(error));
+                let _ = started_sender.send(Err(error));
                 return;
             }
         };
-        let _ = made.send(Ok(()));
-        runtime.block_on(accept::run(parts, entrance, incoming));
+
+        let _ = started_sender.send(Ok(()));
+        runtime.block_on(accept::run(worker_config, worker_listeners, incoming));
     })?;
-    is_made.recv().map_err(io::Error::other)??;
-    Ok(orders)
+
+    started.recv().map_err(io::Error::other)??;
+    Ok(commands)
 }
 
 impl fmt::Debug for DataPlane {

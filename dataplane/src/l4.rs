@@ -55,7 +55,7 @@ use self::pins::{AttachError, Pins};
 use self::plan::{HostNetwork, MapContents, NextHop, TrackedConnections};
 use self::tables::{Layout, Tables};
 pub use self::unavailable::Unavailable;
-use self::unavailable::{describe, not_created, refused, unloaded};
+use self::unavailable::{describe, load_error, map_error, refused};
 
 /// The programs, as `cargo xtask ebpf` built them.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("l4/kernel.o");
@@ -95,7 +95,8 @@ pub struct Kernel {
     pins: Pins,
     programs: Ebpf,
     tables: Tables,
-    held: MapContents,
+    /// The current contents of the maps.
+    contents: MapContents,
     /// The host's network configuration; `None` if it must be read again.
     network: Option<Arc<Network>>,
     changes: NetworkChanges,
@@ -107,7 +108,8 @@ pub struct Kernel {
     /// Whether the maps have changed since the tracked connections were last read.
     needs_cleanup: bool,
     host_flows: HostFlows,
-    silent: BTreeSet<RelayTarget>,
+    /// The relay targets that did not respond at the last check.
+    unresponsive: BTreeSet<RelayTarget>,
     /// The number of calls of [`Kernel::maintain`], modulo [`EVICTION_PERIOD`].
     calls: u32,
 }
@@ -117,7 +119,7 @@ pub struct Kernel {
 struct Applied {
     exposed: Vec<Exposed>,
     host: HostNetwork,
-    unreached: Vec<UnreachableBackend>,
+    unreachable_backends: Vec<UnreachableBackend>,
     /// The primary external device.
     primary: Option<u32>,
 }
@@ -215,17 +217,20 @@ impl Kernel {
         if let Some(missing) = config.devices.iter().find(|name| network.device(name).is_none()) {
             return Err(Unavailable::NoDevice(missing.clone()));
         }
+
         let pins = Pins::open(&config.pins)?;
         if let Err(error) = pins.inherit(orca_ebpf::COMPATIBLE_LAYOUT, tables::LAYOUTS.map(|(name, ..)| name)) {
             tracing::warn!(%error, "cannot reuse the eBPF maps of the previous release; some connections may be reset");
             pins.renew().map_err(refused)?;
         }
+
         let mut programs = load(&pins, object, &tables::LAYOUTS)?;
         for name in CLASSIFIERS {
-            classifier(&mut programs, name).load().map_err(unloaded)?;
+            classifier(&mut programs, name).load().map_err(load_error)?;
         }
         let tables = Tables::take(&mut programs).map_err(refused)?;
-        let held = tables.read().map_err(refused)?;
+        let contents = tables.read().map_err(refused)?;
+
         let mut kernel = Kernel {
             xdp: config.xdp,
             xdp_loaded: None,
@@ -235,7 +240,7 @@ impl Kernel {
             pins,
             programs,
             tables,
-            held,
+            contents,
             network: Some(Arc::clone(&network)),
             changes,
             has_network_changed: false,
@@ -243,11 +248,12 @@ impl Kernel {
             applied: None,
             needs_cleanup: true,
             host_flows: HostFlows::default(),
-            silent: BTreeSet::new(),
+            unresponsive: BTreeSet::new(),
             calls: 0,
         };
+
         kernel.assume_host_flows().map_err(refused)?;
-        let external = kernel.present(&network);
+        let external = kernel.external_devices(&network);
         kernel.attach(&network, &external).map_err(|error| Unavailable::NotAttached(error.into()))?;
         Ok(kernel)
     }
@@ -265,7 +271,7 @@ impl Kernel {
         &self.hooks
     }
 
-    /// The same as one line of text.
+    /// Describes the hooks in one line of text.
     pub fn summary(&self) -> String {
         hook::summary(&self.hooks)
     }
@@ -278,8 +284,9 @@ impl Kernel {
         let network = self.network()?;
         // This may also attach the programs to a new device.
         self.assume_host_flows()?;
+
         let before = std::mem::replace(&mut self.xdp, mode);
-        let attached = self.attach(&network, &self.present(&network));
+        let attached = self.attach(&network, &self.external_devices(&network));
         attached.map_err(|source| {
             self.xdp = before;
             ApplyError::Attach { device: self.devices.join("`, `"), source }
@@ -296,44 +303,55 @@ impl Kernel {
     ) -> Result<Vec<UnreachableBackend>, ApplyError> {
         self.applied = None;
         let network = self.network()?;
-        let (veths, unreached) = self.find_veths(&network, exposed)?;
-        let external = self.present(&network);
+        let (veths, unreachable_backends) = self.find_veths(&network, exposed)?;
+
+        let external = self.external_devices(&network);
         self.ensure_attached(&network, &external)?;
         let external: Vec<u32> = external.into_iter().map(|(device, _)| device).collect();
         self.limit_other_interfaces(&network, &external).map_err(ApplyError::Pins)?;
-        let ways = self.ways(&network, &external, exposed);
-        let host = HostNetwork::new(&network, &external, veths).with_nodes(nodes, ways);
+
+        let next_hops = self.next_hops(&network, &external, exposed);
+        let host = HostNetwork::new(&network, &external, veths).with_nodes(nodes, next_hops);
         // Retired indices must not cause a shortage.
-        if self.held.backends.len() + self.held.retired.len() > BACKENDS_MAX as usize / 2 {
-            self.tables.release(&mut self.held)?;
+        if self.contents.backends.len() + self.contents.retired.len() > BACKENDS_MAX as usize / 2 {
+            self.tables.release(&mut self.contents)?;
         }
-        let new = plan::plan(&self.held, exposed, &host, None)?;
+        let new = plan::plan(&self.contents, exposed, &host, None)?;
+
         // A container must not receive packets whose replies would not be rewritten.
-        let leaving: BTreeSet<u32> =
+        let container_devices: BTreeSet<u32> =
             new.backends.values().filter(|backend| !backend.is_node()).map(|backend| backend.device).collect();
         let attached = BTreeSet::from_iter(self.pins.devices("leave").map_err(ApplyError::Pins)?);
-        for device in leaving.difference(&attached) {
+        for device in container_devices.difference(&attached) {
             let name = network.devices.get(device).map(|device| device.name.clone()).unwrap_or_default();
             let leave = classifier(&mut self.programs, "leave");
             self.pins
                 .attach("leave", (*device, &name), leave)
                 .map_err(|source| ApplyError::Attach { device: name, source })?;
         }
-        self.needs_cleanup |= new != self.held;
+
+        self.needs_cleanup |= new != self.contents;
         self.write(new)?;
-        for device in attached.difference(&leaving) {
+        for device in attached.difference(&container_devices) {
             self.pins.detach("leave", *device).map_err(ApplyError::Pins)?;
         }
         self.pins.settle().map_err(ApplyError::Pins)?;
+
         let primary = external.first().copied();
-        self.applied = Some(Applied { exposed: exposed.to_vec(), host, unreached: unreached.clone(), primary });
-        Ok(unreached)
+        self.applied = Some(Applied {
+            exposed: exposed.to_vec(),
+            host,
+            unreachable_backends: unreachable_backends.clone(),
+            primary,
+        });
+        Ok(unreachable_backends)
     }
 
     /// Does the work that [`Kernel::apply`] defers; call it about once a second. Returns true if the host's network or the
     /// path of a port has changed, and the ports should be applied again.
     pub fn maintain(&mut self) -> Result<bool, ApplyError> {
         self.poll_changes()?;
+
         let mut has_changed = false;
         self.calls = (self.calls + 1) % EVICTION_PERIOD;
         if self.calls == 0 {
@@ -341,16 +359,18 @@ impl Kernel {
         }
         if self.calls.is_multiple_of(CHECK_PERIOD) {
             self.clean_up()?;
-            self.host_flows.check(&mut self.tables, &mut self.held)?;
-            let mut silent = BTreeSet::new();
+            self.host_flows.check(&mut self.tables, &mut self.contents)?;
+
+            let mut unresponsive = BTreeSet::new();
             for (index, target) in self.relay_targets() {
-                if self.tables.is_silent(index)? {
-                    silent.insert(target);
+                if self.tables.is_unresponsive(index)? {
+                    unresponsive.insert(target);
                 }
             }
-            has_changed = silent != self.silent;
-            self.silent = silent;
+            has_changed = unresponsive != self.unresponsive;
+            self.unresponsive = unresponsive;
         }
+
         Ok(std::mem::take(&mut self.has_network_changed) || has_changed)
     }
 
@@ -359,12 +379,13 @@ impl Kernel {
         let Some(applied) = &self.applied else { return Vec::new() };
         let relayed: BTreeSet<_> = self.relay_targets().into_iter().map(|(_, target)| target).collect();
         let reachability = Reachability {
-            unreached: &applied.unreached,
-            next_hops: &applied.host.ways,
+            unreachable_backends: &applied.unreachable_backends,
+            next_hops: &applied.host.next_hops,
             relayed: &relayed,
-            silent: &self.silent,
+            unresponsive: &self.unresponsive,
             primary: applied.primary.zip(self.hooks.first()),
         };
+
         applied.exposed.iter().map(|exposed| reachability.path(exposed)).collect()
     }
 
@@ -372,23 +393,24 @@ impl Kernel {
     /// entries.
     pub fn containers(&self) -> Vec<(u64, SocketAddr, Protocol, u16)> {
         let ports: BTreeMap<u32, &Port> =
-            self.held.services.iter().map(|(port, balanced)| (balanced.service.index, port)).collect();
-        let container = |backend: &orca_ebpf::Backend| {
-            let port = ports.get(&backend.service)?;
-            let (protocol, port) = outside(port);
-            let Endpoint { address, port: inner } = backend.endpoint;
-            let address = SocketAddr::new(plan::to_ip(address), u16::from_be(inner.port));
+            self.contents.services.iter().map(|(port, balanced)| (balanced.service.index, port)).collect();
+
+        let containers = self.contents.backends.values().filter(|backend| !backend.is_node()).filter_map(|backend| {
+            let (protocol, port) = protocol_and_port(ports.get(&backend.service)?);
+            let Endpoint { address, port: container_port } = backend.endpoint;
+            let address = SocketAddr::new(plan::to_ip(address), u16::from_be(container_port.port));
             Some((backend.id, address, protocol, port))
-        };
-        self.held.backends.values().filter(|backend| !backend.is_node()).filter_map(container).collect()
+        });
+        containers.collect()
     }
 
     pub fn counters(&self) -> Result<Vec<Counters>, MapError> {
         let mut ports: BTreeMap<(Protocol, u16), Counts> = BTreeMap::new();
-        for (port, balanced) in &self.held.services {
-            let sum = ports.entry(outside(port)).or_default();
+        for (port, balanced) in &self.contents.services {
+            let sum = ports.entry(protocol_and_port(port)).or_default();
             *sum = sum.plus(&self.tables.counts(&balanced.service)?);
         }
+
         let counters = ports.into_iter().map(|((protocol, port), counts)| {
             let Counts { packets, bytes, connections, drops } = counts;
             let drops = Reason::ALL.map(|reason| (reason, drops[reason as usize]));
@@ -410,7 +432,8 @@ impl Kernel {
 
     fn poll_changes(&mut self) -> Result<(), ApplyError> {
         if self.changes.take().map_err(ApplyError::Network)? {
-            (self.network, self.has_network_changed) = (None, true);
+            self.network = None;
+            self.has_network_changed = true;
         }
         Ok(())
     }
@@ -427,12 +450,12 @@ impl Kernel {
     }
 
     fn write(&mut self, mut new: MapContents) -> Result<(), MapError> {
-        if let Err(error) = self.tables.write(&self.held, &mut new) {
+        if let Err(error) = self.tables.write(&self.contents, &mut new) {
             // A partial write is valid, but the actual contents must be read back.
-            self.held = self.tables.read()?;
+            self.contents = self.tables.read()?;
             return Err(error);
         }
-        self.held = new;
+        self.contents = new;
         Ok(())
     }
 
@@ -440,17 +463,19 @@ impl Kernel {
     /// connections on ports that have none left.
     fn clean_up(&mut self) -> Result<(), ApplyError> {
         let Some(applied) = self.applied.as_ref().filter(|_| self.needs_cleanup) else { return Ok(()) };
-        self.tables.release(&mut self.held)?;
+        self.tables.release(&mut self.contents)?;
+
         let mut tracked = TrackedConnections::default();
-        if self.held.services.values().any(|balanced| balanced.slots.is_moving) {
+        if self.contents.services.values().any(|balanced| balanced.slots.is_moving) {
             tracked.slots = self.tables.tracked()?;
         }
         // Only ports that have a local container again can stop having relayed clients.
         let both = Service::LOCAL | Service::RELAYED;
-        if self.held.services.values().any(|balanced| balanced.service.flags & both == both) {
+        if self.contents.services.values().any(|balanced| balanced.service.flags & both == both) {
             tracked.relayed = self.tables.relayed()?;
         }
-        let new = plan::plan(&self.held, &applied.exposed, &applied.host, Some(&tracked))?;
+
+        let new = plan::plan(&self.contents, &applied.exposed, &applied.host, Some(&tracked))?;
         self.write(new)?;
         self.needs_cleanup = false;
         Ok(())
@@ -459,8 +484,8 @@ impl Kernel {
     /// The nodes in the maps, each with its backend index.
     fn relay_targets(&self) -> Vec<(Index, RelayTarget)> {
         let mut targets = Vec::new();
-        for (index, node) in self.held.backends.iter().filter(|(_, backend)| backend.is_node()) {
-            let (protocol, port) = outside(&node.endpoint.port);
+        for (index, node) in self.contents.backends.iter().filter(|(_, backend)| backend.is_node()) {
+            let (protocol, port) = protocol_and_port(&node.endpoint.port);
             targets.push((*index, (protocol, port, plan::to_ip(node.endpoint.address))));
         }
         targets
@@ -469,7 +494,7 @@ impl Kernel {
     /// Makes the programs look for host sockets on all ports, because the host may have accepted connections that the
     /// programs did not see.
     fn assume_host_flows(&mut self) -> Result<(), MapError> {
-        for (port, balanced) in &self.held.services {
+        for (port, balanced) in &self.contents.services {
             if port.protocol == Protocol::Tcp.number() {
                 self.tables.set_passed_syn(&balanced.service, true)?;
             }
@@ -478,7 +503,7 @@ impl Kernel {
     }
 
     /// The external devices that exist: the configured ones, then those on which other nodes reach this one.
-    fn present(&self, network: &Network) -> Vec<(u32, String)> {
+    fn external_devices(&self, network: &Network) -> Vec<(u32, String)> {
         let configured = self.devices.iter().filter_map(|name| Some((network.device(name)?.0, name.clone())));
         let mut external = Vec::new();
         for device in configured.chain(self.addresses.iter().filter_map(|address| network.device_of(*address))) {
@@ -502,6 +527,7 @@ impl Kernel {
             let attached = self.attach(network, external);
             return attached.map_err(|source| ApplyError::Attach { device: self.devices.join("`, `"), source });
         }
+
         // Unlike a link, a filter is lost when another program replaces the device's qdisc.
         for ((device, name), hook) in external.iter().zip(&self.hooks) {
             if hook.tc == TcAttachment::Clsact {
@@ -527,16 +553,18 @@ impl Kernel {
                 );
             }
         }
+
         self.limited = interfaces.into_keys().collect();
         let attached = self.pins.devices("limit")?;
-        let mut unwanted = attached.into_iter().filter(|device| !self.limited.contains(device));
-        unwanted.try_for_each(|device| self.pins.detach("limit", device))
+        let mut stale = attached.into_iter().filter(|device| !self.limited.contains(device));
+        stale.try_for_each(|device| self.pins.detach("limit", device))
     }
 
     /// Attaches the programs to exactly the external devices. Programs on container devices are replaced.
     fn attach(&mut self, network: &Network, external: &[(u32, String)]) -> Result<(), AttachError> {
-        let kind = |device: &u32| network.devices.get(device).and_then(|found| found.kind.as_deref());
+        let kind = |device: &u32| network.devices.get(device).and_then(|device| device.kind.as_deref());
         let has_vlan = external.iter().any(|(device, _)| kind(device) == Some("vlan"));
+
         self.hooks.clear();
         for (device, name) in external {
             // A device that does not name its driver is treated as having an unknown one.
@@ -545,25 +573,29 @@ impl Kernel {
             let choice = hook::choose(self.xdp, &candidate);
             let choice = choice.and_then(|reason| self.attach_to_driver(*device).map(|()| reason));
             let is_xdp = choice.is_ok();
+
             // XDP is attached before this and detached after it, so that limits apply to every packet during a change.
             let program = classifier(&mut self.programs, entry_program(is_xdp));
             let tc = self.pins.attach("enter", (*device, name), program)?;
             if !is_xdp {
                 self.pins.detach("guard", *device)?;
             }
+
             let (Ok(reason) | Err(reason)) = choice;
             self.hooks.push(Hook { device: name.clone(), is_xdp, tc, reason });
         }
+
         for program in ["guard", "enter"] {
-            let is_external = |device: &u32| external.iter().any(|(found, _)| found == device);
+            let is_external = |device: &u32| external.iter().any(|(index, _)| index == device);
             for device in self.pins.devices(program)?.into_iter().filter(|device| !is_external(device)) {
                 self.pins.detach(program, device)?;
             }
         }
+
         for device in self.pins.devices("leave")? {
             match network.devices.get(&device) {
-                Some(found) => {
-                    self.pins.attach("leave", (device, &found.name), classifier(&mut self.programs, "leave"))?;
+                Some(link) => {
+                    self.pins.attach("leave", (device, &link.name), classifier(&mut self.programs, "leave"))?;
                 }
                 None => self.pins.detach("leave", device)?,
             }
@@ -574,35 +606,40 @@ impl Kernel {
     /// Some drivers accept a program and then lose packets, so a neighbour that responded before must still respond. The
     /// check is skipped if there is no such neighbour. The error is the reason why XDP cannot be used.
     fn attach_to_driver(&mut self, device: u32) -> Result<(), String> {
-        let load = || guard(&mut self.programs).load().map_err(|error| hook::not_loaded(&unloaded(error)));
+        let load = || guard_program(&mut self.programs).load().map_err(|error| hook::not_loaded(&load_error(error)));
         self.xdp_loaded.get_or_insert_with(load).clone()?;
-        let failed = |error: &dyn std::error::Error| format!("attaching XDP failed: {}", describe(error));
-        let is_there = self.pins.devices("guard").is_ok_and(|devices| devices.contains(&device));
-        let probe_host = if is_there { None } else { ProbeHost::find(device).map_err(|error| failed(&error))? };
-        let is_new = self.pins.attach_to_driver("guard", device, guard(&mut self.programs));
-        let is_new = is_new.map_err(|error| failed(&error))?;
+
+        let attach_error = |error: &dyn std::error::Error| format!("attaching XDP failed: {}", describe(error));
+        let is_attached = self.pins.devices("guard").is_ok_and(|devices| devices.contains(&device));
+        let probe_host =
+            if is_attached { None } else { ProbeHost::find(device).map_err(|error| attach_error(&error))? };
+        let is_new = self.pins.attach_to_driver("guard", device, guard_program(&mut self.programs));
+        let is_new = is_new.map_err(|error| attach_error(&error))?;
+
         let Some(probe_host) = probe_host.filter(|_| is_new) else { return Ok(()) };
         match probe_host.responds(RESTART_TIME_MAX) {
             Ok(true) => Ok(()),
             Ok(false) => Err("the driver accepted the XDP program but then received no packets".to_owned()),
-            Err(error) => Err(failed(&error)),
+            Err(error) => Err(attach_error(&error)),
         }
     }
 
     /// The next hops for relaying clients to other nodes. To be recognized there, packets must come from an address of
     /// this node that the others know, and replies must return through an attached device.
-    fn ways(&self, network: &Network, external: &[u32], exposed: &[Exposed]) -> BTreeMap<IpAddr, NextHop> {
-        let mtu = |device: &u32| network.devices.get(device).map_or(0, |device| device.mtu);
-        let client_mtu = external.first().map_or(0, mtu);
-        let way = |address: IpAddr| {
-            // Skips addresses without a route.
-            let from = network::source_for(address).ok().filter(|from| self.addresses.contains(from))?;
-            let (device, _) = network.device_of(from)?;
-            external.contains(&device).then_some((address, NextHop { device, from, mtu: mtu(&device), client_mtu }))
-        };
+    fn next_hops(&self, network: &Network, external: &[u32], exposed: &[Exposed]) -> BTreeMap<IpAddr, NextHop> {
         let nodes: BTreeSet<IpAddr> =
             exposed.iter().flat_map(|exposed| &exposed.nodes).map(|node| node.address).collect();
-        nodes.into_iter().filter_map(way).collect()
+        nodes.into_iter().filter_map(|node| Some((node, self.next_hop(network, external, node)?))).collect()
+    }
+
+    /// Returns `None` if the node has no route, or if its route is not usable for relaying.
+    fn next_hop(&self, network: &Network, external: &[u32], node: IpAddr) -> Option<NextHop> {
+        let from = network::source_for(node).ok().filter(|from| self.addresses.contains(from))?;
+        let (device, _) = network.device_of(from)?;
+
+        let mtu = |device: &u32| network.devices.get(device).map_or(0, |device| device.mtu);
+        let client_mtu = external.first().map_or(0, mtu);
+        external.contains(&device).then_some(NextHop { device, from, mtu: mtu(&device), client_mtu })
     }
 
     /// The veth device of each container. Containers that are already in the maps are not looked up again.
@@ -611,66 +648,78 @@ impl Kernel {
         network: &Network,
         exposed: &[Exposed],
     ) -> Result<(BTreeMap<IpAddr, u32>, Vec<UnreachableBackend>), ApplyError> {
-        let held: BTreeMap<_, _> =
-            self.held.backends.values().map(|held| ((held.id, held.endpoint.address), held.device)).collect();
-        let known = |backend: &Backend| {
-            let device = held.get(&(backend.id, plan::from_ip(backend.address.ip())))?;
+        let known_devices: BTreeMap<_, _> =
+            self.contents.backends.values().map(|entry| ((entry.id, entry.endpoint.address), entry.device)).collect();
+        let known_device = |backend: &Backend| {
+            let device = known_devices.get(&(backend.id, plan::from_ip(backend.address.ip())))?;
             network.devices.contains_key(device).then_some(*device)
         };
+
         let backends = || exposed.iter().flat_map(|exposed| &exposed.backends);
         let mut veths: BTreeMap<_, _> =
-            backends().filter_map(|backend| Some((backend.address.ip(), known(backend)?))).collect();
+            backends().filter_map(|backend| Some((backend.address.ip(), known_device(backend)?))).collect();
+
         let unknown: BTreeSet<_> =
             backends().map(|backend| backend.address.ip()).filter(|address| !veths.contains_key(address)).collect();
         let unknown: Vec<_> = unknown.into_iter().collect();
+
         let mut reasons = BTreeMap::new();
         for (address, veth) in network.find_veths(&unknown).map_err(ApplyError::Network)? {
             match veth {
                 Ok(device) => drop(veths.insert(address, device)),
-                Err(absence) => drop(reasons.insert(address, absence.why)),
+                Err(error) => drop(reasons.insert(address, error.reason)),
             }
         }
-        let unreached = |backend: &Backend| {
-            let why = reasons.get(&backend.address.ip())?.clone();
-            Some(UnreachableBackend { id: backend.id, address: backend.address, why })
-        };
-        Ok((veths, backends().filter_map(unreached).collect()))
+
+        let unreachable = backends().filter_map(|backend| {
+            let reason = reasons.get(&backend.address.ip())?.clone();
+            Some(UnreachableBackend { id: backend.id, address: backend.address, why: reason })
+        });
+        Ok((veths, unreachable.collect()))
     }
 }
 
 /// The protocol and port number of a map entry, without its IP version.
-fn outside(port: &Port) -> (Protocol, u16) {
+fn protocol_and_port(port: &Port) -> (Protocol, u16) {
     let is_tcp = port.protocol == Protocol::Tcp.number();
     (if is_tcp { Protocol::Tcp } else { Protocol::Udp }, u16::from_be(port.port))
 }
 
 /// Loads an object with the pinned maps, or with new ones if they are incompatible.
 pub(crate) fn load(pins: &Pins, object: &[u8], layouts: &[Layout]) -> Result<Ebpf, Unavailable> {
-    let once = || {
-        let mut loader = EbpfLoader::new();
-        for (name, ..) in layouts {
-            loader.map_pin_path(name, pins.path(name));
-        }
-        let programs = loader.load(object).map_err(not_created)?;
-        let fit = tables::fit(&programs, layouts).map_err(refused)?;
-        Ok((programs, fit))
-    };
-    let (programs, fit) = once()?;
-    if fit {
+    let (programs, is_compatible) = load_with_pinned_maps(pins, object, layouts)?;
+    if is_compatible {
         return Ok(programs);
     }
+
     drop(programs);
     pins.renew().map_err(refused)?;
-    Ok(once()?.0)
+    Ok(load_with_pinned_maps(pins, object, layouts)?.0)
+}
+
+/// Loads an object, and also returns whether its maps have the expected layouts.
+fn load_with_pinned_maps(pins: &Pins, object: &[u8], layouts: &[Layout]) -> Result<(Ebpf, bool), Unavailable> {
+    let mut loader = EbpfLoader::new();
+    for (name, ..) in layouts {
+        loader.map_pin_path(name, pins.path(name));
+    }
+
+    let programs = loader.load(object).map_err(map_error)?;
+    let is_compatible = tables::has_layouts(&programs, layouts).map_err(refused)?;
+    Ok((programs, is_compatible))
 }
 
 pub(crate) fn classifier<'a>(programs: &'a mut Ebpf, name: &str) -> &'a mut SchedClassifier {
-    let program = programs.program_mut(name).expect("the object has it");
-    program.try_into().expect("it is of this kind")
+    let program = programs.program_mut(name).expect("the object contains the program");
+    program.try_into().expect("the program has this type")
 }
 
-fn guard(programs: &mut Ebpf) -> &mut Xdp {
-    programs.program_mut("guard").expect("the object has it").try_into().expect("it is of this kind")
+fn guard_program(programs: &mut Ebpf) -> &mut Xdp {
+    programs
+        .program_mut("guard")
+        .expect("the object contains the program")
+        .try_into()
+        .expect("the program has this type")
 }
 
 /// The tc program of an external device. Without XDP it also enforces the limits.

@@ -40,15 +40,15 @@ pub enum StartError {
 
 /// Binds `count` listeners to a free address, for `DataPlane::start_with`.
 pub fn listen_on(address: SocketAddr, families: Families, count: usize) -> Result<Vec<TcpListener>, StartError> {
-    if listen::is_taken(address, families).map_err(|error| not_bound(address, error))? {
+    if listen::is_taken(address, families).map_err(|error| bind_error(address, error))? {
         return Err(StartError::InUse(address));
     }
-    listen::bind(address, families, count).map_err(|error| not_bound(address, error))
+    listen::bind(address, families, count).map_err(|error| bind_error(address, error))
 }
 
-pub fn are_free(addresses: &[SocketAddr]) -> Result<(), StartError> {
+pub fn ensure_free(addresses: &[SocketAddr]) -> Result<(), StartError> {
     for &address in addresses {
-        if listen::is_taken(address, Families::All).map_err(|error| not_bound(address, error))? {
+        if listen::is_taken(address, Families::All).map_err(|error| bind_error(address, error))? {
             return Err(StartError::InUse(address));
         }
     }
@@ -58,12 +58,12 @@ pub fn are_free(addresses: &[SocketAddr]) -> Result<(), StartError> {
 pub fn bind(addresses: &[SocketAddr], workers: usize) -> Result<Vec<TcpListener>, StartError> {
     let mut listeners = Vec::new();
     for &address in addresses {
-        listeners.extend(listen::bind(address, Families::All, workers).map_err(|error| not_bound(address, error))?);
+        listeners.extend(listen::bind(address, Families::All, workers).map_err(|error| bind_error(address, error))?);
     }
     Ok(listeners)
 }
 
-fn not_bound(address: SocketAddr, source: io::Error) -> StartError {
+fn bind_error(address: SocketAddr, source: io::Error) -> StartError {
     match source.kind() {
         io::ErrorKind::AddrInUse => StartError::InUse(address),
         io::ErrorKind::PermissionDenied => StartError::Denied(address),
@@ -86,27 +86,29 @@ pub fn addresses_of(listeners: &[TcpListener]) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// A worker's listeners: its share of each address, or a duplicate if an address has fewer listeners than workers.
-pub fn deal(
+pub fn worker_share(
     listeners: &[TcpListener],
     addresses: &[SocketAddr],
     worker: usize,
     workers: usize,
 ) -> io::Result<Vec<TcpListener>> {
-    let mut dealt = Vec::new();
+    let mut share = Vec::new();
     for address in addresses {
-        let mut of_address = Vec::new();
+        let mut bound_here = Vec::new();
         for listener in listeners {
             if listener.local_addr()? == *address {
-                of_address.push(listener);
+                bound_here.push(listener);
             }
         }
+
         // Every listener needs a worker, and every worker needs a listener.
-        let turns = (worker..of_address.len().max(workers)).step_by(workers);
-        let mut chosen: Vec<usize> = turns.map(|turn| turn % of_address.len()).collect();
+        let positions = (worker..bound_here.len().max(workers)).step_by(workers);
+        let mut chosen: Vec<usize> = positions.map(|position| position % bound_here.len()).collect();
         chosen.dedup();
+
         for index in chosen {
-            dealt.push(of_address[index].try_clone()?);
+            share.push(bound_here[index].try_clone()?);
         }
     }
-    Ok(dealt)
+    Ok(share)
 }

@@ -36,6 +36,7 @@ pub fn replace_local_route(range: Ipv4Net, source: Ipv4Addr) -> io::Result<()> {
         RouteAttribute::Oif(LOOPBACK_INDEX),
         RouteAttribute::PrefSource(source.into()),
     ];
+
     execute(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
@@ -88,6 +89,7 @@ pub(crate) fn exchange_encoded(protocol: isize, messages: &[u8]) -> io::Result<V
     loop {
         datagram.clear();
         socket.recv(&mut datagram, 0)?;
+
         let mut rest = datagram.as_slice();
         while !rest.is_empty() {
             let message = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
@@ -100,6 +102,7 @@ pub(crate) fn exchange_encoded(protocol: isize, messages: &[u8]) -> io::Result<V
                 }
                 _ => payloads.push(message.payload().to_vec()),
             }
+
             let length = (message.length() as usize).next_multiple_of(usize::from(NLMSG_ALIGNTO));
             rest = rest.get(length..).unwrap_or_default();
         }

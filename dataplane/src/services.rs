@@ -44,7 +44,7 @@ mod unready;
 /// How long a TCP connection waits for the successor of a replica that is being replaced. `hold_secs` would often be too
 /// short: a database may need all of its stop grace, and then recover. The client's own timeout still applies.
 const CONNECTION_HOLD_MAX: Duration = Duration::from_secs(60);
-/// Between two attempts to reach a node that restarts.
+/// The interval between two attempts to reach a node that restarts.
 const RESTART_POLL: Duration = Duration::from_millis(50);
 
 /// A handle that is cheap to clone. It does not keep the proxy or the modules alive, so code that they call may hold
@@ -62,7 +62,7 @@ pub struct SelectedReplica {
     /// The request's counters and start time, while a canary is measured.
     measured: Option<(Arc<Cell>, Instant)>,
     services: Arc<Shared>,
-    _boarded: InFlightGuard,
+    _in_flight: InFlightGuard,
     _active: Active,
 }
 
@@ -83,11 +83,11 @@ struct Shared {
     observations: Mutex<Observations>,
     /// How long a request may wait for a replica if the tables specify no limit.
     hold_time_max: Duration,
-    began: Instant,
+    started_at: Instant,
     /// Weak, because the modules hold a reference to this state.
     modules: Weak<dyn Modules>,
     /// Weak, because the connector holds a reference to this state.
-    neighbours: Weak<dyn MeshConnector>,
+    mesh: Weak<dyn MeshConnector>,
     routed: RoutedReplicas,
     /// The proxy's workers. They stop when the last strong sender is dropped.
     workers: Vec<WeakUnboundedSender<WorkerCommand>>,
@@ -124,8 +124,8 @@ struct Table {
     services: HashMap<ServiceName, Service>,
     replicas: HashMap<ReplicaId, Arc<Replica>>,
     /// The replicas on this node.
-    here: HashMap<ReplicaId, LocalTarget>,
-    unready_here: HashMap<ReplicaId, LocalTarget>,
+    local: HashMap<ReplicaId, LocalTarget>,
+    local_unready: HashMap<ReplicaId, LocalTarget>,
     aliases: BTreeMap<ServiceName, ServiceName>,
     /// The container addresses of all nodes, which this node reaches through the tunnel.
     blocks: Vec<Ipv4Net>,
@@ -137,9 +137,9 @@ struct Service {
     unready: Vec<Backend>,
     /// How long a request may wait for a replica if none is available but one is expected soon.
     hold: Option<Duration>,
-    /// Its replica stops before the successor starts, and `hold_secs` is not 0.
+    /// Whether its replica stops before the successor starts, and `hold_secs` is not 0.
     is_replaced: bool,
-    /// Other projects may use it too.
+    /// Whether other projects may use the service too.
     internal: bool,
     /// Present while a canary is measured. Without it, the registry would merge the counts of all revisions as soon as no
     /// replica is ready.
@@ -171,41 +171,33 @@ impl fmt::Debug for ReplicaStream {
     }
 }
 
-/// No services.
+/// A table without services.
 impl Default for Services {
     fn default() -> Services {
-        let (modules, neighbours) = (Weak::<NoModules>::new(), Weak::<NoMesh>::new());
-        Services::new(
-            modules,
-            neighbours,
-            RoutedReplicas::default(),
-            Vec::new(),
-            MetricsRegistry::default(),
-            Duration::ZERO,
-        )
+        let modules = Weak::<NoModules>::new();
+        let mesh = Weak::<NoMesh>::new();
+        Services::new(modules, mesh, RoutedReplicas::default(), Vec::new(), MetricsRegistry::default(), Duration::ZERO)
     }
 }
 
 impl Services {
     pub(crate) fn new(
         modules: Weak<dyn Modules>,
-        neighbours: Weak<dyn MeshConnector>,
+        mesh: Weak<dyn MeshConnector>,
         routed: RoutedReplicas,
         workers: Vec<WeakUnboundedSender<WorkerCommand>>,
         registry: MetricsRegistry,
         hold_time_max: Duration,
     ) -> Services {
-        let (table, changed, observations) = Default::default();
-        let began = Instant::now();
         Services(Arc::new(Shared {
-            table,
-            changed,
+            table: RwLock::default(),
+            changed: Notify::default(),
             registry,
-            observations,
+            observations: Mutex::default(),
             hold_time_max,
-            began,
+            started_at: Instant::now(),
             modules,
-            neighbours,
+            mesh,
             routed,
             workers,
         }))
@@ -222,6 +214,7 @@ impl Services {
         if !self.is_measured(service, None) {
             return false;
         }
+
         let Some(protocol) = measure::protocol(caller).await else { return false };
         let workers = &self.0.workers;
         let worker = workers.get(usize::from(rand::random::<u16>()) % workers.len().max(1));
@@ -234,8 +227,11 @@ impl Services {
     /// Whether a service is measured and has a ready replica, of this protocol if one is given.
     fn is_measured(&self, service: &ServiceName, protocol: Option<Protocol>) -> bool {
         let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
-        let fits = |backend: &Backend| protocol.is_none_or(|protocol| backend.protocol == protocol);
-        table.services.get(service).is_some_and(|found| found.measured.is_some() && found.backends.iter().any(fits))
+        let has_protocol = |backend: &Backend| protocol.is_none_or(|protocol| backend.protocol == protocol);
+        table
+            .services
+            .get(service)
+            .is_some_and(|service| service.measured.is_some() && service.backends.iter().any(has_protocol))
     }
 
     /// Counts work that bypasses the proxy's workers, for use during a stop.
@@ -246,8 +242,11 @@ impl Services {
     /// The service that a replica belongs to.
     fn service_of(&self, replica: ReplicaId) -> Option<ServiceName> {
         let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
-        let has_it = |service: &Service| service.backends.iter().any(|backend| backend.replica.id == replica);
-        table.services.iter().find(|(_, service)| has_it(service)).map(|(name, _)| name.clone())
+        let (name, _) = table
+            .services
+            .iter()
+            .find(|(_, service)| service.backends.iter().any(|backend| backend.replica.id == replica))?;
+        Some(name.clone())
     }
 
     /// The service with this name or alias, with or without replicas, if this project may use it. A service that it may
@@ -281,21 +280,21 @@ impl Services {
     /// Selects the replica for the next request. A replica in `avoid` is selected only if there is no other. `None` if
     /// none is ready.
     pub fn choose(&self, service: &ServiceName, avoid: &[ReplicaId]) -> Option<SelectedReplica> {
-        self.choose_as(Purpose::Request, service, avoid)
+        self.choose_for(Purpose::Request, service, avoid)
     }
 
     /// Selects a replica for a caller that can only [call](SelectedReplica::call) a module. A remote replica is
     /// returned only if this node has none.
     pub fn choose_local(&self, service: &ServiceName, avoid: &[ReplicaId]) -> Option<SelectedReplica> {
-        self.choose_as(Purpose::LocalRequest, service, avoid)
+        self.choose_for(Purpose::LocalRequest, service, avoid)
     }
 
     /// Selects a replica for a TCP connection or a UDP flow. Replicas on this node are preferred.
     pub fn choose_l4(&self, service: &ServiceName, avoid: &[ReplicaId], channel: Channel) -> Option<SelectedReplica> {
-        self.choose_as(Purpose::L4(channel), service, avoid)
+        self.choose_for(Purpose::L4(channel), service, avoid)
     }
 
-    fn choose_as(&self, purpose: Purpose, service: &ServiceName, avoid: &[ReplicaId]) -> Option<SelectedReplica> {
+    fn choose_for(&self, purpose: Purpose, service: &ServiceName, avoid: &[ReplicaId]) -> Option<SelectedReplica> {
         let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
         let mut backends: Vec<&Backend> = table.services.get(service)?.backends.iter().collect();
         if !matches!(purpose, Purpose::L4(_)) {
@@ -316,21 +315,26 @@ impl Services {
         avoid: &[ReplicaId],
         selection: Selection,
     ) -> Option<SelectedReplica> {
-        let now = millis_since(self.0.began);
-        let (locality, usage) = match purpose {
+        let now = millis_since(self.0.started_at);
+        let (locality, traffic_kind) = match purpose {
             Purpose::Request | Purpose::LocalRequest => (Locality::BreaksTie, TrafficKind::Request),
             Purpose::L4(Channel::Stream) => (Locality::Preferred, TrafficKind::Connection),
             Purpose::L4(Channel::Datagrams) => (Locality::Preferred, TrafficKind::Flow),
         };
-        let candidate = |index: usize| backends[index].candidate(usage, backends[index].is_available(now, avoid));
+
+        let candidate =
+            |index: usize| backends[index].candidate(traffic_kind, backends[index].is_available(now, avoid));
         let chosen = choose(backends.len(), candidate, locality, rand::random())?;
+
         let Backend { replica, target, revision, data: cell, .. } = backends[chosen];
         let measured = cell.clone().map(|cell| (cell, Instant::now()));
-        // Done under the lock, so that every selection from these tables is visible as in flight once newer tables are
-        // applied.
-        let boarded = replica.flight.board(usage);
-        let (replica, services) = (Arc::clone(replica), Arc::clone(&self.0));
+        // This happens under the lock, so that every selection from these tables is visible as in flight once newer
+        // tables are applied.
+        let in_flight = replica.flight.board(traffic_kind);
+        let replica = Arc::clone(replica);
+        let services = Arc::clone(&self.0);
         let active = self.activity().begin(Stage::Connection);
+
         Some(SelectedReplica {
             replica,
             target: *target,
@@ -338,7 +342,7 @@ impl Services {
             selection,
             measured,
             services,
-            _boarded: boarded,
+            _in_flight: in_flight,
             _active: active,
         })
     }
@@ -393,6 +397,7 @@ impl Services {
         routed.apply(tables);
         let new = Table::new(tables, &table.read().unwrap_or_else(PoisonError::into_inner), registry, *hold_time_max);
         *table.write().unwrap_or_else(PoisonError::into_inner) = new;
+
         changed.notify_waiters();
         registry.prune();
     }
@@ -407,20 +412,24 @@ impl Table {
     fn new(tables: &Tables, before: &Table, registry: &MetricsRegistry, hold_time_max: Duration) -> Table {
         let mut replicas: HashMap<ReplicaId, Arc<Replica>> = HashMap::with_capacity(before.replicas.len());
         let mut services = HashMap::with_capacity(tables.services.len());
-        let mut here = HashMap::with_capacity(before.here.len());
-        let mut unready_here = HashMap::new();
+        let mut local = HashMap::with_capacity(before.local.len());
+        let mut local_unready = HashMap::new();
+
         for (name, upstream) in &tables.services {
             let mut backends = Vec::with_capacity(upstream.backends.len());
             for (index, backend) in upstream.replicas().enumerate() {
                 let is_ready = index < upstream.backends.len();
-                let (target, id) = (Target::of(backend), backend.replica);
-                let place = match target {
+                let target = Target::of(backend);
+                let id = backend.replica;
+
+                let local_target = match target {
                     Target::Address(address) => Some(LocalTarget::Address(address)),
                     Target::Module => Some(LocalTarget::Module),
                     Target::Via(_) | Target::Routed(..) => None,
                 };
-                let local = if is_ready { &mut here } else { &mut unready_here };
-                local.extend(place.map(|place| (id, place)));
+                let targets = if is_ready { &mut local } else { &mut local_unready };
+                targets.extend(local_target.map(|target| (id, target)));
+
                 let replica = replicas.entry(id).or_insert_with(|| match before.replicas.get(&id) {
                     Some(known) if is_ready => Arc::clone(known),
                     // Earlier failures must not count against a replica when it becomes ready again.
@@ -429,17 +438,21 @@ impl Table {
                 let cell = (is_ready && upstream.measured).then(|| registry.revision(name, backend.revision));
                 backends.push(Backend::new(upstream, backend, Arc::clone(replica), cell));
             }
+
             let unready = backends.split_off(upstream.backends.len());
             let hold = upstream.absence.may_end_soon().then(|| upstream.hold.unwrap_or(hold_time_max));
             let is_replaced = upstream.hold.is_some_and(|hold| !hold.is_zero());
-            let (internal, measured) = (upstream.endpoint.internal, upstream.measured.then(|| registry.unserved(name)));
+            let internal = upstream.endpoint.internal;
+            let measured = upstream.measured.then(|| registry.unserved(name));
             services.insert(name.clone(), Service { backends, unready, hold, is_replaced, internal, measured });
         }
+
         let mut blocks = Vec::new();
         if let Some(overlay) = &tables.overlay {
             blocks.extend(overlay.peers.values().map(|peer| peer.block).chain([overlay.block]));
         }
-        Table { services, replicas, here, unready_here, aliases: tables.aliases.clone(), blocks }
+
+        Table { services, replicas, local, local_unready, aliases: tables.aliases.clone(), blocks }
     }
 }
 
@@ -492,11 +505,11 @@ impl SelectedReplica {
                 Ok(ReplicaStream::Other(Box::new(stream)))
             }
             Target::Via(node) | Target::Routed(node, _) => {
-                let began = Instant::now();
+                let started_at = Instant::now();
                 loop {
                     let connected = self.connect_to_node(node, channel, port, tunnel_grace).await;
                     let is_restarting = connected.as_ref().is_err_and(|error| error.kind() == RESTARTING);
-                    if !is_restarting || !self.is_only_node() || began.elapsed() >= RESTART_WAIT_MAX {
+                    if !is_restarting || !self.is_only_node() || started_at.elapsed() >= RESTART_WAIT_MAX {
                         return connected;
                     }
                     drop(connected);
@@ -509,7 +522,7 @@ impl SelectedReplica {
 
     /// The runtime of the mesh, if the replica is reached only through the mesh.
     pub fn mesh_runtime(&self) -> Option<Handle> {
-        self.services.neighbours.upgrade().filter(|_| matches!(self.target, Target::Via(_)))?.runtime()
+        self.services.mesh.upgrade().filter(|_| matches!(self.target, Target::Via(_)))?.runtime()
     }
 
     /// Connects through the tunnel if possible, and otherwise through the mesh.
@@ -526,8 +539,9 @@ impl SelectedReplica {
                 return Ok(ReplicaStream::Tunnel(socket));
             }
         }
-        let connected = match self.services.neighbours.upgrade() {
-            Some(neighbours) => neighbours.connect(node, self.replica.id, channel, port).await,
+
+        let connected = match self.services.mesh.upgrade() {
+            Some(mesh) => mesh.connect(node, self.replica.id, channel, port).await,
             None => NoMesh.connect(node, self.replica.id, channel, port).await,
         };
         connected.map(ReplicaStream::Other)
@@ -546,7 +560,7 @@ impl SelectedReplica {
     /// enough for another container to get the address.
     pub fn still_leads_there(&self) -> bool {
         let table = self.services.table.read().unwrap_or_else(PoisonError::into_inner);
-        let is_it = |backend: &Backend| backend.replica.id == self.replica.id && backend.target == self.target;
+        let is_selected = |backend: &Backend| backend.replica.id == self.replica.id && backend.target == self.target;
         table.services.values().any(|service| {
             let may_be_unready = match self.selection {
                 Selection::Ready => false,
@@ -554,7 +568,7 @@ impl SelectedReplica {
                 Selection::Addressed => true,
             };
 
-            service.backends.iter().any(is_it) || (may_be_unready && service.unready.iter().any(is_it))
+            service.backends.iter().any(is_selected) || (may_be_unready && service.unready.iter().any(is_selected))
         })
     }
 
@@ -569,9 +583,9 @@ impl SelectedReplica {
 
     /// Counts the request if its service's canary is measured. Without a response it counts as 502.
     pub fn count(&self, status: Option<StatusCode>) {
-        if let Some((cell, began)) = &self.measured {
+        if let Some((cell, started_at)) = &self.measured {
             let status = Some(status.unwrap_or(StatusCode::BAD_GATEWAY));
-            cell.count(FinishedRequest { status, cut: false, moved: false, latency: began.elapsed() });
+            cell.count(FinishedRequest { status, cut: false, moved: false, latency: started_at.elapsed() });
         }
     }
 
@@ -585,7 +599,7 @@ impl SelectedReplica {
         if !is_replica_failure(error) {
             return;
         }
-        if self.replica.health().failed(millis_since(self.services.began)) {
+        if self.replica.health().failed(millis_since(self.services.started_at)) {
             tracing::info!(replica = %self.replica.id, "replica ejected from internal load balancing after consecutive connection failures");
         }
     }
@@ -611,8 +625,8 @@ impl ReplicaHandle for Arc<Replica> {
     }
 }
 
-fn millis_since(began: Instant) -> u64 {
-    u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX)
+fn millis_since(started_at: Instant) -> u64 {
+    u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -623,7 +637,9 @@ mod tests {
 
     #[test]
     fn a_delayed_drain_is_in_flight_but_is_not_a_connection() {
-        let (services, replica, mut traffic) = (Services::default(), ReplicaId(1), Traffic::default());
+        let services = Services::default();
+        let replica = ReplicaId(1);
+        let mut traffic = Traffic::default();
         let _guards = [services.delay_drain(replica), services.board(replica)];
         services.0.registry.add_to(&mut traffic);
         let busy = traffic.in_flight[&replica];

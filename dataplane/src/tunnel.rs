@@ -28,7 +28,7 @@ pub use self::keys::public_key;
 use crate::l4::clsact::Filter;
 use crate::l4::pins::Pins;
 use crate::l4::tables::{Layout, Raw};
-use crate::l4::unavailable::{refused, unloaded};
+use crate::l4::unavailable::{load_error, refused};
 use crate::l4::{self, classifier};
 
 /// The name of the tunnel device.
@@ -177,19 +177,24 @@ impl Tunnel {
         if !config.is_block(config.block) {
             return Err(Unavailable::InvalidBlock { block: config.block, range: config.range });
         }
-        let existing = Link::by_name(DEVICE).map_err(failed("read"))?;
+
+        let existing = Link::by_name(DEVICE).map_err(device_error("read"))?;
         if let Some(owner) = existing.as_ref().and_then(Link::owner).filter(|owner| *owner != pins && owner.exists()) {
             return Err(Unavailable::DeviceInUse { pins: owner.to_owned() });
         }
-        let (owner, mut pins) = (pins, Pins::open(pins)?);
+
+        let owner = pins;
+        let mut pins = Pins::open(pins)?;
         // The caller retries, and loading the programs parses the kernel's type information, which takes about 20 MB.
         if config.kind == Kind::Wireguard && existing.is_none() && wireguard::is_missing() {
             return Err(Unavailable::Unsupported(config.kind));
         }
+
         let mut programs = l4::load(&pins, OBJECT, &LAYOUTS)?;
         for name in [CONTAINER_EGRESS, TUNNEL_EGRESS, TUNNEL_INGRESS] {
-            classifier(&mut programs, name).load().map_err(unloaded)?;
+            classifier(&mut programs, name).load().map_err(load_error)?;
         }
+
         let mut map = |name| programs.take_map(name).expect("the object has all maps");
         let mut settings: Array<_, Raw<Settings>> = map("SETTINGS").try_into().map_err(refused)?;
         let peers = map("PEERS").try_into().map_err(refused)?;
@@ -207,20 +212,22 @@ impl Tunnel {
         };
         settings.set(0, Raw(current), 0).map_err(refused)?;
         pins.settle().map_err(refused)?;
+
         let mut tunnel = Tunnel { config, device, peers, containers, internal, pins, programs };
         // A new device is still down, so no packet passes it unchecked.
-        tunnel.attach_programs().map_err(failed("attach the eBPF programs of"))?;
+        tunnel.attach_programs().map_err(device_error("attach the eBPF programs of"))?;
         device::start(device, &tunnel.config)?;
-        routes::reserve_own(&tunnel.config).map_err(failed("add the routes of"))?;
+        routes::reserve_own(&tunnel.config).map_err(device_error("add the routes of"))?;
         Ok(tunnel)
     }
 
     /// Replaces the set of peers. Traffic to unchanged peers is not interrupted. Peers without a valid key, and those whose
     /// block is this node's or is outside the range, are left out.
     pub fn set_peers(&mut self, peers: &[Peer]) -> io::Result<()> {
-        let Config { block: own, private_key, .. } = &self.config;
-        let (mut entries, mut usable) = (BTreeMap::new(), Vec::new());
-        for peer in peers.iter().filter(|peer| self.config.is_block(peer.block) && peer.block != *own) {
+        let Config { block: own_block, private_key, .. } = &self.config;
+        let mut entries = BTreeMap::new();
+        let mut usable = Vec::new();
+        for peer in peers.iter().filter(|peer| self.config.is_block(peer.block) && peer.block != *own_block) {
             let Some(token) = peer.key.and_then(|key| keys::token(private_key, &key)) else { continue };
             let (underlay, is_ipv6) = match peer.underlay.to_canonical() {
                 IpAddr::V4(address) => ([address.into(), 0, 0, 0], 0),
@@ -229,10 +236,11 @@ impl Tunnel {
             entries.insert(peer.block.network().into(), Raw(maps::Peer { underlay, is_ipv6, token: words(&token) }));
             usable.push(peer);
         }
+
         if self.config.kind == Kind::Wireguard {
             wireguard::set_peers(self.device, self.config.port, &usable)?;
         }
-        replace(&mut self.peers, &entries).map_err(io::Error::other)?;
+        replace_entries(&mut self.peers, &entries).map_err(io::Error::other)?;
         routes::set_blocks(self.device, &self.config, &usable.iter().map(|peer| peer.block.trunc()).collect())
     }
 
@@ -243,6 +251,7 @@ impl Tunnel {
             let message = format!("{address} is not a container address of this node's block {}", self.config.block);
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
+
         let key = u32::from(address);
         let previous = self.containers.get(&key, 0).ok().map(|Raw(entry)| entry);
         if let Some(entry) = &previous
@@ -251,6 +260,7 @@ impl Tunnel {
         {
             return Ok(());
         }
+
         let (entry, name) = veth::find(address, &namespace)?;
         // The entry comes first: the program drops the packets of a container that has none.
         self.containers.insert(key, Raw(entry), 0).map_err(io::Error::other)?;
@@ -269,7 +279,7 @@ impl Tunnel {
     /// Replaces the local endpoints that accept TCP and UDP from other projects. Established TCP connections continue.
     pub fn set_internal(&mut self, endpoints: &BTreeSet<SocketAddrV4>) -> io::Result<()> {
         let entries = endpoints.iter().map(|endpoint| (maps::endpoint((*endpoint.ip()).into(), endpoint.port()), 1));
-        replace(&mut self.internal, &entries.collect()).map_err(io::Error::other)
+        replace_entries(&mut self.internal, &entries.collect()).map_err(io::Error::other)
     }
 
     /// Removes the device, the routes and the programs. The device of another node on this machine stays.
@@ -293,7 +303,8 @@ impl Tunnel {
         let program = classifier(&mut self.programs, TUNNEL_EGRESS).fd().map_err(io::Error::other)?;
         Filter { device: self.device, handle: 1 }.attach_to_egress(program.as_fd(), TUNNEL_EGRESS)?;
 
-        let (block, links) = (self.config.block, Link::all()?);
+        let block = self.config.block;
+        let links = Link::all()?;
         self.retain_if(|address, device| block.contains(&address) && links.iter().any(|link| link.index == device))?;
         let attached = self.pins.devices(CONTAINER_EGRESS)?;
         for link in links.iter().filter(|link| attached.contains(&link.index)) {
@@ -316,6 +327,7 @@ impl Tunnel {
         let entries = self.containers.iter().collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
         let (kept, removed): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|(address, Raw(entry))| keep((*address).into(), entry.device));
+
         for device in self.pins.devices(CONTAINER_EGRESS)? {
             if !kept.iter().any(|(_, Raw(entry))| entry.device == device) {
                 self.pins.detach(CONTAINER_EGRESS, device)?;
@@ -331,12 +343,15 @@ impl fmt::Debug for Tunnel {
     }
 }
 
-fn failed(action: &'static str) -> impl Fn(io::Error) -> Unavailable {
+fn device_error(action: &'static str) -> impl Fn(io::Error) -> Unavailable {
     move |source| Unavailable::Device { action, source }
 }
 
 /// Replaces the contents of a map. An entry that stays is never absent.
-fn replace<K: Pod + Ord, V: Pod>(map: &mut HashMap<MapData, K, V>, entries: &BTreeMap<K, V>) -> Result<(), MapError> {
+fn replace_entries<K: Pod + Ord, V: Pod>(
+    map: &mut HashMap<MapData, K, V>,
+    entries: &BTreeMap<K, V>,
+) -> Result<(), MapError> {
     for key in map.keys().collect::<Result<Vec<_>, _>>()? {
         if !entries.contains_key(&key) {
             map.remove(&key)?;

@@ -29,20 +29,20 @@ const HANDSHAKE_BYTES_MAX: usize = (64 << 20) / 4096;
 struct Counting;
 
 static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
-static MOST: AtomicUsize = AtomicUsize::new(0);
+static PEAK: AtomicUsize = AtomicUsize::new(0);
 
-// SAFETY: the system's allocator does the work, and it is given what we were given.
+// SAFETY: every call is forwarded to the system allocator with unchanged arguments.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let now = ALLOCATED.fetch_add(layout.size(), Ordering::Relaxed) + layout.size();
-        MOST.fetch_max(now, Ordering::Relaxed);
-        // SAFETY: the caller keeps the promises that the same call of the system's asks for.
+        PEAK.fetch_max(now, Ordering::Relaxed);
+        // SAFETY: the caller upholds the contract of `alloc`, which is the same for the system allocator.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         ALLOCATED.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: what was allocated here was allocated by the system's.
+        // SAFETY: every pointer of this allocator came from the system allocator.
         unsafe { System.dealloc(pointer, layout) }
     }
 }
@@ -50,8 +50,8 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-const DATA_END: u8 = 1;
-const HEAD_END: u8 = 4;
+const END_STREAM: u8 = 1;
+const END_HEADERS: u8 = 4;
 /// `GET http://a/`, HPACK-encoded.
 const GET: &[u8] = &[0x82, 0x86, 0x84, 0x41, 1, b'a'];
 
@@ -84,33 +84,35 @@ async fn flood(stream: &mut TcpStream, times: usize, mut next: impl FnMut(u32) -
         while matches!(read.read(&mut scratch).await, Ok(1..)) {}
     };
     tokio::select! {
-        is_over = writing => is_over,
+        was_ended = writing => was_ended,
         () = reading => true,
     }
 }
 
 /// The peak memory use above `before`.
-fn cost(before: usize) -> usize {
-    MOST.load(Ordering::Relaxed).saturating_sub(before)
+fn peak_above(before: usize) -> usize {
+    PEAK.load(Ordering::Relaxed).saturating_sub(before)
 }
 
-fn begin() -> usize {
+/// Resets the peak, and returns the current memory use.
+fn reset_peak() -> usize {
     let before = ALLOCATED.load(Ordering::Relaxed);
-    MOST.store(before, Ordering::Relaxed);
+    PEAK.store(before, Ordering::Relaxed);
     before
 }
 
 #[tokio::test]
 async fn no_attack_costs_much_memory_and_others_are_served() {
     static LARGE: [u8; 1 << 20] = [7; 1 << 20];
-    let answered = Count::default();
-    let large = answered.clone();
+    let large_responses = Count::default();
+    let large = large_responses.clone();
     let server = serve(move |request| {
         let is_small = request.uri().path() == "/small";
         large.add(u64::from(!is_small));
         async move { Response::new(Full::new(Bytes::from_static(if is_small { b"ok" } else { &LARGE }))) }
     })
     .await;
+
     let any = "127.0.0.1:0".parse().unwrap();
     let config = Config { http: vec![any], https: vec![any], workers: 1, limits: limits(), ..Config::default() };
     let plane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
@@ -118,54 +120,54 @@ async fn no_attack_costs_much_memory_and_others_are_served() {
     let mut other = Client::connect(&plane).await;
     assert_eq!(other.get("/small").await.text(), "ok");
 
-    let before = begin();
+    let before = reset_peak();
     let mut stream = attacker(&plane, &[]).await;
     let reset = |number| {
-        [frame(1, HEAD_END | DATA_END, 2 * number + 1, GET), frame(3, 0, 2 * number + 1, &[0, 0, 0, 8])].concat()
+        [frame(1, END_HEADERS | END_STREAM, 2 * number + 1, GET), frame(3, 0, 2 * number + 1, &[0, 0, 0, 8])].concat()
     };
     assert!(flood(&mut stream, 100_000, reset).await, "streams that are opened and reset at once");
-    assert!(cost(before) < BYTES_MAX, "resets: {}", cost(before));
+    assert!(peak_above(before) < BYTES_MAX, "resets: {}", peak_above(before));
     assert_eq!(other.get("/small").await.text(), "ok");
 
-    let before = begin();
+    let before = reset_peak();
     let mut stream = attacker(&plane, &[]).await;
-    stream.write_all(&frame(1, DATA_END, 1, GET)).await.unwrap();
+    stream.write_all(&frame(1, END_STREAM, 1, GET)).await.unwrap();
     let more = [0, 1, b'x', 127, 0x81, 0x7c].into_iter().chain([b'y'; 16_000]).collect::<Vec<u8>>();
     assert!(flood(&mut stream, 10_000, |_| frame(9, 0, 1, &more)).await, "a head that does not end");
-    assert!(cost(before) < BYTES_MAX, "continuations: {}", cost(before));
+    assert!(peak_above(before) < BYTES_MAX, "continuations: {}", peak_above(before));
     assert_eq!(other.get("/small").await.text(), "ok");
 
     // A 4,000-byte field is indexed and then referenced by one byte many thousands of times. The same is repeated with
     // cookies.
     for name in [&b"bomb"[..], b"cookie"] {
-        let before = begin();
+        let before = reset_peak();
         let mut stream = attacker(&plane, &[]).await;
         let field = [&[0x40, name.len() as u8], name, &[127, 0xa1, 0x1e], &[b'z'; 4000]].concat();
         let heads = |number: u32| {
             let packed = if number == 0 { [GET, &field].concat() } else { [&GET[..3], &[0xbe; 16_000]].concat() };
-            frame(1, HEAD_END | DATA_END, 2 * number + 1, &packed)
+            frame(1, END_HEADERS | END_STREAM, 2 * number + 1, &packed)
         };
         flood(&mut stream, 2000, heads).await;
-        assert!(cost(before) < BYTES_MAX, "a bomb of fields: {}", cost(before));
+        assert!(peak_above(before) < BYTES_MAX, "a bomb of fields: {}", peak_above(before));
         assert_eq!(other.get("/small").await.text(), "ok");
     }
 
-    let before = begin();
+    let before = reset_peak();
     // The client has no receive window and requests a lot of data.
-    let earlier = answered.get();
+    let earlier = large_responses.get();
     let mut stream = attacker(&plane, &[0, 4, 0, 0, 0, 0]).await;
-    flood(&mut stream, 128, |number| frame(1, HEAD_END | DATA_END, 2 * number + 1, GET)).await;
-    until("all have an answer", || answered.get() == earlier + 128).await;
-    flood(&mut stream, 10_000, |number| frame(1, HEAD_END | DATA_END, 2 * number + 257, GET)).await;
-    assert!(cost(before) < BYTES_MAX, "windows that never open: {}", cost(before));
+    flood(&mut stream, 128, |number| frame(1, END_HEADERS | END_STREAM, 2 * number + 1, GET)).await;
+    until("the replica has responded to all", || large_responses.get() == earlier + 128).await;
+    flood(&mut stream, 10_000, |number| frame(1, END_HEADERS | END_STREAM, 2 * number + 257, GET)).await;
+    assert!(peak_above(before) < BYTES_MAX, "windows that never open: {}", peak_above(before));
     assert_eq!(other.get("/small").await.text(), "ok");
     drop(stream);
 
-    let before = begin();
+    let before = reset_peak();
     let mut stream = attacker(&plane, &[]).await;
     let priority = frame(2, 0, 1, &[0, 0, 0, 3, 9]);
     flood(&mut stream, 2000, |_| priority.repeat(100)).await;
-    assert!(cost(before) < BYTES_MAX, "priorities: {}", cost(before));
+    assert!(peak_above(before) < BYTES_MAX, "priorities: {}", peak_above(before));
     assert_eq!(other.get("/small").await.text(), "ok");
     drop(stream);
 
@@ -180,8 +182,9 @@ async fn half_handshakes(plane: &DataPlane) {
     let mut hello = Vec::new();
     let mut client = rustls::ClientConnection::new(trust, "a.test".try_into().unwrap()).unwrap();
     client.write_tls(&mut hello).unwrap();
+
     let mut clients = Vec::with_capacity(HANDSHAKES);
-    let before = begin();
+    let before = reset_peak();
     for _ in 0..HANDSHAKES {
         let mut stream = TcpStream::connect(plane.secure_addresses()[0]).await.unwrap();
         stream.write_all(&hello).await.unwrap();
@@ -189,6 +192,7 @@ async fn half_handshakes(plane: &DataPlane) {
         assert_eq!(stream.read_u8().await.unwrap(), 22);
         clients.push(stream);
     }
+
     let each = ALLOCATED.load(Ordering::Relaxed).saturating_sub(before) / HANDSHAKES;
     assert!(each < HANDSHAKE_BYTES_MAX, "a half handshake: {each}");
     // The handshakes time out and are counted.

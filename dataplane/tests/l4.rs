@@ -31,18 +31,20 @@ fn clients_reach_every_container_and_keep_their_address() {
     let mut kernel = world.kernel();
     let exposed = [world.exposed(Protocol::Tcp), world.exposed(Protocol::Udp)];
     world.apply(&mut kernel, &exposed);
+
     for (node, client) in [(NODE, CLIENT), (NODE_V6, CLIENT_V6)] {
         let mut reached = BTreeSet::new();
         for _ in 0..32 {
-            let (name, seen) = world.connect(client, node).hello();
+            let (name, seen) = world.connect(client, node).read_greeting();
             assert_eq!(seen, client);
             reached.insert(name);
         }
         assert!(reached.len() == 2, "only {reached:?} of two");
         for _ in 0..8 {
-            assert_eq!(world.ask(client, node), client);
+            assert_eq!(world.observed_source(client, node), client);
         }
     }
+
     let counters = kernel.counters().unwrap();
     let tcp = counters.iter().find(|counters| counters.protocol == Protocol::Tcp).unwrap();
     assert!(tcp.connections == 64 && tcp.packets >= 3 * 64 && tcp.bytes > 64 * 60, "{tcp:?}");
@@ -55,13 +57,14 @@ fn a_connection_outlives_the_draining_of_its_container_and_the_end_of_the_proces
     let mut exposed = world.exposed(Protocol::Tcp);
     world.apply(&mut kernel, &[exposed.clone()]);
     let mut old: Vec<_> = (0..16).map(|_| world.connect(CLIENT, NODE)).collect();
-    let names: Vec<_> = old.iter_mut().map(|connection| connection.hello().0).collect();
+    let names: Vec<_> = old.iter_mut().map(|connection| connection.read_greeting().0).collect();
     assert!(names.iter().any(|name| name == "a") && names.iter().any(|name| name == "b"), "{names:?}");
 
-    let drain = |exposed: &mut Exposed, id| exposed.backends.iter_mut().for_each(|one| one.draining = one.id == id);
+    let drain =
+        |exposed: &mut Exposed, id| exposed.backends.iter_mut().for_each(|backend| backend.draining = backend.id == id);
     drain(&mut exposed, 1);
     world.apply(&mut kernel, &[exposed.clone()]);
-    let is_only = |name: &str| (0..16).all(|_| world.connect(CLIENT, NODE).hello().0 == name);
+    let is_only = |name: &str| (0..16).all(|_| world.connect(CLIENT, NODE).read_greeting().0 == name);
     assert!(is_only("b"));
     old.iter_mut().for_each(Connection::echo);
 
@@ -71,19 +74,19 @@ fn a_connection_outlives_the_draining_of_its_container_and_the_end_of_the_proces
     let mut kernel = world.kernel();
     old.iter_mut().for_each(Connection::echo);
 
-    // The other way round: connections of two generations are in the same slots.
+    // Now the other container drains, so connections of two generations are in the same slots.
     let mut newer: Vec<_> = (0..16).map(|_| world.connect(CLIENT, NODE)).collect();
-    newer.iter_mut().for_each(|connection| assert_eq!(connection.hello().0, "b"));
+    newer.iter_mut().for_each(|connection| assert_eq!(connection.read_greeting().0, "b"));
     drain(&mut exposed, 2);
     world.apply(&mut kernel, &[exposed]);
     assert!(is_only("a"));
     old.iter_mut().chain(&mut newer).for_each(Connection::echo);
 }
 
-/// Stops the visits, even if the test fails between them.
-struct End<'a>(&'a AtomicBool);
+/// Stops the client threads, even if the test fails while they run.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for End<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -95,23 +98,26 @@ fn no_connection_breaks_while_everything_changes() {
     let mut kernel = world.kernel();
     let mut exposed = world.exposed(Protocol::Tcp);
     world.apply(&mut kernel, &[exposed.clone()]);
-    let (is_over, connections) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let visit = || {
-        while !is_over.load(Ordering::Relaxed) {
+
+    let is_stopped = AtomicBool::new(false);
+    let connections = AtomicUsize::new(0);
+    let run_client = || {
+        while !is_stopped.load(Ordering::Relaxed) {
             let mut connection = world.connect(CLIENT, NODE);
-            connection.hello();
+            connection.read_greeting();
             connection.echo();
             connections.fetch_add(1, Ordering::Relaxed);
         }
     };
+
     let mut old: Vec<Connection> = Vec::new();
     thread::scope(|scope| {
-        let visitors = [scope.spawn(visit), scope.spawn(visit)];
-        let end = End(&is_over);
+        let clients = [scope.spawn(run_client), scope.spawn(run_client)];
+        let stop_guard = StopOnDrop(&is_stopped);
         // The draining container: the first, the second or none.
         for draining in [1, 2, 0, 2, 1, 0, 1, 0, 2, 1] {
             old.extend((0..8).map(|_| world.connect(CLIENT, NODE)));
-            old.iter_mut().rev().take(8).for_each(|connection| drop(connection.hello()));
+            old.iter_mut().rev().take(8).for_each(|connection| drop(connection.read_greeting()));
             exposed.backends.iter_mut().for_each(|backend| backend.draining = backend.id == draining);
             world.apply(&mut kernel, &[exposed.clone()]);
             for _ in 0..CALLS_TO_SETTLE {
@@ -123,8 +129,8 @@ fn no_connection_breaks_while_everything_changes() {
             }
             old.iter_mut().for_each(Connection::echo);
         }
-        drop(end);
-        visitors.into_iter().for_each(|visitor| visitor.join().unwrap());
+        drop(stop_guard);
+        clients.into_iter().for_each(|client| client.join().unwrap());
     });
     assert!(connections.into_inner() > 0);
 }
@@ -137,65 +143,68 @@ fn a_flood_is_dropped_and_others_are_served() {
     world.apply(&mut kernel, &[exposed]);
     let served = (0..6).filter(|_| world.try_connect(CLIENT, NODE, PORT).is_ok()).count();
     assert!((1..6).contains(&served), "{served} of 6");
-    assert_eq!(world.connect(OTHER_CLIENT, NODE).hello().1, OTHER_CLIENT);
+    assert_eq!(world.connect(OTHER_CLIENT, NODE).read_greeting().1, OTHER_CLIENT);
     let drops = kernel.counters().unwrap()[0].drops;
     assert!(drops.iter().all(|(reason, count)| (*reason == Reason::TooManyConnections) == (*count > 0)), "{drops:?}");
 }
 
 #[test]
-fn only_those_on_the_list_may_come() {
+fn only_clients_on_the_allow_list_can_connect() {
     let Some(world) = World::new() else { return };
     let mut kernel = world.kernel();
     let from = vec![CLIENT.into()];
     world.apply(&mut kernel, &[Exposed { from, ..world.exposed(Protocol::Tcp) }]);
-    world.connect(CLIENT, NODE).hello();
+    world.connect(CLIENT, NODE).read_greeting();
     assert_eq!(world.try_connect(OTHER_CLIENT, NODE, PORT).unwrap_err().kind(), ErrorKind::TimedOut);
     let from = vec![OTHER_CLIENT.into()];
     world.apply(&mut kernel, &[Exposed { from, ..world.exposed(Protocol::Tcp) }]);
-    world.connect(OTHER_CLIENT, NODE).hello();
+    world.connect(OTHER_CLIENT, NODE).read_greeting();
     assert_eq!(world.try_connect(CLIENT, NODE, PORT).unwrap_err().kind(), ErrorKind::TimedOut);
 }
 
 #[test]
-fn what_does_not_come_from_clients_goes_its_usual_way() {
+fn other_traffic_is_not_affected() {
     let Some(world) = World::new() else { return };
     let mut kernel = world.kernel();
     world.apply(&mut kernel, &[world.exposed(Protocol::Tcp)]);
-    let (a, b) = (world.containers[0].address, world.containers[1].address);
+    let a = world.containers[0].address;
+    let b = world.containers[1].address;
     // Connections from the host's proxy and probes, from a peer, and from the container itself.
-    assert_eq!(world.node.connect(a, INNER_PORT).hello(), ("a".to_owned(), BRIDGE));
-    assert_eq!(world.containers[1].host.connect(a, INNER_PORT).hello(), ("a".to_owned(), b));
+    assert_eq!(world.node.connect(a, INNER_PORT).read_greeting(), ("a".to_owned(), BRIDGE));
+    assert_eq!(world.containers[1].host.connect(a, INNER_PORT).read_greeting(), ("a".to_owned(), b));
+
     let outside = world.client.serve("outside", CLIENT, PORT);
-    assert_eq!(world.containers[0].host.connect(CLIENT, PORT).hello(), ("outside".to_owned(), a));
+    assert_eq!(world.containers[0].host.connect(CLIENT, PORT).read_greeting(), ("outside".to_owned(), a));
     drop(outside);
+
     // The host handles ports that are not exposed or have no local container.
     let _host = world.node.serve("host", NODE, OTHER_PORT);
-    assert_eq!(world.client.connect(NODE, OTHER_PORT).hello().0, "host");
+    assert_eq!(world.client.connect(NODE, OTHER_PORT).read_greeting().0, "host");
     let empty = Exposed { port: OTHER_PORT, backends: Vec::new(), ..world.exposed(Protocol::Tcp) };
     world.apply(&mut kernel, &[empty]);
-    assert_eq!(world.client.connect(NODE, OTHER_PORT).hello().0, "host");
+    assert_eq!(world.client.connect(NODE, OTHER_PORT).read_greeting().0, "host");
 }
 
 #[test]
-fn connections_that_the_host_has_taken_stay_with_it() {
+fn connections_that_the_host_accepted_stay_with_it() {
     let Some(world) = World::new() else { return };
     let _host = world.node.serve("host", NODE, PORT);
     let mut kernel = world.kernel();
     let mut old = world.connect(CLIENT, NODE);
-    assert_eq!(old.hello().0, "host");
+    assert_eq!(old.read_greeting().0, "host");
     world.apply(&mut kernel, &[world.exposed(Protocol::Tcp)]);
     old.echo();
-    assert_ne!(world.connect(CLIENT, NODE).hello().0, "host");
+    assert_ne!(world.connect(CLIENT, NODE).read_greeting().0, "host");
     for _ in 0..2 * CALLS_TO_SETTLE {
         world.node.inside(|| kernel.maintain()).unwrap();
     }
     old.echo();
     Kernel::remove(&world.config.pins).unwrap();
-    assert_eq!(world.connect(CLIENT, NODE).hello().0, "host");
+    assert_eq!(world.connect(CLIENT, NODE).read_greeting().0, "host");
 }
 
 #[test]
-fn a_client_of_another_address_gets_its_answers_from_there() {
+fn replies_come_from_the_address_that_the_client_used() {
     let Some(world) = World::new() else { return };
     let mut kernel = world.kernel();
     world.apply(
@@ -204,7 +213,7 @@ fn a_client_of_another_address_gets_its_answers_from_there() {
     );
     for (node, port) in [(NODE, PORT), (NODE, OTHER_PORT), (SECOND_NODE, PORT), (SECOND_NODE, OTHER_PORT)] {
         let mut connection = world.client.connect(node, port);
-        assert_eq!(connection.hello().1, CLIENT, "{node}:{port}");
+        assert_eq!(connection.read_greeting().1, CLIENT, "{node}:{port}");
         connection.echo();
     }
 }
@@ -212,7 +221,7 @@ fn a_client_of_another_address_gets_its_answers_from_there() {
 #[test]
 fn large_datagrams_pass_in_both_directions() {
     let Some(world) = World::new() else { return };
-    world.node.forward(false);
+    world.node.set_forwarding(false);
     let mut kernel = world.kernel();
     world.apply(&mut kernel, &[world.exposed(Protocol::Udp)]);
     for (client, node) in [(CLIENT, NODE), (CLIENT, SECOND_NODE), (CLIENT_V6, NODE_V6)] {
@@ -227,17 +236,20 @@ fn a_port_of_the_host_is_limited_on_new_addresses_and_other_interfaces() {
     let exposed = [Exposed { backends: Vec::new(), connections_per_second: Some(1), ..world.exposed(Protocol::Tcp) }];
     world.apply(&mut kernel, &exposed);
     world.node.inside(|| kernel.maintain()).unwrap();
+
     world.node.ip("addr add 192.0.2.5/24 dev eth0");
-    world.node.cable("eth1", &world.client, "eth1");
+    world.node.add_veth("eth1", &world.client, "eth1");
     world.node.ip("addr add 198.51.100.1/24 dev eth1");
     world.client.ip("addr add 198.51.100.2/24 dev eth1");
     assert!(world.node.inside(|| kernel.maintain()).unwrap());
     world.apply(&mut kernel, &exposed);
     assert_eq!(kernel.paths()[0].kind, PathKind::Userspace);
+
     let dropped = |kernel: &Kernel| kernel.counters().unwrap()[0].drops.iter().map(|(_, count)| count).sum::<u64>();
     for (client, node) in [(CLIENT, v4([192, 0, 2, 5])), (v4([198, 51, 100, 2]), v4([198, 51, 100, 1]))] {
-        let (_host, before) = (world.node.serve("host", node, PORT), dropped(&kernel));
-        assert_eq!(world.connect(client, node).hello().0, "host");
+        let _host = world.node.serve("host", node, PORT);
+        let before = dropped(&kernel);
+        assert_eq!(world.connect(client, node).read_greeting().0, "host");
         assert!((0..6).any(|_| world.try_connect(client, node, PORT).is_err()), "{node}");
         assert!(dropped(&kernel) > before, "{node}");
     }
@@ -257,7 +269,7 @@ fn connections_survive_an_upgrade_from_the_compatible_layout() {
     let mut exposed = world.exposed(Protocol::Tcp);
     world.apply(&mut kernel, &[exposed.clone()]);
     let mut open: Vec<_> = (0..16).map(|_| world.connect(CLIENT, SECOND_NODE)).collect();
-    open.iter_mut().for_each(|connection| drop(connection.hello()));
+    open.iter_mut().for_each(|connection| drop(connection.read_greeting()));
     // New maps would send the connections of the draining container to the other one.
     exposed.backends.iter_mut().for_each(|backend| backend.draining = backend.id == 1);
     world.apply(&mut kernel, &[exposed.clone()]);
@@ -280,25 +292,26 @@ fn connections_survive_an_upgrade_from_the_compatible_layout() {
     world.apply(&mut kernel, &[exposed]);
     assert!(!earlier.exists());
     open.iter_mut().for_each(Connection::echo);
-    assert_eq!(world.connect(CLIENT, NODE).hello().0, "b");
+    assert_eq!(world.connect(CLIENT, NODE).read_greeting().0, "b");
 }
 
 #[test]
-fn much_data_passes_a_host_that_forwards_nothing_and_a_narrow_way() {
+fn bulk_transfers_work_without_ip_forwarding_and_with_a_small_mtu() {
     let Some(world) = World::new() else { return };
     // As with Docker's firewall, which drops packets from outside that are already addressed to a container.
-    world.node.forward(false);
+    world.node.set_forwarding(false);
     let mut kernel = world.kernel();
     world.apply(&mut kernel, &[world.exposed(Protocol::Tcp)]);
     let exchange = |client, node, length| {
         let mut connection = world.connect(client, node);
-        connection.hello();
+        connection.read_greeting();
         connection.exchange(length);
     };
     exchange(CLIENT, NODE, 8 << 20);
     exchange(CLIENT_V6, NODE_V6, 8 << 20);
+
     // The host then reports the MTU to the containers, as it does for all other traffic.
-    world.node.forward(true);
+    world.node.set_forwarding(true);
     world.node.ip("link set dev eth0 mtu 1400");
     // The client also limits its packet size, without advertising that.
     world.client.ip("route change 192.0.2.0/24 dev eth0 mtu 1400 advmss 1460");
@@ -309,7 +322,7 @@ fn much_data_passes_a_host_that_forwards_nothing_and_a_narrow_way() {
 }
 
 #[test]
-fn it_drops_in_the_driver_where_there_is_one() {
+fn xdp_is_attached_if_the_driver_supports_it() {
     let Some(world) = World::new() else { return };
     let config = world.with_tap();
     let kernel = world.node.inside(|| Kernel::open(&config)).unwrap();

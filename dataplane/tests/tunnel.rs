@@ -53,7 +53,7 @@ impl Cluster {
 
 fn assert_connects(client: &Container, server: &Container, port: u16) {
     let mut connection = client.host.connect(server.address.into(), port);
-    assert_eq!(connection.hello().1, client.address);
+    assert_eq!(connection.read_greeting().1, client.address);
     // Large enough for segmentation offload.
     connection.exchange(256 << 10);
 }
@@ -71,11 +71,12 @@ fn send_forbidden(client: &UdpSocket, server: &UdpSocket) {
 #[test]
 fn a_project_reaches_every_port_without_the_hosts_forwarding() {
     let Some(Cluster { nodes, web: [client, server], .. }) = Cluster::new() else { return };
-    nodes.iter().for_each(|node| node.host.forward(false));
+    nodes.iter().for_each(|node| node.host.set_forwarding(false));
     for port in [80, 50_000] {
         let _listener = server.host.serve("web", server.address.into(), port);
         assert_connects(&client, &server, port);
-        let (from, to) = (udp(&client.host, client.address, 0), udp(&server.host, server.address, port));
+        let from = udp(&client.host, client.address, 0);
+        let to = udp(&server.host, server.address, port);
         exchange(&from, &to, 1);
         exchange(&from, &to, LARGE);
     }
@@ -90,7 +91,9 @@ fn a_project_reaches_every_port_without_the_hosts_forwarding() {
 #[test]
 fn another_project_reaches_only_internal_endpoints() {
     let Some(Cluster { mut tunnels, nodes: _nodes, web, data }) = Cluster::new() else { return };
-    let (server, internal, private) = (&data[1], 5432, 8080);
+    let server = &data[1];
+    let internal = 5432;
+    let private = 8080;
     let _listeners = [internal, private].map(|port| server.host.serve("data", server.address.into(), port));
     let [open, closed] = [internal, private].map(|port| udp(&server.host, server.address, port));
     tunnels[1].set_internal(&[SocketAddrV4::new(server.address, internal)].into()).unwrap();
@@ -107,7 +110,7 @@ fn another_project_reaches_only_internal_endpoints() {
     }
 
     let mut established = web[0].host.connect(server.address.into(), internal);
-    established.hello();
+    established.read_greeting();
     tunnels[1].set_internal(&BTreeSet::new()).unwrap();
     established.echo();
     assert_times_out(&web[0].host, server.address, internal);
@@ -133,6 +136,7 @@ fn a_vxlan_frame_from_a_nodes_address_is_dropped_without_the_token() {
     let mut ip = [[0x45, 0, 0, 29], [0; 4], [64, 17, 0, 0], client.address.octets(), server.address.octets()].concat();
     let sum: u32 = ip.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
     ip[10..12].copy_from_slice(&(!((sum >> 16) + (sum & 0xffff)) as u16).to_be_bytes());
+
     let vxlan = [[8, 0, 0, 0], (nodes[0].config.vni << 8).to_be_bytes()].concat();
     let ethernet = [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 8, 0];
     let frame = [&vxlan[..], &ethernet[..], &ip[..], &[0, 99, 0, 53, 0, 9, 0, 0, b'x'][..]].concat();
@@ -144,7 +148,8 @@ fn a_vxlan_frame_from_a_nodes_address_is_dropped_without_the_token() {
 #[test]
 fn traffic_that_the_host_forwards_does_not_enter_the_tunnel() {
     let Some(Cluster { mut tunnels, nodes, web: [client, server], .. }) = Cluster::new() else { return };
-    let (from, to) = (udp(&client.host, client.address, 0), udp(&server.host, server.address, 53));
+    let from = udp(&client.host, client.address, 0);
+    let to = udp(&server.host, server.address, 53);
     exchange(&from, &to, 1);
     // Without its program, the container's packets take the host's routes.
     nodes[0].host.inside(|| tunnels[0].retain(&BTreeSet::new())).unwrap();
@@ -159,15 +164,16 @@ fn a_node_reaches_every_container_but_accepts_only_replies() {
     let Some(Cluster { nodes: [node, other], web: [local, remote], .. }) = Cluster::new() else { return };
     let _listeners = [remote.host.serve("web", remote.address.into(), 80), node.host.serve("node", node.address(), 22)];
     let mut connection = node.host.connect(remote.address.into(), 80);
-    assert_eq!(connection.hello().1, node.address());
+    assert_eq!(connection.read_greeting().1, node.address());
     connection.exchange(256 << 10);
-    let (own, server) = (udp(&node.host, node.address(), 0), udp(&remote.host, remote.address, 53));
+    let own = udp(&node.host, node.address(), 0);
+    let server = udp(&remote.host, remote.address, 53);
     send_forbidden(&server, &own);
     exchange(&udp(&other.host, other.address(), 0), &own, 1);
     exchange(&own, &server, LARGE);
 
     assert_times_out(&remote.host, node.address(), 22);
-    assert_eq!(local.host.connect(node.address(), 22).hello().0, "node");
+    assert_eq!(local.host.connect(node.address(), 22).read_greeting().0, "node");
 }
 
 #[test]
@@ -175,7 +181,7 @@ fn connections_and_probes_survive_closing_and_reopening() {
     let Some(Cluster { tunnels, nodes, web: [client, server], .. }) = Cluster::new() else { return };
     let _listener = server.host.serve("web", server.address.into(), 80);
     let mut connection = client.host.connect(server.address.into(), 80);
-    connection.hello();
+    connection.read_greeting();
     drop(tunnels);
     connection.echo();
     nodes[0].probe(&nodes[1]).unwrap();
@@ -200,8 +206,11 @@ fn the_block_of_a_former_peer_is_unreachable_and_unused_blocks_are_not() {
     assert_eq!(reserved.lines().map(|route| route.contains("/16 ")).collect::<Vec<_>>(), [true; 2], "{reserved}");
 
     node.host.inside(|| Tunnel::remove(&node.pins)).unwrap();
-    let left = node.host.output("ip route") + &node.host.output("ip link");
-    assert!(!left.contains("unreachable") && !left.contains(&format!("{DEVICE}:")) && !node.pins.exists(), "{left}");
+    let remaining = node.host.output("ip route") + &node.host.output("ip link");
+    assert!(
+        !remaining.contains("unreachable") && !remaining.contains(&format!("{DEVICE}:")) && !node.pins.exists(),
+        "{remaining}"
+    );
 }
 
 #[test]
@@ -212,7 +221,8 @@ fn containers_stay_attached_when_the_port_and_the_underlay_change() {
         node.host.ip(&format!("addr add {}/64 dev eth0 nodad", underlay(number)));
         node.config.port += 1;
         node.config.mtu -= 20;
-        let (mut tunnel, other) = (node.open(), Peer { underlay: underlay(1 - number), ..peer(1 - number) });
+        let mut tunnel = node.open();
+        let other = Peer { underlay: underlay(1 - number), ..peer(1 - number) };
         node.host.inside(|| tunnel.set_peers(&[other])).unwrap();
     }
     nodes[0].probe(&nodes[1]).unwrap();
@@ -228,6 +238,7 @@ fn programs_are_loaded_only_if_the_kernel_has_wireguard() {
     let opened = node.host.inside(|| Tunnel::open(&node.pins, node.config.clone()));
     let directories = fs::read_dir(&node.pins).unwrap().map(|entry| entry.unwrap().path());
     let pinned = directories.flat_map(|directory| fs::read_dir(directory).unwrap()).count();
+
     let probe = Command::new("unshare").args(["--net", "ip", "link", "add", "type", "wireguard"]).output().unwrap();
     if probe.status.success() {
         assert!(opened.is_ok() && pinned > 0);
@@ -256,7 +267,8 @@ fn errors_name_their_cause() {
     assert!(node.host.output("ip route").contains(DEVICE));
 
     // This namespace is not connected to the project's bridge.
-    let (container, namespace) = (node.container(1), File::open(other.host.namespace()).unwrap());
+    let container = node.container(1);
+    let namespace = File::open(other.host.namespace()).unwrap();
     let attached = node.host.inside(|| tunnel.attach(tunnel::Container { address: container.address, namespace }));
     assert_eq!(attached.unwrap_err().kind(), ErrorKind::NotFound);
 }

@@ -20,17 +20,17 @@ struct Counting;
 
 static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
 
-// SAFETY: the system's allocator does the work, and it is given what we were given.
+// SAFETY: every call is forwarded to the system allocator with unchanged arguments.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATED.fetch_add(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller keeps the promises that the same call of the system's asks for.
+        // SAFETY: the caller upholds the contract of `alloc`, which is the same for the system allocator.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         ALLOCATED.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: what was allocated here was allocated by the system's.
+        // SAFETY: every pointer of this allocator came from the system allocator.
         unsafe { System.dealloc(pointer, layout) }
     }
 }
@@ -39,8 +39,8 @@ unsafe impl GlobalAlloc for Counting {
 static ALLOCATOR: Counting = Counting;
 
 /// Waits until the memory use per connection is low.
-async fn settle(before: usize, when: &str) {
-    until(when, || ALLOCATED.load(Ordering::Relaxed).saturating_sub(before) / CONNECTIONS <= BYTES_MAX).await;
+async fn settle(before: usize, description: &str) {
+    until(description, || ALLOCATED.load(Ordering::Relaxed).saturating_sub(before) / CONNECTIONS <= BYTES_MAX).await;
 }
 
 #[tokio::test]
@@ -48,12 +48,14 @@ async fn an_idle_connection_takes_little_memory_and_serves_again() {
     let plane = proxy(&[(1, named("one").await)]).await;
     // Warm up: allocations left by the first connection are not per-connection costs.
     assert_eq!(Client::connect(&plane).await.get("/").await.text(), "one");
+
     let before = ALLOCATED.load(Ordering::Relaxed);
     let mut clients = Vec::with_capacity(CONNECTIONS);
     for _ in 0..CONNECTIONS {
         clients.push(Client::connect(&plane).await);
     }
     settle(before, "little memory before the first request").await;
+
     for _ in 0..2 {
         for client in &mut clients {
             // A connection that kept a copy of this request would exceed the limit.

@@ -35,7 +35,7 @@ impl Filter {
         self.attach_at(INGRESS, program, name)
     }
 
-    /// The same for the egress. Such a filter is removed only with its device.
+    /// Adds or replaces the filter on the device's egress. Such a filter is removed only with its device.
     pub fn attach_to_egress(self, program: BorrowedFd<'_>, name: &str) -> io::Result<()> {
         self.attach_at(EGRESS, program, name)
     }
@@ -50,6 +50,7 @@ impl Filter {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => created?,
         }
+
         let mut filter = self.message(parent);
         filter.attributes.push(TcAttribute::Options(vec![
             TcOption::Bpf(TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned())),

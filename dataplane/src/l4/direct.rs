@@ -23,7 +23,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::pins::Pins;
 use super::tables::{Layout, Raw, quiesce};
-use super::{Unavailable, load, refused, unloaded};
+use super::{Unavailable, load, load_error, refused};
 
 /// The programs, as `cargo xtask ebpf` built them.
 pub(super) static OBJECT: &[u8] = aya::include_bytes_aligned!("direct.o");
@@ -49,7 +49,7 @@ type Key = orca_ebpf::direct::Service;
 pub struct Direct {
     callers: HashMap<MapData, u64, u32>,
     services: HashMap<MapData, Raw<Key>, Raw<Replicas>>,
-    held: BTreeMap<Key, Replicas>,
+    contents: BTreeMap<Key, Replicas>,
     pins: Pins,
     _programs: Ebpf,
 }
@@ -84,42 +84,50 @@ impl std::fmt::Debug for Direct {
 impl Direct {
     /// Adopts the state that an earlier process left under these pins, or creates it.
     pub fn open(pins: &Path) -> Result<Direct, Unavailable> {
-        cookie().map_err(|source| Unavailable::Unsupported { feature: "SO_NETNS_COOKIE (Linux 5.14)", source })?;
-        let root = control_groups()?;
+        namespace_cookie()
+            .map_err(|source| Unavailable::Unsupported { feature: "SO_NETNS_COOKIE (Linux 5.14)", source })?;
+        let root = cgroup_root()?;
+
         let pins = Pins::open(pins)?;
         pins.inherit(INHERITED_LAYOUT, INHERITED_MAPS).map_err(refused)?;
         let mut programs = load(&pins, OBJECT, &LAYOUTS)?;
+
         let mut map = |name| programs.take_map(name).expect("the object has all tables");
         let callers = map("CALLERS").try_into().map_err(refused)?;
         let services: HashMap<_, Raw<Key>, Raw<Replicas>> = map("REPLICAS").try_into().map_err(refused)?;
-        let held = services.iter().map(|entry| entry.map(|(Raw(key), Raw(replicas))| (key, replicas)));
-        let held = held.collect::<Result<_, MapError>>().map_err(refused)?;
+        let contents = services.iter().map(|entry| entry.map(|(Raw(key), Raw(replicas))| (key, replicas)));
+        let contents = contents.collect::<Result<_, MapError>>().map_err(refused)?;
+
         for name in PROGRAMS {
-            let program = programs.program_mut(name).expect("the object has it");
-            let program: &mut CgroupSockAddr = program.try_into().expect("it is of this kind");
-            program.load().map_err(unloaded)?;
+            let program = programs.program_mut(name).expect("the object contains the program");
+            let program: &mut CgroupSockAddr = program.try_into().expect("the program has this type");
+            program.load().map_err(load_error)?;
             pins.attach_to_sockets(name, &root, program).map_err(refused)?;
         }
-        Ok(Direct { callers, services, held, pins, _programs: programs })
+
+        Ok(Direct { callers, services, contents, pins, _programs: programs })
     }
 
     /// Replaces the contents of the maps. After it returns, no program uses the old contents.
     pub fn apply(&mut self, services: &[Service]) -> Result<(), MapError> {
-        let wanted: BTreeMap<Key, Replicas> = services.iter().filter_map(entry).collect();
-        if self.held != wanted {
-            for (key, replicas) in &wanted {
-                if self.held.get(key) != Some(replicas) {
+        let desired: BTreeMap<Key, Replicas> = services.iter().filter_map(map_entry).collect();
+        if self.contents != desired {
+            for (key, replicas) in &desired {
+                if self.contents.get(key) != Some(replicas) {
                     self.services.insert(Raw(*key), Raw(*replicas), 0)?;
-                    self.held.insert(*key, *replicas);
+                    self.contents.insert(*key, *replicas);
                 }
             }
-            let gone: Vec<Key> = self.held.keys().filter(|key| !wanted.contains_key(key)).copied().collect();
-            for key in gone {
+
+            let removed_keys: Vec<Key> =
+                self.contents.keys().filter(|key| !desired.contains_key(key)).copied().collect();
+            for key in removed_keys {
                 self.services.remove(&Raw(key))?;
-                self.held.remove(&key);
+                self.contents.remove(&key);
             }
             quiesce();
         }
+
         // The pins of other versions are no longer needed.
         let own = self.pins.path("");
         let others = own.parent().map(directories).unwrap_or_default();
@@ -128,28 +136,29 @@ impl Direct {
 
     /// Enables direct connections for processes in this network namespace, which must belong to a container.
     pub fn admit(&mut self, namespace: File, network: Ipv4Addr) -> io::Result<()> {
-        self.add_caller(namespace, u32::from(network).to_be())
+        self.add_caller(namespace, to_network_order(network))
     }
 
     /// As [`admit`](Direct::admit), for a container that is attached to the tunnel.
     pub fn admit_attached(&mut self, namespace: File, network: Ipv4Addr) -> io::Result<()> {
-        self.add_caller(namespace, u32::from(network).to_be() | ATTACHED)
+        self.add_caller(namespace, to_network_order(network) | ATTACHED)
     }
 
     fn add_caller(&mut self, namespace: File, caller: u32) -> io::Result<()> {
-        let inside = move || {
+        let read_cookie = move || {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-            cookie()
+            namespace_cookie()
         };
-        // Uses a temporary thread, so that this one stays in its namespace.
-        let entered = thread::Builder::new().name("namespace".to_owned()).spawn(inside)?;
-        let theirs = entered
-            .join()
-            .map_err(|_| io::Error::other("the thread that entered the network namespace panicked"))??;
-        if theirs == cookie()? {
+
+        // A temporary thread enters the namespace, so that this one stays in its namespace.
+        let reader = thread::Builder::new().name("namespace".to_owned()).spawn(read_cookie)?;
+        let container_cookie =
+            reader.join().map_err(|_| io::Error::other("the thread that entered the network namespace panicked"))??;
+
+        if container_cookie == namespace_cookie()? {
             return Err(io::Error::other("the container uses the host's network namespace"));
         }
-        self.callers.insert(theirs, caller, 0).map_err(io::Error::other)
+        self.callers.insert(container_cookie, caller, 0).map_err(io::Error::other)
     }
 
     /// Whether a process has left programs for direct connections under these pins.
@@ -166,7 +175,7 @@ impl Direct {
         }
     }
 
-    /// Takes everything out of the kernel that is kept under these pins, including the socket lookup program.
+    /// Removes all kernel objects under these pins, including the socket lookup program.
     pub fn remove(pins: &Path) -> io::Result<()> {
         Pins::remove(pins, |_| {})
     }
@@ -178,37 +187,49 @@ fn directories(pins: &Path) -> Vec<PathBuf> {
     entries.filter(|entry| entry.file_name() != LOOKUP_PINS).map(|entry| entry.path()).collect()
 }
 
-/// Returns `None` if the service has more replicas than an entry can hold.
-fn entry(service: &Service) -> Option<(Key, Replicas)> {
-    let number = |address: &Ipv4Addr| u32::from(*address).to_be();
-    let at = |at: &SocketAddrV4| Remote { address: number(at.ip()), port: at.port().to_be().into() };
-    let replicas = service.replicas.iter().map(|(address, weight)| (at(address), *weight));
+/// The map entry of a service. Returns `None` if the service has more replicas than an entry can hold.
+fn map_entry(service: &Service) -> Option<(Key, Replicas)> {
+    let replicas = service.replicas.iter().map(|(address, weight)| (to_remote(address), *weight));
     let flags = (u32::from(service.is_shared) * SHARED) | (u32::from(service.needs_tunnel) * NEEDS_TUNNEL);
     let replicas = Replicas::new(service.address.port(), flags, replicas)?;
-    Some((Key { network: number(&service.network), address: number(service.address.ip()) }, replicas))
+
+    let key = Key { network: to_network_order(service.network), address: to_network_order(*service.address.ip()) };
+    Some((key, replicas))
+}
+
+fn to_remote(address: &SocketAddrV4) -> Remote {
+    Remote { address: to_network_order(*address.ip()), port: address.port().to_be().into() }
+}
+
+fn to_network_order(address: Ipv4Addr) -> u32 {
+    u32::from(address).to_be()
 }
 
 /// The cgroup v2 root. On some systems Docker uses v1, but every process is in both hierarchies.
-fn control_groups() -> Result<File, Unavailable> {
+fn cgroup_root() -> Result<File, Unavailable> {
     let mounts = fs::read_to_string("/proc/self/mounts").map_err(refused)?;
     let path = mounts.lines().find_map(|line| {
         let mut words = line.split(' ').skip(1);
-        let (path, kind) = (words.next()?, words.next()?);
+        let path = words.next()?;
+        let kind = words.next()?;
         (kind == "cgroup2").then(|| PathBuf::from(path))
     });
+
     let path = path.ok_or(Unavailable::NoControlGroups)?;
     File::open(path).map_err(refused)
 }
 
 /// The cookie of this thread's network namespace, which is unique until reboot.
-fn cookie() -> io::Result<u64> {
+fn namespace_cookie() -> io::Result<u64> {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)?;
-    let (mut cookie, mut length) = (0_u64, size_of::<u64>() as libc::socklen_t);
+    let mut cookie = 0_u64;
+    let mut length = size_of::<u64>() as libc::socklen_t;
+
     // SAFETY: the descriptor is open as long as `socket` lives, and the kernel writes no more than `length` bytes, which is
     // the size of `cookie`; any bytes are a number.
     let result = unsafe {
-        let place = (&raw mut cookie).cast();
-        libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_NETNS_COOKIE, place, &raw mut length)
+        let value = (&raw mut cookie).cast();
+        libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_NETNS_COOKIE, value, &raw mut length)
     };
     if result == 0 { Ok(cookie) } else { Err(io::Error::last_os_error()) }
 }

@@ -67,11 +67,11 @@ pub fn not_loaded(error: &Unavailable) -> String {
 
 /// Continues a sentence that starts with the node's name.
 pub fn summary(hooks: &[Hook]) -> String {
-    let place = match hooks.iter().all(|hook| hook.is_xdp) {
+    let action = match hooks.iter().all(|hook| hook.is_xdp) {
         true => "balances in the kernel and drops in the network driver",
         false => "balances and drops in the kernel",
     };
-    hooks.iter().fold(place.to_owned(), |text, hook| format!("{text}; {hook}"))
+    hooks.iter().fold(action.to_owned(), |text, hook| format!("{text}; {hook}"))
 }
 
 impl From<&Hook> for DeviceHook {

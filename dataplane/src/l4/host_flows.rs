@@ -27,14 +27,15 @@ pub struct HostFlows {
 
 impl HostFlows {
     /// Updates the flags. It must run in the network namespace of the programs.
-    pub fn check(&mut self, tables: &mut Tables, held: &mut MapContents) -> Result<(), MapError> {
+    pub fn check(&mut self, tables: &mut Tables, contents: &mut MapContents) -> Result<(), MapError> {
         let previous = std::mem::take(&mut self.unused);
         let mut flagged = Vec::new();
-        for (port, balanced) in &mut held.services {
+        for (port, balanced) in &mut contents.services {
             let service = &mut balanced.service;
             if port.protocol != Protocol::Tcp.number() || service.flags & Service::LOCAL == 0 {
                 continue;
             }
+
             if tables.has_passed_syn(service)? {
                 tables.set_host_flows(*port, service, true)?;
                 tables.set_passed_syn(service, false)?;
@@ -45,17 +46,19 @@ impl HostFlows {
         if flagged.is_empty() {
             return Ok(());
         }
-        let used = match used_ports(held) {
+
+        let used = match used_ports(contents) {
             Ok(used) => used,
             Err(error) => {
                 tracing::debug!(%error, "cannot list the host's TCP sockets; the eBPF programs keep looking them up");
                 return Ok(());
             }
         };
+
         for port in flagged.into_iter().filter(|port| !used.contains(&u16::from_be(port.port))) {
             if !previous.contains(&port) {
                 self.unused.insert(port);
-            } else if let Some(balanced) = held.services.get_mut(&port) {
+            } else if let Some(balanced) = contents.services.get_mut(&port) {
                 tables.set_host_flows(port, &mut balanced.service, false)?;
             }
         }
@@ -64,7 +67,7 @@ impl HostFlows {
 }
 
 /// The local ports of the host's connections with other hosts, including half-open and closing ones.
-fn used_ports(held: &MapContents) -> io::Result<BTreeSet<u16>> {
+fn used_ports(contents: &MapContents) -> io::Result<BTreeSet<u16>> {
     let mut ports = BTreeSet::new();
     for table in ["tcp", "tcp6"] {
         let file = match File::open(format!("/proc/thread-self/net/{table}")) {
@@ -74,8 +77,8 @@ fn used_ports(held: &MapContents) -> io::Result<BTreeSet<u16>> {
         };
         for line in BufReader::new(file).lines() {
             if let Some([(local, port), (remote, _)]) = connection(&line?)
-                && held.is_own(local)
-                && !held.is_own(remote)
+                && contents.is_own(local)
+                && !contents.is_own(remote)
             {
                 ports.insert(port);
             }

@@ -25,7 +25,7 @@ use orca_ebpf::lookup::{self, ANY_PORT};
 
 use super::direct::{LOOKUP_PINS, OBJECT};
 use super::pins::Pins;
-use super::{Unavailable, not_created, refused, unloaded};
+use super::{Unavailable, load_error, map_error, refused};
 
 /// An attached program. Dropping it leaves the program attached; [`Lookup::remove`] unpins it.
 pub struct Lookup {
@@ -75,11 +75,13 @@ impl Lookup {
         Pins::open(pins)?;
         // The object also has the tables of direct connections, which are large and are not used here.
         let loaded = EbpfLoader::new().map_max_entries("CALLERS", 1).map_max_entries("PEERS", 1).load(OBJECT);
-        let mut object = loaded.map_err(not_created)?;
+        let mut object = loaded.map_err(map_error)?;
+
         let mut map = |name| object.take_map(name).expect("the object has all tables");
         let mut bounds: Array<_, [u32; 2]> = map("RANGE").try_into().map_err(refused)?;
         let mut socket_table: SockMap<_> = map("SOCKETS").try_into().map_err(refused)?;
         let mut table: HashMap<_, u64, u32> = map("DESTINATIONS").try_into().map_err(refused)?;
+
         bounds.set(0, [range.network(), range.broadcast()].map(u32::from), 0).map_err(refused)?;
         for Sockets { listener, tcp, udp } in sockets {
             socket_table.set(lookup::socket(*listener as u32, false), tcp, 0).map_err(refused)?;
@@ -88,9 +90,11 @@ impl Lookup {
         for (destination, listener) in &destinations {
             table.insert(destination.key(), *listener as u32, 0).map_err(refused)?;
         }
+
         let program = object.program_mut("steer").expect("the object has the program");
         let program: &mut SkLookup = program.try_into().expect("it is an sk_lookup program");
-        program.load().map_err(unloaded)?;
+        program.load().map_err(load_error)?;
+
         let namespace = File::open("/proc/thread-self/ns/net").map_err(refused)?;
         let link = program.attach(namespace).and_then(|link| program.take_link(link)).map_err(refused)?;
         let link = pin(link.into(), &pins.join(LOOKUP_PINS), range).map_err(refused)?;
@@ -105,6 +109,7 @@ impl Lookup {
                 self.destinations.insert(*destination, *listener);
             }
         }
+
         let removed: Vec<_> = self.destinations.keys().filter(|known| !desired.contains_key(known)).copied().collect();
         for destination in removed {
             self.table.remove(&destination.key())?;
@@ -145,11 +150,13 @@ impl Destination {
 
 /// Pins the link in place of all others in the directory. One program is pinned at every moment.
 fn pin(link: FdLink, directory: &Path, range: Ipv4Net) -> io::Result<PinnedLink> {
-    let (path, new) = (directory.join(pin_name(range)?), directory.join("new"));
+    let path = directory.join(pin_name(range)?);
+    let new = directory.join("new");
     fs::create_dir_all(directory)?;
     ignore_missing(fs::remove_file(&new))?;
     let link = link.pin(&new).map_err(io::Error::other)?;
     fs::rename(new, &path)?;
+
     for entry in fs::read_dir(directory)? {
         let other = entry?.path();
         if other != path {

@@ -74,7 +74,7 @@ pub struct DeviceAddress {
 /// Why no veth device was found for an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VethError {
-    pub why: String,
+    pub reason: String,
     /// Whether a later lookup may succeed.
     is_transient: bool,
 }
@@ -104,6 +104,7 @@ impl Network {
         for payload in netlink::dump(RouteNetlinkMessage::GetAddress(AddressMessage::default()))? {
             network.addresses.extend(parse_address(&payload));
         }
+
         if let Some((tunnel, _)) = network.device(TUNNEL) {
             let mut request = RouteMessage::default();
             request.header.address_family = AddressFamily::Inet;
@@ -115,12 +116,12 @@ impl Network {
 
     /// The Ethernet interfaces that have a global address, excluding bridges and tunnels.
     pub fn interfaces(&self) -> BTreeMap<u32, &str> {
-        let interface = |assigned: &DeviceAddress| {
+        let interfaces = self.addresses.iter().filter_map(|assigned| {
             let device = self.devices.get(&assigned.device).filter(|device| assigned.is_main && device.is_ethernet)?;
             let is_interface = device.kind.as_deref().is_none_or(|kind| INTERFACE_KINDS.contains(&kind));
             is_interface.then_some((assigned.device, device.name.as_str()))
-        };
-        self.addresses.iter().filter_map(interface).collect()
+        });
+        interfaces.collect()
     }
 
     pub fn device(&self, name: &str) -> Option<(u32, &Device)> {
@@ -140,41 +141,48 @@ impl Network {
         if addresses.is_empty() {
             return Ok(BTreeMap::new());
         }
+
         let start = Instant::now();
         loop {
-            let (hosts, ports) = (neighbours(AddressFamily::Unspec)?, neighbours(AddressFamily::Bridge)?);
+            let hosts = neighbours(AddressFamily::Unspec)?;
+            let ports = neighbours(AddressFamily::Bridge)?;
             let veths: BTreeMap<_, _> =
                 addresses.iter().map(|address| (*address, self.find_veth(*address, &hosts, &ports))).collect();
+
             let is_transient = |veth: &Result<u32, VethError>| veth.as_ref().is_err_and(|failure| failure.is_transient);
             let unresolved: Vec<_> =
                 veths.iter().filter(|(_, veth)| is_transient(veth)).map(|(address, _)| *address).collect();
             if unresolved.is_empty() || start.elapsed() > RESPONSE_TIMEOUT {
                 return Ok(veths);
             }
+
             unresolved.into_iter().for_each(trigger_resolution);
             thread::sleep(POLL_INTERVAL);
         }
     }
 
     fn find_veth(&self, address: IpAddr, hosts: &[NeighbourEntry], ports: &[NeighbourEntry]) -> Result<u32, VethError> {
-        let failure = |is_transient, why| Err(VethError { is_transient, why });
+        let failure = |is_transient, reason| Err(VethError { is_transient, reason });
         if self.addresses.iter().any(|assigned| assigned.network.addr() == address) {
             return failure(false, format!("{address} is the host's own address"));
         }
+
         let host = hosts.iter().find(|host| host.address == Some(address) && !host.hardware.is_empty());
         let Some(host) = host else {
             return failure(true, format!("{address} does not respond on any network of this host"));
         };
-        let is_on = |port: &&NeighbourEntry| port.bridge == Some(host.device) && port.hardware == host.hardware;
-        let device = ports.iter().find(is_on).map_or(host.device, |port| port.device);
+
+        let is_port_of_host =
+            |port: &&NeighbourEntry| port.bridge == Some(host.device) && port.hardware == host.hardware;
+        let device = ports.iter().find(is_port_of_host).map_or(host.device, |port| port.device);
         match self.devices.get(&device) {
-            Some(found) if found.kind.as_deref() == Some("veth") => Ok(device),
+            Some(link) if link.kind.as_deref() == Some("veth") => Ok(device),
             // The bridge's entry for an idle container expires.
-            Some(found) if found.kind.as_deref() == Some("bridge") => {
-                failure(true, format!("{address} does not respond on `{}`", found.name))
+            Some(link) if link.kind.as_deref() == Some("bridge") => {
+                failure(true, format!("{address} does not respond on `{}`", link.name))
             }
-            Some(found) => {
-                failure(false, format!("{address} is reached through `{}`, which is not a veth device", found.name))
+            Some(link) => {
+                failure(false, format!("{address} is reached through `{}`, which is not a veth device", link.name))
             }
             None => failure(true, format!("the network device for {address} no longer exists")),
         }
@@ -218,6 +226,7 @@ impl ProbeHost {
         // Recently confirmed neighbours are probed first.
         known.sort_by_key(|entry| entry.state != NeighbourState::Reachable);
         known.truncate(PROBE_HOSTS_MAX);
+
         for neighbour in known {
             let host = ProbeHost { neighbour };
             if host.responds(RESPONSE_TIMEOUT)? {
@@ -228,18 +237,20 @@ impl ProbeHost {
     }
 
     /// Whether the host responds to an ARP or neighbour discovery probe in time.
-    pub fn responds(&self, within: Duration) -> io::Result<bool> {
+    pub fn responds(&self, timeout: Duration) -> io::Result<bool> {
         let NeighbourEntry { device, address: Some(address), hardware, .. } = &self.neighbour else { return Ok(false) };
+
         let start = Instant::now();
         let mut probed_at = None;
-        while start.elapsed() < within {
+        while start.elapsed() < timeout {
             // The kernel stops after three probes, and a device reset may take longer.
             if probed_at.is_none_or(|probed_at: Instant| probed_at.elapsed() > RESPONSE_TIMEOUT) {
                 probe(*device, *address, hardware)?;
                 probed_at = Some(Instant::now());
             }
-            let now = neighbours(AddressFamily::Unspec)?;
-            if now.iter().any(|entry| {
+
+            let entries = neighbours(AddressFamily::Unspec)?;
+            if entries.iter().any(|entry| {
                 entry.device == *device && entry.address == Some(*address) && entry.state == NeighbourState::Reachable
             }) {
                 return Ok(true);
@@ -256,11 +267,11 @@ fn parse_device(payload: &[u8]) -> Option<(u32, Device)> {
     // `LinkAttribute` is not used: it decodes the kind together with the driver's settings, and fails if one is invalid.
     for attribute in netlink::attributes(payload, header.buffer_len()) {
         match attribute.kind() {
-            libc::IFLA_IFNAME => device.name = text(attribute.value()),
+            libc::IFLA_IFNAME => device.name = parse_c_string(attribute.value()),
             libc::IFLA_MTU => device.mtu = parse_u32(attribute.value()).unwrap_or_default(),
             libc::IFLA_LINKINFO => {
                 let kind = netlink::attributes(attribute.value(), 0).find(|info| info.kind() == libc::IFLA_INFO_KIND);
-                device.kind = kind.map(|kind| text(kind.value()));
+                device.kind = kind.map(|kind| parse_c_string(kind.value()));
             }
             _ => {}
         }
@@ -270,7 +281,8 @@ fn parse_device(payload: &[u8]) -> Option<(u32, Device)> {
 
 fn parse_address(payload: &[u8]) -> Option<DeviceAddress> {
     let header = AddressHeader::parse(payload).ok()?;
-    let (mut local, mut address) = (None, None);
+    let mut local = None;
+    let mut address = None;
     for attribute in netlink::attributes(payload, header.buffer_len()) {
         match AddressAttribute::parse(&attribute) {
             Ok(AddressAttribute::Local(value)) => local = Some(value),
@@ -278,6 +290,7 @@ fn parse_address(payload: &[u8]) -> Option<DeviceAddress> {
             _ => {}
         }
     }
+
     // On a point-to-point link, `Address` is the peer's address.
     let network = IpNet::new(local.or(address)?, header.prefix_len).ok()?;
     let is_main = !header.flags.contains(AddressHeaderFlags::Secondary) && header.scope == AddressScope::Universe;
@@ -286,7 +299,8 @@ fn parse_address(payload: &[u8]) -> Option<DeviceAddress> {
 
 /// The destination of an IPv4 route, if the route uses this device and is not a default route.
 fn parse_route(payload: &[u8], device: u32) -> Option<IpNet> {
-    let (mut destination, mut output) = (None, None);
+    let mut destination = None;
+    let mut output = None;
     for attribute in netlink::attributes(payload, ROUTE_HEADER_SIZE) {
         match attribute.kind() {
             libc::RTA_DST => destination = <[u8; 4]>::try_from(attribute.value()).ok(),
@@ -294,6 +308,7 @@ fn parse_route(payload: &[u8], device: u32) -> Option<IpNet> {
             _ => {}
         }
     }
+
     let network = Ipv4Net::new(destination?.into(), *payload.get(1)?).ok()?;
     (output == Some(device)).then_some(network.into())
 }
@@ -323,18 +338,21 @@ pub fn driver(device: &str) -> io::Result<String> {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)?;
     let mut info = [0_u8; DRIVER_INFO_SIZE];
     info[..4].copy_from_slice(&ETHTOOL_GDRVINFO.to_ne_bytes());
+
     // SAFETY: the structure consists of integers and a pointer, for which 0 is valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    for (place, byte) in request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut().zip(device.bytes()) {
-        *place = byte as libc::c_char;
+    for (slot, byte) in request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut().zip(device.bytes()) {
+        *slot = byte as libc::c_char;
     }
     request.ifr_ifru.ifru_data = info.as_mut_ptr().cast();
+
     // SAFETY: the name ends with a zero, and `info` has the size that the kernel writes for this command.
     if unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) } != 0 {
         return Err(io::Error::last_os_error());
     }
+
     // The name follows the command and has 32 bytes.
-    Ok(text(&info[4..36]))
+    Ok(parse_c_string(&info[4..36]))
 }
 
 /// Triggers address resolution, from which the bridge also learns the address's port.
@@ -367,7 +385,7 @@ fn parse_neighbour(payload: &[u8]) -> Option<NeighbourEntry> {
     Some(entry)
 }
 
-fn text(bytes: &[u8]) -> String {
+fn parse_c_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
 }
 
@@ -398,6 +416,7 @@ mod tests {
             LinkAttribute::Mtu(1400),
             LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Veth)]),
         ];
+
         let mut payload = vec![0; link.buffer_len()];
         link.emit(&mut payload);
         let expected = Device { name: "veth0".to_owned(), kind: Some("veth".to_owned()), mtu: 1400, is_ethernet: true };

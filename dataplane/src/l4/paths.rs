@@ -36,24 +36,26 @@ pub type RelayTarget = (Protocol, u16, IpAddr);
 /// The state that determines the paths.
 #[derive(Debug)]
 pub struct Reachability<'a> {
-    pub unreached: &'a [UnreachableBackend],
+    pub unreachable_backends: &'a [UnreachableBackend],
     pub next_hops: &'a BTreeMap<IpAddr, NextHop>,
     /// The nodes in the maps, and those among them that did not respond.
     pub relayed: &'a BTreeSet<RelayTarget>,
-    pub silent: &'a BTreeSet<RelayTarget>,
+    pub unresponsive: &'a BTreeSet<RelayTarget>,
     /// The primary external device.
     pub primary: Option<(u32, &'a Hook)>,
 }
 
 impl Reachability<'_> {
     pub fn path(&self, exposed: &Exposed) -> PortPath {
-        let (mut has_local, mut problem) = (false, None);
+        let mut has_local = false;
+        let mut problem = None;
         for backend in exposed.backends.iter().filter(|backend| !backend.draining && backend.weight > 0) {
-            match self.unreached.iter().find(|unreached| unreached.address == backend.address) {
-                Some(unreached) => problem = Some(unreached.why.clone()),
+            match self.unreachable_backends.iter().find(|entry| entry.address == backend.address) {
+                Some(entry) => problem = Some(entry.why.clone()),
                 None => has_local = true,
             }
         }
+
         let mut devices = BTreeSet::new();
         for node in exposed.nodes.iter().filter(|node| node.weight > 0 && (exposed.spread || !has_local)) {
             match self.relay_device(exposed, node) {
@@ -61,6 +63,7 @@ impl Reachability<'_> {
                 Err(reason) => problem = problem.or(Some(reason)),
             }
         }
+
         let (kind, reason) = match self.primary {
             _ if has_local => (PathKind::Kernel, None),
             _ if devices.is_empty() => (PathKind::Userspace, None),
@@ -74,7 +77,8 @@ impl Reachability<'_> {
 
     /// The device through which clients are relayed to a node, or the reason why they are not.
     fn relay_device(&self, exposed: &Exposed, node: &Node) -> Result<u32, String> {
-        let (address, target) = (node.address, (exposed.protocol, exposed.port, node.address));
+        let address = node.address;
+        let target = (exposed.protocol, exposed.port, node.address);
         match self.next_hops.get(&address) {
             None => Err(format!("the route to node {address} does not use this node's advertised address")),
             Some(hop) if !hop.carries(exposed.protocol) => Err(format!(
@@ -84,7 +88,7 @@ impl Reachability<'_> {
             Some(_) if !self.relayed.contains(&target) => {
                 Err(format!("the eBPF maps have no room for node {address}; expose fewer ports"))
             }
-            Some(_) if self.silent.contains(&target) => Err(format!(
+            Some(_) if self.unresponsive.contains(&target) => Err(format!(
                 "node {address} does not respond on port {}/{}; allow that port between the nodes",
                 exposed.port, exposed.protocol
             )),
@@ -99,18 +103,20 @@ mod tests {
     use crate::l4::{Backend, TcAttachment};
 
     #[test]
-    fn each_path_names_its_obstacle() {
+    fn each_path_reports_why_it_is_not_faster() {
         let address = IpAddr::from([192, 0, 2, 8]);
         let next_hops = BTreeMap::from([(address, NextHop { device: 2, from: address, mtu: 1450, client_mtu: 1500 })]);
-        let (relayed, none) = (BTreeSet::from([(Protocol::Tcp, 443, address)]), BTreeSet::new());
+        let relayed = BTreeSet::from([(Protocol::Tcp, 443, address)]);
+        let none = BTreeSet::new();
         let hook = Hook { device: "eth0".to_owned(), is_xdp: true, tc: TcAttachment::Tcx, reason: String::new() };
         let state = Reachability {
-            unreached: &[],
+            unreachable_backends: &[],
             next_hops: &next_hops,
             relayed: &relayed,
-            silent: &none,
+            unresponsive: &none,
             primary: Some((2, &hook)),
         };
+
         let remote = Exposed {
             port: 443,
             protocol: Protocol::Tcp,
@@ -123,16 +129,20 @@ mod tests {
         };
         let backend = Backend { id: 1, address: "10.9.0.2:80".parse().unwrap(), weight: 1, draining: false };
         let local = Exposed { backends: vec![backend], ..remote.clone() };
+
         let check = |path: PortPath, kind: PathKind, is_partial: bool, reason: &str| {
             assert_eq!((path.kind, path.is_partial, path.reason.is_none()), (kind, is_partial, reason.is_empty()));
             assert!(path.reason.unwrap_or_default().contains(reason), "{reason}");
         };
+
         check(state.path(&remote), PathKind::Xdp, false, "");
         check(state.path(&Exposed { nodes: Vec::new(), ..remote.clone() }), PathKind::Userspace, false, "");
         check(state.path(&Exposed { protocol: Protocol::Udp, ..remote.clone() }), PathKind::Userspace, true, "1450");
+
         let state = Reachability { primary: Some((3, &hook)), ..state };
         check(state.path(&remote), PathKind::Relay, false, "two network interfaces");
-        let state = Reachability { silent: &relayed, ..state };
+
+        let state = Reachability { unresponsive: &relayed, ..state };
         check(state.path(&remote), PathKind::Userspace, true, "does not respond on port 443/tcp");
         check(state.path(&local), PathKind::Kernel, false, "");
         check(state.path(&Exposed { spread: true, ..local }), PathKind::Kernel, true, "does not respond");

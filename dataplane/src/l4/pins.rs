@@ -63,26 +63,28 @@ pub struct Pins {
 
 impl Pins {
     pub fn open(node: &Path) -> Result<Pins, Unavailable> {
-        let failed = |source: io::Error| match source.kind() {
+        let to_unavailable = |source: io::Error| match source.kind() {
             io::ErrorKind::PermissionDenied => denied(format!("access to `{}`", node.display()), source),
             _ => Unavailable::NoFileSystem { path: node.to_owned(), source },
         };
-        let is_mounted = |path: &Path| statfs(path).is_ok_and(|found| found.f_type as u32 == MAGIC);
-        if node.starts_with(FILE_SYSTEM) && !is_mounted(Path::new(FILE_SYSTEM)) {
+
+        if node.starts_with(FILE_SYSTEM) && !is_on_bpf_file_system(Path::new(FILE_SYSTEM)) {
             mount("bpf", FILE_SYSTEM, "bpf", MountFlags::empty(), None).map_err(|error| match error {
                 Errno::PERM => denied(format!("mounting {FILE_SYSTEM}, which needs CAP_SYS_ADMIN,"), error.into()),
-                error => failed(error.into()),
+                error => to_unavailable(error.into()),
             })?;
         }
-        let namespace = fs::metadata("/proc/thread-self/ns/net").map_err(failed)?.ino();
+
+        let namespace = fs::metadata("/proc/thread-self/ns/net").map_err(to_unavailable)?.ino();
         let directory = node.join(format!("{}-{namespace}", orca_ebpf::LAYOUT));
-        fs::create_dir_all(&directory).map_err(failed)?;
-        if !is_mounted(&directory) {
-            return Err(failed(io::Error::other("the directory is not on a BPF file system")));
+        fs::create_dir_all(&directory).map_err(to_unavailable)?;
+        if !is_on_bpf_file_system(&directory) {
+            return Err(to_unavailable(io::Error::other("the directory is not on a BPF file system")));
         }
+
         let mut others = Vec::new();
-        for entry in fs::read_dir(node).map_err(failed)? {
-            others.push(entry.map_err(failed)?.path());
+        for entry in fs::read_dir(node).map_err(to_unavailable)? {
+            others.push(entry.map_err(to_unavailable)?.path());
         }
         others.retain(|other| *other != directory);
         Ok(Pins { directory, namespace, others })
@@ -136,7 +138,8 @@ impl Pins {
         for entry in fs::read_dir(&self.directory)? {
             let name = entry?.file_name();
             let parts = name.to_str().and_then(|name| name.split_once(LINK));
-            devices.extend(parts.filter(|(of, _)| *of == program).and_then(|(_, device)| device.parse::<u32>().ok()));
+            devices
+                .extend(parts.filter(|(name, _)| *name == program).and_then(|(_, device)| device.parse::<u32>().ok()));
         }
         Ok(devices)
     }
@@ -167,8 +170,9 @@ impl Pins {
                 filter
             }
         };
+
         if let Err(error) = filter.attach(program.fd()?.as_fd(), name) {
-            // A record without a filter would pass for an attached program.
+            // A record without a filter would be mistaken for an attached program.
             detach(&path)?;
             return Err(AttachError::Clsact(error));
         }
@@ -186,13 +190,14 @@ impl Pins {
     /// Attaches an XDP program in the driver. Returns true if the device had none before.
     pub fn attach_to_driver(&self, name: &str, device: u32, program: &mut Xdp) -> Result<bool, AttachError> {
         let path = self.link(name, device);
-        let is_replaced = replace(&path, |old: XdpLink| {
+        let is_replaced = replace_program(&path, |old: XdpLink| {
             let id = program.attach_to_link(old)?;
             program.take_link(id)
         })?;
         if is_replaced {
             return Ok(false);
         }
+
         // A device has only one XDP program, so that of another layout is detached. Limits are briefly not enforced.
         for other in &self.others {
             detach(&other.join(format!("{name}{LINK}{device}")))?;
@@ -205,8 +210,9 @@ impl Pins {
     /// Attaches a program to the sockets of a cgroup and its descendants. Another version also runs until it is
     /// replaced, but each ignores addresses that the other has rewritten.
     pub fn attach_to_sockets(&self, name: &str, group: &File, program: &mut CgroupSockAddr) -> Result<(), AttachError> {
-        let (path, new) = (self.path(&format!("{name}{LINK}sockets")), self.path(&format!("{name}{LINK}new")));
-        // Left by a process that exited between the two steps below.
+        let path = self.path(&format!("{name}{LINK}sockets"));
+        let new = self.path(&format!("{name}{LINK}new"));
+        // This pin is left over if a process exited between the two steps below.
         match fs::remove_file(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
             _ => {}
@@ -221,7 +227,11 @@ impl Pins {
 /// Separates the program name from the device index; no map name contains it.
 const LINK: &str = "-at-";
 
-/// Detaches programs first, so that none runs without its maps.
+fn is_on_bpf_file_system(path: &Path) -> bool {
+    statfs(path).is_ok_and(|stats| stats.f_type as u32 == MAGIC)
+}
+
+/// Removes a directory of pins. Programs are detached first, so that none runs without its maps.
 fn clear(directory: &Path) -> io::Result<()> {
     let mut files = fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     files.sort_by_key(|file| !file.to_string_lossy().contains(LINK));
@@ -268,15 +278,16 @@ fn detach_link(path: &Path) {
     }
 }
 
-/// False if the kernel has no tcx. Its version does not show that, because distributions backport it.
+/// Returns false if the kernel has no tcx. Its version does not show that, because distributions backport it.
 fn attach_with_tcx(path: &Path, device: &str, program: &mut SchedClassifier) -> Result<bool, AttachError> {
-    let is_replaced = replace(path, |old: SchedClassifierLink| {
+    let is_replaced = replace_program(path, |old: SchedClassifierLink| {
         let id = program.attach_to_link(old)?;
         program.take_link(id)
     })?;
     if is_replaced {
         return Ok(true);
     }
+
     let options = TcAttachOptions::TcxOrder(LinkOrder::default());
     let id = match program.attach_with_options(device, TcAttachType::Ingress, options) {
         Err(error) if matches!(errno(&error), Some(Errno::INVAL | Errno::OPNOTSUPP)) => return Ok(false),
@@ -287,15 +298,15 @@ fn attach_with_tcx(path: &Path, device: &str, program: &mut SchedClassifier) -> 
 }
 
 /// Replaces the program of a pinned link. Returns false if there is no link or its device no longer exists.
-fn replace<L: TryFrom<FdLink, Error = LinkError>>(
+fn replace_program<L: TryFrom<FdLink, Error = LinkError>>(
     path: &Path,
     take_over: impl FnOnce(L) -> Result<L, ProgramError>,
 ) -> Result<bool, AttachError> {
-    let Some(old) = pinned(path)? else { return Ok(false) };
+    let Some(old) = open_pinned_link(path)? else { return Ok(false) };
     match take_over(old.try_into()?) {
         // The link is still pinned, so dropping it does not detach it.
         Ok(_) => Ok(true),
-        // The device is gone.
+        // The device no longer exists.
         Err(error) if errno(&error) == Some(Errno::NOLINK) => {
             fs::remove_file(path)?;
             Ok(false)
@@ -304,7 +315,7 @@ fn replace<L: TryFrom<FdLink, Error = LinkError>>(
     }
 }
 
-fn pinned(path: &Path) -> Result<Option<FdLink>, LinkError> {
+fn open_pinned_link(path: &Path) -> Result<Option<FdLink>, LinkError> {
     match PinnedLink::from_pin(path) {
         Ok(link) => Ok(Some(link.into())),
         Err(LinkError::SyscallError(SyscallError { io_error, .. })) if io_error.kind() == io::ErrorKind::NotFound => {

@@ -27,17 +27,18 @@ pub struct MapContents {
     /// The indices of removed backends. Tracked connections may still refer to them, so they are not reused yet.
     pub retired: BTreeSet<Index>,
     /// The frontend address that most clients of each container see.
-    pub usual: BTreeMap<Endpoint, Front>,
+    pub default_fronts: BTreeMap<Endpoint, Front>,
     pub allowed: BTreeSet<Prefix<Allowed>>,
-    pub places: BTreeMap<Prefix<Address>, u32>,
-    /// The bitmap of the IPv4 /16 blocks that contain none of the `places`. Missing words are 0.
+    /// The scope of each known network: `OWN`, `INSIDE` or `NODE`.
+    pub scopes: BTreeMap<Prefix<Address>, u32>,
+    /// The bitmap of the IPv4 /16 blocks that contain none of the `scopes`. Missing words are 0.
     pub distant: Vec<u64>,
 }
 
 impl MapContents {
     /// Whether this is an address of the node, other than a loopback address.
     pub fn is_own(&self, address: Address) -> bool {
-        self.places.get(&Prefix { bits: 128, of: address }) == Some(&OWN)
+        self.scopes.get(&Prefix { bits: 128, of: address }) == Some(&OWN)
     }
 }
 
@@ -49,7 +50,7 @@ pub struct BalancedPort {
     /// The division of new clients between this node and others, if [`Service::SPREAD`] is set.
     pub shares: Option<Arc<Shares>>,
     /// The backends whose connections the ring preserves; empty after a restart.
-    pub living: BTreeSet<Index>,
+    pub live: BTreeSet<Index>,
     /// The recipients of new flows. The kernel does not store them, so they are unknown after a restart.
     pub members: Option<Vec<Share>>,
 }
@@ -58,7 +59,7 @@ pub struct BalancedPort {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Share {
     id: u64,
-    place: Index,
+    backend_index: Index,
     weight: u16,
 }
 
@@ -93,21 +94,24 @@ impl Deref for Ring {
     }
 }
 
-/// An address of the node itself, one in a network of containers, and one of another node.
+/// The scope of an address of the node itself.
 const OWN: u32 = 1;
+/// The scope of an address in a container network.
 const INSIDE: u32 = 2;
+/// The scope of an address of another node.
 const NODE: u32 = 3;
 
 /// The state of the host's network.
 #[derive(Debug, Default)]
 pub struct HostNetwork {
-    pub places: BTreeMap<Prefix<Address>, u32>,
+    /// The scope of each known network: `OWN`, `INSIDE` or `NODE`.
+    pub scopes: BTreeMap<Prefix<Address>, u32>,
     /// The default frontend for clients, keyed by whether it is IPv6. The port is not set.
     pub fronts: BTreeMap<bool, Front>,
     /// The host's ends of the containers' veth pairs.
-    pub cables: BTreeMap<IpAddr, u32>,
+    pub veths: BTreeMap<IpAddr, u32>,
     /// Other nodes that the kernel can send clients to.
-    pub ways: BTreeMap<IpAddr, NextHop>,
+    pub next_hops: BTreeMap<IpAddr, NextHop>,
 }
 
 /// The next hop to another node.
@@ -130,8 +134,9 @@ impl NextHop {
 
 impl HostNetwork {
     /// `external` are the devices on which client traffic arrives, the primary one first.
-    pub fn new(network: &Network, external: &[u32], cables: BTreeMap<IpAddr, u32>) -> HostNetwork {
-        let (mut places, mut fronts) = (BTreeMap::new(), BTreeMap::new());
+    pub fn new(network: &Network, external: &[u32], veths: BTreeMap<IpAddr, u32>) -> HostNetwork {
+        let mut scopes = BTreeMap::new();
+        let mut fronts = BTreeMap::new();
         for assigned in &network.addresses {
             let address = assigned.network.addr();
             if address.is_loopback() {
@@ -139,14 +144,16 @@ impl HostNetwork {
             }
             if !external.contains(&assigned.device) && assigned.network.prefix_len() < assigned.network.max_prefix_len()
             {
-                places.entry(prefix(&assigned.network.trunc())).or_insert(INSIDE);
+                scopes.entry(prefix(&assigned.network.trunc())).or_insert(INSIDE);
             }
-            places.insert(prefix(&IpNet::from(address)), OWN);
+            scopes.insert(prefix(&IpNet::from(address)), OWN);
         }
+
         // Replies to containers on other nodes must not be rewritten either.
         for tunneled in &network.tunneled {
-            places.entry(prefix(tunneled)).or_insert(INSIDE);
+            scopes.entry(prefix(tunneled)).or_insert(INSIDE);
         }
+
         for device in external {
             for assigned in network.addresses.iter().filter(|assigned| assigned.device == *device && assigned.is_main) {
                 let address = assigned.network.addr();
@@ -158,15 +165,16 @@ impl HostNetwork {
                 });
             }
         }
-        HostNetwork { places, fronts, cables, ways: BTreeMap::new() }
+
+        HostNetwork { scopes, fronts, veths, next_hops: BTreeMap::new() }
     }
 
-    /// `nodes` are the other nodes of the cluster; `ways` are the next hops to some of them.
-    pub fn with_nodes(mut self, nodes: &BTreeSet<IpAddr>, ways: BTreeMap<IpAddr, NextHop>) -> HostNetwork {
+    /// `nodes` are the other nodes of the cluster; `next_hops` are the next hops to some of them.
+    pub fn with_nodes(mut self, nodes: &BTreeSet<IpAddr>, next_hops: BTreeMap<IpAddr, NextHop>) -> HostNetwork {
         for node in nodes {
-            self.places.entry(prefix(&IpNet::from(*node))).or_insert(NODE);
+            self.scopes.entry(prefix(&IpNet::from(*node))).or_insert(NODE);
         }
-        HostNetwork { ways, ..self }
+        HostNetwork { next_hops, ..self }
     }
 }
 
@@ -184,84 +192,114 @@ pub struct TrackedConnections {
 pub fn plan(
     old: &MapContents,
     exposed: &[Exposed],
-    around: &HostNetwork,
+    host: &HostNetwork,
     tracked: Option<&TrackedConnections>,
 ) -> Result<MapContents, ApplyError> {
     let exposed = by_port(exposed)?;
     let local = exposed.iter().filter(|(port, exposed)| backends(exposed, **port).next().is_some()).count();
     // Local containers take precedence over relaying, which the host can also do.
-    let mut room_for_nodes = (LOCAL_MAX as usize).saturating_sub(local);
-    let fronts = usual_fronts(old, &exposed, around);
-    let mut new =
-        MapContents { places: around.places.clone(), distant: distant(&around.places), ..MapContents::default() };
-    let mut indices = free(0..SERVICES_MAX, old.services.values().map(|balanced| balanced.service.index));
-    let mut places = free(1..BACKENDS_MAX, old.backends.keys().chain(&old.retired).map(|index| u32::from(*index)));
-    let known: BTreeMap<_, _> =
-        old.backends.iter().map(|(place, held)| ((held.service, held.id, held.endpoint), *place)).collect();
+    let mut relay_ports_left = (LOCAL_MAX as usize).saturating_sub(local);
+
+    let fronts = default_fronts(old, &exposed, host);
+    let mut new = MapContents { scopes: host.scopes.clone(), distant: distant(&host.scopes), ..MapContents::default() };
+    let mut free_services =
+        unused_indices(0..SERVICES_MAX, old.services.values().map(|balanced| balanced.service.index));
+    let mut free_backends =
+        unused_indices(1..BACKENDS_MAX, old.backends.keys().chain(&old.retired).map(|index| u32::from(*index)));
+    let known: BTreeMap<_, _> = old
+        .backends
+        .iter()
+        .map(|(backend_index, entry)| ((entry.service, entry.id, entry.endpoint), *backend_index))
+        .collect();
+
     for (port, exposed) in exposed {
         let before = old.services.get(&port);
-        let index = before.map(|before| before.service.index).or_else(|| indices.next());
-        let index = index.ok_or(ApplyError::TooManyPorts { max: SERVICES_MAX })?;
-        let (mut members, mut living) = (Vec::new(), BTreeSet::new());
-        let mut place = |id: u64, endpoint: Endpoint| {
-            let known = known.get(&(index, id, endpoint)).copied();
-            known.or_else(|| places.next().map(|place| place as Index))
+        let service_index = before.map(|before| before.service.index).or_else(|| free_services.next());
+        let service_index = service_index.ok_or(ApplyError::TooManyPorts { max: SERVICES_MAX })?;
+
+        let mut members = Vec::new();
+        let mut live = BTreeSet::new();
+        // A backend keeps its index for as long as it stays in the maps.
+        let mut assign_index = |id: u64, endpoint: Endpoint| {
+            let known = known.get(&(service_index, id, endpoint)).copied();
+            known.or_else(|| free_backends.next().map(|free| free as Index))
         };
+
         for backend in backends(exposed, port) {
             let endpoint = endpoint(backend.address, port);
-            let (Some(device), Some(front)) = (around.cables.get(&backend.address.ip()), fronts.get(&endpoint)) else {
+            let (Some(device), Some(front)) = (host.veths.get(&backend.address.ip()), fronts.get(&endpoint)) else {
                 continue;
             };
-            let place = place(backend.id, endpoint).ok_or(ApplyError::TooManyBackends { max: BACKENDS_MAX - 1 })?;
-            let held = orca_ebpf::Backend { id: backend.id, endpoint, device: *device, front: *front, service: index };
-            new.backends.insert(place, held);
-            new.usual.insert(endpoint, *front);
-            living.insert(place);
+
+            let backend_index =
+                assign_index(backend.id, endpoint).ok_or(ApplyError::TooManyBackends { max: BACKENDS_MAX - 1 })?;
+            let entry =
+                orca_ebpf::Backend { id: backend.id, endpoint, device: *device, front: *front, service: service_index };
+            new.backends.insert(backend_index, entry);
+            new.default_fronts.insert(endpoint, *front);
+            live.insert(backend_index);
+
             if !backend.draining {
-                members.push(Share { id: backend.id, place, weight: backend.weight });
+                members.push(Share { id: backend.id, backend_index, weight: backend.weight });
             }
             if backend.draining || backend.weight == 0 {
-                new.draining.insert(place);
+                new.draining.insert(backend_index);
             }
         }
-        let (is_local, has_ready) = (!living.is_empty(), !members.is_empty());
+
+        let is_local = !live.is_empty();
+        let has_ready = !members.is_empty();
         let local_weight = members.iter().map(|share| u32::from(share.weight)).sum();
         let flags_before = before.map_or(0, |before| before.service.flags);
         let had_nodes = flags_before & Service::RELAYED != 0;
         // A relayed UDP flow ends when its node is no longer a backend.
         let keeps_flows = had_nodes && exposed.protocol == Protocol::Udp;
-        let mut reached = BTreeMap::new();
-        if (!has_ready || exposed.spread || keeps_flows) && (is_local || room_for_nodes > 0) {
+
+        let mut node_indices = BTreeMap::new();
+        if (!has_ready || exposed.spread || keeps_flows) && (is_local || relay_ports_left > 0) {
             for node in nodes(exposed, port) {
-                let Some(way) = around.ways.get(&node.address).filter(|way| way.carries(exposed.protocol)) else {
+                let Some(next_hop) =
+                    host.next_hops.get(&node.address).filter(|next_hop| next_hop.carries(exposed.protocol))
+                else {
                     continue;
                 };
                 let endpoint = Endpoint { address: from_ip(node.address), port };
-                let Some(place) = place(node.id, endpoint) else { break };
-                let front = Front { address: from_ip(way.from), mtu: way.mtu, ..Front::default() };
-                let held = orca_ebpf::Backend { id: node.id, endpoint, device: way.device, front, service: index };
-                new.backends.insert(place, held);
-                reached.insert(node.id, place);
+                let Some(backend_index) = assign_index(node.id, endpoint) else { break };
+
+                let front = Front { address: from_ip(next_hop.from), mtu: next_hop.mtu, ..Front::default() };
+                let entry = orca_ebpf::Backend {
+                    id: node.id,
+                    endpoint,
+                    device: next_hop.device,
+                    front,
+                    service: service_index,
+                };
+                new.backends.insert(backend_index, entry);
+                node_indices.insert(node.id, backend_index);
+
                 if node.weight == 0 {
-                    new.draining.insert(place);
+                    new.draining.insert(backend_index);
                 }
                 if !has_ready {
-                    living.insert(place);
-                    members.push(Share { id: node.id, place, weight: node.weight });
+                    live.insert(backend_index);
+                    members.push(Share { id: node.id, backend_index, weight: node.weight });
                 }
             }
-            room_for_nodes -= usize::from(!reached.is_empty() && !is_local);
+            relay_ports_left -= usize::from(!node_indices.is_empty() && !is_local);
         }
-        let has_nodes = !reached.is_empty();
+
+        let has_nodes = !node_indices.is_empty();
         let has_relayed = tracked.is_none_or(|tracked| tracked.relayed.contains(&port));
         let may_be_relayed = has_nodes || had_nodes && (!is_local || has_relayed);
         let is_spread = exposed.spread && !exposed.nodes.is_empty() && (is_local || has_nodes);
-        let shares = is_spread.then(|| Arc::new(shares(local_weight, &exposed.nodes, &reached)));
+        let shares = is_spread.then(|| Arc::new(shares(local_weight, &exposed.nodes, &node_indices)));
+
         members.sort();
-        let slots = ring(port, before, &members, &living, tracked);
+        let slots = ring(port, before, &members, &live, tracked);
+
         let flag = |is_set: bool, flag| if is_set { flag } else { 0 };
         let service = Service {
-            index,
+            index: service_index,
             ring: before.map_or(0, |before| before.service.ring),
             flags: (flags_before & Service::HOST_FLOWS)
                 | flag(is_spread, Service::SPREAD)
@@ -270,21 +308,24 @@ pub fn plan(
                 | flag(may_be_relayed, Service::RELAYED),
             packet_gap: gcra::gap(exposed.packets_per_second),
             connection_gap: gcra::gap(exposed.connections_per_second),
-            address: around
+            address: host
                 .fronts
                 .get(&(port.version == Family::V6.version()))
                 .map_or(Address::default(), |front| front.address),
         };
-        new.services.insert(port, BalancedPort { service, slots, shares, living, members: Some(members) });
+        new.services.insert(port, BalancedPort { service, slots, shares, live, members: Some(members) });
+
         // In the encoding of these maps, `::/0` would include every IPv4 address.
         let is_of_family = |network: &&IpNet| network.addr().is_ipv4() == (port.version == Family::V4.version());
         new.allowed.extend(exposed.from.iter().filter(is_of_family).map(|network| {
             let Prefix { bits, of } = prefix(&network.trunc());
-            Prefix { bits: 32 + bits, of: Allowed { service: index, source: of } }
+            Prefix { bits: 32 + bits, of: Allowed { service: service_index, source: of } }
         }));
     }
+
     let removed = old.backends.keys().filter(|index| !new.backends.contains_key(index));
     new.retired = removed.chain(&old.retired).copied().collect();
+
     if new.services.values().filter(|balanced| balanced.slots.has_backends).count() > LOCAL_MAX as usize {
         return Err(ApplyError::TooManyPorts { max: LOCAL_MAX });
     }
@@ -299,49 +340,54 @@ fn ring(
     port: Port,
     before: Option<&BalancedPort>,
     members: &[Share],
-    living: &BTreeSet<Index>,
+    live: &BTreeSet<Index>,
     tracked: Option<&TrackedConnections>,
 ) -> Ring {
-    let same = before.filter(|before| before.members.as_deref() == Some(members));
-    if let Some(same) = same.filter(|same| !same.slots.is_moving || tracked.is_none() && same.living == *living) {
-        return same.slots.clone();
+    let unchanged = before.filter(|before| before.members.as_deref() == Some(members));
+    if let Some(unchanged) =
+        unchanged.filter(|unchanged| !unchanged.slots.is_moving || tracked.is_none() && unchanged.live == *live)
+    {
+        return unchanged.slots.clone();
     }
-    // Whether a tracked connection of a slot belongs to a living backend other than `current`.
+
+    // Whether a tracked connection of a slot belongs to a live backend other than `current`.
     let is_elsewhere = |slot: usize, current: Index| {
-        let Some(tracked) = tracked else { return !living.is_empty() };
-        let mut of_slot = tracked.slots.range((port, slot, 0)..=(port, slot, Index::MAX));
-        of_slot.any(|(_, _, place)| *place != current && living.contains(place))
+        let Some(tracked) = tracked else { return !live.is_empty() };
+        let mut connections = tracked.slots.range((port, slot, 0)..=(port, slot, Index::MAX));
+        connections.any(|(_, _, backend_index)| *backend_index != current && live.contains(backend_index))
     };
-    let current = same.map_or_else(
+
+    let current = unchanged.map_or_else(
         || {
-            let member = |share: &Share| Member::new(share.place, share.id, share.weight);
+            let member = |share: &Share| Member::new(share.backend_index, share.id, share.weight);
             maglev::fill(&mut members.iter().map(member).collect::<Vec<_>>())
         },
-        |same| same.slots.map(Slot::current),
+        |unchanged| unchanged.slots.map(Slot::current),
     );
+
     let follow = |number: usize| {
         let before: Slot = before.map_or(Slot::default(), |before| before.slots[number]);
-        maglev::follow(before, current[number], |index| living.contains(&index), |index| is_elsewhere(number, index))
+        maglev::follow(before, current[number], |index| live.contains(&index), |index| is_elsewhere(number, index))
     };
     Ring::new(std::array::from_fn(follow))
 }
 
-/// Divides new clients between the local containers and the nodes. `reached` has the backend index of each node that the
-/// kernel relays to.
-fn shares(local_weight: u32, nodes: &[Node], reached: &BTreeMap<u64, Index>) -> Shares {
+/// Divides new clients between the local containers and the nodes. `node_indices` has the backend index of each node
+/// that the kernel relays to.
+fn shares(local_weight: u32, nodes: &[Node], node_indices: &BTreeMap<u64, Index>) -> Shares {
     // A node may be listed once for each IP version.
     let weights: BTreeMap<u64, u16> = nodes.iter().map(|node| (node.id, node.weight)).collect();
     let mut recipients = vec![(spread::LOCAL, local_weight)];
     for (id, weight) in weights {
-        recipients.push((reached.get(&id).copied().unwrap_or(spread::HOST), u32::from(weight)));
+        recipients.push((node_indices.get(&id).copied().unwrap_or(spread::HOST), u32::from(weight)));
     }
     Shares::new(&recipients)
 }
 
 /// Computes [`MapContents::distant`].
-fn distant(places: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
+fn distant(scopes: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
     let mut words = vec![u64::MAX; DISTANT_WORDS as usize];
-    for prefix in places.keys() {
+    for prefix in scopes.keys() {
         let IpAddr::V4(address) = to_ip(prefix.of) else { continue };
         let first = u32::from(address) >> 16;
         let blocks = 1_u32 << (96 + 16 - prefix.bits.clamp(96, 96 + 16));
@@ -354,10 +400,10 @@ fn distant(places: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
 
 fn by_port(exposed: &[Exposed]) -> Result<BTreeMap<Port, &Exposed>, ApplyError> {
     let mut ports = BTreeMap::new();
-    for one in exposed {
+    for entry in exposed {
         for family in [Family::V4, Family::V6] {
-            if ports.insert(Port::new(one.port, one.protocol, family), one).is_some() {
-                return Err(ApplyError::Twice { port: one.port, protocol: one.protocol });
+            if ports.insert(Port::new(entry.port, entry.protocol, family), entry).is_some() {
+                return Err(ApplyError::Twice { port: entry.port, protocol: entry.protocol });
             }
         }
     }
@@ -378,18 +424,19 @@ fn nodes(exposed: &Exposed, port: Port) -> impl Iterator<Item = &Node> {
 
 /// The default frontend of each container. A container behind several ports keeps its previous one, because replies to
 /// clients of the default port are not tracked.
-fn usual_fronts(
+fn default_fronts(
     old: &MapContents,
     exposed: &BTreeMap<Port, &Exposed>,
-    around: &HostNetwork,
+    host: &HostNetwork,
 ) -> BTreeMap<Endpoint, Front> {
     let mut fronts = BTreeMap::new();
+
     for (port, exposed) in exposed {
         for backend in backends(exposed, *port) {
             let endpoint = endpoint(backend.address, *port);
-            let Some(front) = around.fronts.get(&backend.address.is_ipv6()) else { continue };
-            let had_it = old.usual.get(&endpoint).is_some_and(|front| front.port == *port);
-            if had_it || !fronts.contains_key(&endpoint) {
+            let Some(front) = host.fronts.get(&backend.address.is_ipv6()) else { continue };
+            let was_default = old.default_fronts.get(&endpoint).is_some_and(|front| front.port == *port);
+            if was_default || !fronts.contains_key(&endpoint) {
                 fronts.insert(endpoint, Front { port: *port, ..*front });
             }
         }
@@ -398,7 +445,7 @@ fn usual_fronts(
 }
 
 /// The unused numbers in a range.
-fn free(range: Range<u32>, taken: impl Iterator<Item = u32>) -> impl Iterator<Item = u32> {
+fn unused_indices(range: Range<u32>, taken: impl Iterator<Item = u32>) -> impl Iterator<Item = u32> {
     let taken: BTreeSet<u32> = taken.collect();
     range.filter(move |number| !taken.contains(number))
 }
@@ -419,8 +466,8 @@ pub fn from_ip(address: IpAddr) -> Address {
 
 pub fn to_ip(Address(words): Address) -> IpAddr {
     let mut octets = [0; 16];
-    for (place, word) in octets.chunks_exact_mut(4).zip(words) {
-        place.copy_from_slice(&word.to_ne_bytes());
+    for (chunk, word) in octets.chunks_exact_mut(4).zip(words) {
+        chunk.copy_from_slice(&word.to_ne_bytes());
     }
     IpAddr::from(octets).to_canonical()
 }
@@ -461,60 +508,62 @@ mod tests {
 
     /// A host with containers 1 and 2, and a next hop with this MTU to the other node.
     fn host_network(mtu: u32) -> HostNetwork {
-        let way = NextHop { device: 2, from: Ipv4Addr::new(192, 0, 2, 1).into(), mtu, client_mtu: 1500 };
+        let next_hop = NextHop { device: 2, from: Ipv4Addr::new(192, 0, 2, 1).into(), mtu, client_mtu: 1500 };
         HostNetwork {
             fronts: BTreeMap::from([(false, Front { device: 2, ..Front::default() })]),
-            cables: BTreeMap::from([1, 2].map(|id| (IpAddr::from([10, 9, 0, id]), 7))),
-            ways: BTreeMap::from([(NODE.into(), way)]),
+            veths: BTreeMap::from([1, 2].map(|id| (IpAddr::from([10, 9, 0, id]), 7))),
+            next_hops: BTreeMap::from([(NODE.into(), next_hop)]),
             ..HostNetwork::default()
         }
     }
 
     #[test]
     fn slots_settle_only_after_the_tracked_connections_were_read() {
-        let around = host_network(1500);
-        let mut held = MapContents::default();
+        let host = host_network(1500);
+        let mut contents = MapContents::default();
         for backends in [&[(1, false)][..], &[(1, true), (2, false)], &[(2, false)]] {
-            held = plan(&held, &[exposed(backends)], &around, None).unwrap();
+            contents = plan(&contents, &[exposed(backends)], &host, None).unwrap();
         }
-        let is_moving = |held: &MapContents| held.services.values().any(|balanced| balanced.slots.is_moving);
-        assert!(is_moving(&held));
-        let held = plan(&held, &[exposed(&[(2, false)])], &around, Some(&TrackedConnections::default())).unwrap();
-        assert!(!is_moving(&held));
+        let is_moving = |contents: &MapContents| contents.services.values().any(|balanced| balanced.slots.is_moving);
+        assert!(is_moving(&contents));
+        let contents = plan(&contents, &[exposed(&[(2, false)])], &host, Some(&TrackedConnections::default())).unwrap();
+        assert!(!is_moving(&contents));
         // The index of the removed backend is not given to the next one.
-        let held = plan(&held, &[exposed(&[(1, false), (2, false)])], &around, None).unwrap();
-        assert!(held.retired.len() == 1 && held.retired.iter().all(|index| !held.backends.contains_key(index)));
+        let contents = plan(&contents, &[exposed(&[(1, false), (2, false)])], &host, None).unwrap();
+        assert!(
+            contents.retired.len() == 1 && contents.retired.iter().all(|index| !contents.backends.contains_key(index))
+        );
     }
 
     #[test]
     fn a_smaller_mtu_prevents_relaying_only_for_udp() {
         for (protocol, mtus) in [(Protocol::Tcp, vec![1450]), (Protocol::Udp, vec![])] {
             let exposed = [Exposed { protocol, ..exposed(&[]) }];
-            let held = plan(&MapContents::default(), &exposed, &host_network(1450), None).unwrap();
-            assert_eq!(held.backends.values().map(|node| node.front.mtu).collect::<Vec<_>>(), mtus);
+            let contents = plan(&MapContents::default(), &exposed, &host_network(1450), None).unwrap();
+            assert_eq!(contents.backends.values().map(|node| node.front.mtu).collect::<Vec<_>>(), mtus);
         }
     }
 
     #[test]
     fn a_block_is_distant_unless_it_overlaps_a_known_network() {
-        let places = ["10.224.0.0/11", "192.0.2.1/32", "fd00::/8"]
+        let scopes = ["10.224.0.0/11", "192.0.2.1/32", "fd00::/8"]
             .map(|network| (prefix(&network.parse::<ipnet::IpNet>().unwrap()), 2));
-        let words = distant(&BTreeMap::from(places));
+        let words = distant(&BTreeMap::from(scopes));
         let is_distant = |[a, b]: [usize; 2]| (words[(a * 256 + b) / 64] >> (b % 64)) & 1 != 0;
         let blocks = [[10, 223], [10, 224], [10, 255], [11, 0], [192, 0], [192, 1]];
         assert_eq!(blocks.map(is_distant), [true, false, false, true, false, true]);
     }
 
-    /// How many slots give new connections to how many backends, and how many are moving.
-    fn next(held: &mut MapContents, backends: &[(u64, bool)]) -> (Vec<usize>, usize) {
+    /// Plans for these backends. Returns the number of slots of each backend, and the number of moving slots.
+    fn next(contents: &mut MapContents, backends: &[(u64, bool)]) -> (Vec<usize>, usize) {
         let exposed = [exposed(backends)];
-        let around = HostNetwork {
+        let host = HostNetwork {
             fronts: BTreeMap::from([(false, Front { device: 2, ..Front::default() })]),
-            cables: exposed[0].backends.iter().map(|backend| (backend.address.ip(), 7)).collect(),
+            veths: exposed[0].backends.iter().map(|backend| (backend.address.ip(), 7)).collect(),
             ..HostNetwork::default()
         };
-        *held = plan(held, &exposed, &around, Some(&TrackedConnections::default())).unwrap();
-        let balanced = held.services.values().find(|balanced| balanced.service.flags & Service::LOCAL != 0);
+        *contents = plan(contents, &exposed, &host, Some(&TrackedConnections::default())).unwrap();
+        let balanced = contents.services.values().find(|balanced| balanced.service.flags & Service::LOCAL != 0);
         let slots = balanced.map(|balanced| &balanced.slots[..]).unwrap_or_default();
         let mut shares: BTreeMap<_, usize> = BTreeMap::new();
         slots.iter().for_each(|slot| *shares.entry(slot.current()).or_default() += 1);
@@ -522,40 +571,42 @@ mod tests {
     }
 
     #[test]
-    fn slots_move_while_a_backend_drains_and_settle_when_it_is_gone() {
-        let mut held = MapContents::default();
-        assert_eq!(next(&mut held, &[(1, false), (2, false)]), (vec![2048, 2048], 0));
-        assert_eq!(next(&mut held, &[(1, true), (2, false)]), (vec![4096], 2048));
-        assert_eq!(next(&mut held, &[(2, false)]), (vec![4096], 0));
-        assert_eq!(next(&mut held, &[]), (vec![], 0));
+    fn slots_move_while_a_backend_drains_and_settle_when_it_is_removed() {
+        let mut contents = MapContents::default();
+        assert_eq!(next(&mut contents, &[(1, false), (2, false)]), (vec![2048, 2048], 0));
+        assert_eq!(next(&mut contents, &[(1, true), (2, false)]), (vec![4096], 2048));
+        assert_eq!(next(&mut contents, &[(2, false)]), (vec![4096], 0));
+        assert_eq!(next(&mut contents, &[]), (vec![], 0));
     }
 
     #[test]
-    fn after_a_restart_a_draining_backend_gets_nothing_new() {
-        let mut held = MapContents::default();
-        next(&mut held, &[(1, false)]);
-        held.services.values_mut().for_each(|balanced| balanced.members = None);
-        next(&mut held, &[(1, true)]);
-        assert!(held.services.values().all(|balanced| balanced.slots.iter().all(|slot| slot.current() == 0)));
+    fn after_a_restart_a_draining_backend_gets_no_new_connections() {
+        let mut contents = MapContents::default();
+        next(&mut contents, &[(1, false)]);
+        contents.services.values_mut().for_each(|balanced| balanced.members = None);
+        next(&mut contents, &[(1, true)]);
+        assert!(contents.services.values().all(|balanced| balanced.slots.iter().all(|slot| slot.current() == 0)));
     }
 
     #[test]
     fn other_nodes_get_new_connections_only_while_there_is_no_container_here() {
-        let around = host_network(1500);
-        let mut held = MapContents::default();
+        let host = host_network(1500);
+        let mut contents = MapContents::default();
         let mut next = |backends: &[(u64, bool)], relayed: bool| {
-            let relayed = held.services.keys().filter(|_| relayed).copied().collect();
-            let remembered = TrackedConnections { relayed, ..TrackedConnections::default() };
-            held = plan(&held, &[exposed(backends)], &around, Some(&remembered)).unwrap();
-            let balanced = held.services.values().next().unwrap();
-            let nodes = balanced.slots.iter().filter(|slot| held.backends[&slot.current()].is_node()).count();
+            let relayed = contents.services.keys().filter(|_| relayed).copied().collect();
+            let tracked = TrackedConnections { relayed, ..TrackedConnections::default() };
+            contents = plan(&contents, &[exposed(backends)], &host, Some(&tracked)).unwrap();
+            let balanced = contents.services.values().next().unwrap();
+            let nodes = balanced.slots.iter().filter(|slot| contents.backends[&slot.current()].is_node()).count();
             (nodes, balanced.service.flags & (Service::LOCAL | Service::RELAYED))
         };
+
         assert_eq!(next(&[(1, false)], false), (0, Service::LOCAL));
         assert_eq!(next(&[(1, true)], false), (4096, Service::LOCAL | Service::RELAYED));
         assert_eq!(next(&[], false), (4096, Service::RELAYED));
         // Connections that were relayed to other nodes are still looked up.
         assert_eq!(next(&[(1, false)], true), (0, Service::LOCAL | Service::RELAYED));
+
         assert_eq!(next(&[(1, false)], false), (0, Service::LOCAL));
     }
 }

@@ -41,12 +41,12 @@ pub struct Tables {
     rings: Array<MapData, Raw<[Slot; SLOTS]>>,
     backends: Array<MapData, Raw<Backend>>,
     fronts: HashMap<MapData, Raw<Endpoint>, Raw<Usual>>,
-    places: LpmTrie<MapData, Raw<Address>, u32>,
+    scopes: LpmTrie<MapData, Raw<Address>, u32>,
     allowed: LpmTrie<MapData, Raw<Allowed>, u32>,
     tracked: HashMap<MapData, Raw<Flow>, u32>,
     pub(super) relayed: HashMap<MapData, Raw<Ends>, Raw<Relay>>,
     counts: PerCpuArray<MapData, Raw<Counts>>,
-    silent: Array<MapData, u32>,
+    unresponsive: Array<MapData, u32>,
     distant: Array<MapData, u64>,
     draining: Array<MapData, u32>,
     shares: Array<MapData, Raw<Shares>>,
@@ -89,21 +89,21 @@ pub const LAYOUTS: [Layout; 21] = [
 ];
 
 /// Whether the maps have this version's layout; pinned maps may come from another version.
-pub fn fit(programs: &Ebpf, layouts: &[Layout]) -> Result<bool, MapError> {
+pub fn has_layouts(programs: &Ebpf, layouts: &[Layout]) -> Result<bool, MapError> {
     for &(name, key, value, entries) in layouts {
         let Some(map) = programs.map(name) else { return Ok(false) };
-        let info = data(map).info()?;
+        let info = map_data(map).info()?;
         // Replacing a larger connection table of an earlier release would reset its connections.
-        let has_room =
+        let has_capacity =
             info.max_entries() == entries || matches!(map, Map::LruHashMap(_)) && info.max_entries() > entries;
-        if (info.key_size() as usize, info.value_size() as usize) != (key, value) || !has_room {
+        if (info.key_size() as usize, info.value_size() as usize) != (key, value) || !has_capacity {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-/// Makes the programs that use the tables of this directory pass everything.
+/// Removes all services from the maps in this directory, so that their programs pass every packet.
 pub fn stop(directory: &Path) -> Result<(), MapError> {
     let map = Map::from_map_data(MapData::from_pin(directory.join("SERVICES"))?)?;
     let mut services: HashMap<MapData, Raw<Port>, Raw<Service>> = map.try_into()?;
@@ -116,7 +116,7 @@ pub fn stop(directory: &Path) -> Result<(), MapError> {
     ports.iter().try_for_each(|port| services.remove(port))
 }
 
-/// The array has only IPv4 TCP ports.
+/// Sets a port's entry. The array has only IPv4 TCP ports, so other ports are ignored.
 fn set_local_port(array: &mut Array<MapData, Raw<LocalPort>>, port: Port, entry: LocalPort) -> Result<(), MapError> {
     if (port.protocol, port.version) != (Protocol::Tcp.number(), Family::V4.version()) {
         return Ok(());
@@ -125,7 +125,7 @@ fn set_local_port(array: &mut Array<MapData, Raw<LocalPort>>, port: Port, entry:
 }
 
 impl Tables {
-    /// To be called when the programs are loaded: they hold their tables from then on.
+    /// Takes the maps out of the object. The programs must be loaded first, so that they hold references to the maps.
     pub fn take(programs: &mut Ebpf) -> Result<Tables, MapError> {
         let mut map = |name| programs.take_map(name).expect("the object has all tables");
         Ok(Tables {
@@ -135,12 +135,12 @@ impl Tables {
             rings: map("RINGS").try_into()?,
             backends: map("BACKENDS").try_into()?,
             fronts: map("FRONTS").try_into()?,
-            places: map("PLACES").try_into()?,
+            scopes: map("PLACES").try_into()?,
             allowed: map("ALLOWED").try_into()?,
             tracked: map("TRACKED").try_into()?,
             relayed: map("RELAYED").try_into()?,
             counts: map("COUNTS").try_into()?,
-            silent: map("SILENT").try_into()?,
+            unresponsive: map("SILENT").try_into()?,
             distant: map("DISTANT").try_into()?,
             draining: map("DRAINING").try_into()?,
             shares: map("SHARES").try_into()?,
@@ -150,7 +150,7 @@ impl Tables {
     }
 
     pub fn read(&self) -> Result<MapContents, MapError> {
-        let mut held = MapContents::default();
+        let mut contents = MapContents::default();
         for entry in self.services.iter() {
             let (Raw(port), Raw(service)) = entry?;
             let Raw(slots) = self.rings.get(&service.ring, 0)?;
@@ -158,34 +158,38 @@ impl Tables {
                 0 => None,
                 _ => Some(Arc::new(self.shares.get(&service.index, 0)?.0)),
             };
-            let (slots, living) = (Ring::new(slots), BTreeSet::new());
-            held.services.insert(port, BalancedPort { service, slots, shares, living, members: None });
+            let slots = Ring::new(slots);
+            let live = BTreeSet::new();
+            contents.services.insert(port, BalancedPort { service, slots, shares, live, members: None });
         }
+
         for index in 1..BACKENDS_MAX {
             let Raw(backend) = self.backends.get(&index, 0)?;
             if backend.device != 0 {
-                held.backends.insert(index as Index, backend);
+                contents.backends.insert(index as Index, backend);
             }
             if self.draining.get(&index, 0)? != 0 {
-                held.draining.insert(index as Index);
+                contents.draining.insert(index as Index);
             }
         }
+
         let tracked = self.tracked()?.into_iter().map(|(_, _, index)| index);
-        held.retired = tracked.filter(|index| !held.backends.contains_key(index)).collect();
-        held.distant = self.distant.iter().collect::<Result<_, _>>()?;
+        contents.retired = tracked.filter(|index| !contents.backends.contains_key(index)).collect();
+        contents.distant = self.distant.iter().collect::<Result<_, _>>()?;
+
         for entry in self.fronts.iter() {
-            let (Raw(endpoint), Raw(usual)) = entry?;
-            held.usual.insert(endpoint, usual.front);
+            let (Raw(endpoint), Raw(value)) = entry?;
+            contents.default_fronts.insert(endpoint, value.front);
         }
-        for entry in self.places.iter() {
-            let (key, place) = entry?;
-            held.places.insert(Prefix { bits: key.prefix_len(), of: key.data().0 }, place);
+        for entry in self.scopes.iter() {
+            let (key, scope) = entry?;
+            contents.scopes.insert(Prefix { bits: key.prefix_len(), of: key.data().0 }, scope);
         }
         for key in self.allowed.keys() {
             let key = key?;
-            held.allowed.insert(Prefix { bits: key.prefix_len(), of: key.data().0 });
+            contents.allowed.insert(Prefix { bits: key.prefix_len(), of: key.data().0 });
         }
-        Ok(held)
+        Ok(contents)
     }
 
     /// The backends that own the tracked connections of each moving slot.
@@ -212,30 +216,33 @@ impl Tables {
         if self.relayed.keys().take(keep + 1).count() <= keep {
             return Ok(());
         }
+
         let mut entries = BTreeMap::new();
         for entry in self.relayed.iter().take(2 * RELAYED_MAX as usize) {
             let (Raw(ends), Raw(relay)) = entry?;
             entries.insert(ends, relay);
         }
+
         // Read after the scan, so that no entry is newer.
         let now = now();
         let mut by_age: Vec<_> = entries.iter().map(|(ends, relay)| (now.wrapping_sub(relay.seen), *ends)).collect();
         by_age.sort_unstable();
+
         while entries.len() > keep
             && let Some((_, ends)) = by_age.pop()
         {
             let Some(relay) = entries.remove(&ends) else { continue };
             entries.remove(&relay.ends.reversed());
             for ends in [ends, relay.ends.reversed()] {
-                absent_is_fine(self.relayed.remove(&Raw(ends)))?;
+                ignore_missing(self.relayed.remove(&Raw(ends)))?;
             }
         }
         Ok(())
     }
 
     /// Whether the programs currently relay no new clients to this node, because it did not respond.
-    pub fn is_silent(&self, node: Index) -> Result<bool, MapError> {
-        let since = self.silent.get(&u32::from(node), 0)?;
+    pub fn is_unresponsive(&self, node: Index) -> Result<bool, MapError> {
+        let since = self.unresponsive.get(&u32::from(node), 0)?;
         Ok(since != 0 && relay::is_silent(since, now()))
     }
 
@@ -272,14 +279,15 @@ impl Tables {
         if old == new {
             return Ok(());
         }
-        // First the entries that take effect only when later writes refer to them.
+
+        // These entries come first, because they take effect only when later writes refer to them.
         for (word, after) in (0_u32..).zip(&new.distant) {
             if old.distant.get(word as usize) != Some(after) {
                 self.distant.set(word, after, 0)?;
             }
         }
-        for (prefix, place) in changed(&old.places, &new.places) {
-            self.places.insert(&key(prefix), place, 0)?;
+        for (prefix, scope) in changed(&old.scopes, &new.scopes) {
+            self.scopes.insert(&key(prefix), scope, 0)?;
         }
         for prefix in new.allowed.difference(&old.allowed) {
             self.allowed.insert(&key(prefix), 1, 0)?;
@@ -287,44 +295,50 @@ impl Tables {
         for (index, backend) in changed(&old.backends, &new.backends) {
             self.backends.set(u32::from(*index), Raw(*backend), 0)?;
         }
-        for (endpoint, front) in changed(&old.usual, &new.usual) {
+        for (endpoint, front) in changed(&old.default_fronts, &new.default_fronts) {
             // Clients of the previous default frontend are looked up among the other frontends.
-            let has_others = u32::from(old.usual.contains_key(endpoint));
+            let has_others = u32::from(old.default_fronts.contains_key(endpoint));
             self.fronts.insert(Raw(*endpoint), Raw(Usual { front: *front, has_others }), 0)?;
         }
+
         for (port, balanced) in old.services.iter().filter(|(port, _)| !new.services.contains_key(*port)) {
             self.set_service(*port, None)?;
             self.retired_rings.insert(balanced.service.ring);
         }
         self.write_services(old, new)?;
-        let (before, after) = (bits(old), bits(new));
+
+        let before = exposed_bitmap(old);
+        let after = exposed_bitmap(new);
         for word in before.keys().chain(after.keys()) {
             let bits = after.get(word).copied().unwrap_or_default();
             if before.get(word) != Some(&bits) {
                 self.exposed.set(*word, bits, 0)?;
             }
         }
+
         for index in old.draining.symmetric_difference(&new.draining) {
             self.draining.set(u32::from(*index), u32::from(new.draining.contains(index)), 0)?;
         }
-        self.clear(old, new)
+
+        self.remove_unreferenced(old, new)
     }
 
     /// Makes the retired rings and backend indices available again. It waits for running programs and may read all tracked
     /// connections.
-    pub fn release(&mut self, held: &mut MapContents) -> Result<(), MapError> {
-        if self.retired_rings.is_empty() && held.retired.is_empty() {
+    pub fn release(&mut self, contents: &mut MapContents) -> Result<(), MapError> {
+        if self.retired_rings.is_empty() && contents.retired.is_empty() {
             return Ok(());
         }
         quiesce();
         self.retired_rings.clear();
-        if !held.retired.is_empty() {
+
+        if !contents.retired.is_empty() {
             // The next backend with one of these indices must not inherit connections.
             let flows: Vec<_> = self.tracked.iter().take(2 * TRACKED_MAX as usize).collect::<Result<_, _>>()?;
-            for (flow, _) in flows.into_iter().filter(|(_, backend)| held.retired.contains(&(*backend as Index))) {
-                absent_is_fine(self.tracked.remove(&flow))?;
+            for (flow, _) in flows.into_iter().filter(|(_, backend)| contents.retired.contains(&(*backend as Index))) {
+                ignore_missing(self.tracked.remove(&flow))?;
             }
-            held.retired.clear();
+            contents.retired.clear();
         }
         Ok(())
     }
@@ -334,6 +348,7 @@ impl Tables {
         let used: BTreeSet<u32> = old.services.values().map(|balanced| balanced.service.ring).collect();
         let is_free = |ring: &u32| !used.contains(ring) && !self.retired_rings.contains(ring);
         let mut free: VecDeque<u32> = (1..RINGS_MAX).filter(is_free).collect();
+
         // A ring must be freed before it is needed, so the ports that give one up come first.
         let mut ports: Vec<_> = new.services.iter_mut().collect();
         ports.sort_by_key(|(_, balanced)| balanced.slots.has_backends);
@@ -342,6 +357,7 @@ impl Tables {
             if before == Some(&*balanced) {
                 continue;
             }
+
             if !balanced.slots.has_backends {
                 balanced.service.ring = 0;
             } else if before.is_none_or(|before| before.slots != balanced.slots) {
@@ -352,6 +368,7 @@ impl Tables {
                 balanced.service.ring = free.pop_front().expect("there are more rings than services");
                 self.rings.set(balanced.service.ring, Raw(*balanced.slots), 0)?;
             }
+
             if let Some(shares) = &balanced.shares {
                 self.shares.set(balanced.service.index, Raw(**shares), 0)?;
             }
@@ -362,6 +379,7 @@ impl Tables {
                 // Until now the host received all connections to this port.
                 self.set_passed_syn(&balanced.service, true)?;
             }
+
             self.set_service(*port, Some(balanced.service))?;
             let replaced = before.map(|before| before.service.ring).filter(|ring| *ring != balanced.service.ring);
             self.retired_rings.extend(replaced);
@@ -370,18 +388,18 @@ impl Tables {
     }
 
     /// Removes the entries that no service refers to.
-    fn clear(&mut self, old: &MapContents, new: &MapContents) -> Result<(), MapError> {
+    fn remove_unreferenced(&mut self, old: &MapContents, new: &MapContents) -> Result<(), MapError> {
         for index in old.backends.keys().filter(|index| !new.backends.contains_key(index)) {
             self.backends.set(u32::from(*index), Raw(Backend::default()), 0)?;
         }
-        for endpoint in old.usual.keys().filter(|endpoint| !new.usual.contains_key(endpoint)) {
+        for endpoint in old.default_fronts.keys().filter(|endpoint| !new.default_fronts.contains_key(endpoint)) {
             self.fronts.remove(&Raw(*endpoint))?;
         }
         for prefix in old.allowed.difference(&new.allowed) {
             self.allowed.remove(&key(prefix))?;
         }
-        for prefix in old.places.keys().filter(|prefix| !new.places.contains_key(prefix)) {
-            self.places.remove(&key(prefix))?;
+        for prefix in old.scopes.keys().filter(|prefix| !new.scopes.contains_key(prefix)) {
+            self.scopes.remove(&key(prefix))?;
         }
         Ok(())
     }
@@ -402,9 +420,9 @@ fn now() -> u32 {
 }
 
 /// The non-zero words of the bitmap of exposed ports.
-fn bits(held: &MapContents) -> BTreeMap<u32, u64> {
+fn exposed_bitmap(contents: &MapContents) -> BTreeMap<u32, u64> {
     let mut words = BTreeMap::new();
-    for port in held.services.keys() {
+    for port in contents.services.keys() {
         let (word, bit) = port.bit();
         *words.entry(word).or_default() |= bit;
     }
@@ -423,8 +441,8 @@ fn key<T: Plain>(prefix: &Prefix<T>) -> Key<Raw<T>> {
     Key::new(prefix.bits, Raw(prefix.of))
 }
 
-/// The kernel evicts connections automatically.
-fn absent_is_fine(removed: Result<(), MapError>) -> Result<(), MapError> {
+/// A missing entry is not an error, because the kernel evicts connections automatically.
+fn ignore_missing(removed: Result<(), MapError>) -> Result<(), MapError> {
     match removed {
         Err(MapError::SyscallError(SyscallError { io_error, .. })) if io_error.kind() == io::ErrorKind::NotFound => {
             Ok(())
@@ -441,7 +459,7 @@ pub fn quiesce() {
     }
 }
 
-fn data(map: &Map) -> &MapData {
+fn map_data(map: &Map) -> &MapData {
     match map {
         Map::Array(map) | Map::HashMap(map) | Map::LruHashMap(map) | Map::LpmTrie(map) | Map::PerCpuArray(map) => map,
         _ => unreachable!("our tables are of these kinds"),

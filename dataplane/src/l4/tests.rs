@@ -14,7 +14,7 @@ use orca_ebpf::{Counts, Service};
 use super::network::{Device, DeviceAddress, Network};
 use super::plan::{HostNetwork, MapContents, NextHop, plan};
 use super::tables::Tables;
-use super::{Backend, CLASSIFIERS, Exposed, Node, OBJECT, Protocol, classifier, guard};
+use super::{Backend, CLASSIFIERS, Exposed, Node, OBJECT, Protocol, classifier, guard_program};
 
 mod flows;
 mod fragments;
@@ -25,32 +25,34 @@ mod relay;
 #[path = "../../tests/l4/skip.rs"]
 mod skip;
 
-use self::packet::{Packet, read, too_long};
+use self::packet::{Packet, describe, packet_too_big};
 
 /// The default ingress device of test packets.
 const LOOPBACK: u32 = 1;
-const CABLE: u32 = 7;
+/// The host's end of every container's veth pair.
+const VETH: u32 = 7;
 /// The IPv4 and IPv6 addresses of another node.
 const NODES: [&str; 2] = ["192.0.2.8", "2001:db8::8"];
 
-struct Bench {
+/// The loaded programs and their maps. They are not attached to a device.
+struct Harness {
     /// The ingress device.
     device: u32,
     programs: Ebpf,
     tables: Tables,
-    held: MapContents,
+    contents: MapContents,
     /// The MTU toward the other node.
     node_mtu: u32,
 }
 
 /// A node with an IPv4 and an IPv6 container behind port 443. `None` if the test cannot run.
-fn bench(change: impl Fn(&mut Exposed)) -> Option<Bench> {
+fn harness(change: impl Fn(&mut Exposed)) -> Option<Harness> {
     let exposed = [Protocol::Tcp, Protocol::Udp].map(|protocol| {
         let mut exposed = exposed(443, protocol);
         change(&mut exposed);
         exposed
     });
-    bench_with(LOOPBACK, &exposed)
+    harness_with(LOOPBACK, &exposed)
 }
 
 /// A port with an IPv4 and an IPv6 container.
@@ -79,7 +81,7 @@ fn exposed_elsewhere(port: u16, protocol: Protocol) -> Exposed {
     Exposed { backends: Vec::new(), nodes: NODES.map(node).into(), ..exposed(port, protocol) }
 }
 
-fn bench_with(device: u32, exposed: &[Exposed]) -> Option<Bench> {
+fn harness_with(device: u32, exposed: &[Exposed]) -> Option<Harness> {
     if skip::unless_root() {
         return None;
     }
@@ -87,19 +89,21 @@ fn bench_with(device: u32, exposed: &[Exposed]) -> Option<Bench> {
     for name in CLASSIFIERS {
         classifier(&mut programs, name).load().unwrap();
     }
-    guard(&mut programs).load().unwrap();
+    guard_program(&mut programs).load().unwrap();
+
     let tables = Tables::take(&mut programs).unwrap();
-    let mut bench = Bench { device, programs, tables, held: MapContents::default(), node_mtu: 1500 };
-    bench.apply(exposed);
-    Some(bench)
+    let mut harness = Harness { device, programs, tables, contents: MapContents::default(), node_mtu: 1500 };
+    harness.apply(exposed);
+    Some(harness)
 }
 
-impl Bench {
+impl Harness {
     fn apply(&mut self, exposed: &[Exposed]) {
         let device = self.device;
         let assigned =
             |device, network: &str| DeviceAddress { device, network: network.parse().unwrap(), is_main: true };
         let named = |name: &str| Device { name: name.to_owned(), kind: None, mtu: 1500, is_ethernet: true };
+
         let network = Network {
             devices: BTreeMap::from([(device, named("eth0")), (2, named("br0"))]),
             addresses: vec![
@@ -112,18 +116,19 @@ impl Bench {
             ],
             tunneled: vec!["10.225.0.0/16".parse().unwrap()],
         };
+
         let containers = exposed.iter().flat_map(|exposed| &exposed.backends);
-        let cables = containers.map(|backend| (backend.address.ip(), CABLE)).collect();
+        let veths = containers.map(|backend| (backend.address.ip(), VETH)).collect();
         let nodes = NODES.map(|node| node.parse::<IpAddr>().unwrap());
-        let way = |node: IpAddr| {
+        let next_hops = nodes.into_iter().map(|node| {
             let from = if node.is_ipv4() { "192.0.2.1" } else { "2001:db8::1" };
             (node, NextHop { device, from: from.parse().unwrap(), mtu: self.node_mtu, client_mtu: 1500 })
-        };
-        let ways = nodes.into_iter().map(way).collect();
-        let host = HostNetwork::new(&network, &[device], cables).with_nodes(&BTreeSet::from(nodes), ways);
-        let mut new = plan(&self.held, exposed, &host, None).unwrap();
-        self.tables.write(&self.held, &mut new).unwrap();
-        self.held = new;
+        });
+        let host = HostNetwork::new(&network, &[device], veths).with_nodes(&BTreeSet::from(nodes), next_hops.collect());
+
+        let mut new = plan(&self.contents, exposed, &host, None).unwrap();
+        self.tables.write(&self.contents, &mut new).unwrap();
+        self.contents = new;
     }
 
     /// The source and destination of a packet after a program has forwarded it; `None` if it passes to the host.
@@ -142,7 +147,7 @@ impl Bench {
         let mut text = String::new();
         for (name, sent) in packets {
             let (verdict, received) = self.verdict(program, &sent);
-            let changed = if received == sent { String::new() } else { format!(": {}", read(&received)) };
+            let changed = if received == sent { String::new() } else { format!(": {}", describe(&received)) };
             writeln!(text, "{name}: {verdict}{changed}").unwrap();
         }
         text
@@ -151,7 +156,7 @@ impl Bench {
     /// The counters of each port.
     fn counts(&self) -> Vec<Counts> {
         let service = |index| Service { index, ..Service::default() };
-        (0..self.held.services.len() as u32).map(|index| self.tables.counts(&service(index)).unwrap()).collect()
+        (0..self.contents.services.len() as u32).map(|index| self.tables.counts(&service(index)).unwrap()).collect()
     }
 
     fn test_run(&mut self, program: &str, options: TestRunOptions<'_>) -> TestRunResult {
@@ -161,7 +166,7 @@ impl Bench {
         // `struct xdp_md`: the start and end of the packet, and the ingress device.
         let length = options.data_in.map_or(0, <[u8]>::len) as u32;
         let context = [0, length, 0, self.device, 0, 0].map(u32::to_ne_bytes).concat();
-        guard(&mut self.programs).test_run(TestRunOptions { ctx_in: Some(&context), ..options }).unwrap()
+        guard_program(&mut self.programs).test_run(TestRunOptions { ctx_in: Some(&context), ..options }).unwrap()
     }
 
     /// A program's verdict for a packet, and the resulting packet.
@@ -170,6 +175,7 @@ impl Bench {
         let options = TestRunOptions { data_in: Some(sent), data_out: Some(&mut received), ..TestRunOptions::new() };
         let result = self.test_run(program, options);
         received.truncate(result.data_size_out as usize);
+
         // XDP and the others number their verdicts differently.
         let verdict = match (program, result.return_value as i32) {
             ("guard", 1) | ("guard_and_enter" | "limit", 2) => "dropped",
@@ -192,7 +198,7 @@ fn udp(from: &str, to: &str) -> Packet {
 
 /// The source and destination of a packet with valid checksums.
 fn addresses(packet: &[u8]) -> [SocketAddr; 2] {
-    let text = read(packet);
+    let text = describe(packet);
     let (from, to) = text.split_once(" -> ").unwrap();
     [from, to].map(|address| address.parse().unwrap())
 }
@@ -201,8 +207,8 @@ const SYN: u8 = 2;
 const ACK: u8 = 16;
 
 #[test]
-fn what_is_for_a_container_is_put_into_it() {
-    let Some(mut bench) = bench(|_| {}) else { return };
+fn packets_for_an_exposed_port_are_redirected_to_its_container() {
+    let Some(mut harness) = harness(|_| {}) else { return };
     let packets = [
         ("SYN", tcp("198.51.100.7:1234", "192.0.2.1:443", SYN)),
         ("data", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).payload(777)),
@@ -219,6 +225,7 @@ fn what_is_for_a_container_is_put_into_it() {
         ("ARP", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).byte(13, 6)),
         ("for another machine", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).byte(5, 9)),
     ];
+
     expect![[r#"
         SYN: redirected: 198.51.100.7:1234 -> 10.9.0.2:8080
         data: redirected: 198.51.100.7:1234 -> 10.9.0.2:8080
@@ -235,19 +242,29 @@ fn what_is_for_a_container_is_put_into_it() {
         ARP: passed
         for another machine: passed
     "#]]
-    .assert_eq(&bench.run("enter", &packets));
+    .assert_eq(&harness.run("enter", &packets));
 }
 
 #[test]
-fn a_container_hears_that_its_packets_are_too_long() {
-    let Some(mut bench) = bench(|_| {}) else { return };
+fn icmp_packet_too_big_reaches_the_container() {
+    let Some(mut harness) = harness(|_| {}) else { return };
     let packets = [
-        ("TCP", too_long("203.0.113.1", &tcp("192.0.2.1:443", "198.51.100.7:1234", ACK).payload(40))),
-        ("over IPv6", too_long("2001:db8:9::1", &tcp("[2001:db8::1]:443", "[2001:db8:7::7]:1234", ACK).payload(40))),
-        ("UDP", too_long("203.0.113.1", &Packet::new(Protocol::Udp, "192.0.2.1:443", "198.51.100.7:1234").payload(40))),
-        ("of the host", too_long("203.0.113.1", &tcp("192.0.2.1:80", "198.51.100.7:1234", ACK).payload(40))),
-        ("of another host", too_long("203.0.113.1", &tcp("192.0.2.9:443", "198.51.100.7:1234", ACK).payload(40))),
+        ("TCP", packet_too_big("203.0.113.1", &tcp("192.0.2.1:443", "198.51.100.7:1234", ACK).payload(40))),
+        (
+            "over IPv6",
+            packet_too_big("2001:db8:9::1", &tcp("[2001:db8::1]:443", "[2001:db8:7::7]:1234", ACK).payload(40)),
+        ),
+        (
+            "UDP",
+            packet_too_big(
+                "203.0.113.1",
+                &Packet::new(Protocol::Udp, "192.0.2.1:443", "198.51.100.7:1234").payload(40),
+            ),
+        ),
+        ("of the host", packet_too_big("203.0.113.1", &tcp("192.0.2.1:80", "198.51.100.7:1234", ACK).payload(40))),
+        ("of another host", packet_too_big("203.0.113.1", &tcp("192.0.2.9:443", "198.51.100.7:1234", ACK).payload(40))),
     ];
+
     expect![[r#"
         TCP: redirected: 203.0.113.1 tells 10.9.0.2 of 10.9.0.2:8080 -> 198.51.100.7:1234
         over IPv6: redirected: 2001:db8:9::1 tells fd00::2 of [fd00::2]:8080 -> [2001:db8:7::7]:1234
@@ -255,12 +272,12 @@ fn a_container_hears_that_its_packets_are_too_long() {
         of the host: passed
         of another host: passed
     "#]]
-    .assert_eq(&bench.run_bytes("enter", packets));
+    .assert_eq(&harness.run_bytes("enter", packets));
 }
 
 #[test]
-fn answers_leave_as_the_node() {
-    let Some(mut bench) = bench(|_| {}) else { return };
+fn replies_get_the_node_as_their_source() {
+    let Some(mut harness) = harness(|_| {}) else { return };
     let packets = [
         ("SYN and ACK", tcp("10.9.0.2:8080", "198.51.100.7:1234", SYN | ACK)),
         ("data", tcp("10.9.0.2:8080", "198.51.100.7:1234", ACK).payload(1400)),
@@ -274,6 +291,7 @@ fn answers_leave_as_the_node() {
         ("a connection of its own", tcp("10.9.0.2:8080", "198.51.100.7:443", SYN)),
         ("too long for the way", tcp("10.9.0.2:8080", "198.51.100.7:1234", ACK).payload(1461)),
     ];
+
     expect![[r#"
         SYN and ACK: redirected: 192.0.2.1:443 -> 198.51.100.7:1234
         data: redirected: 192.0.2.1:443 -> 198.51.100.7:1234
@@ -287,17 +305,18 @@ fn answers_leave_as_the_node() {
         a connection of its own: passed
         too long for the way: passed
     "#]]
-    .assert_eq(&bench.run("leave", &packets));
+    .assert_eq(&harness.run("leave", &packets));
 }
 
 #[test]
-fn what_is_not_welcome_is_dropped_and_counted() {
+fn invalid_and_disallowed_packets_are_dropped_and_counted() {
     let from: IpNet = "198.51.100.0/24".parse().unwrap();
     let restrict = |exposed: &mut Exposed| {
         exposed.from = vec![from];
     };
-    let Some(mut bench) = bench(restrict) else { return };
-    let (client, node) = ("198.51.100.7:1234", "192.0.2.1:443");
+    let Some(mut harness) = harness(restrict) else { return };
+    let client = "198.51.100.7:1234";
+    let node = "192.0.2.1:443";
     let packets = [
         ("SYN", tcp(client, node, SYN)),
         ("data", tcp(client, node, ACK)),
@@ -309,6 +328,7 @@ fn what_is_not_welcome_is_dropped_and_counted() {
         ("a stranger to another host", tcp("203.0.113.7:1234", "192.0.2.9:443", SYN)),
         ("another client", tcp("198.51.100.8:1234", node, SYN)),
     ];
+
     expect![[r#"
         SYN: passed
         data: passed
@@ -320,32 +340,33 @@ fn what_is_not_welcome_is_dropped_and_counted() {
         a stranger to another host: passed
         another client: passed
     "#]]
-    .assert_eq(&bench.run("guard", &packets));
-    let drops = bench.counts().into_iter().map(|counts| counts.drops);
+    .assert_eq(&harness.run("guard", &packets));
+
+    let drops = harness.counts().into_iter().map(|counts| counts.drops);
     expect!["[[3, 1, 0, 0], [0, 0, 0, 0], [0, 0, 0, 0], [0, 0, 0, 0]]"]
         .assert_eq(&format!("{:?}", drops.collect::<Vec<_>>()));
 }
 
 #[test]
-fn a_source_is_held_to_its_limits_and_others_are_not() {
+fn rate_limits_apply_to_each_source_separately() {
     let limit = |exposed: &mut Exposed| {
         exposed.packets_per_second = Some(10);
         exposed.connections_per_second = Some(5);
     };
     for program in ["guard", "guard_and_enter", "limit"] {
-        let Some(mut bench) = bench(limit) else { return };
+        let Some(mut harness) = harness(limit) else { return };
         let node = "192.0.2.1:443";
         for (flags, limit) in [(SYN, 5), (ACK, 5)] {
-            let verdicts = bench.run(program, &vec![("", tcp("198.51.100.7:1234", node, flags)); 200]);
+            let verdicts = harness.run(program, &vec![("", tcp("198.51.100.7:1234", node, flags)); 200]);
             let dropped = verdicts.matches("dropped").count();
             // More packets pass on a slow machine.
             assert!((1..=200 - limit).contains(&dropped), "{dropped} of 200 by {program}");
         }
-        assert!(!bench.run(program, &[("", tcp("198.51.100.8:1234", node, SYN))]).contains("dropped"));
+        assert!(!harness.run(program, &[("", tcp("198.51.100.8:1234", node, SYN))]).contains("dropped"));
     }
 }
 
-/// Addresses of a packet.
+/// Parses the address and port of one end of a packet.
 fn address(text: &str) -> (IpAddr, u16) {
     let address: SocketAddr = text.parse().unwrap();
     (address.ip(), address.port())

@@ -54,7 +54,7 @@ pub enum Unavailable {
 }
 
 /// Classifies a failure to create the maps of an object.
-pub fn not_created(error: EbpfError) -> Unavailable {
+pub fn map_error(error: EbpfError) -> Unavailable {
     match error {
         EbpfError::MapError(MapError::CreateError { io_error, .. })
             if io_error.kind() == io::ErrorKind::PermissionDenied =>
@@ -66,7 +66,7 @@ pub fn not_created(error: EbpfError) -> Unavailable {
 }
 
 /// Classifies a failure to load a program.
-pub fn unloaded(error: ProgramError) -> Unavailable {
+pub fn load_error(error: ProgramError) -> Unavailable {
     let ProgramError::LoadError { io_error, verifier_log } = error else { return refused(error) };
     let log = last_lines(&verifier_log.to_string());
     // Without CAP_PERFMON the verifier also rejects valid programs, so a missing capability takes precedence over its log.

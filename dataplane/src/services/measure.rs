@@ -23,7 +23,7 @@ const PEEK_PAUSE: Duration = Duration::from_millis(5);
 
 /// The classification of a connection's first bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Opening {
+enum Preface {
     Incomplete,
     Http(Protocol),
     Other,
@@ -35,29 +35,29 @@ pub async fn protocol(caller: &TcpStream) -> Option<Protocol> {
     let peeking = async {
         loop {
             let length = caller.peek(&mut buffer).await.ok()?;
-            match opening(&buffer[..length]) {
-                Opening::Http(protocol) => return Some(protocol),
-                Opening::Incomplete if (1..FIRST_LINE_BYTES_MAX).contains(&length) => sleep(PEEK_PAUSE).await,
-                Opening::Incomplete | Opening::Other => return None,
+            match classify(&buffer[..length]) {
+                Preface::Http(protocol) => return Some(protocol),
+                Preface::Incomplete if (1..FIRST_LINE_BYTES_MAX).contains(&length) => sleep(PEEK_PAUSE).await,
+                Preface::Incomplete | Preface::Other => return None,
             }
         }
     };
     timeout(FIRST_LINE_TIME_MAX, peeking).await.ok().flatten()
 }
 
-fn opening(bytes: &[u8]) -> Opening {
+fn classify(bytes: &[u8]) -> Preface {
     let Some(end) = bytes.iter().position(|byte| *byte == b'\n') else {
         let is_request = bytes.iter().take_while(|byte| **byte != b' ').all(u8::is_ascii_uppercase);
-        return if is_request { Opening::Incomplete } else { Opening::Other };
+        return if is_request { Preface::Incomplete } else { Preface::Other };
     };
     let words: Vec<&[u8]> = bytes[..end].split(|byte| *byte == b' ').collect();
     match words.as_slice() {
-        [b"PRI", b"*", b"HTTP/2.0\r"] => Opening::Http(Protocol::H2c),
+        [b"PRI", b"*", b"HTTP/2.0\r"] => Preface::Http(Protocol::H2c),
         // Other target forms are excluded: they are meant for a service that is a forward proxy, and would be altered.
         [method @ [_, ..], [b'/', ..], b"HTTP/1.0\r" | b"HTTP/1.1\r"] if method.iter().all(u8::is_ascii_uppercase) => {
-            Opening::Http(Protocol::Http1)
+            Preface::Http(Protocol::Http1)
         }
-        _ => Opening::Other,
+        _ => Preface::Other,
     }
 }
 
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_protocols_are_not_taken_for_http() {
+    fn other_protocols_are_not_classified_as_http() {
         let others: [&[u8]; 8] = [
             b"GET /key\r\n",
             b"*1\r\n$4\r\nPING\r\n",
@@ -92,9 +92,9 @@ mod tests {
             b"GET / HTTP/1.0\n",
         ];
         for bytes in others {
-            assert_eq!(opening(bytes), Opening::Other, "{}", bytes.escape_ascii());
+            assert_eq!(classify(bytes), Preface::Other, "{}", bytes.escape_ascii());
         }
-        assert_eq!(opening(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), Opening::Http(Protocol::H2c));
+        assert_eq!(classify(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), Preface::Http(Protocol::H2c));
     }
 
     proptest! {
@@ -105,8 +105,8 @@ mod tests {
         ) {
             let bytes = [line.as_bytes(), rest.as_slice()].concat();
             for length in 0..=bytes.len() {
-                let expected = if length < line.len() { Opening::Incomplete } else { Opening::Http(Protocol::Http1) };
-                prop_assert_eq!(opening(&bytes[..length]), expected);
+                let expected = if length < line.len() { Preface::Incomplete } else { Preface::Http(Protocol::Http1) };
+                prop_assert_eq!(classify(&bytes[..length]), expected);
             }
         }
     }

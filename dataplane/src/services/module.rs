@@ -19,41 +19,44 @@ use crate::proxy::protocol::header::X_REQUEST_ID;
 use crate::proxy::upstream::wasm::{ModuleError, WhenBusy};
 
 pub async fn serve(services: Services, replica: ReplicaId, stream: impl Duplex + 'static) -> Result<(), hyper::Error> {
-    let answer = |request: Request<Incoming>| {
+    let service = service_fn(|request: Request<Incoming>| {
         let services = services.clone();
-        async move { Ok::<_, Infallible>(answer(&services, replica, request).await) }
-    };
+        async move { Ok::<_, Infallible>(call_module(&services, replica, request).await) }
+    });
+
     // The other proxy has already enforced the client limits, and it closes idle connections.
-    http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(answer)).await
+    http1::Builder::new().serve_connection(TokioIo::new(stream), service).await
 }
 
-async fn answer(services: &Services, replica: ReplicaId, request: Request<Incoming>) -> Response<Body> {
-    let asked = PageFormat {
+async fn call_module(services: &Services, replica: ReplicaId, request: Request<Incoming>) -> Response<Body> {
+    let format = PageFormat {
         accept: request.headers().get(header::ACCEPT).cloned(),
         method: request.method().clone(),
         call: Call::of(request.headers()),
     };
     let id = request.headers().get(&X_REQUEST_ID).cloned().unwrap_or(HeaderValue::from_static(""));
-    let called = services.0.modules.upgrade().and_then(|modules| {
+
+    let pending = services.0.modules.upgrade().and_then(|modules| {
         let mut request = request.map(Body::from);
-        remove_hops(request.headers_mut());
+        remove_hop_headers(request.headers_mut());
         modules.call(replica, request, WhenBusy::Wait).ok()
     });
-    let answered = match called {
-        Some(called) => called.await,
+    let result = match pending {
+        Some(pending) => pending.await,
         None => Err(ModuleError::Unavailable),
     };
-    let refused = |error| page(&Refusal::Module(error), services.service_of(replica).as_ref(), &id, &asked);
-    match answered {
-        Ok(response) if response.status().is_informational() => refused(ModuleError::Trapped),
-        Ok(response) if asked.method == Method::HEAD => response.map(|_| Body::empty()),
+
+    let error_response = |error| page(&Refusal::Module(error), services.service_of(replica).as_ref(), &id, &format);
+    match result {
+        Ok(response) if response.status().is_informational() => error_response(ModuleError::Trapped),
+        Ok(response) if format.method == Method::HEAD => response.map(|_| Body::empty()),
         Ok(response) => response,
-        Err(error) => refused(error),
+        Err(error) => error_response(error),
     }
 }
 
 /// Removes hop-by-hop headers, which are addressed to this server and not to the module.
-fn remove_hops(headers: &mut HeaderMap) {
+fn remove_hop_headers(headers: &mut HeaderMap) {
     for name in [header::CONNECTION, header::TRANSFER_ENCODING, header::EXPECT] {
         headers.remove(name);
     }

@@ -44,9 +44,9 @@ impl Services {
     /// The local target of a connection from another node. An unready replica is reached only at an explicit port.
     pub fn here_at(&self, replica: ReplicaId, port: Option<u16>) -> Option<LocalTarget> {
         let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
-        let unready = table.unready_here.get(&replica).filter(|_| port.is_some());
+        let unready = table.local_unready.get(&replica).filter(|_| port.is_some());
 
-        table.here.get(&replica).or(unready).copied()
+        table.local.get(&replica).or(unready).copied()
     }
 }
 

@@ -13,7 +13,7 @@ use netlink_packet_route::link::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::{Config, DEVICE, Kind, Unavailable, failed, wireguard};
+use super::{Config, DEVICE, Kind, Unavailable, device_error, wireguard};
 use crate::netlink;
 
 /// Precedes the owner's pins in the alias.
@@ -99,18 +99,20 @@ pub fn ensure(existing: Option<Link>, config: &Config, pins: &Path) -> Result<u3
     let alias = format!("{} port={port} block={block}{OWNER}{}", kind.driver(), pins.display());
     match existing {
         Some(link) if link.alias == alias => return Ok(link.index),
-        Some(link) => link.delete().map_err(failed("replace"))?,
+        Some(link) => link.delete().map_err(device_error("replace"))?,
         None => {}
     }
+
     create(config).map_err(|error| match error.raw_os_error() {
         Some(libc::EOPNOTSUPP) => Unavailable::Unsupported(*kind),
-        _ => failed("create")(error),
+        _ => device_error("create")(error),
     })?;
+
     let link = Link::by_name(DEVICE).and_then(|link| link.ok_or_else(|| io::ErrorKind::NotFound.into()));
-    let index = link.map_err(failed("read"))?.index;
+    let index = link.map_err(device_error("read"))?.index;
     // The kernel ignores an alias in the request that creates a device.
     let request = RouteNetlinkMessage::SetLink(message(index, vec![LinkAttribute::IfAlias(alias)]));
-    netlink::execute(request, 0).map_err(failed("configure"))?;
+    netlink::execute(request, 0).map_err(device_error("configure"))?;
     Ok(index)
 }
 
@@ -118,7 +120,7 @@ pub fn ensure(existing: Option<Link>, config: &Config, pins: &Path) -> Result<u3
 pub fn start(index: u32, config: &Config) -> Result<(), Unavailable> {
     configure(index, config).map_err(|error| match error.kind() {
         io::ErrorKind::AddrInUse => Unavailable::PortInUse(config.port),
-        _ => failed("configure")(error),
+        _ => device_error("configure")(error),
     })
 }
 

@@ -73,7 +73,8 @@ fn destination(payload: &[u8], kind: RouteType) -> Option<Ipv4Net> {
     if u8::from(header.protocol) != ROUTE_PROTOCOL || header.table != libc::RT_TABLE_MAIN || header.kind != kind {
         return None;
     }
-    let address = netlink::attributes(payload, header.buffer_len()).find(|found| found.kind() == libc::RTA_DST)?;
+    let address =
+        netlink::attributes(payload, header.buffer_len()).find(|attribute| attribute.kind() == libc::RTA_DST)?;
     let address = Ipv4Addr::from(<[u8; 4]>::try_from(address.value()).ok()?);
     Ipv4Net::new(address, header.destination_prefix_length).ok()
 }

@@ -22,18 +22,21 @@ pub fn find(address: Ipv4Addr, namespace: &File) -> io::Result<(Container, Strin
         let message = format!("no veth device connects the container {address} to a bridge with its subnet");
         io::Error::new(io::ErrorKind::NotFound, message)
     };
+
     // Listing the devices also assigns IDs to the namespaces that they lead to.
     let links = Link::all()?;
     let id = namespace_id(namespace)?.ok_or_else(missing)?;
     let gateways = devices_in_subnet(address)?;
+
     let gateway = |link: &Link| link.bridge.unwrap_or(link.index);
     let is_match = |link: &&Link| link.is_veth && link.peer_namespace == Some(id) && gateways.contains(&gateway(link));
-    let outer = links.iter().find(is_match).ok_or_else(missing)?;
-    let inner = Link::in_namespace(id, outer.peer.ok_or_else(missing)?)?.ok_or_else(missing)?;
-    let bridge = links.iter().find(|link| link.index == gateway(outer)).ok_or_else(missing)?;
+    let host_end = links.iter().find(is_match).ok_or_else(missing)?;
+    let container_end = Link::in_namespace(id, host_end.peer.ok_or_else(missing)?)?.ok_or_else(missing)?;
+    let bridge = links.iter().find(|link| link.index == gateway(host_end)).ok_or_else(missing)?;
+
     let ethernet: [u8; 12] =
-        [inner.hardware.as_slice(), &bridge.hardware].concat().try_into().map_err(|_| missing())?;
-    Ok((Container { device: outer.index, namespace: id, ethernet: words(&ethernet) }, outer.name.clone()))
+        [container_end.hardware.as_slice(), &bridge.hardware].concat().try_into().map_err(|_| missing())?;
+    Ok((Container { device: host_end.index, namespace: id, ethernet: words(&ethernet) }, host_end.name.clone()))
 }
 
 /// Whether a device exists and has its other end in this namespace.
@@ -58,11 +61,15 @@ fn namespace_id(namespace: &File) -> io::Result<Option<u32>> {
 fn devices_in_subnet(address: Ipv4Addr) -> io::Result<Vec<u32>> {
     let mut request = AddressMessage::default();
     request.header.family = AddressFamily::Inet;
-    let device = |payload: &Vec<u8>| {
-        let header = AddressHeader::parse(payload.as_slice()).ok()?;
-        netlink::attributes(payload, header.buffer_len())
-            .any(|found| found.kind() == libc::IFA_LOCAL && found.value().starts_with(&address.octets()[..3]))
-            .then_some(header.index)
-    };
-    Ok(netlink::dump(RouteNetlinkMessage::GetAddress(request))?.iter().filter_map(device).collect())
+    let payloads = netlink::dump(RouteNetlinkMessage::GetAddress(request))?;
+
+    Ok(payloads.iter().filter_map(|payload| device_if_in_subnet(payload, address)).collect())
+}
+
+/// The device of an address message, if that address is in the same /24 as `address`.
+fn device_if_in_subnet(payload: &[u8], address: Ipv4Addr) -> Option<u32> {
+    let header = AddressHeader::parse(payload).ok()?;
+    netlink::attributes(payload, header.buffer_len())
+        .any(|attribute| attribute.kind() == libc::IFA_LOCAL && attribute.value().starts_with(&address.octets()[..3]))
+        .then_some(header.index)
 }

@@ -1,7 +1,7 @@
 //! Configures the keys and peers of the WireGuard device through generic netlink.
 //!
 //! The flags that replace all peers or all allowed addresses are not used, because they end sessions and drop packets. Only
-//! peers that are gone or have another block are removed.
+//! peers that no longer exist or have another block are removed.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -41,6 +41,7 @@ pub fn set_peers(device: u32, port: u16, peers: &[&Peer]) -> io::Result<()> {
             changes.push(WireguardPeer(vec![WireguardPeerAttribute::PublicKey(key), remove]));
         }
     }
+
     for Peer { block, underlay, key } in peers {
         let Some(key) = key else { continue };
         let allowed = WireguardAllowedIp(vec![
@@ -54,6 +55,7 @@ pub fn set_peers(device: u32, port: u16, peers: &[&Peer]) -> io::Result<()> {
             WireguardPeerAttribute::AllowedIps(vec![allowed]),
         ]));
     }
+
     request(device, WireguardCmd::SetDevice, vec![WireguardAttribute::Peers(changes)]).map(drop)
 }
 
@@ -71,7 +73,8 @@ fn current_peers(device: u32) -> io::Result<Vec<([u8; 32], Vec<IpAddr>)>> {
 }
 
 fn summarize(peer: WireguardPeer) -> Option<([u8; 32], Vec<IpAddr>)> {
-    let (mut key, mut addresses) = (None, Vec::new());
+    let mut key = None;
+    let mut addresses = Vec::new();
     for attribute in peer.0 {
         match attribute {
             WireguardPeerAttribute::PublicKey(value) => key = Some(value),
@@ -100,6 +103,7 @@ fn family_id() -> io::Result<u16> {
     let nlas = vec![GenlCtrlAttrs::FamilyName(WireguardMessage::family_name().to_owned())];
     let request = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas });
     let payloads = netlink::generic(request.into(), NLM_F_ACK)?;
+
     let mut attributes = payloads.iter().flat_map(|payload| netlink::attributes(payload, HEADER_LENGTH));
     let id = attributes.find_map(|attribute| match GenlCtrlAttrs::parse(&attribute) {
         Ok(GenlCtrlAttrs::FamilyId(id)) => Some(id),

@@ -20,7 +20,7 @@ const ARP: [u8; 2] = [8, 6];
 const OPERATION: usize = 21;
 
 /// A file for reading and writing the frames of a tap device in this network.
-fn device(name: &str) -> File {
+fn open_tap(name: &str) -> File {
     let file = OpenOptions::new().read(true).write(true).open("/dev/net/tun").unwrap();
     let mut request = [0_u8; 40];
     request[..name.len()].copy_from_slice(name.as_bytes());
@@ -30,39 +30,44 @@ fn device(name: &str) -> File {
     file
 }
 
-/// Responds to ARP requests for any address while `may` returns true.
-fn answer(mut device: File, may: impl Fn() -> bool, answered: mpsc::Sender<()>) {
+/// Responds to ARP requests for any address while `should_respond` returns true.
+fn respond_to_arp(mut device: File, should_respond: impl Fn() -> bool, responded: mpsc::Sender<()>) {
     let mut frame = [0; 2048];
-    // It fails when the device is gone.
+    // The read fails when the device is removed.
     while let Ok(length) = device.read(&mut frame) {
-        if length < 42 || frame[12..14] != ARP || frame[OPERATION] != 1 || !may() {
+        if length < 42 || frame[12..14] != ARP || frame[OPERATION] != 1 || !should_respond() {
             continue;
         }
-        let (asking, wanted) = (frame[22..32].to_vec(), frame[38..42].to_vec());
-        let ours = [2, 0, 0, 0, 0, 1];
-        let answer = [&asking[..6], &ours, &ARP, &frame[14..20], &[0, 2], &ours, &wanted, &asking].concat();
-        if device.write_all(&answer).is_err() {
+
+        let requester = frame[22..32].to_vec();
+        let target = frame[38..42].to_vec();
+        let own_mac = [2, 0, 0, 0, 0, 1];
+        let reply = [&requester[..6], &own_mac, &ARP, &frame[14..20], &[0, 2], &own_mac, &target, &requester].concat();
+        if device.write_all(&reply).is_err() {
             return;
         }
         // The receiver waits only for the first response.
-        let _ = answered.send(());
+        let _ = responded.send(());
     }
 }
 
-/// The hook reported for a device that, if `loses` is set, drops all packets once a program is attached.
-fn hook(loses: bool) -> Option<Hook> {
+/// The hook reported for a device that, if `loses_packets` is set, drops all packets once a program is attached.
+fn hook(loses_packets: bool) -> Option<Hook> {
     let world = World::new()?;
     let mut pins = world.config.pins.clone();
     pins.as_mut_os_string().push("-tap");
     let config =
         Config { pins: pins.clone(), devices: vec!["tap0".to_owned()], addresses: Vec::new(), xdp: XdpMode::On };
-    let tap = world.node.inside(|| device("tap0"));
+
+    let tap = world.node.inside(|| open_tap("tap0"));
     world.node.ip("addr add 10.77.0.1/24 dev tap0");
     world.node.ip("link set tap0 up");
-    let (sender, answered) = mpsc::channel();
-    thread::spawn(move || answer(tap, || !loses || !has_program(&pins), sender));
+
+    let (sender, responded) = mpsc::channel();
+    thread::spawn(move || respond_to_arp(tap, || !loses_packets || !has_program(&pins), sender));
     world.node.inside(|| UdpSocket::bind("10.77.0.1:0").unwrap().send_to(&[], "10.77.0.2:9").unwrap());
-    answered.recv().unwrap();
+    responded.recv().unwrap();
+
     let kernel = world.node.inside(|| Kernel::open(&config)).unwrap();
     Kernel::remove(&config.pins).unwrap();
     Some(kernel.hooks()[0].clone())

@@ -33,11 +33,11 @@ fn pins(world: &World) -> Pinned {
 }
 
 fn service(replicas: &[&Container]) -> Service {
-    let at = |container: &&Container| match container.address {
+    let backend = |container: &&Container| match container.address {
         IpAddr::V4(address) => (SocketAddrV4::new(address, INNER_PORT), 1),
         IpAddr::V6(_) => panic!("containers of these tests are known by IPv4"),
     };
-    let replicas = replicas.iter().map(at).collect();
+    let replicas = replicas.iter().map(backend).collect();
     Service {
         network: NETWORK,
         address: SocketAddrV4::new(SERVICE, KNOWN_PORT),
@@ -48,9 +48,10 @@ fn service(replicas: &[&Container]) -> Service {
 }
 
 /// Returns the responding server, the client address that it sees, and the peer address of the caller's socket.
-fn ask(from: &Host, to: &str) -> (String, IpAddr, SocketAddr) {
+fn connect_and_greet(from: &Host, to: &str) -> (String, IpAddr, SocketAddr) {
     let stream = from.inside(|| TcpStream::connect_timeout(&to.parse().unwrap(), TIMEOUT)).unwrap();
-    let (peer, mut line) = (stream.peer_addr().unwrap(), String::new());
+    let peer = stream.peer_addr().unwrap();
+    let mut line = String::new();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     BufReader::new(stream).read_line(&mut line).unwrap();
     let (name, seen) = line.trim().split_once(' ').unwrap();
@@ -58,7 +59,7 @@ fn ask(from: &Host, to: &str) -> (String, IpAddr, SocketAddr) {
 }
 
 #[test]
-fn a_container_that_asks_for_a_service_is_connected_to_a_replica() {
+fn a_connection_to_a_service_address_reaches_a_replica() {
     let Some(world) = World::new() else { return };
     let pins = pins(&world);
     let [a, b] = &world.containers[..] else { panic!("there are two") };
@@ -68,60 +69,61 @@ fn a_container_that_asks_for_a_service_is_connected_to_a_replica() {
     direct.admit(namespace(&a.host), NETWORK).unwrap();
     assert!(direct.admit(File::open("/proc/self/ns/net").unwrap(), NETWORK).is_err(), "this is the host's own");
 
-    for known in [format!("{SERVICE}:{KNOWN_PORT}"), format!("[::ffff:{SERVICE}]:{KNOWN_PORT}")] {
+    for service_address in [format!("{SERVICE}:{KNOWN_PORT}"), format!("[::ffff:{SERVICE}]:{KNOWN_PORT}")] {
         let mut reached = BTreeSet::new();
         for _ in 0..64 {
-            let (name, seen, peer) = ask(&a.host, &known);
-            assert_eq!((seen, peer), (a.address, known.parse().unwrap()));
+            let (name, seen, peer) = connect_and_greet(&a.host, &service_address);
+            assert_eq!((seen, peer), (a.address, service_address.parse().unwrap()));
             reached.insert(name);
         }
         assert_eq!(reached.len(), 2, "{reached:?}");
     }
     // Ports other than the service's known ones map to the same port on the replica.
     direct.apply(&[service(&[b])]).unwrap();
-    assert_eq!(ask(&a.host, &format!("{SERVICE}:{INNER_PORT}")).0, "b");
+    assert_eq!(connect_and_greet(&a.host, &format!("{SERVICE}:{INNER_PORT}")).0, "b");
 
     // Neither the other container nor the host is redirected.
-    let known = SocketAddr::from((SERVICE, KNOWN_PORT));
-    for stranger in [&b.host, &world.client] {
-        stranger.inside(|| TcpStream::connect_timeout(&known, Duration::from_millis(300))).unwrap_err();
+    let service_address = SocketAddr::from((SERVICE, KNOWN_PORT));
+    for unadmitted in [&b.host, &world.client] {
+        unadmitted.inside(|| TcpStream::connect_timeout(&service_address, Duration::from_millis(300))).unwrap_err();
     }
 
     // The state survives the death of the process, and the next process takes it over.
     drop(direct);
-    assert_eq!(ask(&a.host, &known.to_string()).0, "b");
+    assert_eq!(connect_and_greet(&a.host, &service_address.to_string()).0, "b");
     let mut direct = Direct::open(&pins.0).unwrap();
-    assert_eq!(ask(&a.host, &known.to_string()).0, "b");
+    assert_eq!(connect_and_greet(&a.host, &service_address.to_string()).0, "b");
     direct.apply(&[service(&[a])]).unwrap();
-    assert_eq!(ask(&a.host, &known.to_string()).0, "a");
+    assert_eq!(connect_and_greet(&a.host, &service_address.to_string()).0, "a");
     direct.apply(&[]).unwrap();
-    a.host.inside(|| TcpStream::connect_timeout(&known, Duration::from_millis(300))).unwrap_err();
+    a.host.inside(|| TcpStream::connect_timeout(&service_address, Duration::from_millis(300))).unwrap_err();
 }
 
 #[test]
-fn datagrams_go_to_one_replica_and_answers_come_from_the_service() {
+fn datagrams_go_to_one_replica_and_replies_come_from_the_service() {
     let Some(world) = World::new() else { return };
     let pins = pins(&world);
     let [a, b] = &world.containers[..] else { panic!("there are two") };
     let mut direct = Direct::open(&pins.0).unwrap();
     direct.apply(&[service(&[b])]).unwrap();
     direct.admit(File::open(a.host.namespace()).unwrap(), NETWORK).unwrap();
-    let known = SocketAddr::from((SERVICE, KNOWN_PORT));
+    let service_address = SocketAddr::from((SERVICE, KNOWN_PORT));
     let mapped: SocketAddr = format!("[::ffff:{SERVICE}]:{KNOWN_PORT}").parse().unwrap();
-    for (own, known) in [("0.0.0.0:0", known), ("[::]:0", mapped)] {
+    for (own, service_address) in [("0.0.0.0:0", service_address), ("[::]:0", mapped)] {
         for is_connected in [false, true] {
             let socket = a.host.inside(|| UdpSocket::bind(own)).unwrap();
             socket.set_read_timeout(Some(TIMEOUT)).unwrap();
             if is_connected {
-                socket.connect(known).unwrap();
+                socket.connect(service_address).unwrap();
                 socket.send(b"who am I?").unwrap();
             } else {
-                socket.send_to(b"who am I?", known).unwrap();
+                socket.send_to(b"who am I?", service_address).unwrap();
             }
-            let mut answer = [0; 64];
-            let (length, from) = socket.recv_from(&mut answer).unwrap();
-            assert_eq!(String::from_utf8_lossy(&answer[..length]), a.address.to_string());
-            assert_eq!(from, known, "connected: {is_connected}");
+
+            let mut response = [0; 64];
+            let (length, from) = socket.recv_from(&mut response).unwrap();
+            assert_eq!(String::from_utf8_lossy(&response[..length]), a.address.to_string());
+            assert_eq!(from, service_address, "connected: {is_connected}");
         }
     }
 }
@@ -133,6 +135,7 @@ fn only_attached_callers_use_entries_that_need_the_tunnel() {
     let [a, b] = &world.containers[..] else { panic!("there are two") };
     let mut direct = Direct::open(&pins.0).unwrap();
     let namespace = || File::open(a.host.namespace()).unwrap();
+
     // Connecting a UDP socket sends nothing, and the socket's table shows its actual destination.
     let is_redirected = |port: u16| {
         a.host.inside(|| {
@@ -143,6 +146,7 @@ fn only_attached_callers_use_entries_that_need_the_tunnel() {
                 && fs::read_to_string("/proc/thread-self/net/udp").unwrap().contains(&destination)
         })
     };
+
     let own = Service { needs_tunnel: true, ..service(&[b]) };
     let internal = Service { network: Service::OTHER_PROJECTS, ..own.clone() };
     for (entry, has_every_port) in [(own, true), (internal, false)] {
@@ -162,9 +166,9 @@ fn callers_and_connected_sockets_survive_a_new_layout() {
     let mut direct = Direct::open(&pins.0).unwrap();
     direct.apply(&[service(&[b])]).unwrap();
     direct.admit(File::open(a.host.namespace()).unwrap(), NETWORK).unwrap();
-    let known = SocketAddr::from((SERVICE, KNOWN_PORT));
+    let service_address = SocketAddr::from((SERVICE, KNOWN_PORT));
     let socket = a.host.inside(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
-    socket.connect(known).unwrap();
+    socket.connect(service_address).unwrap();
     drop(direct);
 
     let current = fs::read_dir(&pins.0).unwrap().next().unwrap().unwrap();
@@ -172,10 +176,10 @@ fn callers_and_connected_sockets_survive_a_new_layout() {
     let earlier = pins.0.join(format!("2-{}", name.split_once('-').unwrap().1));
     fs::rename(current.path(), earlier).unwrap();
     let mut direct = Direct::open(&pins.0).unwrap();
-    assert_eq!(ask(&a.host, &known.to_string()).0, "b");
+    assert_eq!(connect_and_greet(&a.host, &service_address.to_string()).0, "b");
     direct.apply(&[service(&[a])]).unwrap();
     assert_eq!(fs::read_dir(&pins.0).unwrap().count(), 1);
-    assert_eq!(socket.peer_addr().unwrap(), known);
-    let new = a.host.inside(|| TcpStream::connect_timeout(&known, TIMEOUT)).unwrap();
-    assert_eq!(new.peer_addr().unwrap(), known);
+    assert_eq!(socket.peer_addr().unwrap(), service_address);
+    let new = a.host.inside(|| TcpStream::connect_timeout(&service_address, TIMEOUT)).unwrap();
+    assert_eq!(new.peer_addr().unwrap(), service_address);
 }

@@ -40,25 +40,26 @@ fn linux_6_1_balances_and_limits_under_clsact() {
         return;
     }
     if guest::is_inside() {
-        return node();
+        return run_node();
     }
     match std::env::var(SKIP) {
         Ok(reason) => skip::record(&reason),
         Err(_) if skip::unless_root() => {}
-        Err(_) => client(),
+        Err(_) => run_client(),
     }
 }
 
-fn client() {
+fn run_client() {
     let host = Host::new(format!("orca-qemu-{}", std::process::id()));
     host.ip("tuntap add dev tap0 mode tap vnet_hdr");
     host.ip(&format!("addr add {VISITOR}/24 dev tap0"));
     host.ip(&format!("addr add {FLOODER}/24 dev tap0"));
     host.ip("link set tap0 up");
+
     let mut guest = Guest::boot(&host, "tap0", TEST);
     let connect = || {
-        let mut connection = host.try_connect(Some(VISITOR), SocketAddr::new(GUEST, PORT), ANSWER_TIME_MAX).unwrap();
-        let (name, seen) = connection.hello();
+        let mut connection = host.try_connect(Some(VISITOR), SocketAddr::new(GUEST, PORT), RESPONSE_TIME_MAX).unwrap();
+        let (name, seen) = connection.read_greeting();
         assert_eq!(seen, VISITOR);
         (name, connection)
     };
@@ -74,9 +75,10 @@ fn client() {
             socket.send_to(b"flood", (GUEST, PORT)).unwrap();
         }
         // It is queued behind the burst, so the guest has counted all of that when the response arrives.
-        assert_eq!(host.ask(VISITOR, GUEST), VISITOR);
+        assert_eq!(host.observed_source(VISITOR, GUEST), VISITOR);
         socket
     });
+
     for name in ["no process", "replaced", "qdisc restored", "xdp on", "xdp off"] {
         guest.at(name, || {
             open.iter_mut().for_each(Connection::echo);
@@ -87,18 +89,21 @@ fn client() {
     guest.finish();
 }
 
-fn node() {
+fn run_node() {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     assert!(release.starts_with("6.1."), "{release}");
+
     let world = World::new().unwrap();
     world.node.adopt("eth0", "virtio0");
     world.node.ip(&format!("addr add {GUEST}/24 dev virtio0"));
     world.node.ip("link set virtio0 up");
+
     let config = Config { devices: vec!["virtio0".to_owned()], ..world.config.clone() };
     let open = || world.node.inside(|| Kernel::open(&config)).unwrap();
     let filters = || {
-        let of = |device| world.node.output(&format!("tc filter show dev {device} ingress")).matches("orca-").count();
-        ["virtio0", "to-a", "to-b"].map(of)
+        let count_filters =
+            |device| world.node.output(&format!("tc filter show dev {device} ingress")).matches("orca-").count();
+        ["virtio0", "to-a", "to-b"].map(count_filters)
     };
     let limited = Exposed { packets_per_second: Some(PACKETS_PER_SECOND), ..world.exposed(Protocol::Udp) };
     let exposed = [world.exposed(Protocol::Tcp), limited];
@@ -109,6 +114,7 @@ fn node() {
     world.apply(&mut kernel, &exposed);
     step("balancing");
     step("limiting");
+
     let udp = kernel.counters().unwrap().into_iter().find(|counters| counters.protocol == Protocol::Udp).unwrap();
     let (_, dropped) = udp.drops.into_iter().find(|(reason, _)| *reason == Reason::TooManyPackets).unwrap();
     assert!(dropped > 0 && dropped + udp.packets == BURST + 1, "{udp:?}");
@@ -143,25 +149,29 @@ fn node() {
 
 /// The programs of `direct.o` connect one container to the other by a virtual address.
 fn connect_directly(world: &World) {
-    let (network, service) = (Ipv4Addr::new(10, 9, 0, 0), SocketAddrV4::new(Ipv4Addr::new(10, 212, 0, 16), 5432));
+    let network = Ipv4Addr::new(10, 9, 0, 0);
+    let service = SocketAddrV4::new(Ipv4Addr::new(10, 212, 0, 16), 5432);
     let [a, b] = &world.containers[..] else { panic!("there are two") };
     let IpAddr::V4(replica) = b.address else { panic!("containers have IPv4 addresses") };
+
     let mut direct = Direct::open("/sys/fs/bpf/direct".as_ref()).unwrap();
     let replicas = vec![(SocketAddrV4::new(replica, INNER_PORT), 1)];
     direct.apply(&[Service { network, address: service, is_shared: false, needs_tunnel: false, replicas }]).unwrap();
     direct.admit(File::open(a.host.namespace()).unwrap(), network).unwrap();
-    assert_eq!(a.host.connect((*service.ip()).into(), service.port()).hello(), ("b".to_owned(), a.address));
+    assert_eq!(a.host.connect((*service.ip()).into(), service.port()).read_greeting(), ("b".to_owned(), a.address));
 }
 
 /// Its `sk_lookup` program gives a connection for any port of a virtual address to one socket of the node.
 fn steer(world: &World) {
-    let (range, address) = ("10.213.0.0/16", Ipv4Addr::new(10, 213, 0, 16));
+    let range = "10.213.0.0/16";
+    let address = Ipv4Addr::new(10, 213, 0, 16);
     world.node.ip(&format!("route add local {range} dev lo"));
     let tcp = world.node.serve("steered", BRIDGE, OTHER_PORT);
     let udp = world.node.inside(|| UdpSocket::bind((BRIDGE, OTHER_PORT))).unwrap();
+
     let sockets = [Sockets { listener: Listener::Forwarder, tcp: tcp.as_fd(), udp: udp.as_fd() }];
     let destinations = [(Destination { address, port: None }, Listener::Forwarder)].into();
     let attach = || Lookup::attach("/sys/fs/bpf/direct".as_ref(), range.parse().unwrap(), &sockets, destinations);
     let _lookup = world.node.inside(attach).unwrap();
-    assert_eq!(world.containers[0].host.connect(address.into(), 5432).hello().0, "steered");
+    assert_eq!(world.containers[0].host.connect(address.into(), 5432).read_greeting().0, "steered");
 }

@@ -1,4 +1,4 @@
-//! Network namespaces: `client` - `node` with a bridge - containers `a` and `b`. They are gone when this is dropped.
+//! Network namespaces: `client` - `node` with a bridge - containers `a` and `b`. They are removed when the [`World`] is dropped.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -27,7 +27,7 @@ pub const INNER_PORT: u16 = 8080;
 pub const OTHER_PORT: u16 = 444;
 
 /// The response timeout. A lost first packet is retransmitted after a second.
-pub const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
+pub const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
 /// The timeout for connections that should fail: longer than a response takes on a busy machine, shorter than a
 /// retransmission.
 pub const REFUSAL_TIME: Duration = Duration::from_millis(300);
@@ -69,36 +69,47 @@ impl World {
         if crate::skip::unless_root() {
             return None;
         }
+
         let name = format!("orca-l4-{}-{}", process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let host = |part: &str| Host::new(format!("{name}-{part}"));
-        let (client, node, a, b) = (host("client"), host("node"), host("a"), host("b"));
-        node.cable("eth0", &client, "eth0");
+        let client = host("client");
+        let node = host("node");
+        let a = host("a");
+        let b = host("b");
+
+        node.add_veth("eth0", &client, "eth0");
         client.ip("addr add 192.0.2.2/24 dev eth0");
         client.ip("addr add 192.0.2.3/24 dev eth0");
         client.ip("addr add 2001:db8:0:1::2/64 dev eth0 nodad");
         client.ip("route add 10.9.0.0/24 via 192.0.2.1");
+
         node.ip("addr add 192.0.2.1/24 dev eth0");
         node.ip("addr add 192.0.2.4/24 dev eth0");
         node.ip("addr add 2001:db8:0:1::1/64 dev eth0 nodad");
+
         node.ip("link add name br0 type bridge");
         node.ip("link set br0 up");
         node.ip("addr add 10.9.0.1/24 dev br0");
         node.ip("addr add 2001:db8:0:2::1/64 dev br0 nodad");
-        node.forward(true);
+        node.set_forwarding(true);
+
         let containers = [("a", a, 2_u8), ("b", b, 3)].map(|(name, host, number)| {
-            node.cable(&format!("to-{name}"), &host, "eth0");
+            node.add_veth(&format!("to-{name}"), &host, "eth0");
             node.ip(&format!("link set dev to-{name} master br0"));
             host.ip(&format!("addr add 10.9.0.{number}/24 dev eth0"));
             host.ip(&format!("addr add 2001:db8:0:2::{number}/64 dev eth0 nodad"));
             host.ip("route add default via 10.9.0.1");
             host.ip("route add default via 2001:db8:0:2::1");
-            let (address, address_v6) = (v4([10, 9, 0, number]), v6(2, number.into()));
+
+            let address = v4([10, 9, 0, number]);
+            let address_v6 = v6(2, number.into());
             let _servers = [address, address_v6].map(|address| {
-                host.answer(address);
+                host.serve_udp(address);
                 host.serve(name, address, INNER_PORT)
             });
             Container { host, address, address_v6, _servers: _servers.into() }
         });
+
         let config = Config {
             pins: PathBuf::from("/sys/fs/bpf").join(&name),
             devices: vec!["eth0".to_owned()],
@@ -141,11 +152,11 @@ impl World {
     }
 
     pub fn connect(&self, from: IpAddr, to: IpAddr) -> Connection {
-        self.client.try_connect(Some(from), SocketAddr::new(to, PORT), ANSWER_TIME_MAX).unwrap()
+        self.client.try_connect(Some(from), SocketAddr::new(to, PORT), RESPONSE_TIME_MAX).unwrap()
     }
 
-    pub fn ask(&self, from: IpAddr, to: IpAddr) -> IpAddr {
-        self.client.ask(from, to)
+    pub fn observed_source(&self, from: IpAddr, to: IpAddr) -> IpAddr {
+        self.client.observed_source(from, to)
     }
 
     /// A device of the node whose driver can run programs, and pins of its own.
@@ -177,7 +188,7 @@ impl Host {
         PathBuf::from("/run/netns").join(&self.0)
     }
 
-    /// Runs something in this namespace. Sockets stay in the one where they were made.
+    /// Runs a function in this namespace. Sockets stay in the namespace in which they were created.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let enter = || {
             let namespace = File::open(self.namespace()).unwrap();
@@ -187,12 +198,12 @@ impl Host {
         thread::scope(|scope| scope.spawn(enter).join()).unwrap()
     }
 
-    /// Whether packets pass from one device to another.
-    pub fn forward(&self, does: bool) {
+    /// Enables or disables IP forwarding.
+    pub fn set_forwarding(&self, is_enabled: bool) {
         self.inside(|| {
             // These files are those of the namespace of the thread that opens them.
             for file in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
-                fs::write(format!("/proc/sys/net/{file}"), u8::from(does).to_string()).unwrap();
+                fs::write(format!("/proc/sys/net/{file}"), u8::from(is_enabled).to_string()).unwrap();
             }
         });
     }
@@ -211,21 +222,24 @@ impl Host {
         run("ip", &format!("link set dev {device} netns {} name {name}", self.0));
     }
 
-    pub fn cable(&self, device: &str, other: &Host, device_there: &str) {
-        self.ip(&format!("link add name {device} type veth peer name {device_there} netns {}", other.0));
+    /// Connects this host to another with a veth pair.
+    pub fn add_veth(&self, device: &str, other: &Host, peer_device: &str) {
+        self.ip(&format!("link add name {device} type veth peer name {peer_device} netns {}", other.0));
         self.ip(&format!("link set dev {device} up"));
-        other.ip(&format!("link set dev {device_there} up"));
+        other.ip(&format!("link set dev {peer_device} up"));
     }
 
     /// Sends each client the server's name and the client's address, then echoes its input.
     pub fn serve(&self, name: &str, address: IpAddr, port: u16) -> TcpListener {
         let listener = self.inside(|| TcpListener::bind((address, port))).unwrap();
-        let (accepting, name) = (listener.try_clone().unwrap(), name.to_owned());
+        let accepting = listener.try_clone().unwrap();
+        let name = name.to_owned();
         thread::spawn(move || {
             for stream in accepting.incoming() {
-                let (mut stream, name) = (stream.unwrap(), name.clone());
+                let mut stream = stream.unwrap();
+                let name = name.clone();
                 thread::spawn(move || {
-                    // The client may be gone already.
+                    // The client may have disconnected already.
                     let _ = writeln!(stream, "{name} {}", stream.peer_addr()?.ip());
                     io::copy(&mut stream.try_clone()?, &mut stream)
                 });
@@ -235,7 +249,7 @@ impl Host {
     }
 
     /// Responds to a short UDP datagram with the sender's address, and echoes a long one.
-    fn answer(&self, address: IpAddr) {
+    fn serve_udp(&self, address: IpAddr) {
         let socket = self.inside(|| UdpSocket::bind((address, INNER_PORT))).unwrap();
         thread::spawn(move || {
             let mut request = [0; 8192];
@@ -250,7 +264,7 @@ impl Host {
     pub fn echo_fragments(&self, from: IpAddr, to: IpAddr) {
         for length in [1473, 2000, 8000] {
             let socket = self.inside(|| UdpSocket::bind((from, 0))).unwrap();
-            socket.set_read_timeout(Some(ANSWER_TIME_MAX)).unwrap();
+            socket.set_read_timeout(Some(RESPONSE_TIME_MAX)).unwrap();
             socket.connect((to, PORT)).unwrap();
             let sent: Vec<u8> = (0..length).map(|number: u32| (number % 251) as u8).collect();
             socket.send(&sent).unwrap();
@@ -261,27 +275,27 @@ impl Host {
     }
 
     /// The source address that a container sees over UDP.
-    pub fn ask(&self, from: IpAddr, to: IpAddr) -> IpAddr {
+    pub fn observed_source(&self, from: IpAddr, to: IpAddr) -> IpAddr {
         let socket = self.inside(|| UdpSocket::bind((from, 0))).unwrap();
-        socket.set_read_timeout(Some(ANSWER_TIME_MAX)).unwrap();
+        socket.set_read_timeout(Some(RESPONSE_TIME_MAX)).unwrap();
         socket.connect((to, PORT)).unwrap();
         socket.send(b"who am I?").unwrap();
-        let mut answer = [0; 64];
-        let length = socket.recv(&mut answer).unwrap();
-        String::from_utf8_lossy(&answer[..length]).parse().unwrap()
+        let mut response = [0; 64];
+        let length = socket.recv(&mut response).unwrap();
+        String::from_utf8_lossy(&response[..length]).parse().unwrap()
     }
 
     pub fn connect(&self, to: IpAddr, port: u16) -> Connection {
-        self.try_connect(None, SocketAddr::new(to, port), ANSWER_TIME_MAX).unwrap()
+        self.try_connect(None, SocketAddr::new(to, port), RESPONSE_TIME_MAX).unwrap()
     }
 
-    pub fn try_connect(&self, from: Option<IpAddr>, to: SocketAddr, time: Duration) -> io::Result<Connection> {
+    pub fn try_connect(&self, from: Option<IpAddr>, to: SocketAddr, timeout: Duration) -> io::Result<Connection> {
         let socket = self.inside(|| Socket::new(Domain::for_address(to), Type::STREAM, None))?;
         if let Some(from) = from {
             socket.bind(&SocketAddr::new(from, 0).into())?;
         }
-        socket.connect_timeout(&to.into(), time)?;
-        socket.set_read_timeout(Some(ANSWER_TIME_MAX))?;
+        socket.connect_timeout(&to.into(), timeout)?;
+        socket.set_read_timeout(Some(RESPONSE_TIME_MAX))?;
         Ok(Connection(BufReader::new(socket.into())))
     }
 }
@@ -294,7 +308,7 @@ impl Drop for Host {
 
 impl Connection {
     /// The server's name and the client address that it sees.
-    pub fn hello(&mut self) -> (String, IpAddr) {
+    pub fn read_greeting(&mut self) -> (String, IpAddr) {
         let mut line = String::new();
         self.0.read_line(&mut line).unwrap();
         let (name, address) = line.trim().split_once(' ').unwrap();
@@ -309,12 +323,13 @@ impl Connection {
     /// Sends `length` bytes and reads the echo.
     pub fn exchange(&mut self, length: usize) {
         let sent: &[u8] = &(0..length).map(|number| (number % 251) as u8).collect::<Vec<_>>();
-        let (mut stream, mut received) = (self.0.get_ref().try_clone().unwrap(), vec![0; length]);
+        let mut stream = self.0.get_ref().try_clone().unwrap();
+        let mut received = vec![0; length];
         thread::scope(|scope| {
             scope.spawn(move || stream.write_all(sent).unwrap());
             self.0.read_exact(&mut received).unwrap();
         });
-        assert!(sent == received, "not what was sent");
+        assert!(sent == received, "the echo differs from the sent data");
     }
 }
 

@@ -18,12 +18,13 @@ fn pattern(size: usize) -> Vec<u8> {
 }
 
 /// A server that responds to `/SIZE/PIECE` with SIZE bytes, written PIECE bytes at a time.
-async fn sized() -> std::net::SocketAddr {
+async fn sized_replica() -> std::net::SocketAddr {
     raw(|mut stream| async move {
         while let Some(head) = read_head(&mut stream).await {
             let mut path =
                 head.split(' ').nth(1).unwrap().split('/').skip(1).map(|part| part.parse::<usize>().unwrap());
-            let (size, piece) = (path.next().unwrap(), path.next().unwrap());
+            let size = path.next().unwrap();
+            let piece = path.next().unwrap();
             let head_only = head.starts_with("HEAD");
             let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {size}\r\n\r\n");
             if stream.write_all(head.as_bytes()).await.is_err() {
@@ -41,7 +42,7 @@ async fn sized() -> std::net::SocketAddr {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bodies_of_any_size_arrive_byte_for_byte_on_one_connection() {
-    let plane = proxy(&[(1, sized().await)]).await;
+    let plane = proxy(&[(1, sized_replica().await)]).await;
     let mut client = Client::connect(&plane).await;
     for size in [0, 1, 1 << 10, (32 << 10) - 1, 32 << 10, 40_000, 102_400, 1 << 20, (5 << 20) + 3] {
         for piece in [1 << 10, 1 << 16, 1 << 22] {
@@ -60,21 +61,22 @@ async fn bodies_of_any_size_arrive_byte_for_byte_on_one_connection() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_all_speeds_get_their_own_bodies() {
-    let plane = proxy(&[(1, sized().await)]).await;
+    let plane = proxy(&[(1, sized_replica().await)]).await;
     let mut clients = tokio::task::JoinSet::new();
     for number in 0..48_usize {
         let address = plane.addresses()[0];
         clients.spawn(async move {
             let size = 300_000 + number * 1_111;
             let mut stream = TcpStream::connect(address).await.unwrap();
-            let ask = format!("GET /{size}/50000 HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
-            stream.write_all(ask.as_bytes()).await.unwrap();
+            let request = format!("GET /{size}/50000 HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
+            stream.write_all(request.as_bytes()).await.unwrap();
             if number % 3 == 0 {
                 // The client disconnects midway. Its pending data must not reach another client.
-                let mut some = vec![0; 20_000 + number];
-                stream.read_exact(&mut some).await.unwrap();
+                let mut partial = vec![0; 20_000 + number];
+                stream.read_exact(&mut partial).await.unwrap();
                 return;
             }
+
             let mut all = Vec::new();
             let mut piece = vec![0; 700 * (number + 1)];
             loop {
@@ -88,6 +90,7 @@ async fn clients_of_all_speeds_get_their_own_bodies() {
             assert!(all[body..] == pattern(size), "{number}: {} of {size} bytes", all.len() - body);
         });
     }
+
     while let Some(done) = clients.join_next().await {
         done.unwrap();
     }
@@ -96,13 +99,14 @@ async fn clients_of_all_speeds_get_their_own_bodies() {
 }
 
 #[tokio::test]
-async fn a_replica_that_dies_inside_a_large_body_is_seen_as_a_break() {
+async fn a_truncated_large_body_fails_at_the_client() {
     let address = raw(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n").await.unwrap();
         stream.write_all(&pattern(500_000)).await.unwrap();
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
@@ -111,7 +115,7 @@ async fn a_replica_that_dies_inside_a_large_body_is_seen_as_a_break() {
 }
 
 #[tokio::test]
-async fn a_body_may_go_up_while_the_response_comes_down() {
+async fn request_and_response_bodies_are_streamed_concurrently() {
     const TOTAL: usize = 3 << 20;
     // The replica responds to each chunk as it arrives.
     let address = raw(|mut stream| async move {
@@ -121,9 +125,11 @@ async fn a_body_may_go_up_while_the_response_comes_down() {
         let _ = tokio::io::copy(&mut read, &mut write).await;
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {TOTAL}\r\n\r\n")).await;
+
     let body = pattern(TOTAL);
     let mut head = [0; 1];
     let (mut read, mut write) = client.stream.split();
@@ -141,7 +147,7 @@ async fn a_body_may_go_up_while_the_response_comes_down() {
 }
 
 #[tokio::test]
-async fn what_a_replica_says_before_its_response_is_not_its_response() {
+async fn informational_responses_are_not_final() {
     let address = raw(|mut stream| async move {
         while read_head(&mut stream).await.is_some() {
             let reply = "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n\
@@ -152,6 +158,7 @@ async fn what_a_replica_says_before_its_response_is_not_its_response() {
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     for _ in 0..2 {
@@ -170,6 +177,7 @@ async fn a_response_that_ends_with_its_connection_is_whole() {
         stream.write_all(&pattern(70_000)).await.unwrap();
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     for _ in 0..2 {
@@ -178,7 +186,7 @@ async fn a_response_that_ends_with_its_connection_is_whole() {
 }
 
 #[tokio::test]
-async fn nothing_is_kept_of_a_replica_that_says_more_than_it_announced() {
+async fn data_beyond_the_content_length_is_discarded() {
     let address = raw(|mut stream| async move {
         while read_head(&mut stream).await.is_some() {
             let reply =
@@ -189,6 +197,7 @@ async fn nothing_is_kept_of_a_replica_that_says_more_than_it_announced() {
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     for _ in 0..20 {
@@ -197,7 +206,7 @@ async fn nothing_is_kept_of_a_replica_that_says_more_than_it_announced() {
 }
 
 #[tokio::test]
-async fn a_client_that_breaks_off_inside_its_request_is_not_its_replicas_fault() {
+async fn an_aborted_upload_does_not_count_against_the_replica() {
     let address = raw(|mut stream| async move {
         while let Some(head) = read_head(&mut stream).await {
             if head.starts_with("POST") {
@@ -209,6 +218,7 @@ async fn a_client_that_breaks_off_inside_its_request_is_not_its_replicas_fault()
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     for count in 1..=8 {
         let mut client = Client::connect(&plane).await;
@@ -236,6 +246,7 @@ async fn a_body_of_unknown_length_reaches_the_replica_in_chunks() {
         stream.write_all(&body).await.unwrap();
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n").await;
@@ -250,9 +261,9 @@ async fn a_body_of_unknown_length_reaches_the_replica_in_chunks() {
 
 /// An upload that the client aborts during the response must not be treated as complete.
 #[tokio::test]
-async fn an_upload_that_breaks_off_during_the_response_is_not_made_whole_and_leaves_no_connection() {
+async fn an_upload_aborted_during_the_response_stays_incomplete_and_its_connection_is_not_reused() {
     for upload in ["Content-Length: 100\r\n\r\nsome", "Transfer-Encoding: chunked\r\n\r\n4\r\nsome\r\n"] {
-        let (seen, mut sees) = tokio::sync::mpsc::unbounded_channel();
+        let (seen, mut receiver) = tokio::sync::mpsc::unbounded_channel();
         let address = raw(move |mut stream| {
             let seen = seen.clone();
             async move {
@@ -266,19 +277,24 @@ async fn an_upload_that_breaks_off_during_the_response_is_not_made_whole_and_lea
             }
         })
         .await;
+
         let plane = proxy(&[(1, address)]).await;
         let mut client = Client::connect(&plane).await;
         client.send(format!("POST / HTTP/1.1\r\nHost: a\r\n{upload}")).await;
-        // The response has begun.
+
+        // Wait until the response has started.
         let mut first = [0; 9];
         client.stream.read_exact(&mut first).await.unwrap();
         client.stream.shutdown().await.unwrap();
+
         let mut all = Vec::new();
         let _ = client.stream.read_to_end(&mut all).await;
+
         // The next request must not become the rest of that one.
         let mut next = Client::connect(&plane).await;
         next.send("GET /next HTTP/1.1\r\nHost: a\r\n\r\n").await;
-        let (_, rest) = tokio::time::timeout(DEADLINE, sees.recv()).await.expect("the replica sees an end").unwrap();
+        let (_, rest) =
+            tokio::time::timeout(DEADLINE, receiver.recv()).await.expect("the replica sees an end").unwrap();
         assert!(!rest.ends_with(b"0\r\n\r\n"), "it was made whole: {}", String::from_utf8_lossy(&rest));
         assert!(!rest.windows(4).any(|part| part == b"HTTP"), "another request came on the same connection");
     }
@@ -287,38 +303,40 @@ async fn an_upload_that_breaks_off_during_the_response_is_not_made_whole_and_lea
 #[tokio::test]
 async fn an_upload_in_small_pieces_is_not_read_faster_than_the_replica_takes_it() {
     const TOTAL: usize = 64 << 20;
-    let (go, gone) = tokio::sync::watch::channel(false);
+    let (release, released) = tokio::sync::watch::channel(false);
     let address = raw(move |mut stream| {
-        let mut gone = gone.clone();
+        let mut released = released.clone();
         async move {
             read_head(&mut stream).await.unwrap();
-            gone.wait_for(|go| *go).await.unwrap();
+            released.wait_for(|release| *release).await.unwrap();
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n").await;
+
     let chunk = [b"400\r\n".as_slice(), &[7; 1 << 10], b"\r\n"].concat();
     let mut sent = 0;
     // Continue until the transfer stalls.
-    let stuck = std::time::Duration::from_millis(500);
-    while let Ok(written) = tokio::time::timeout(stuck, client.stream.write_all(&chunk)).await {
+    let stall_time = std::time::Duration::from_millis(500);
+    while let Ok(written) = tokio::time::timeout(stall_time, client.stream.write_all(&chunk)).await {
         written.unwrap();
         sent += chunk.len();
-        assert!(sent < TOTAL / 2, "{sent} bytes were taken while nobody read them");
+        assert!(sent < TOTAL / 2, "{sent} bytes were accepted while the replica did not read");
     }
-    go.send(true).unwrap();
+    release.send(true).unwrap();
 }
 
 #[tokio::test]
-async fn an_upload_goes_on_while_the_client_takes_no_response() {
-    const UP: usize = 24 << 20;
+async fn an_upload_continues_while_the_client_does_not_read() {
+    const UPLOAD_BYTES: usize = 24 << 20;
     // The replica writes more than any buffer holds, and reads independently of its writes.
     let address = raw(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         let (mut read, mut write) = stream.split();
-        let down = async {
+        let download_task = async {
             write.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
             for _ in 0..24 {
                 write.write_all(b"100000\r\n").await.unwrap();
@@ -326,23 +344,25 @@ async fn an_upload_goes_on_while_the_client_takes_no_response() {
                 write.write_all(b"\r\n").await.unwrap();
             }
         };
-        let up = async {
-            let (mut left, mut piece) = (UP, vec![0; 1 << 16]);
-            while left > 0 {
-                left -= read.read(&mut piece).await.unwrap();
+        let upload_task = async {
+            let mut remaining = UPLOAD_BYTES;
+            let mut piece = vec![0; 1 << 16];
+            while remaining > 0 {
+                remaining -= read.read(&mut piece).await.unwrap();
             }
         };
-        tokio::join!(down, up);
+        tokio::join!(download_task, upload_task);
         stream.write_all(b"0\r\n\r\n").await.unwrap();
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
-    client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {UP}\r\n\r\n")).await;
+    client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {UPLOAD_BYTES}\r\n\r\n")).await;
     let piece = vec![7; 1 << 16];
-    for _ in 0..UP >> 16 {
+    for _ in 0..UPLOAD_BYTES >> 16 {
         let sent = tokio::time::timeout(DEADLINE, client.stream.write_all(&piece)).await;
-        sent.expect("the upload goes on").unwrap();
+        sent.expect("the upload continues").unwrap();
     }
     assert_eq!(client.reply().await.unwrap().body.len(), 24 << 20);
 }

@@ -18,43 +18,52 @@ struct Load {
 }
 
 impl Load {
-    fn start(address: std::net::SocketAddr, kept: usize, closing: usize) -> Load {
+    fn start(address: std::net::SocketAddr, keep_alive_count: usize, closing_count: usize) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
-        let client = |is_kept: bool| {
-            let stop = Arc::clone(&stop);
-            tokio::spawn(async move {
-                let (mut asked, mut failures) = (0, Vec::new());
-                let mut client: Option<Client> = None;
-                while !stop.load(Ordering::SeqCst) {
-                    let mut this = match client.take() {
-                        Some(client) => client,
-                        None => match Client::to(address).await {
-                            Ok(client) => client,
-                            Err(error) => {
-                                failures.push(error);
-                                continue;
-                            }
-                        },
-                    };
-                    let close = if is_kept { "" } else { "Connection: close\r\n" };
-                    this.send(format!("GET / HTTP/1.1\r\nHost: a\r\n{close}\r\n")).await;
-                    asked += 1;
-                    match this.reply().await {
-                        Ok(reply) if reply.status == 200 => {
-                            // A server may close a connection after a response that announces it.
-                            if is_kept && reply.header("connection") != Some("close") {
-                                client = Some(this);
-                            }
-                        }
-                        Ok(reply) => failures.push(format!("{} {}", reply.status, reply.text())),
-                        Err(error) => failures.push(error),
+        let spawn_client = |keep_alive| tokio::spawn(Load::run_client(address, keep_alive, Arc::clone(&stop)));
+        let clients = (0..keep_alive_count)
+            .map(|_| spawn_client(true))
+            .chain((0..closing_count).map(|_| spawn_client(false)))
+            .collect();
+
+        Load { stop, clients }
+    }
+
+    /// Sends requests until `stop` is set. Returns their number and the failures.
+    async fn run_client(address: std::net::SocketAddr, keep_alive: bool, stop: Arc<AtomicBool>) -> (u64, Vec<String>) {
+        let mut sent = 0;
+        let mut failures = Vec::new();
+        let mut idle: Option<Client> = None;
+
+        while !stop.load(Ordering::SeqCst) {
+            let mut client = match idle.take() {
+                Some(client) => client,
+                None => match Client::to(address).await {
+                    Ok(client) => client,
+                    Err(error) => {
+                        failures.push(error);
+                        continue;
+                    }
+                },
+            };
+
+            let close = if keep_alive { "" } else { "Connection: close\r\n" };
+            client.send(format!("GET / HTTP/1.1\r\nHost: a\r\n{close}\r\n")).await;
+            sent += 1;
+
+            match client.reply().await {
+                Ok(reply) if reply.status == 200 => {
+                    // A server may close a connection after a response that announces it.
+                    if keep_alive && reply.header("connection") != Some("close") {
+                        idle = Some(client);
                     }
                 }
-                (asked, failures)
-            })
-        };
-        let clients = (0..kept).map(|_| client(true)).chain((0..closing).map(|_| client(false))).collect();
-        Load { stop, clients }
+                Ok(reply) => failures.push(format!("{} {}", reply.status, reply.text())),
+                Err(error) => failures.push(error),
+            }
+        }
+
+        (sent, failures)
     }
 
     /// Returns the number of requests sent. Each must have received a response.
@@ -62,9 +71,9 @@ impl Load {
         self.stop.store(true, Ordering::SeqCst);
         let mut total = 0;
         for client in self.clients {
-            let (asked, failures) = client.await.unwrap();
-            assert!(failures.is_empty(), "{} of {asked} failed: {:?}", failures.len(), failures.first());
-            total += asked;
+            let (sent, failures) = client.await.unwrap();
+            assert!(failures.is_empty(), "{} of {sent} failed: {:?}", failures.len(), failures.first());
+            total += sent;
         }
         total
     }
@@ -72,32 +81,36 @@ impl Load {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_changes_under_load_lose_nothing_and_take_effect_when_acknowledged() {
-    let (one, two) = (named("one").await, named("two").await);
+    let one = named("one").await;
+    let two = named("two").await;
+
     let plane = start(2, limits());
     plane.apply(tables(&[(1, one)])).await;
     let load = Load::start(plane.addresses()[0], 4, 4);
     let mut probes = 0;
-    let mut kept = Client::connect(&plane).await;
+    let mut persistent = Client::connect(&plane).await;
+
     for change in 0..50 {
         let (number, address, name) = if change % 2 == 0 { (2, two, "two") } else { (1, one, "one") };
         plane.apply(tables(&[(number, address)])).await;
         // This holds on both an old and a new connection, and the removed replica soon has no requests in flight.
-        for client in [&mut kept, &mut Client::connect(&plane).await] {
+        for client in [&mut persistent, &mut Client::connect(&plane).await] {
             assert_eq!(client.get("/").await.text(), name, "after change {change}");
             probes += 1;
         }
         let old = ReplicaId(3 - number);
-        until("the old replica is through", || !traffic(&plane).in_flight.contains_key(&old)).await;
+        until("the old replica has no request in flight", || !traffic(&plane).in_flight.contains_key(&old)).await;
     }
-    let asked = load.stop().await + probes;
+
+    let sent = load.stop().await + probes;
     let total = traffic(&plane).services[&service()].total();
-    assert_eq!((total.requests, total.statuses[1], total.cut), (asked, asked, 0));
+    assert_eq!((total.requests, total.statuses[1], total.cut), (sent, sent, 0));
     let revisions = &traffic(&plane).services[&service()].revisions;
     assert!(revisions[&Revision(1)].requests > 0 && revisions[&Revision(2)].requests > 0);
 }
 
 #[tokio::test]
-async fn a_request_waits_for_a_replica_that_is_about_to_come() {
+async fn a_request_is_held_until_a_replica_is_available() {
     let plane = proxy(&[]).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi").await;
@@ -113,6 +126,7 @@ async fn a_request_waits_for_a_replica_that_is_about_to_come() {
 #[tokio::test]
 async fn a_replica_that_restarts_at_its_address_loses_nothing() {
     let address = nobody().await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
@@ -130,14 +144,16 @@ async fn a_replica_that_restarts_at_its_address_loses_nothing() {
 #[tokio::test]
 async fn waiting_for_a_replica_ends_with_503_and_is_bounded() {
     let limits = Limits { hold_time_max: Duration::from_millis(200), held_max: 1, ..limits() };
+
     let plane = start(1, limits);
     plane.apply(tables(&[(1, nobody().await)])).await;
     let mut first = Client::connect(&plane).await;
     first.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     until("the first waits", || plane.held() == 1).await;
+
     let mut second = Client::connect(&plane).await;
     let reply = second.get("/").await;
-    assert_eq!(reply.status, 503, "at once, since one waits already");
+    assert_eq!(reply.status, 503, "it is rejected immediately, because one request is already held");
     let reply = first.reply().await.unwrap();
     assert_eq!(reply.status, 503);
     assert!(reply.text().contains("is not accepting connections"), "{}", reply.text());
@@ -147,18 +163,19 @@ async fn waiting_for_a_replica_ends_with_503_and_is_bounded() {
 }
 
 #[tokio::test]
-async fn a_request_that_waited_makes_room_once_a_replica_has_it() {
-    let (answer, answered) = tokio::sync::watch::channel(false);
+async fn a_held_request_frees_its_slot_when_it_is_forwarded() {
+    let (release, released) = tokio::sync::watch::channel(false);
     let address = raw(move |mut stream| {
-        let mut answered = answered.clone();
+        let mut released = released.clone();
         async move {
             while read_head(&mut stream).await.is_some() {
-                answered.wait_for(|answer| *answer).await.unwrap();
+                released.wait_for(|release| *release).await.unwrap();
                 stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await.unwrap();
             }
         }
     })
     .await;
+
     let plane = start(1, Limits { held_max: 1, hold_time_max: DEADLINE, ..limits() });
     plane.apply(tables(&[])).await;
     let mut first = Client::connect(&plane).await;
@@ -167,16 +184,17 @@ async fn a_request_that_waited_makes_room_once_a_replica_has_it() {
     plane.apply(tables(&[(1, address)])).await;
     until("it waits for a response", || plane.held() == 0).await;
     plane.apply(tables(&[])).await;
+
     let mut second = Client::connect(&plane).await;
     second.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     until("another waits in its place", || plane.held() == 1).await;
     plane.apply(tables(&[(1, address)])).await;
-    answer.send(true).unwrap();
+    release.send(true).unwrap();
     assert_eq!((first.reply().await.unwrap().text(), second.reply().await.unwrap().text()), ("ok", "ok"));
 }
 
-/// Ten requests that wait for a replica, which then gets them.
-async fn held(plane: &DataPlane, replica: std::net::SocketAddr) -> Vec<Client> {
+/// Sends ten requests while the service has no replica, and then adds this one.
+async fn send_held_requests(plane: &DataPlane, replica: std::net::SocketAddr) -> Vec<Client> {
     plane.apply(tables(&[])).await;
     let mut clients = Vec::new();
     for number in 1..=10 {
@@ -190,76 +208,86 @@ async fn held(plane: &DataPlane, replica: std::net::SocketAddr) -> Vec<Client> {
 }
 
 #[tokio::test]
-async fn requests_that_waited_go_on_a_few_at_a_time_in_the_order_they_came() {
-    let go = Arc::new(tokio::sync::Semaphore::new(0));
-    let (came, mut comes) = tokio::sync::mpsc::unbounded_channel();
+async fn held_requests_are_released_gradually_in_arrival_order() {
+    let release = Arc::new(tokio::sync::Semaphore::new(0));
+    let (arrivals, mut arrived) = tokio::sync::mpsc::unbounded_channel();
     let address = raw({
-        let go = Arc::clone(&go);
+        let release = Arc::clone(&release);
         move |mut stream| {
-            let (go, came) = (Arc::clone(&go), came.clone());
+            let release = Arc::clone(&release);
+            let arrivals = arrivals.clone();
             async move {
                 while let Some(head) = read_head(&mut stream).await {
-                    came.send(head.split(' ').nth(1).unwrap()[1..].parse::<usize>().unwrap()).unwrap();
-                    go.acquire().await.unwrap().forget();
+                    arrivals.send(head.split(' ').nth(1).unwrap()[1..].parse::<usize>().unwrap()).unwrap();
+                    release.acquire().await.unwrap().forget();
                     stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await.unwrap();
                 }
             }
         }
     })
     .await;
+
     let limits = Limits { paced_max: 3, paced_time_max: DEADLINE * 10, hold_time_max: DEADLINE * 10, ..limits() };
+
     let plane = start(1, limits);
-    let clients = held(&plane, address).await;
-    let mut came = Vec::new();
+    let clients = send_held_requests(&plane, address).await;
+    let mut order = Vec::new();
+
     for ended in 0..10 {
-        let here = 10.min(ended + 3);
-        while came.len() < here {
-            came.push(comes.recv().await.unwrap());
+        let released_count = 10.min(ended + 3);
+        while order.len() < released_count {
+            order.push(arrived.recv().await.unwrap());
         }
         let flight = || traffic(&plane).in_flight[&ReplicaId(1)].requests as usize;
-        until("no more of them go on", || (flight(), plane.held()) == (here - ended, 10 - here)).await;
-        go.add_permits(1);
+        until("no further request is released", || {
+            (flight(), plane.held()) == (released_count - ended, 10 - released_count)
+        })
+        .await;
+        release.add_permits(1);
         let done = || traffic(&plane).services[&service()].total().requests as usize == ended + 1;
-        until("one is answered", done).await;
+        until("one request is complete", done).await;
     }
+
     // Requests released in the same round may be reordered.
-    came.iter().enumerate().for_each(|(place, number)| assert!(number.abs_diff(place + 1) < 3, "{came:?}"));
+    order.iter().enumerate().for_each(|(position, number)| assert!(number.abs_diff(position + 1) < 3, "{order:?}"));
     for mut client in clients {
         assert_eq!(client.reply().await.unwrap().text(), "ok");
     }
 }
 
 #[tokio::test]
-async fn requests_that_waited_go_on_also_behind_responses_that_take_long() {
-    let all = Arc::new(tokio::sync::Barrier::new(10));
+async fn slow_responses_do_not_block_the_release_of_held_requests() {
+    let barrier = Arc::new(tokio::sync::Barrier::new(10));
     let address = raw(move |mut stream| {
-        let all = Arc::clone(&all);
+        let barrier = Arc::clone(&barrier);
         async move {
             while read_head(&mut stream).await.is_some() {
-                all.wait().await;
+                barrier.wait().await;
                 stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await.unwrap();
             }
         }
     })
     .await;
+
     let plane = start(1, Limits { paced_max: 3, hold_time_max: DEADLINE * 10, ..limits() });
-    for mut client in held(&plane, address).await {
+    for mut client in send_held_requests(&plane, address).await {
         assert_eq!(client.reply().await.unwrap().text(), "ok");
     }
 }
 
 #[tokio::test]
-async fn a_client_that_sends_nothing_more_waits_for_a_replica_but_not_through_a_swap() {
+async fn a_half_closed_client_is_not_held_for_a_whole_replacement() {
     let plane = start(1, Limits { hold_time_max: Duration::from_millis(200), ..limits() });
     let mut replacing = upstream(&[]);
     replacing.hold = Some(DEADLINE * 10);
     plane.apply(Arc::new(tables_with(replacing))).await;
-    let ask = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
+    let request = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
     let mut waiting = Client::connect(&plane).await;
-    waiting.send(ask).await;
+    waiting.send(request).await;
     let mut ended = Client::connect(&plane).await;
-    ended.send(ask).await;
+    ended.send(request).await;
     until("both wait", || plane.held() == 2).await;
+
     ended.stream.shutdown().await.unwrap();
     assert_eq!(ended.reply().await.unwrap().status, 503);
     assert_eq!(plane.held(), 1);
@@ -269,7 +297,7 @@ async fn a_client_that_sends_nothing_more_waits_for_a_replica_but_not_through_a_
 }
 
 #[tokio::test]
-async fn a_request_that_comes_while_one_replica_replaces_another_is_told_so() {
+async fn a_503_during_a_replacement_names_the_replacement() {
     let plane = proxy(&[]).await;
     let mut replacing = upstream(&[]);
     replacing.hold = Some(Duration::ZERO);
@@ -280,7 +308,7 @@ async fn a_request_that_comes_while_one_replica_replaces_another_is_told_so() {
 }
 
 #[tokio::test]
-async fn one_dead_replica_of_two_fails_no_request_and_is_left_alone() {
+async fn one_dead_replica_of_two_fails_no_request() {
     let plane = proxy(&[(1, nobody().await), (2, named("two").await)]).await;
     let mut client = Client::connect(&plane).await;
     for _ in 0..50 {
@@ -290,7 +318,7 @@ async fn one_dead_replica_of_two_fails_no_request_and_is_left_alone() {
 }
 
 #[tokio::test]
-async fn a_replica_that_left_the_tables_is_rid_of_kept_connections_at_once() {
+async fn idle_connections_to_a_removed_replica_are_closed_immediately() {
     let ended = Count::default();
     let address = raw({
         let ended = ended.clone();
@@ -305,6 +333,7 @@ async fn a_replica_that_left_the_tables_is_rid_of_kept_connections_at_once() {
         }
     })
     .await;
+
     // Rule out expiry as the cause.
     let plane = start(1, Limits { replica_idle_time_max: Duration::from_secs(3600), ..limits() });
     plane.apply(tables(&[(1, address)])).await;
@@ -325,6 +354,7 @@ async fn a_post_is_not_sent_on_a_connection_that_the_replica_may_be_closing() {
     .await;
     for (replica_idle_time_unretried_max, second) in [(Duration::ZERO, 200), (Duration::from_secs(3600), 502)] {
         let replica_idle_time_max = Duration::from_secs(3600);
+
         let plane = start(1, Limits { replica_idle_time_max, replica_idle_time_unretried_max, ..limits() });
         plane.apply(tables(&[(1, address)])).await;
         let mut client = Client::connect(&plane).await;
@@ -336,9 +366,11 @@ async fn a_post_is_not_sent_on_a_connection_that_the_replica_may_be_closing() {
 }
 
 #[tokio::test]
-async fn a_replica_that_has_another_address_is_not_asked_at_its_old_one() {
+async fn a_replica_with_a_new_address_gets_no_request_at_its_old_one() {
     // Another server now responds at the replica's old address.
-    let (old, new) = (named("another").await, named("it").await);
+    let old = named("another").await;
+    let new = named("it").await;
+
     let plane = start(1, Limits { replica_idle_time_max: Duration::from_secs(3600), ..limits() });
     plane.apply(tables(&[(1, old)])).await;
     let mut client = Client::connect(&plane).await;
@@ -348,22 +380,24 @@ async fn a_replica_that_has_another_address_is_not_asked_at_its_old_one() {
 }
 
 #[tokio::test]
-async fn a_request_that_waits_for_a_connection_is_not_sent_to_who_got_the_address_meanwhile() {
+async fn a_connecting_request_is_not_sent_to_the_new_owner_of_the_address() {
     // Once its accept queue is full, this socket makes connections hang, like an unassigned address.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(1).unwrap();
     let old = listener.local_addr().unwrap();
-    let mut fill = Vec::new();
-    while let Ok(filled) = tokio::time::timeout(Duration::from_millis(500), TcpStream::connect(old)).await {
-        fill.push(filled.unwrap());
+    let mut queued = Vec::new();
+    while let Ok(connected) = tokio::time::timeout(Duration::from_millis(500), TcpStream::connect(old)).await {
+        queued.push(connected.unwrap());
     }
+
     let plane = start(1, Limits { connect_time_max: Duration::from_secs(60), ..limits() });
     plane.apply(tables(&[(1, old)])).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     until("the request is on its way", || plane.traffic(Default::default()).in_flight.contains_key(&ReplicaId(1)))
         .await;
+
     plane.apply(tables(&[(1, named("it").await)])).await;
     // The new owner of the old address now accepts all connections and responds to any request.
     tokio::spawn(async move {
@@ -383,7 +417,8 @@ async fn a_request_that_waits_for_a_connection_is_not_sent_to_who_got_the_addres
 async fn a_canary_gets_its_share() {
     let plane = proxy(&[]).await;
     let mut both = upstream(&[(1, named("old").await), (2, named("new").await)]);
-    (both.backends[0].weight, both.backends[1].weight) = (80, 20);
+    both.backends[0].weight = 80;
+    both.backends[1].weight = 20;
     plane.apply(Arc::new(tables_with(both))).await;
     let mut client = Client::connect(&plane).await;
     let mut new = 0;
@@ -401,6 +436,7 @@ async fn a_late_response_is_a_504() {
         let _ = stream.read_u8().await;
     })
     .await;
+
     let plane = proxy(&[]).await;
     let mut slow = upstream(&[(1, address)]);
     slow.response_timeout = Duration::from_millis(200);
@@ -412,79 +448,87 @@ async fn a_late_response_is_a_504() {
 }
 
 #[tokio::test]
-async fn shutting_down_finishes_what_is_under_way() {
-    let (go, gone) = tokio::sync::watch::channel(false);
+async fn a_shutdown_completes_the_requests_in_flight() {
+    let (release, released) = tokio::sync::watch::channel(false);
     let address = raw(move |mut stream| {
-        let mut gone = gone.clone();
+        let mut released = released.clone();
         async move {
             while read_head(&mut stream).await.is_some() {
-                gone.wait_for(|go| *go).await.unwrap();
+                released.wait_for(|release| *release).await.unwrap();
                 stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nlate").await.unwrap();
             }
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut idle = Client::connect(&plane).await;
     let mut busy = Client::connect(&plane).await;
     busy.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     until("it is in flight", || traffic(&plane).in_flight.contains_key(&ReplicaId(1))).await;
-    let at = plane.addresses()[0];
+    let proxy_address = plane.addresses()[0];
     let counted = plane.clone();
-    let ending = tokio::spawn(plane.shutdown(DEADLINE));
+
+    let shutdown = tokio::spawn(plane.shutdown(DEADLINE));
     assert!(idle.rest().await.is_empty(), "an idle connection is closed");
     assert!(legacy(&counted).is_choosing, "if its replica breaks off, the busy one may be given to another");
-    assert!(TcpStream::connect(at).await.is_err(), "nobody accepts any more");
-    go.send(true).unwrap();
+    assert!(TcpStream::connect(proxy_address).await.is_err(), "the listener is closed");
+
+    release.send(true).unwrap();
     let reply = busy.reply().await.unwrap();
     assert_eq!((reply.text(), reply.header("connection")), ("late", Some("close")));
-    ending.await.unwrap();
-    let left = legacy(&counted);
-    assert!(left.is_final && !left.is_choosing && left.traffic.in_flight.is_empty(), "{left:?}");
-    let total = left.traffic.services[&service()].total();
+    shutdown.await.unwrap();
+
+    let counters = legacy(&counted);
+    assert!(counters.is_final && !counters.is_choosing && counters.traffic.in_flight.is_empty(), "{counters:?}");
+    let total = counters.traffic.services[&service()].total();
     assert_eq!((total.requests, total.cut), (1, 0));
 }
 
 #[tokio::test]
-async fn a_proxy_that_ends_says_what_it_still_has_and_when_it_chooses_no_more() {
-    let (go, gone) = tokio::sync::watch::channel(false);
+async fn a_stopping_proxy_reports_its_requests_and_the_end_of_replica_selection() {
+    let (release, released) = tokio::sync::watch::channel(false);
     let address = raw(move |mut stream| {
-        let mut gone = gone.clone();
+        let mut released = released.clone();
         async move {
             while read_head(&mut stream).await.is_some() {
                 stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\nhalf").await.unwrap();
-                gone.wait_for(|go| *go).await.unwrap();
+                released.wait_for(|release| *release).await.unwrap();
                 stream.write_all(b"half").await.unwrap();
             }
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let _idle = Client::connect(&plane).await;
     let mut busy = Client::connect(&plane).await;
     busy.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     until("it is in flight", || traffic(&plane).in_flight.contains_key(&ReplicaId(1))).await;
     assert!(legacy(&plane).is_choosing, "it accepts");
-    let ending = tokio::spawn(plane.clone().shutdown(DEADLINE));
+
+    let shutdown = tokio::spawn(plane.clone().shutdown(DEADLINE));
     until("nothing is chosen any more", || !legacy(&plane).is_choosing).await;
-    let left = legacy(&plane);
-    assert_eq!((left.is_final, left.traffic.in_flight[&ReplicaId(1)].requests), (false, 1));
-    go.send(true).unwrap();
+    let counters = legacy(&plane);
+    assert_eq!((counters.is_final, counters.traffic.in_flight[&ReplicaId(1)].requests), (false, 1));
+
+    release.send(true).unwrap();
     assert_eq!(busy.reply().await.unwrap().text(), "halfhalf");
-    ending.await.unwrap();
-    let left = legacy(&plane);
-    assert!(left.is_final && left.traffic.in_flight.is_empty(), "{left:?}");
-    assert_eq!(left.traffic.services[&service()].total().requests, 1);
+    shutdown.await.unwrap();
+    let counters = legacy(&plane);
+    assert!(counters.is_final && counters.traffic.in_flight.is_empty(), "{counters:?}");
+    assert_eq!(counters.traffic.services[&service()].total().requests, 1);
 }
 
 #[tokio::test]
-async fn what_outlasts_the_grace_is_cut_and_counted_so() {
+async fn a_request_that_outlasts_the_grace_period_is_counted_as_cut() {
     let address = raw(|mut stream| async move {
         let _ = read_head(&mut stream).await;
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nsome").await.unwrap();
         let _ = stream.read_u8().await;
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;

@@ -30,7 +30,7 @@ async fn one_connection_carries_many_requests_and_each_is_counted_once() {
 }
 
 /// A replica that always sends the same reply, and the heads it has received, in lower case.
-async fn listener(reply: &'static str) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
+async fn recording_replica(reply: &'static str) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let heads = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&heads);
     let address = raw(move |mut stream| {
@@ -47,9 +47,12 @@ async fn listener(reply: &'static str) -> (SocketAddr, Arc<Mutex<Vec<String>>>) 
 }
 
 #[tokio::test]
-async fn a_replica_is_told_who_asks_and_nothing_that_a_client_made_up() {
-    let (address, heads) =
-        listener("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: X-Hop\r\nX-Hop: 1\r\nX-End: 2\r\n\r\nok").await;
+async fn forwarding_headers_are_set_by_the_proxy_and_not_by_the_client() {
+    let (address, heads) = recording_replica(
+        "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: X-Hop\r\nX-Hop: 1\r\nX-End: 2\r\n\r\nok",
+    )
+    .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client
@@ -61,9 +64,10 @@ async fn a_replica_is_told_who_asks_and_nothing_that_a_client_made_up() {
         .await;
     let reply = client.reply().await.unwrap();
     assert_eq!((reply.header("x-hop"), reply.header("x-end")), (None, Some("2")));
+
     let head = heads.lock().unwrap().pop().unwrap();
     assert!(head.starts_with("get /a?b=%20 http/1.1\r\n"), "{head}");
-    for there in [
+    for field in [
         "host: shop.example",
         "x-forwarded-for: 127.0.0.1",
         "x-forwarded-proto: http",
@@ -71,17 +75,19 @@ async fn a_replica_is_told_who_asks_and_nothing_that_a_client_made_up() {
         "cookie: a=b",
         "te: trailers",
     ] {
-        assert!(head.contains(&format!("\r\n{there}\r\n")), "{there} in {head}");
+        assert!(head.contains(&format!("\r\n{field}\r\n")), "{field} in {head}");
     }
-    for gone in ["x-mine", "keep-alive", "proxy-connection", "6.6.6.6", "https", "x-request-id: mine", "\r\nforwarded"]
+
+    for removed in
+        ["x-mine", "keep-alive", "proxy-connection", "6.6.6.6", "https", "x-request-id: mine", "\r\nforwarded"]
     {
-        assert!(!head.contains(gone), "{gone} in {head}");
+        assert!(!head.contains(removed), "{removed} in {head}");
     }
 }
 
 #[tokio::test]
-async fn what_a_trusted_proxy_says_of_its_client_is_passed_on() {
-    let (address, heads) = listener("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
+async fn forwarding_headers_of_a_trusted_proxy_are_kept() {
+    let (address, heads) = recording_replica("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
     let config = Config {
         http: vec!["127.0.0.1:0".parse().unwrap()],
         workers: 1,
@@ -92,38 +98,42 @@ async fn what_a_trusted_proxy_says_of_its_client_is_passed_on() {
     let plane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
     plane.apply(tables(&[(1, address)])).await;
     let mut client = Client::connect(&plane).await;
+
     let mut sent = async |fields: &str| {
         client.send(&format!("GET / HTTP/1.1\r\nHost: inner.test\r\n{fields}\r\n")).await;
         assert_eq!(client.reply().await.unwrap().status, 200);
         heads.lock().unwrap().pop().unwrap()
     };
-    let through = sent(
+
+    let trusted_head = sent(
         "X-Forwarded-For: 6.6.6.6, 7.7.7.7\r\nX-Forwarded-For: 8.8.8.8\r\nX-Forwarded-Proto: https\r\n\
          X-Forwarded-Host: shop.test\r\n",
     )
     .await;
-    for there in [
+    for field in [
         "x-forwarded-for: 6.6.6.6, 7.7.7.7, 8.8.8.8, 127.0.0.1",
         "x-forwarded-proto: https",
         "x-forwarded-host: shop.test",
         "host: inner.test",
     ] {
-        assert!(through.contains(&format!("\r\n{there}\r\n")), "{there} in {through}");
+        assert!(trusted_head.contains(&format!("\r\n{field}\r\n")), "{field} in {trusted_head}");
     }
-    let plain = sent("X-Forwarded-Proto: gopher\r\n").await;
-    for there in ["x-forwarded-for: 127.0.0.1", "x-forwarded-proto: http", "x-forwarded-host: inner.test"] {
-        assert!(plain.contains(&format!("\r\n{there}\r\n")), "{there} in {plain}");
+
+    let plain_head = sent("X-Forwarded-Proto: gopher\r\n").await;
+    for field in ["x-forwarded-for: 127.0.0.1", "x-forwarded-proto: http", "x-forwarded-host: inner.test"] {
+        assert!(plain_head.contains(&format!("\r\n{field}\r\n")), "{field} in {plain_head}");
     }
 }
 
+/// A replica that responds with the request's body.
+async fn echo_replica() -> SocketAddr {
+    serve(|request| async move { Response::new(Full::new(request.into_body().collect().await.unwrap().to_bytes())) })
+        .await
+}
+
 #[tokio::test]
-async fn bodies_go_through_in_every_framing() {
-    let echo =
-        serve(
-            |request| async move { Response::new(Full::new(request.into_body().collect().await.unwrap().to_bytes())) },
-        )
-        .await;
-    let plane = proxy(&[(1, echo)]).await;
+async fn bodies_are_forwarded_in_every_framing() {
+    let plane = proxy(&[(1, echo_replica().await)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello").await;
     assert_eq!(client.reply().await.unwrap().text(), "hello");
@@ -135,6 +145,7 @@ async fn bodies_go_through_in_every_framing() {
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n1POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n2").await;
     assert_eq!(client.reply().await.unwrap().text(), "1");
     assert_eq!(client.reply().await.unwrap().text(), "2");
+
     // HTTP/1.0 without a host, and the connection ends.
     client.send("GET / HTTP/1.0\r\n\r\n").await;
     let rest = String::from_utf8(client.rest().await).unwrap();
@@ -142,7 +153,7 @@ async fn bodies_go_through_in_every_framing() {
 }
 
 #[tokio::test]
-async fn chunks_and_trailers_reach_the_client_as_they_come() {
+async fn chunks_and_trailers_are_streamed_to_the_client() {
     let address = raw(|mut stream| async move {
         while read_head(&mut stream).await.is_some() {
             let reply = "HTTP/1.1 200 OK\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\nX-Sum: 6\r\n\r\n";
@@ -150,25 +161,22 @@ async fn chunks_and_trailers_reach_the_client_as_they_come() {
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\n\r\n").await;
     let reply = client.reply().await.unwrap();
     assert_eq!(reply.text(), "abc");
     assert!(reply.head.to_lowercase().ends_with("x-sum: 6\r\n"), "{}", reply.head);
+
     // An HTTP/1.0 client does not support chunks, so closing the connection ends its response.
     client.send("GET / HTTP/1.0\r\n\r\n").await;
     assert!(client.rest().await.ends_with(b"\r\n\r\nabc"));
 }
 
 #[tokio::test]
-async fn a_client_that_expects_100_is_told_to_continue_when_its_body_is_wanted() {
-    let echo =
-        serve(
-            |request| async move { Response::new(Full::new(request.into_body().collect().await.unwrap().to_bytes())) },
-        )
-        .await;
-    let plane = proxy(&[(1, echo)]).await;
+async fn a_client_gets_100_continue_when_the_replica_reads_its_body() {
+    let plane = proxy(&[(1, echo_replica().await)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n").await;
     assert_eq!(client.reply().await.unwrap().status, 100);
@@ -183,32 +191,35 @@ const KERNEL_BUFFERS_MAX: usize = 72 << 20;
 #[tokio::test]
 async fn an_upload_is_not_read_faster_than_the_replica_takes_it() {
     const TOTAL: usize = 4 * KERNEL_BUFFERS_MAX;
-    let (go, gone) = tokio::sync::watch::channel(false);
+    let (release, released) = tokio::sync::watch::channel(false);
     let address = raw(move |mut stream| {
-        let mut gone = gone.clone();
+        let mut released = released.clone();
         async move {
             read_head(&mut stream).await.unwrap();
-            gone.wait_for(|go| *go).await.unwrap();
-            let mut left = TOTAL;
+            released.wait_for(|release| *release).await.unwrap();
+            let mut remaining = TOTAL;
             let mut buffer = vec![0; 1 << 16];
-            while left > 0 {
-                left -= stream.read(&mut buffer).await.unwrap();
+            while remaining > 0 {
+                remaining -= stream.read(&mut buffer).await.unwrap();
             }
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await.unwrap();
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {TOTAL}\r\n\r\n")).await;
+
     let piece = vec![7; 1 << 16];
     let mut sent = 0;
     // Write until the connection stalls. The accepted data is in the kernel's buffers and a few of the proxy's.
     while let Ok(written) = tokio::time::timeout(Duration::from_millis(500), client.stream.write(&piece)).await {
         sent += written.unwrap();
     }
-    assert!(sent < 2 * KERNEL_BUFFERS_MAX, "{sent} bytes were taken while nobody read them");
-    go.send(true).unwrap();
+    assert!(sent < 2 * KERNEL_BUFFERS_MAX, "{sent} bytes were accepted while the replica did not read");
+
+    release.send(true).unwrap();
     while sent < TOTAL {
         let end = piece.len().min(TOTAL - sent);
         sent += client.stream.write(&piece[..end]).await.unwrap();
@@ -228,6 +239,7 @@ async fn a_download_is_not_read_faster_than_the_client_takes_it() {
                 read_head(&mut stream).await.unwrap();
                 let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {TOTAL}\r\n\r\n");
                 stream.write_all(head.as_bytes()).await.unwrap();
+
                 let piece = vec![7; 1 << 16];
                 while sent.get() < TOTAL as u64 && stream.write_all(&piece).await.is_ok() {
                     sent.add(1 << 16);
@@ -236,36 +248,38 @@ async fn a_download_is_not_read_faster_than_the_client_takes_it() {
         }
     })
     .await;
+
     let plane = start(1, Limits { send_idle_time_max: Duration::from_millis(400), ..limits() });
     plane.apply(tables(&[(1, address)])).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     // The client does not read, so the response is aborted, and most of it is never read from the replica.
     until("it is cut", || traffic(&plane).services[&service()].total().cut == 1).await;
-    assert!(sent.get() < 2 * KERNEL_BUFFERS_MAX as u64, "{} bytes were read for nobody", sent.get());
+    assert!(sent.get() < 2 * KERNEL_BUFFERS_MAX as u64, "{} bytes were read while the client did not read", sent.get());
 }
 
 #[tokio::test]
 async fn an_event_arrives_when_it_is_sent() {
-    let (go, gone) = tokio::sync::watch::channel(0);
+    let (release, released) = tokio::sync::watch::channel(0);
     let address = raw(move |mut stream| {
-        let mut gone = gone.clone();
+        let mut released = released.clone();
         async move {
             read_head(&mut stream).await.unwrap();
             stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
             for event in 1..=3 {
-                gone.wait_for(|go| *go >= event).await.unwrap();
+                released.wait_for(|release| *release >= event).await.unwrap();
                 stream.write_all(b"6\r\nevent\n\r\n").await.unwrap();
             }
             stream.write_all(b"0\r\n\r\n").await.unwrap();
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     for event in 1..=3 {
-        go.send(event).unwrap();
+        release.send(event).unwrap();
         let mut seen = Vec::new();
         while !seen.ends_with(b"event\n\r\n") {
             seen.extend(client.exactly(1).await.unwrap());
@@ -275,7 +289,7 @@ async fn an_event_arrives_when_it_is_sent() {
 }
 
 #[tokio::test]
-async fn a_replica_may_answer_before_it_has_the_whole_body() {
+async fn a_replica_may_respond_before_it_has_the_whole_body() {
     let address = raw(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         let reply = "HTTP/1.1 413 Content Too Large\r\nContent-Length: 3\r\nConnection: close\r\n\r\nbig";
@@ -284,6 +298,7 @@ async fn a_replica_may_answer_before_it_has_the_whole_body() {
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000\r\n\r\nthe beginning").await;
@@ -296,7 +311,7 @@ async fn a_replica_may_answer_before_it_has_the_whole_body() {
 }
 
 #[tokio::test]
-async fn a_replica_that_closes_kept_connections_costs_nobody_a_response() {
+async fn no_request_fails_when_a_replica_closes_keep_alive_connections() {
     let served = Count::default();
     let address = raw({
         let served = served.clone();
@@ -315,6 +330,7 @@ async fn a_replica_that_closes_kept_connections_costs_nobody_a_response() {
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     for _ in 0..200 {
@@ -324,12 +340,15 @@ async fn a_replica_that_closes_kept_connections_costs_nobody_a_response() {
 }
 
 #[tokio::test]
-async fn what_may_have_been_done_is_not_done_again() {
-    let (gets, posts) = (Count::default(), Count::default());
+async fn only_idempotent_requests_are_retried_after_they_were_sent() {
+    let gets = Count::default();
+    let posts = Count::default();
     let address = raw({
-        let (gets, posts) = (gets.clone(), posts.clone());
+        let gets = gets.clone();
+        let posts = posts.clone();
         move |mut stream| {
-            let (gets, posts) = (gets.clone(), posts.clone());
+            let gets = gets.clone();
+            let posts = posts.clone();
             async move {
                 let head = read_head(&mut stream).await.unwrap();
                 if head.starts_with("POST") {
@@ -342,6 +361,7 @@ async fn what_may_have_been_done_is_not_done_again() {
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\nx").await;
@@ -354,13 +374,14 @@ async fn what_may_have_been_done_is_not_done_again() {
 }
 
 #[tokio::test]
-async fn a_replica_that_dies_inside_a_response_is_seen_as_a_break_and_counted_as_cut() {
+async fn a_truncated_response_fails_at_the_client_and_is_counted_as_cut() {
     for head in ["Content-Length: 1000", "Transfer-Encoding: chunked"] {
         let address = raw(move |mut stream| async move {
             read_head(&mut stream).await.unwrap();
             stream.write_all(format!("HTTP/1.1 200 OK\r\n{head}\r\n\r\n5\r\nhello\r\n").as_bytes()).await.unwrap();
         })
         .await;
+
         let plane = proxy(&[(1, address)]).await;
         let mut client = Client::connect(&plane).await;
         client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
@@ -372,7 +393,7 @@ async fn a_replica_that_dies_inside_a_response_is_seen_as_a_break_and_counted_as
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_is_counted_and_is_no_cut() {
+async fn a_client_disconnect_is_counted_but_not_as_cut() {
     let address = raw(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\nsome").await.unwrap();
@@ -380,6 +401,7 @@ async fn a_client_that_leaves_is_counted_and_is_no_cut() {
         let _ = stream.read_u8().await;
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
@@ -392,7 +414,7 @@ async fn a_client_that_leaves_is_counted_and_is_no_cut() {
 }
 
 #[tokio::test]
-async fn a_response_with_two_framings_is_not_passed_on() {
+async fn a_response_with_two_framings_is_not_forwarded() {
     let address = raw(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         let reply = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n";
@@ -400,12 +422,13 @@ async fn a_response_with_two_framings_is_not_passed_on() {
         let _ = stream.read_u8().await;
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     assert_eq!(Client::connect(&plane).await.get("/").await.status, 502);
 }
 
 #[tokio::test]
-async fn each_failure_says_which_part_failed() {
+async fn each_error_page_names_its_cause() {
     let plane = proxy(&[]).await;
     let mut upstream = upstream(&[]);
     upstream.absence = Absence::Stopped;
@@ -414,11 +437,13 @@ async fn each_failure_says_which_part_failed() {
     let reply = client.get("/").await;
     assert_eq!(reply.status, 503);
     assert!(reply.text().contains("shop/web was stopped"), "{}", reply.text());
+
     client.send("GET / HTTP/1.1\r\nHost: a\r\nAccept: application/json\r\n\r\n").await;
     let reply = client.reply().await.unwrap();
     let json: serde_json::Value = serde_json::from_slice(&reply.body).unwrap();
     assert_eq!(json["reason"], "service_stopped");
     assert_eq!(json["request"], reply.header("x-request-id").unwrap());
+
     client.send("GET / HTTP/1.1\r\nHost: a\r\nAccept: text/html\r\n\r\n").await;
     assert!(client.reply().await.unwrap().text().starts_with("<!doctype html>"));
     let total = traffic(&plane).services[&service()].unserved.clone();
@@ -451,23 +476,25 @@ async fn the_access_log_has_a_line_for_each_request() {
     plane.apply(tables(&[(7, named("seven").await)])).await;
     let mut client = Client::connect(&plane).await;
     client.get("/a?secret=1").await;
-    let told = [
+
+    let cases = [
         ("6.6.6.6, 7.7.7.7, 10.0.0.1", "7.7.7.7"),
         ("::ffff:7.7.7.7", "7.7.7.7"),
         ("10.0.0.2, 10.0.0.1", "10.0.0.2"),
         ("6.6.6.6, unknown, 10.0.0.1", "10.0.0.1"),
         ("\u{e9}, 7.7.7.7", "7.7.7.7"),
     ];
-    for (addresses, _) in told {
+    for (addresses, _) in cases {
         client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: {addresses}\r\n\r\n")).await;
         assert_eq!(client.reply().await.unwrap().status, 200);
     }
+
     let lines = || std::fs::read_to_string(file.path()).unwrap();
-    until("the lines are written", || lines().matches('\n').count() == 1 + told.len()).await;
+    until("the lines are written", || lines().matches('\n').count() == 1 + cases.len()).await;
     let lines: Vec<serde_json::Value> = lines().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let line = &lines[0];
     assert_eq!((&line["client"], &line["via"]), (&"127.0.0.1".into(), &serde_json::Value::Null));
-    for (line, (addresses, client)) in lines[1..].iter().zip(told) {
+    for (line, (addresses, client)) in lines[1..].iter().zip(cases) {
         assert_eq!((&line["client"], &line["via"]), (&client.into(), &"127.0.0.1".into()), "{addresses}");
     }
     assert_eq!((&line["path"], &line["status"], &line["bytes"]), (&"/a".into(), &200.into(), &5.into()));
@@ -482,14 +509,14 @@ async fn a_port_that_is_used_has_its_own_error() {
         let config = Config { http: vec![address], workers: 1, limits: limits(), ..Default::default() };
         DataPlane::start(config, Arc::new(NoModules))
     };
-    assert!(matches!(start(address), Err(StartError::InUse(at)) if at == address));
+    assert!(matches!(start(address), Err(StartError::InUse(in_use)) if in_use == address));
     // A second proxy could share the port without an error, and must be prevented from doing so.
     let first = start("127.0.0.1:0".parse().unwrap()).unwrap();
     assert!(matches!(start(first.addresses()[0]), Err(StartError::InUse(_))));
 }
 
 #[tokio::test]
-async fn a_body_that_nobody_reads_does_not_lose_the_answer() {
+async fn an_unread_request_body_does_not_lose_the_response() {
     let plane = proxy(&[]).await;
     plane.apply(Arc::default()).await;
     let socket = TcpSocket::new_v4().unwrap().connect(plane.addresses()[0]).await.unwrap();

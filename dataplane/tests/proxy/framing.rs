@@ -61,14 +61,16 @@ async fn no_smuggled_request_reaches_a_replica() {
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
+
     for (name, request) in CORPUS {
         let is_about_hosts = name.ends_with("host") || name.ends_with("hosts");
         // Sent whole and byte by byte: segmentation must not matter.
-        for cut in [request.len(), 1] {
+        for segment_size in [request.len(), 1] {
             let mut client = Client::connect(&plane).await;
             let smuggled = if is_about_hosts { "" } else { "GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n" };
-            for piece in request.as_bytes().chunks(cut) {
+            for piece in request.as_bytes().chunks(segment_size) {
                 // It may be refused before all of it is sent.
                 let _ = client.stream.write_all(piece).await;
             }
@@ -76,7 +78,7 @@ async fn no_smuggled_request_reaches_a_replica() {
             let reply = client.reply().await.unwrap_or_else(|error| panic!("{name}: {error}"));
             assert!(matches!(reply.status, 400 | 501), "{name}: {}", reply.head);
             if !is_about_hosts {
-                assert_eq!(client.rest().await, b"", "{name}: the connection goes on");
+                assert_eq!(client.rest().await, b"", "{name}: the connection stays open");
             }
         }
     }
@@ -100,6 +102,7 @@ async fn a_body_that_turns_out_malformed_ends_both_connections() {
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n").await;
@@ -110,31 +113,33 @@ async fn a_body_that_turns_out_malformed_ends_both_connections() {
 }
 
 #[tokio::test]
-async fn a_violation_is_not_answered_in_the_middle_of_a_response() {
+async fn a_violation_gets_no_error_page_in_the_middle_of_a_response() {
     let address = raw(|mut stream| async move {
         let _ = read_head(&mut stream).await;
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nsome").await.unwrap();
         let _ = tokio::io::AsyncReadExt::read_u8(&mut stream).await;
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    let mut begun = Vec::new();
-    while !begun.ends_with(b"\r\n\r\nsome") {
-        begun.extend(client.exactly(1).await.unwrap());
+    let mut response_start = Vec::new();
+    while !response_start.ends_with(b"\r\n\r\nsome") {
+        response_start.extend(client.exactly(1).await.unwrap());
     }
     client.send("\n").await;
     assert_eq!(String::from_utf8_lossy(&client.rest().await), "", "it would be taken for the rest of the body");
 }
 
 #[tokio::test]
-async fn a_violation_behind_a_whole_request_is_not_that_requests_answer() {
+async fn a_violation_after_a_complete_request_does_not_become_its_response() {
     let address = raw(|mut stream| async move {
         let _ = read_head(&mut stream).await;
         let _ = tokio::io::AsyncReadExt::read_u8(&mut stream).await;
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
@@ -145,83 +150,87 @@ async fn a_violation_behind_a_whole_request_is_not_that_requests_answer() {
 
 /// A replica's behaviour for a request whose body turns out to be malformed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Replica {
+enum ReplicaState {
     /// It waits for the body's end.
     Waits,
-    /// It has begun a response, and ends it when there is no more of the body.
-    IsInside,
-    /// It has given a whole response, and has not looked at the body.
-    HasAnswered,
+    /// It has started a response, and finishes it when the request body stops.
+    IsResponding,
+    /// It has sent a complete response without reading the body.
+    HasResponded,
 }
 
-/// Everything that the replica got and that the client got.
-async fn malformed_chunk(replica: Replica, rest: &'static str) -> (String, String) {
-    let (seen, mut sees) = tokio::sync::mpsc::unbounded_channel();
+/// Sends a chunked request that continues with `rest`. Returns all that the replica and the client received.
+async fn malformed_chunk(replica: ReplicaState, rest: &'static str) -> (String, String) {
+    let (seen, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     let address = raw(move |mut stream| {
         let seen = seen.clone();
         async move {
-            let mut got = read_head(&mut stream).await.unwrap().into_bytes();
+            let mut received = read_head(&mut stream).await.unwrap().into_bytes();
             match replica {
-                Replica::Waits => {}
-                Replica::IsInside => {
+                ReplicaState::Waits => {}
+                ReplicaState::IsResponding => {
                     stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\nhalf").await.unwrap()
                 }
-                Replica::HasAnswered => {
+                ReplicaState::HasResponded => {
                     stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nwhole").await.unwrap();
                 }
             }
             // A reset also counts as a close.
-            let _ = stream.read_to_end(&mut got).await;
+            let _ = stream.read_to_end(&mut received).await;
             let _ = stream.write_all(b"half").await;
-            seen.send(String::from_utf8(got).unwrap()).unwrap();
+            seen.send(String::from_utf8(received).unwrap()).unwrap();
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n").await;
-    let mut got = Vec::new();
-    let begun: &[u8] = match replica {
-        Replica::Waits => b"",
-        Replica::IsInside => b"half",
-        Replica::HasAnswered => b"whole",
+
+    let mut received = Vec::new();
+    let response_start: &[u8] = match replica {
+        ReplicaState::Waits => b"",
+        ReplicaState::IsResponding => b"half",
+        ReplicaState::HasResponded => b"whole",
     };
-    if replica == Replica::Waits {
+    if replica == ReplicaState::Waits {
         until("it is in flight", || !traffic(&plane).in_flight.is_empty()).await;
     }
-    while !got.ends_with(begun) {
-        got.extend(client.exactly(1).await.unwrap());
+    while !received.ends_with(response_start) {
+        received.extend(client.exactly(1).await.unwrap());
     }
+
     // It may be closed already.
     let _ = client.stream.write_all(rest.as_bytes()).await;
-    got.extend(client.rest().await);
-    let seen = tokio::time::timeout(DEADLINE, sees.recv()).await.unwrap().unwrap();
-    (seen, String::from_utf8(got).unwrap())
+    received.extend(client.rest().await);
+
+    let seen = tokio::time::timeout(DEADLINE, receiver.recv()).await.unwrap().unwrap();
+    (seen, String::from_utf8(received).unwrap())
 }
 
 #[tokio::test]
 async fn a_request_with_a_malformed_chunk_has_one_response_at_most() {
-    for replica in [Replica::Waits, Replica::IsInside, Replica::HasAnswered] {
+    for replica in [ReplicaState::Waits, ReplicaState::IsResponding, ReplicaState::HasResponded] {
         for rest in ["0x\r\n\r\n", "0x\r\n\r\nGET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n"] {
-            let (seen, got) = malformed_chunk(replica, rest).await;
-            let all = format!("{replica:?}, {rest:?}: the replica got {seen:?}, the client {got:?}");
-            assert_eq!(got.matches("HTTP/1.1 ").count(), 1, "{all}");
+            let (seen, received) = malformed_chunk(replica, rest).await;
+            let context = format!("{replica:?}, {rest:?}: the replica got {seen:?}, the client {received:?}");
+            assert_eq!(received.matches("HTTP/1.1 ").count(), 1, "{context}");
             let (status, end) = match replica {
-                Replica::Waits => ("HTTP/1.1 400 ", ""),
-                Replica::IsInside => ("HTTP/1.1 200 ", "halfhalf"),
-                Replica::HasAnswered => ("HTTP/1.1 200 ", "whole"),
+                ReplicaState::Waits => ("HTTP/1.1 400 ", ""),
+                ReplicaState::IsResponding => ("HTTP/1.1 200 ", "halfhalf"),
+                ReplicaState::HasResponded => ("HTTP/1.1 200 ", "whole"),
             };
-            assert!(got.starts_with(status) && got.ends_with(end), "{all}");
-            assert!(!seen.contains("smuggled") && !seen.ends_with("0\r\n\r\n"), "{all}");
+            assert!(received.starts_with(status) && received.ends_with(end), "{context}");
+            assert!(!seen.contains("smuggled") && !seen.ends_with("0\r\n\r\n"), "{context}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_malformed_chunk_that_comes_with_the_head_is_answered_once() {
+async fn a_malformed_chunk_that_arrives_with_the_head_gets_one_response() {
     let plane = proxy(&[(1, nobody().await)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n0x\r\n\r\n").await;
-    let got = String::from_utf8(client.rest().await).unwrap();
-    assert!(got.starts_with("HTTP/1.1 400 ") && got.matches("HTTP/1.1 ").count() == 1, "{got}");
+    let received = String::from_utf8(client.rest().await).unwrap();
+    assert!(received.starts_with("HTTP/1.1 400 ") && received.matches("HTTP/1.1 ").count() == 1, "{received}");
 }

@@ -30,14 +30,14 @@ fn with_settings(tables: Tables, settings: ProxySettings) -> Tables {
     Tables { ingress: Some(Arc::new(Ingress { settings, ..Ingress::default() })), ..tables }
 }
 
-async fn started(tables: Tables) -> DataPlane {
+async fn proxy_with(tables: Tables) -> DataPlane {
     let plane = start(1, limits());
     plane.apply(Arc::new(tables)).await;
     plane
 }
 
 /// Sends a request on a new connection. `line` is the method and the target.
-async fn ask(plane: &DataPlane, line: &str, fields: &str) -> Reply {
+async fn send_request(plane: &DataPlane, line: &str, fields: &str) -> Reply {
     let mut client = Client::connect(plane).await;
     client.send(format!("{line} HTTP/1.1\r\nHost: a\r\n{fields}\r\n")).await;
     client.reply_to(line.starts_with("HEAD")).await.unwrap()
@@ -62,7 +62,8 @@ async fn a_proxy_header_sets_the_client_only_from_a_listed_source() {
         let settings = ProxySettings { proxy_protocol: [network.parse().unwrap()].into(), ..ProxySettings::default() };
         with_settings(tables.clone(), settings)
     };
-    let plane = started(from("127.0.0.1/32")).await;
+
+    let plane = proxy_with(from("127.0.0.1/32")).await;
     for (header, expected) in [(V1, "192.0.2.7"), (V2, "192.0.2.8"), (b"".as_slice(), "127.0.0.1")] {
         let mut client = Client::connect(&plane).await;
         for byte in header {
@@ -86,11 +87,11 @@ async fn a_proxy_header_sets_the_client_only_from_a_listed_source() {
 async fn a_proxy_that_the_cluster_trusts_reports_the_client_and_gets_hsts() {
     let tables = with_edge(mirror().await, Edge { hsts: Some(Duration::from_secs(9)), ..Edge::default() });
     let fields = "X-Forwarded-For: 192.0.2.7\r\nX-Forwarded-Proto: https\r\n";
-    let plane = started(tables.clone()).await;
-    assert_eq!(ask(&plane, "GET /", fields).await.header("strict-transport-security"), None);
+    let plane = proxy_with(tables.clone()).await;
+    assert_eq!(send_request(&plane, "GET /", fields).await.header("strict-transport-security"), None);
     let trusted_proxies = ["127.0.0.1/32".parse().unwrap()].into();
     plane.apply(Arc::new(with_settings(tables, ProxySettings { trusted_proxies, ..ProxySettings::default() }))).await;
-    let reply = ask(&plane, "GET /", fields).await;
+    let reply = send_request(&plane, "GET /", fields).await;
     assert_eq!(reply.header("strict-transport-security"), Some("max-age=9"));
     assert!(reply.text().contains("x-forwarded-for: 192.0.2.7, 127.0.0.1\n"));
 }
@@ -101,9 +102,9 @@ async fn the_health_path_fails_while_the_node_drains_and_requests_are_still_serv
     for (is_draining, status) in [(false, 200), (true, 503)] {
         let settings = ProxySettings { health_path: Some("/up".to_owned()), ..ProxySettings::default() };
         let ingress = Some(Arc::new(Ingress { settings, is_draining, ..Ingress::default() }));
-        let plane = started(Tables { ingress, ..tables.clone() }).await;
-        assert_eq!(ask(&plane, "GET /up", "").await.status, status);
-        assert_eq!(ask(&plane, "GET /up/x", "").await.text(), "web");
+        let plane = proxy_with(Tables { ingress, ..tables.clone() }).await;
+        assert_eq!(send_request(&plane, "GET /up", "").await.status, status);
+        assert_eq!(send_request(&plane, "GET /up/x", "").await.text(), "web");
     }
 }
 
@@ -114,13 +115,13 @@ async fn browsers_get_the_custom_pages_and_other_clients_the_reason() {
     let deny = ["127.0.0.1/32".parse().unwrap()].into();
     let tables = with_edge(named("web").await, Edge { error_pages, deny, ..Edge::default() });
     let ingress = Some(Arc::new(Ingress { maintenance: [service()].into(), ..Ingress::default() }));
-    let plane = started(Tables { ingress, ..tables.clone() }).await;
-    let reply = ask(&plane, "GET /", "Accept: text/html\r\n").await;
+    let plane = proxy_with(Tables { ingress, ..tables.clone() }).await;
+    let reply = send_request(&plane, "GET /", "Accept: text/html\r\n").await;
     assert_eq!((reply.status, reply.header("retry-after")), (503, Some("60")));
     assert_eq!(reply.text(), format!("back soon {}", reply.header("x-request-id").unwrap()));
-    assert!(ask(&plane, "GET /", "Accept: application/json\r\n").await.text().contains("\"maintenance\""));
+    assert!(send_request(&plane, "GET /", "Accept: application/json\r\n").await.text().contains("\"maintenance\""));
     plane.apply(Arc::new(tables)).await;
-    assert_eq!(ask(&plane, "GET /", "Accept: text/html\r\n").await.text(), "denied");
+    assert_eq!(send_request(&plane, "GET /", "Accept: text/html\r\n").await.text(), "denied");
 }
 
 #[tokio::test]
@@ -136,6 +137,7 @@ async fn forward_auth_decides_on_each_request_and_is_the_only_source_of_the_iden
         response.body(Full::new(Bytes::from(seen))).unwrap()
     })
     .await;
+
     let auth = ForwardAuth {
         project: Some(Label::new("sso").unwrap()),
         service: Label::new("auth").unwrap(),
@@ -146,29 +148,31 @@ async fn forward_auth_decides_on_each_request_and_is_the_only_source_of_the_iden
     let mut tables = with_edge(mirror().await, edge);
     let mut verifier = upstream(&[(2, verifier)]);
     tables.services.insert("sso/auth".parse().unwrap(), Arc::new(verifier.clone()));
-    let plane = started(tables.clone()).await;
-    assert_eq!(ask(&plane, "GET /", "Cookie: ann\r\n").await.status, 502, "it is not internal");
+    let plane = proxy_with(tables.clone()).await;
+    assert_eq!(send_request(&plane, "GET /", "Cookie: ann\r\n").await.status, 502, "it is not internal");
 
     verifier.endpoint.internal = true;
     tables.services.insert("sso/auth".parse().unwrap(), Arc::new(verifier));
     plane.apply(Arc::new(tables)).await;
-    let denied = ask(&plane, "DELETE /a/../b?c", "").await;
+    let denied = send_request(&plane, "DELETE /a/../b?c", "").await;
     assert_eq!((denied.status, denied.header("location"), denied.text()), (302, Some("/login"), "/verify DELETE /b?c"));
-    let passed = ask(&plane, "GET /", "Cookie: ann\r\nRemote-User: root\r\nConnection: remote-user\r\n").await;
+    let passed = send_request(&plane, "GET /", "Cookie: ann\r\nRemote-User: root\r\nConnection: remote-user\r\n").await;
     assert!(passed.text().contains("remote-user: ann\n") && !passed.text().contains("x-other"), "{}", passed.text());
     for (line, fields) in [
         ("GET /", "Cookie: guest\r\nRemote_User: root\r\n"),
         ("OPTIONS /", "Origin: https://b\r\nAccess-Control-Request-Method: PUT\r\nRemote-User: root\r\n"),
     ] {
-        let reply = ask(&plane, line, fields).await;
+        let reply = send_request(&plane, line, fields).await;
         assert!(reply.status == 200 && !reply.text().contains("root"), "{}", reply.text());
     }
-    for more in NOT_IN_A_PREFLIGHT {
-        let fields = format!("Origin: https://b\r\nAccess-Control-Request-Method: PUT\r\n{more}");
-        assert_eq!(ask(&plane, "OPTIONS /", &fields).await.status, 302, "{more}");
+
+    for extra_fields in NOT_IN_A_PREFLIGHT {
+        let fields = format!("Origin: https://b\r\nAccess-Control-Request-Method: PUT\r\n{extra_fields}");
+        assert_eq!(send_request(&plane, "OPTIONS /", &fields).await.status, 302, "{extra_fields}");
     }
+
     for (path, status) in [("/a/..%5Cb", 400), ("/a/%2e%2e%2fb", 400), ("/a%2F.%2Fb", 400), ("/a%2F..b", 200)] {
-        assert_eq!(ask(&plane, &format!("GET {path}"), "Cookie: ann\r\n").await.status, status, "{path}");
+        assert_eq!(send_request(&plane, &format!("GET {path}"), "Cookie: ann\r\n").await.status, status, "{path}");
     }
 }
 
@@ -176,15 +180,22 @@ async fn forward_auth_decides_on_each_request_and_is_the_only_source_of_the_iden
 async fn basic_auth_passes_the_user_name_and_exempts_only_preflights() {
     let hash = bcrypt::hash_with_salt("secret", 4, [3; 16]).unwrap();
     let basic_auth = vec![format!("ann:{hash}").parse().unwrap()];
-    let plane = started(with_edge(mirror().await, Edge { basic_auth, allow_preflight: true, ..Edge::default() })).await;
-    let reply = ask(&plane, "GET /", "Authorization: Basic YW5uOnNlY3JldA==\r\nX-Forwarded-User: root\r\n").await;
+    let plane =
+        proxy_with(with_edge(mirror().await, Edge { basic_auth, allow_preflight: true, ..Edge::default() })).await;
+    let reply =
+        send_request(&plane, "GET /", "Authorization: Basic YW5uOnNlY3JldA==\r\nX-Forwarded-User: root\r\n").await;
     assert!(reply.text().contains("x-forwarded-user: ann\n") && !reply.text().contains("root"), "{}", reply.text());
     let preflight = "Origin: https://b\r\nAccess-Control-Request-Method: PUT\r\n";
-    assert_eq!(ask(&plane, "OPTIONS /", preflight).await.status, 200);
-    assert_eq!(ask(&plane, "OPTIONS /", "").await.status, 401);
-    assert_eq!(ask(&plane, "GET /", preflight).await.status, 401);
-    for more in NOT_IN_A_PREFLIGHT {
-        assert_eq!(ask(&plane, "OPTIONS /", &format!("{preflight}{more}")).await.status, 401, "{more}");
+    assert_eq!(send_request(&plane, "OPTIONS /", preflight).await.status, 200);
+    assert_eq!(send_request(&plane, "OPTIONS /", "").await.status, 401);
+    assert_eq!(send_request(&plane, "GET /", preflight).await.status, 401);
+
+    for extra_fields in NOT_IN_A_PREFLIGHT {
+        assert_eq!(
+            send_request(&plane, "OPTIONS /", &format!("{preflight}{extra_fields}")).await.status,
+            401,
+            "{extra_fields}"
+        );
     }
 }
 
@@ -192,7 +203,7 @@ async fn basic_auth_passes_the_user_name_and_exempts_only_preflights() {
 async fn each_port_of_a_replica_has_its_own_connections() {
     let port = named("second").await.port();
     let port_routes = vec![PortRoute { domain: None, path: "/ws".to_owned(), port, protocol: Protocol::Http1 }];
-    let plane = started(with_edge(named("first").await, Edge { port_routes, ..Edge::default() })).await;
+    let plane = proxy_with(with_edge(named("first").await, Edge { port_routes, ..Edge::default() })).await;
     let mut client = Client::connect(&plane).await;
     for (path, expected) in [("/", "first"), ("/ws/x", "second"), ("/wsx", "first"), ("/ws", "second")] {
         assert_eq!(client.get(path).await.text(), expected);
@@ -208,7 +219,9 @@ async fn an_https_replica_receives_large_bodies_on_one_connection() {
     let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
     let config = ServerConfig::builder().with_no_client_auth();
     let config = config.with_single_cert(vec![issued.cert.der().clone()], key.into()).unwrap();
-    let (acceptor, connections) = (TlsAcceptor::from(Arc::new(config)), Count::default());
+
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let connections = Count::default();
     let counted = connections.clone();
     let address = raw(move |stream| {
         counted.add(1);
@@ -224,9 +237,10 @@ async fn an_https_replica_receives_large_bodies_on_one_connection() {
         }
     })
     .await;
+
     let mut web = upstream(&[(1, address)]);
     web.backends[0].protocol = Protocol::Https;
-    let plane = started(tables_with(web)).await;
+    let plane = proxy_with(tables_with(web)).await;
     let mut client = Client::connect(&plane).await;
     assert_eq!(client.get("/").await.text(), "0");
     client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {BODY_BYTES}\r\n\r\n")).await;
@@ -242,8 +256,9 @@ async fn a_stripped_prefix_is_restored_in_redirects_to_the_same_host() {
         response.body(Full::new(Bytes::new())).unwrap()
     })
     .await;
+
     let edge = Edge { strip_prefix: Some("/app".to_owned()), rewrite_location: true, ..Edge::default() };
-    let plane = started(with_edge(address, edge)).await;
+    let plane = proxy_with(with_edge(address, edge)).await;
     for (line, location, expected) in [
         ("GET /app/x", "/login?next=/", "/app/login?next=/"),
         ("GET /app/x", "https://A/login", "https://A/app/login"),
@@ -252,7 +267,10 @@ async fn a_stripped_prefix_is_restored_in_redirects_to_the_same_host() {
         ("GET /app/x", "login", "login"),
         ("GET /other", "/login", "/login"),
     ] {
-        assert_eq!(ask(&plane, line, &format!("X-To: {location}\r\n")).await.header("location"), Some(expected));
+        assert_eq!(
+            send_request(&plane, line, &format!("X-To: {location}\r\n")).await.header("location"),
+            Some(expected)
+        );
     }
 }
 
@@ -263,9 +281,9 @@ async fn responses_without_the_whole_body_vary_like_the_whole_one() {
         response.body(Full::new(Bytes::from(vec![b'x'; 2000]))).unwrap()
     })
     .await;
-    let plane = started(with_edge(address, Edge { compress: true, ..Edge::default() })).await;
+    let plane = proxy_with(with_edge(address, Edge { compress: true, ..Edge::default() })).await;
     for line in ["HEAD /200", "GET /206", "GET /304"] {
-        let reply = ask(&plane, line, "Accept-Encoding: gzip\r\n").await;
+        let reply = send_request(&plane, line, "Accept-Encoding: gzip\r\n").await;
         assert_eq!((reply.header("vary"), reply.header("content-encoding")), (Some("accept-encoding"), None), "{line}");
     }
 }
@@ -273,15 +291,16 @@ async fn responses_without_the_whole_body_vary_like_the_whole_one() {
 #[tokio::test]
 async fn the_health_path_fails_while_the_proxy_stops() {
     let settings = ProxySettings { health_path: Some("/up".to_owned()), ..ProxySettings::default() };
-    let plane = started(with_settings(with_edge(named("web").await, Edge::default()), settings)).await;
+    let plane = proxy_with(with_settings(with_edge(named("web").await, Edge::default()), settings)).await;
     plane.end_keep_alive().await;
-    assert_eq!(ask(&plane, "GET /up", "").await.status, 503);
-    assert_eq!(ask(&plane, "GET /", "").await.text(), "web");
+    assert_eq!(send_request(&plane, "GET /up", "").await.status, 503);
+    assert_eq!(send_request(&plane, "GET /", "").await.text(), "web");
 }
 
 /// Adds `forward_auth` to `edge`, with `shop/auth` as the authorization service.
 fn with_auth(backend: SocketAddr, edge: Edge, verifier: Upstream) -> Tables {
     let copy_headers = ["authorization".to_owned()].into();
+
     let auth = ForwardAuth { project: None, service: Label::new("auth").unwrap(), path: "/".to_owned(), copy_headers };
     let mut tables = with_edge(backend, Edge { forward_auth: Some(Box::new(auth)), ..edge });
     tables.services.insert("shop/auth".parse().unwrap(), Arc::new(verifier));
@@ -296,11 +315,12 @@ async fn the_authorization_service_receives_the_credentials_and_only_the_real_cl
         Response::builder().header("authorization", seen).body(Full::new(Bytes::new())).unwrap()
     })
     .await;
+
     let tables = with_auth(mirror().await, Edge::default(), upstream(&[(2, verifier)]));
     let trusted_proxies = ["127.0.0.1/32".parse().unwrap()].into();
-    let plane = started(with_settings(tables, ProxySettings { trusted_proxies, ..ProxySettings::default() })).await;
+    let plane = proxy_with(with_settings(tables, ProxySettings { trusted_proxies, ..ProxySettings::default() })).await;
     let fields = "Authorization: token\r\nX-Forwarded-For: 10.0.0.1, 192.0.2.7\r\nX-Real-IP: 10.0.0.1\r\n";
-    let reply = ask(&plane, "GET /", fields).await;
+    let reply = send_request(&plane, "GET /", fields).await;
     let received: Vec<&str> = reply.text().lines().filter(|line| line.starts_with("authorization:")).collect();
     assert_eq!(received, ["authorization: token|192.0.2.7|192.0.2.7"]);
 }
@@ -311,14 +331,14 @@ async fn denials_and_failures_of_forward_auth_have_the_headers_and_pages_of_the_
     let mut edge = Edge { error_pages: [("503".to_owned(), "later".to_owned())].into(), ..Edge::default() };
     edge.headers.response.set.insert("access-control-allow-origin".to_owned(), "*".to_owned());
     let web = named("web").await;
-    let plane = started(with_auth(web, edge.clone(), upstream(&[(2, verifier)]))).await;
-    let denied = ask(&plane, "GET /", "").await;
+    let plane = proxy_with(with_auth(web, edge.clone(), upstream(&[(2, verifier)]))).await;
+    let denied = send_request(&plane, "GET /", "").await;
     assert_eq!((denied.status, denied.header("access-control-allow-origin")), (401, Some("*")));
 
     plane.apply(Arc::new(with_auth(web, edge, Upstream { absence: Absence::Stopped, ..upstream(&[]) }))).await;
-    let failed = ask(&plane, "GET /", "Accept: text/html\r\n").await;
+    let failed = send_request(&plane, "GET /", "Accept: text/html\r\n").await;
     assert_eq!((failed.status, failed.text()), (503, "later"));
-    let failed = ask(&plane, "GET /", "").await;
+    let failed = send_request(&plane, "GET /", "").await;
     assert!(failed.text().contains("shop/web did not respond (service_stopped)"), "{}", failed.text());
 }
 
@@ -330,16 +350,18 @@ async fn a_replica_receives_requests_on_the_ports_of_its_own_revision() {
         port: address.port(),
         protocol: Protocol::Http1,
     };
-    let (main, old, new) = (named("main").await, named("old").await, named("new").await);
+    let main = named("main").await;
+    let old = named("old").await;
+    let new = named("new").await;
     let port_routes = vec![route(Some("a"), "/ws", new), route(None, "/new", new)];
     let edge = Edge { port_routes, ..Edge::default() };
     let before = Rewrite { port_routes: Some(vec![route(None, "/ws/v1", old)]), ..Rewrite::default() };
     for (revision, expected) in [(1, ["main", "old", "main", "main"]), (2, ["new", "new", "new", "main"])] {
         let rewrites = BTreeMap::from([(Revision(1), before.clone())]);
         let web = Upstream { edge: edge.clone(), rewrites, ..upstream(&[(revision, main)]) };
-        let plane = started(tables_with(web)).await;
+        let plane = proxy_with(tables_with(web)).await;
         for (line, expected) in ["GET /ws", "GET /ws/v1/x", "GET /new", "GET /"].into_iter().zip(expected) {
-            assert_eq!(ask(&plane, line, "").await.text(), expected, "{revision} {line}");
+            assert_eq!(send_request(&plane, line, "").await.text(), expected, "{revision} {line}");
         }
     }
 }

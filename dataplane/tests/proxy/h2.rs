@@ -18,33 +18,33 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-use crate::tls::{Authority, Shown, config, connect, start_with, trusting};
+use crate::tls::{TestCa, TlsTables, config, connect, start_with, trusting};
 use crate::world::*;
 
-/// A client's connection.
-struct Speaker {
-    client: SendRequest<Bytes>,
+/// An HTTP/2 client connection.
+struct H2Client {
+    sender: SendRequest<Bytes>,
     /// Yields the connection's final result.
     connection: JoinHandle<Result<(), h2::Error>>,
 }
 
-impl Speaker {
-    async fn on<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(stream: S) -> Speaker {
+impl H2Client {
+    async fn on<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(stream: S) -> H2Client {
         let (client, connection) = h2::client::handshake(stream).await.unwrap();
-        Speaker { client: client.ready().await.unwrap(), connection: tokio::spawn(connection) }
+        H2Client { sender: client.ready().await.unwrap(), connection: tokio::spawn(connection) }
     }
 
-    /// By prior knowledge, without TLS.
-    async fn connect(plane: &DataPlane) -> Speaker {
-        Speaker::on(TcpStream::connect(plane.addresses()[0]).await.unwrap()).await
+    /// Connects with prior knowledge of HTTP/2, without TLS.
+    async fn connect(plane: &DataPlane) -> H2Client {
+        H2Client::on(TcpStream::connect(plane.addresses()[0]).await.unwrap()).await
     }
 
-    fn ask(&mut self, request: Request<()>) -> ResponseFuture {
-        self.client.send_request(request, true).unwrap().0
+    fn send_request(&mut self, request: Request<()>) -> ResponseFuture {
+        self.sender.send_request(request, true).unwrap().0
     }
 
     async fn get(&mut self, path: &str) -> (StatusCode, HeaderMap, String) {
-        whole(self.ask(request(path)).await.unwrap()).await
+        read_response(self.send_request(request(path)).await.unwrap()).await
     }
 }
 
@@ -52,7 +52,7 @@ fn request(path: &str) -> Request<()> {
     Request::get(format!("http://a.test{path}")).body(()).unwrap()
 }
 
-async fn whole(response: Response<RecvStream>) -> (StatusCode, HeaderMap, String) {
+async fn read_response(response: Response<RecvStream>) -> (StatusCode, HeaderMap, String) {
     let (head, mut body) = response.into_parts();
     let mut text = Vec::new();
     while let Some(data) = body.data().await {
@@ -74,27 +74,30 @@ async fn mirror() -> std::net::SocketAddr {
 }
 
 #[tokio::test]
-async fn a_request_of_http2_reaches_a_replica_as_one_of_http1() {
-    let ca = Authority::new();
+async fn an_http2_request_reaches_a_replica_as_http1() {
+    let ca = TestCa::new();
     let plane = start_with(config());
-    Shown::new(tables_with(upstream(&[(1, mirror().await)])), &ca).apply(&plane).await;
+    TlsTables::new(tables_with(upstream(&[(1, mirror().await)])), &ca).apply(&plane).await;
     let secure = connect(&plane, &trusting(&ca, &["h2", "http/1.1"]), "a.test").await.unwrap();
     assert_eq!(secure.stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
-    for (mut speaker, proto) in [(Speaker::on(secure.stream).await, "https"), (Speaker::connect(&plane).await, "http")]
+    for (mut client, proto) in [(H2Client::on(secure.stream).await, "https"), (H2Client::connect(&plane).await, "http")]
     {
-        let asked = Request::post(format!("{proto}://a.test/x?y")).header("cookie", "a=1").header("cookie", "b=2");
-        let (status, headers, text) = whole(speaker.ask(asked.body(()).unwrap()).await.unwrap()).await;
+        let outgoing = Request::post(format!("{proto}://a.test/x?y")).header("cookie", "a=1").header("cookie", "b=2");
+        let (status, headers, text) =
+            read_response(client.send_request(outgoing.body(()).unwrap()).await.unwrap()).await;
         assert_eq!(status, 200);
         assert!(headers.get("connection").is_none());
         assert!(text.starts_with("POST /x?y\n"), "{text}");
-        for there in ["host: a.test", "cookie: a=1; b=2", "content-length: 0", "x-forwarded-host: a.test"] {
-            assert!(text.contains(&format!("\n{there}\n")), "{there} in {text}");
+        for field in ["host: a.test", "cookie: a=1; b=2", "content-length: 0", "x-forwarded-host: a.test"] {
+            assert!(text.contains(&format!("\n{field}\n")), "{field} in {text}");
         }
         assert!(text.contains(&format!("x-forwarded-proto: {proto}\n")), "{text}");
+
         // Many concurrent requests on the same connection.
-        let answers: Vec<ResponseFuture> = (0..100).map(|number| speaker.ask(request(&format!("/{number}")))).collect();
-        for (number, answer) in answers.into_iter().enumerate() {
-            assert!(whole(answer.await.unwrap()).await.2.starts_with(&format!("GET /{number}\n")));
+        let responses: Vec<ResponseFuture> =
+            (0..100).map(|number| client.send_request(request(&format!("/{number}")))).collect();
+        for (number, response) in responses.into_iter().enumerate() {
+            assert!(read_response(response.await.unwrap()).await.2.starts_with(&format!("GET /{number}\n")));
         }
     }
     until("all are counted", || traffic(&plane).services[&service()].total().requests == 202).await;
@@ -102,23 +105,25 @@ async fn a_request_of_http2_reaches_a_replica_as_one_of_http1() {
 }
 
 #[tokio::test]
-async fn what_could_be_read_in_two_ways_is_refused() {
+async fn ambiguous_and_unsupported_requests_are_refused() {
     let plane = proxy(&[(1, mirror().await)]).await;
-    let mut speaker = Speaker::connect(&plane).await;
+    let mut client = H2Client::connect(&plane).await;
     let other = Request::get("http://a.test/").header("host", "b.test").body(()).unwrap();
-    assert_eq!(speaker.ask(other).await.unwrap().status(), 400);
+    assert_eq!(client.send_request(other).await.unwrap().status(), 400);
     let same = Request::get("http://a.test/").header("host", "A.test").body(()).unwrap();
-    assert_eq!(speaker.ask(same).await.unwrap().status(), 200);
+    assert_eq!(client.send_request(same).await.unwrap().status(), 200);
+
     let mut many = request("/");
     (0..101).for_each(|number| {
         drop(
             many.headers_mut().insert(format!("x-{number}").parse::<http::HeaderName>().unwrap(), "1".parse().unwrap()),
         )
     });
-    assert_eq!(speaker.ask(many).await.unwrap().status(), 431);
+    assert_eq!(client.send_request(many).await.unwrap().status(), 431);
+
     let tunnel = Request::builder().method(Method::CONNECT).uri("a.test:80").body(()).unwrap();
-    assert_eq!(speaker.ask(tunnel).await.unwrap().status(), 405);
-    assert_eq!(speaker.get("/").await.0, 200, "the others are served");
+    assert_eq!(client.send_request(tunnel).await.unwrap().status(), 405);
+    assert_eq!(client.get("/").await.0, 200, "the others are served");
 }
 
 async fn send(body: &mut SendStream<Bytes>, data: &'static str) {
@@ -126,13 +131,14 @@ async fn send(body: &mut SendStream<Bytes>, data: &'static str) {
 }
 
 #[tokio::test]
-async fn both_bodies_go_on_at_once_and_end_with_trailers() {
+async fn both_bodies_are_streamed_concurrently_and_end_with_trailers() {
     // Responds immediately and echoes each chunk as it arrives.
     let address = raw(|mut stream| async move {
         let head = read_head(&mut stream).await.unwrap().to_lowercase();
         assert!(head.contains("transfer-encoding: chunked") && head.contains("\r\nte: trailers"), "{head}");
         stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
         let mut client = Client::on(stream);
+
         for piece in ["one", "two"] {
             assert_eq!(client.exactly(8).await.unwrap(), format!("3\r\n{piece}\r\n").as_bytes());
             client.send(format!("3\r\n{piece}\r\n")).await;
@@ -142,42 +148,48 @@ async fn both_bodies_go_on_at_once_and_end_with_trailers() {
         client.rest().await;
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
-    let mut speaker = Speaker::connect(&plane).await;
-    let asked = Request::post("http://a.test/").header("te", "trailers").body(()).unwrap();
-    let (response, mut body) = speaker.client.send_request(asked, false).unwrap();
-    let mut answer = response.await.unwrap().into_body();
+    let mut client = H2Client::connect(&plane).await;
+    let outgoing = Request::post("http://a.test/").header("te", "trailers").body(()).unwrap();
+    let (response, mut body) = client.sender.send_request(outgoing, false).unwrap();
+    let mut response_body = response.await.unwrap().into_body();
+
     for piece in ["one", "two"] {
         send(&mut body, piece).await;
-        assert_eq!(answer.data().await.unwrap().unwrap(), piece.as_bytes());
+        assert_eq!(response_body.data().await.unwrap().unwrap(), piece.as_bytes());
     }
+
     body.send_trailers(HeaderMap::from_iter([("sum".parse().unwrap(), "7".parse().unwrap())])).unwrap();
-    assert!(answer.data().await.is_none());
-    assert_eq!(answer.trailers().await.unwrap().unwrap()["grpc-status"], "0");
+    assert!(response_body.data().await.is_none());
+    assert_eq!(response_body.trailers().await.unwrap().unwrap()["grpc-status"], "0");
     until("it is counted", || traffic(&plane).services[&service()].total().requests == 1).await;
 }
 
 #[tokio::test]
-async fn a_response_that_breaks_off_is_reset_behind_all_that_came_of_it() {
+async fn a_truncated_response_is_reset_after_its_data() {
     let address = raw(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf").await.unwrap();
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
-    let mut speaker = Speaker::connect(&plane).await;
-    let mut body = speaker.ask(request("/")).await.unwrap().into_body();
+    let mut client = H2Client::connect(&plane).await;
+    let mut body = client.send_request(request("/")).await.unwrap().into_body();
     assert_eq!(body.data().await.unwrap().unwrap(), "half");
     assert!(body.data().await.unwrap().unwrap_err().is_reset());
     until("it is counted", || traffic(&plane).services[&service()].total().cut == 1).await;
 }
 
 #[tokio::test]
-async fn a_replica_that_is_late_or_a_client_that_leaves_ends_one_stream_alone() {
-    let (left, has_left) = (Count::default(), Count::default());
-    let seen = has_left.clone();
+async fn a_timeout_or_a_cancellation_affects_only_its_stream() {
+    let left = Count::default();
+    let closed = Count::default();
+    let seen = closed.clone();
     let address = raw(move |mut stream| {
-        let (left, seen) = (left.clone(), seen.clone());
+        let left = left.clone();
+        let seen = seen.clone();
         async move {
             while let Some(head) = read_head(&mut stream).await {
                 if head.starts_with("GET /quick") {
@@ -189,20 +201,22 @@ async fn a_replica_that_is_late_or_a_client_that_leaves_ends_one_stream_alone() 
         }
     })
     .await;
+
     let plane = start(1, limits());
     let mut slow = upstream(&[(1, address)]);
     slow.response_timeout = Duration::from_millis(300);
     plane.apply(Arc::new(tables_with(slow))).await;
-    let mut speaker = Speaker::connect(&plane).await;
-    let (late, given_up) =
-        (speaker.ask(request("/late")), speaker.client.send_request(request("/left"), true).unwrap());
-    assert_eq!(speaker.get("/quick").await.0, 200);
-    let (response, mut stream) = given_up;
+    let mut client = H2Client::connect(&plane).await;
+
+    let late = client.send_request(request("/late"));
+    let cancelled = client.sender.send_request(request("/left"), true).unwrap();
+    assert_eq!(client.get("/quick").await.0, 200);
+    let (response, mut stream) = cancelled;
     stream.send_reset(Reason::CANCEL);
     drop(response);
     assert_eq!(late.await.unwrap().status(), 504);
-    until("the replica sees both end", || has_left.get() == 2).await;
-    assert_eq!(speaker.get("/quick").await.0, 200);
+    until("the replica sees both end", || closed.get() == 2).await;
+    assert_eq!(client.get("/quick").await.0, 200);
 }
 
 #[tokio::test]
@@ -210,35 +224,37 @@ async fn a_download_completes_after_a_pause_that_exceeds_the_idle_timeouts() {
     const BYTES: usize = 4 << 20;
     let large = serve(|_| async { Response::new(Full::new(Bytes::from(vec![b'x'; BYTES]))) }).await;
     let idle = Duration::from_millis(500);
+
     let plane = start(1, Limits { idle_time_max: idle, body_idle_time_max: idle, ..limits() });
     plane.apply(tables(&[(1, large)])).await;
-    let mut speaker = Speaker::connect(&plane).await;
-    let paused = speaker.ask(request("/")).await.unwrap();
+    let mut client = H2Client::connect(&plane).await;
+    let paused = client.send_request(request("/")).await.unwrap();
     // The pause lasts until the proxy has closed two other connections as idle, one after the other.
     for _ in 0..2 {
         let mut other = Client::connect(&plane).await;
         assert_eq!(other.get("/").await.status, 200);
         assert!(other.rest().await.is_empty());
     }
-    assert_eq!(whole(paused).await.2.len(), BYTES);
+    assert_eq!(read_response(paused).await.2.len(), BYTES);
 }
 
 #[tokio::test]
-async fn a_client_that_takes_nothing_loses_its_stream() {
+async fn the_stream_of_a_client_that_does_not_read_is_reset() {
     let large = serve(|_| async { Response::new(Full::new(Bytes::from(vec![7; 1 << 20]))) }).await;
+
     let plane = start(1, Limits { send_idle_time_max: Duration::from_millis(300), ..limits() });
     plane.apply(tables(&[(1, large)])).await;
-    let mut speaker = Speaker::connect(&plane).await;
-    let mut body = speaker.ask(request("/")).await.unwrap().into_body();
+    let mut client = H2Client::connect(&plane).await;
+    let mut body = client.send_request(request("/")).await.unwrap().into_body();
     // Read up to the window size without releasing capacity.
-    let mut taken = 0;
+    let mut received = 0;
     let error = loop {
         match body.data().await.unwrap() {
-            Ok(data) => taken += data.len(),
+            Ok(data) => received += data.len(),
             Err(error) => break error,
         }
     };
-    assert!(error.is_reset() && taken < 1 << 20);
+    assert!(error.is_reset() && received < 1 << 20);
     until("it is cut", || traffic(&plane).services[&service()].total().cut == 1).await;
 }
 
@@ -247,67 +263,75 @@ async fn a_websocket_over_http2_moves_when_its_replica_leaves() {
     let echo = raw(|mut stream| async move {
         let head = read_head(&mut stream).await.unwrap().to_lowercase();
         assert!(head.starts_with("get /ws http/1.1\r\n") && head.contains("\r\nsec-websocket-key: "), "{head}");
-        let agreed = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+        let switching = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
                       Sec-WebSocket-Accept: x\r\nSec-WebSocket-Protocol: chat\r\n\r\n";
-        stream.write_all(agreed.as_bytes()).await.unwrap();
+        stream.write_all(switching.as_bytes()).await.unwrap();
         let (mut read, mut write) = stream.split();
         let _ = tokio::io::copy(&mut read, &mut write).await;
     })
     .await;
+
     let plane = proxy(&[(1, echo)]).await;
-    let mut speaker = Speaker::connect(&plane).await;
-    until("it is allowed", || speaker.client.is_extended_connect_protocol_enabled()).await;
-    let mut asked = Request::builder().method(Method::CONNECT).uri("http://a.test/ws").body(()).unwrap();
-    asked.extensions_mut().insert(Protocol::from_static("websocket"));
-    let (response, mut body) = speaker.client.send_request(asked, false).unwrap();
+    let mut client = H2Client::connect(&plane).await;
+    until("it is allowed", || client.sender.is_extended_connect_protocol_enabled()).await;
+
+    let mut outgoing = Request::builder().method(Method::CONNECT).uri("http://a.test/ws").body(()).unwrap();
+    outgoing.extensions_mut().insert(Protocol::from_static("websocket"));
+    let (response, mut body) = client.sender.send_request(outgoing, false).unwrap();
     let response = response.await.unwrap();
     assert_eq!(
         (response.status(), &response.headers()["sec-websocket-protocol"]),
         (StatusCode::OK, &"chat".parse().unwrap())
     );
     assert!(!response.headers().contains_key("sec-websocket-accept"));
-    let mut answer = response.into_body();
+
+    let mut response_body = response.into_body();
     send(&mut body, "\x02\x03abc").await;
-    assert_eq!(answer.data().await.unwrap().unwrap(), "\x02\x03abc");
+    assert_eq!(response_body.data().await.unwrap().unwrap(), "\x02\x03abc");
+
     let mut leaving = upstream(&[(2, named("two").await)]);
     leaving.leaving.insert(ReplicaId(1), Duration::ZERO);
     plane.apply(Arc::new(tables_with(leaving))).await;
-    let frame = answer.data().await.unwrap().unwrap();
+    let frame = response_body.data().await.unwrap().unwrap();
     assert_eq!((frame[0], u16::from_be_bytes([frame[2], frame[3]])), (0x88, 1012));
     // The stream may end with an empty chunk.
-    assert!(answer.data().await.is_none_or(|rest| rest.unwrap().is_empty()));
+    assert!(response_body.data().await.is_none_or(|rest| rest.unwrap().is_empty()));
     until("it is counted", || traffic(&plane).services[&service()].total().moved == 1).await;
     // The client's connection is unaffected by events behind the proxy.
-    assert_eq!(speaker.get("/").await.2, "two");
+    assert_eq!(client.get("/").await.2, "two");
 }
 
 #[tokio::test]
-async fn a_proxy_that_ends_says_goaway_and_lets_streams_finish() {
-    let (go, gone) = tokio::sync::watch::channel(false);
+async fn a_stopping_proxy_sends_goaway_and_lets_streams_finish() {
+    let (release, released) = tokio::sync::watch::channel(false);
     let address = raw(move |mut stream| {
-        let mut gone = gone.clone();
+        let mut released = released.clone();
         async move {
             read_head(&mut stream).await.unwrap();
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\no").await.unwrap();
-            gone.wait_for(|gone| *gone).await.unwrap();
+            released.wait_for(|released| *released).await.unwrap();
             stream.write_all(b"k").await.unwrap();
             let _ = stream.read_u8().await;
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
-    let (mut busy, idle) = (Speaker::connect(&plane).await, Speaker::connect(&plane).await);
-    let answer = busy.ask(request("/")).await.unwrap();
-    let ending = tokio::spawn(plane.clone().shutdown(DEADLINE));
-    drop(idle.client);
+    let mut busy = H2Client::connect(&plane).await;
+    let idle = H2Client::connect(&plane).await;
+    let response = busy.send_request(request("/")).await.unwrap();
+
+    let shutdown = tokio::spawn(plane.clone().shutdown(DEADLINE));
+    drop(idle.sender);
     idle.connection.await.unwrap().unwrap();
     // A successor waits for that, and not for the end of the requests in progress.
     until("no request is given to a replica any more", || !legacy(&plane).is_choosing).await;
-    go.send(true).unwrap();
-    assert_eq!(whole(answer).await.2, "ok");
-    drop(busy.client);
+
+    release.send(true).unwrap();
+    assert_eq!(read_response(response).await.2, "ok");
+    drop(busy.sender);
     busy.connection.await.unwrap().unwrap();
-    ending.await.unwrap();
+    shutdown.await.unwrap();
     let total = traffic(&plane).services[&service()].total();
     assert_eq!((total.requests, total.cut), (1, 0));
 }
@@ -316,10 +340,10 @@ async fn a_proxy_that_ends_says_goaway_and_lets_streams_finish() {
 async fn an_idle_connection_is_closed_and_pings_do_not_keep_it() {
     let plane = start(1, Limits { idle_time_max: Duration::from_millis(300), ..limits() });
     plane.apply(tables(&[(1, named("one").await)])).await;
-    let mut speaker = Speaker::connect(&plane).await;
-    assert_eq!(speaker.get("/").await.2, "one");
-    tokio::time::timeout(DEADLINE, speaker.connection).await.unwrap().unwrap().unwrap();
-    assert!(speaker.client.ready().await.is_err());
+    let mut client = H2Client::connect(&plane).await;
+    assert_eq!(client.get("/").await.2, "one");
+    tokio::time::timeout(DEADLINE, client.connection).await.unwrap().unwrap().unwrap();
+    assert!(client.sender.ready().await.is_err());
 }
 
 #[tokio::test]
@@ -328,7 +352,7 @@ async fn the_access_log_names_http2() {
     let path = directory.path().join("log");
     let plane = start_with(Config { access_log: AccessLog::File(path.clone()), ..config() });
     plane.apply(tables(&[(1, named("one").await)])).await;
-    Speaker::connect(&plane).await.get("/x").await;
+    H2Client::connect(&plane).await.get("/x").await;
     let text = || std::fs::read_to_string(&path).unwrap_or_default();
     until("it is written", || text().ends_with('\n')).await;
     let line: serde_json::Value = serde_json::from_str(&text()).unwrap();
@@ -336,27 +360,27 @@ async fn the_access_log_names_http2() {
 }
 
 #[tokio::test]
-async fn a_session_stays_at_its_replica_over_http2_whose_cookies_come_in_crumbs() {
-    let ca = Authority::new();
+async fn a_sticky_session_works_with_split_http2_cookie_fields() {
+    let ca = TestCa::new();
     let plane = start_with(config());
     let mut upstream = upstream(&[(1, named("one").await), (2, named("two").await), (3, named("three").await)]);
     upstream.edge.sticky = Sticky::Cookie;
-    Shown::new(tables_with(upstream), &ca).apply(&plane).await;
+    TlsTables::new(tables_with(upstream), &ca).apply(&plane).await;
     let secure = connect(&plane, &trusting(&ca, &["h2"]), "a.test").await.unwrap();
-    let mut speaker = Speaker::on(secure.stream).await;
-    let (_, headers, first) = speaker.get("/").await;
+    let mut client = H2Client::on(secure.stream).await;
+    let (_, headers, first) = client.get("/").await;
     let (session, attributes) = headers["set-cookie"].to_str().unwrap().split_once("; ").unwrap();
     assert_eq!(attributes, "Path=/; HttpOnly; SameSite=Lax; Secure");
     for _ in 0..10 {
         let request = Request::get("https://a.test/").header("cookie", "theme=dark").header("cookie", session);
-        let (_, headers, text) = whole(speaker.ask(request.body(()).unwrap()).await.unwrap()).await;
+        let (_, headers, text) = read_response(client.send_request(request.body(()).unwrap()).await.unwrap()).await;
         assert_eq!((text, headers.get("set-cookie")), (first.clone(), None));
     }
 }
 
 /// Starts a request whose body has no declared length.
-fn upload(speaker: &mut Speaker, path: &str) -> (ResponseFuture, SendStream<Bytes>) {
-    speaker.client.send_request(Request::post(format!("http://a.test{path}")).body(()).unwrap(), false).unwrap()
+fn upload(client: &mut H2Client, path: &str) -> (ResponseFuture, SendStream<Bytes>) {
+    client.sender.send_request(Request::post(format!("http://a.test{path}")).body(()).unwrap(), false).unwrap()
 }
 
 /// A server that responds with the length of the request body, and counts its bytes as they arrive. It never reads the
@@ -384,19 +408,22 @@ async fn counting(received: &Count) -> std::net::SocketAddr {
 #[tokio::test]
 async fn the_window_of_an_upload_grows_beside_idle_connections() {
     let received = Count::default();
+
     let plane = proxy(&[(1, counting(&received).await)]).await;
     let mut idle = Vec::new();
     for _ in 0..40 {
-        let mut speaker = Speaker::connect(&plane).await;
-        assert_eq!(speaker.get("/").await.0, 200);
-        idle.push(speaker);
+        let mut client = H2Client::connect(&plane).await;
+        assert_eq!(client.get("/").await.0, 200);
+        idle.push(client);
     }
-    let mut speaker = Speaker::connect(&plane).await;
-    assert_eq!(speaker.get("/").await.0, 200);
-    let (response, mut body) = upload(&mut speaker, "/");
+    let mut client = H2Client::connect(&plane).await;
+    assert_eq!(client.get("/").await.0, 200);
+    let (response, mut body) = upload(&mut client, "/");
     body.reserve_capacity(1 << 20);
     assert!(body.capacity() <= 65_535, "nothing has been consumed yet");
-    let (chunk, mut sent) = (Bytes::from(vec![7; 512 << 10]), 0_u64);
+
+    let chunk = Bytes::from(vec![7; 512 << 10]);
+    let mut sent = 0_u64;
     until("the window exceeds 256 KiB", || {
         body.reserve_capacity(1 << 20);
         let is_large = body.capacity() > 256 << 10;
@@ -408,47 +435,51 @@ async fn the_window_of_an_upload_grows_beside_idle_connections() {
     })
     .await;
     body.send_data(Bytes::new(), true).unwrap();
-    assert_eq!(whole(response.await.unwrap()).await.2, sent.to_string());
+    assert_eq!(read_response(response.await.unwrap()).await.2, sent.to_string());
 }
 
 #[tokio::test]
 async fn a_stalled_upload_does_not_block_the_others_on_its_connection() {
     const BYTES: usize = 256 << 10;
     const UPLOADS: usize = 48;
+
     let plane = proxy(&[(1, counting(&Count::default()).await)]).await;
-    let mut speaker = Speaker::connect(&plane).await;
-    assert_eq!(speaker.get("/").await.0, 200);
+    let mut client = H2Client::connect(&plane).await;
+    assert_eq!(client.get("/").await.0, 200);
     let chunk = Bytes::from(vec![7; BYTES]);
-    let (_response, mut stalled) = upload(&mut speaker, "/stall");
+    let (_response, mut stalled) = upload(&mut client, "/stall");
     // The total exceeds the kernel's socket buffers, so the later uploads run beside a full window.
     for _ in 0..UPLOADS {
         stalled.send_data(chunk.clone(), false).unwrap();
-        let (response, mut body) = upload(&mut speaker, "/");
+        let (response, mut body) = upload(&mut client, "/");
         body.send_data(chunk.clone(), true).unwrap();
         let response = tokio::time::timeout(DEADLINE, response).await.expect("the upload completes");
-        assert_eq!(whole(response.unwrap()).await.2, BYTES.to_string());
+        assert_eq!(read_response(response.unwrap()).await.2, BYTES.to_string());
     }
 }
 
 #[tokio::test]
 async fn a_new_connection_accepts_a_burst_of_small_messages() {
     let plane = proxy(&[(1, counting(&Count::default()).await)]).await;
-    let mut speaker = Speaker::connect(&plane).await;
-    let (response, mut body) = upload(&mut speaker, "/");
+    let mut client = H2Client::connect(&plane).await;
+    let (response, mut body) = upload(&mut client, "/");
     for _ in 0..1000 {
         send(&mut body, "hello").await;
     }
     body.send_data(Bytes::new(), true).unwrap();
-    assert_eq!(whole(response.await.unwrap()).await.2, "5000");
+    assert_eq!(read_response(response.await.unwrap()).await.2, "5000");
 }
 
 #[tokio::test]
 async fn an_upload_that_is_reset_without_an_error_is_not_forwarded_as_complete() {
-    let (started, rest) = (Count::default(), Arc::new(std::sync::OnceLock::<Vec<u8>>::new()));
+    let started = Count::default();
+    let rest = Arc::new(std::sync::OnceLock::<Vec<u8>>::new());
     let address = raw({
-        let (started, rest) = (started.clone(), Arc::clone(&rest));
+        let started = started.clone();
+        let rest = Arc::clone(&rest);
         move |mut stream| {
-            let (started, rest) = (started.clone(), Arc::clone(&rest));
+            let started = started.clone();
+            let rest = Arc::clone(&rest);
             async move {
                 read_head(&mut stream).await.unwrap();
                 let mut client = Client::on(stream);
@@ -459,9 +490,10 @@ async fn an_upload_that_is_reset_without_an_error_is_not_forwarded_as_complete()
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
-    let mut speaker = Speaker::connect(&plane).await;
-    let (_response, mut body) = upload(&mut speaker, "/");
+    let mut client = H2Client::connect(&plane).await;
+    let (_response, mut body) = upload(&mut client, "/");
     send(&mut body, "half").await;
     until("the replica has the first chunk", || started.get() == 1).await;
     body.send_reset(Reason::NO_ERROR);
@@ -478,16 +510,17 @@ async fn a_stream_is_not_reset_immediately_after_an_early_response() {
         let _ = stream.read_u8().await;
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
-    let mut speaker = Speaker::connect(&plane).await;
-    let began = Instant::now();
-    let (response, mut body) = upload(&mut speaker, "/");
-    let (status, _, text) = whole(response.await.unwrap()).await;
+    let mut client = H2Client::connect(&plane).await;
+    let started_at = Instant::now();
+    let (response, mut body) = upload(&mut client, "/");
+    let (status, _, text) = read_response(response.await.unwrap()).await;
     assert_eq!((status, text.as_str()), (StatusCode::UNAUTHORIZED, "no"));
     send(&mut body, "0000").await;
     let reset = tokio::time::timeout(DEADLINE, poll_fn(|context| body.poll_reset(context))).await;
     assert_eq!(reset.expect("an unfinished request is reset").unwrap(), Reason::NO_ERROR);
-    assert!(began.elapsed() >= Duration::from_secs(1));
+    assert!(started_at.elapsed() >= Duration::from_secs(1));
 }
 
 #[tokio::test]
@@ -504,6 +537,7 @@ async fn a_connection_times_out_if_its_last_response_ends_without_a_window() {
         }
     })
     .await;
+
     let plane = start(1, Limits { send_idle_time_max: Duration::from_millis(300), ..limits() });
     plane.apply(tables(&[(1, address)])).await;
     let socket = TcpStream::connect(plane.addresses()[0]).await.unwrap();
@@ -522,22 +556,22 @@ async fn a_connection_times_out_if_its_last_response_ends_without_a_window() {
 #[tokio::test]
 async fn a_client_that_expects_100_continue_receives_it() {
     let plane = proxy(&[(1, counting(&Count::default()).await)]).await;
-    let mut speaker = Speaker::connect(&plane).await;
+    let mut client = H2Client::connect(&plane).await;
     let expecting = Request::post("http://a.test/").header("expect", "100-continue").body(()).unwrap();
-    let (mut response, mut body) = speaker.client.send_request(expecting, false).unwrap();
+    let (mut response, mut body) = client.sender.send_request(expecting, false).unwrap();
     let interim = tokio::time::timeout(DEADLINE, poll_fn(|context| response.poll_informational(context))).await;
     assert_eq!(interim.unwrap().unwrap().unwrap().status(), StatusCode::CONTINUE);
     body.send_data(Bytes::from_static(b"hello"), true).unwrap();
-    assert_eq!(whole(response.await.unwrap()).await.2, "5");
+    assert_eq!(read_response(response.await.unwrap()).await.2, "5");
 }
 
 /// Requests 40 files concurrently, and leaves the connection open.
-async fn visit(plane: &DataPlane) -> Speaker {
-    let mut visitor = Speaker::connect(plane).await;
-    let responses: Vec<ResponseFuture> = (0..40).map(|_| visitor.ask(request("/"))).collect();
+async fn load_page(plane: &DataPlane) -> H2Client {
+    let mut visitor = H2Client::connect(plane).await;
+    let responses: Vec<ResponseFuture> = (0..40).map(|_| visitor.send_request(request("/"))).collect();
 
     for response in responses {
-        assert_eq!(whole(response.await.unwrap()).await.0, 200);
+        assert_eq!(read_response(response.await.unwrap()).await.0, 200);
     }
     visitor
 }
@@ -550,14 +584,14 @@ async fn an_idle_visitor_holds_one_slot_until_another_visitor_needs_it() {
 
         let mut visitors = Vec::new();
         for _ in 0..10 {
-            visitors.push(visit(&plane).await);
+            visitors.push(load_page(&plane).await);
         }
         for visitor in &mut visitors {
             assert_eq!(visitor.get("/").await.0, 200, "no connection is closed below the limit");
         }
 
         for _ in 0..50 {
-            visitors.push(visit(&plane).await);
+            visitors.push(load_page(&plane).await);
         }
 
         let closed = tokio::time::timeout(DEADLINE, &mut visitors[0].connection).await.unwrap().unwrap();
@@ -577,10 +611,10 @@ async fn a_stream_beyond_the_limit_is_refused_until_another_is_cancelled() {
     })
     .await;
     plane.apply(tables(&[(1, address)])).await;
-    let mut client = Speaker::connect(&plane).await;
-    let mut waiting: Vec<ResponseFuture> = (0..3).map(|_| client.ask(request("/wait"))).collect();
+    let mut client = H2Client::connect(&plane).await;
+    let mut waiting: Vec<ResponseFuture> = (0..3).map(|_| client.send_request(request("/wait"))).collect();
 
-    let error = client.ask(request("/")).await.unwrap_err();
+    let error = client.send_request(request("/")).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::REFUSED_STREAM));
     assert_eq!(traffic(&plane).refused["node_connection_limit"], 1);
 

@@ -8,16 +8,17 @@ use tokio::io::AsyncWriteExt;
 use crate::world::*;
 
 #[tokio::test]
-async fn a_client_that_never_ends_its_head_is_cut_off_however_slowly_it_goes_on() {
+async fn a_client_that_trickles_its_head_is_disconnected() {
     let plane = start(1, Limits { head_time_max: Duration::from_millis(300), ..limits() });
     plane.apply(tables(&[(1, named("one").await)])).await;
     let mut client = Client::connect(&plane).await;
     // Taken before the first reply: the second head's timeout starts when that reply ends, regardless of when the
     // client sees it.
-    let began = Instant::now();
+    let started_at = Instant::now();
     // The limit applies to a connection's second head as well as its first.
     assert_eq!(client.get("/").await.status, 200);
     client.send("GET / HTTP/1.1\r\nHost: a\r\n").await;
+
     let (mut read, mut write) = client.stream.split();
     let trickle = async {
         while write.write_all(b"X: y\r\n").await.is_ok() {
@@ -25,19 +26,20 @@ async fn a_client_that_never_ends_its_head_is_cut_off_however_slowly_it_goes_on(
         }
     };
     let mut reply = Vec::new();
-    let answer = tokio::io::AsyncReadExt::read_to_end(&mut read, &mut reply);
+    let reading = tokio::io::AsyncReadExt::read_to_end(&mut read, &mut reply);
     tokio::select! {
         () = trickle => {}
-        _ = answer => {}
-        () = tokio::time::sleep(DEADLINE) => panic!("it is let go on"),
+        _ = reading => {}
+        () = tokio::time::sleep(DEADLINE) => panic!("the connection was not closed"),
     }
-    assert!(began.elapsed() >= Duration::from_millis(300), "too soon: {:?}", began.elapsed());
-    let mut silent = Client::connect(&plane).await;
-    assert!(silent.rest().await.is_empty(), "one that says nothing is closed, too");
+    assert!(started_at.elapsed() >= Duration::from_millis(300), "too soon: {:?}", started_at.elapsed());
+
+    let mut idle_client = Client::connect(&plane).await;
+    assert!(idle_client.rest().await.is_empty(), "a client that sends nothing is also disconnected");
 }
 
 #[tokio::test]
-async fn a_slow_head_is_told_so() {
+async fn a_slow_head_gets_a_408() {
     let plane = start(1, Limits { head_time_max: Duration::from_millis(100), ..limits() });
     plane.apply(tables(&[])).await;
     let mut client = Client::connect(&plane).await;
@@ -52,6 +54,7 @@ async fn an_idle_connection_is_closed_and_a_used_one_is_not() {
     let mut idle = Client::connect(&plane).await;
     let mut used = Client::connect(&plane).await;
     assert_eq!(idle.get("/").await.status, 200);
+
     let using = async {
         loop {
             assert_eq!(used.get("/").await.status, 200);
@@ -74,11 +77,13 @@ async fn a_head_that_is_too_large_is_a_431() {
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     let fits = "x".repeat(30 << 10);
     client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nX: {fits}\r\n\r\n")).await;
     assert_eq!(client.reply().await.unwrap().status, 200);
+
     let large = "x".repeat(40 << 10);
     client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nX: {large}\r\n\r\n")).await;
     assert_eq!(client.reply().await.unwrap().status, 431);
@@ -93,7 +98,7 @@ async fn a_head_that_is_too_large_is_a_431() {
 }
 
 #[tokio::test]
-async fn idle_http1_connections_make_room_for_new_ones() {
+async fn idle_http1_connections_are_evicted_for_new_ones() {
     let plane = start(4, Limits { connections_max: 8, ..limits() });
     plane.apply(tables(&[(1, named("one").await)])).await;
 
@@ -133,13 +138,13 @@ async fn an_address_is_refused_while_all_its_connections_are_busy() {
 
     // The client may be rejected before its connect call succeeds.
     if let Ok(mut fourth) = Client::to(plane.addresses()[0]).await {
-        assert!(fourth.rest().await.is_empty(), "the fourth is turned away");
+        assert!(fourth.rest().await.is_empty(), "the fourth is rejected");
     }
     assert_eq!(traffic(&plane).refused["address_connection_limit"], 1);
 
     open.pop();
     // The slot is freed once the proxy has noticed the disconnect.
-    let again = async {
+    let reconnect = async {
         loop {
             let Ok(mut client) = Client::to(plane.addresses()[0]).await else { continue };
             // The client may be rejected before it sends the request.
@@ -149,11 +154,11 @@ async fn an_address_is_refused_while_all_its_connections_are_busy() {
             }
         }
     };
-    tokio::time::timeout(DEADLINE, again).await.unwrap();
+    tokio::time::timeout(DEADLINE, reconnect).await.unwrap();
 }
 
 #[tokio::test]
-async fn an_upload_that_stops_is_ended() {
+async fn a_stalled_upload_is_aborted() {
     let plane = start(1, Limits { body_idle_time_max: Duration::from_millis(300), ..limits() });
     let address = raw(|mut stream| async move {
         let mut rest = Vec::new();

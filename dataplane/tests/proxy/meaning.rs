@@ -13,17 +13,17 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::world::*;
 
 /// A replica that responds with its name, a space and the complete request.
-async fn dump(name: &'static str) -> SocketAddr {
+async fn dumping_replica(name: &'static str) -> SocketAddr {
     raw(move |mut stream| async move {
-        let mut all = format!("{name} ").into_bytes();
+        let mut buffer = format!("{name} ").into_bytes();
         while let Ok(byte) = stream.read_u8().await {
-            all.push(byte);
-            let is_chunked = all.windows(8).any(|bytes| bytes == b" chunked");
-            let is_whole = !is_chunked || all.windows(5).any(|bytes| bytes == b"\r\n0\r\n");
-            if all.ends_with(b"\r\n\r\n") && is_whole {
-                let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", all.len());
-                stream.write_all(&[head.as_bytes(), &all].concat()).await.unwrap();
-                all.truncate(name.len() + 1);
+            buffer.push(byte);
+            let is_chunked = buffer.windows(8).any(|bytes| bytes == b" chunked");
+            let is_whole = !is_chunked || buffer.windows(5).any(|bytes| bytes == b"\r\n0\r\n");
+            if buffer.ends_with(b"\r\n\r\n") && is_whole {
+                let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", buffer.len());
+                stream.write_all(&[head.as_bytes(), &buffer].concat()).await.unwrap();
+                buffer.truncate(name.len() + 1);
             }
         }
     })
@@ -31,21 +31,23 @@ async fn dump(name: &'static str) -> SocketAddr {
 }
 
 /// A proxy with one service for each route, named as the route specifies.
-async fn routed(routes: &[(&str, &'static str)]) -> DataPlane {
-    let (mut keys, mut services) = (BTreeMap::new(), BTreeMap::new());
+async fn proxy_with_routes(routes: &[(&str, &'static str)]) -> DataPlane {
+    let mut keys = BTreeMap::new();
+    let mut services = BTreeMap::new();
     for (number, (route, name)) in (1..).zip(routes) {
         let service = ServiceName::new(Label::new("shop").unwrap(), Label::new(name).unwrap());
         keys.insert(RouteKey::try_from((*route).to_owned()).unwrap(), service.clone());
-        services.insert(service, Arc::new(upstream(&[(number, dump(name).await)])));
+        services.insert(service, Arc::new(upstream(&[(number, dumping_replica(name).await)])));
     }
+
     let plane = start(1, limits());
     plane.apply(Arc::new(Tables { routes: keys.into(), services, ..Tables::default() })).await;
     plane
 }
 
 #[tokio::test]
-async fn what_is_matched_is_what_is_forwarded() {
-    let plane = routed(&[
+async fn the_matched_path_is_the_forwarded_path() {
+    let plane = proxy_with_routes(&[
         ("a.test/", "site"),
         ("a.test/admin", "admin"),
         ("b.test/public", "public"),
@@ -54,6 +56,7 @@ async fn what_is_matched_is_what_is_forwarded() {
         ("c.test/", "other"),
     ])
     .await;
+
     let mut client = Client::connect(&plane).await;
     for (host, target, expected) in [
         // A path matches its route regardless of how it is written.
@@ -100,9 +103,10 @@ async fn what_is_matched_is_what_is_forwarded() {
     ] {
         client.send(format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n")).await;
         let reply = client.reply().await.unwrap();
-        let got = format!("{} {}", reply.status, reply.text());
-        assert!(got.starts_with(expected), "{target} at {host}: {got}");
+        let received = format!("{} {}", reply.status, reply.text());
+        assert!(received.starts_with(expected), "{target} at {host}: {received}");
     }
+
     client.send("OPTIONS * HTTP/1.1\r\nHost: a.test\r\n\r\n").await;
     let reply = client.reply().await.unwrap();
     assert!(reply.text().starts_with("site OPTIONS * "), "{}", reply.text());
@@ -111,25 +115,27 @@ async fn what_is_matched_is_what_is_forwarded() {
 }
 
 #[tokio::test]
-async fn what_a_client_says_about_itself_reaches_no_replica_in_header_or_trailers() {
+async fn forged_client_fields_are_removed_from_headers_and_trailers() {
     const CLAIMS: &str = "X_Forwarded_For: 6.6.6.6\r\nX-Forwarded-Port: 6.6.6.6\r\nX-Forwarded-Prefix: /6.6.6.6\r\n\
                           X-Original-URL: /6.6.6.6\r\nX_Original-Host: 6.6.6.6\r\nX-Client-IP: 6.6.6.6\r\n\
                           X-Cluster_Client-IP: 6.6.6.6\r\nTrue-Client-IP: 6.6.6.6\r\nCF_Connecting_IP: 6.6.6.6\r\n\
                           Forwarded: for=6.6.6.6\r\nX-Real_IP: 6.6.6.6\r\nX_Request_Id: 6.6.6.6\r\nUser_Agent: 6.6.6.6\r\n";
-    let address = dump("web").await;
+    let address = dumping_replica("web").await;
     let request = format!(
         "POST / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nUser-Agent: me\r\n{CLAIMS}X_Api_Key: 1\r\n\
          Transfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\nX-Sum: 42\r\n{}\r\n",
         CLAIMS.replace("User_Agent", "X_Sum")
     );
+
     let plane = proxy(&[(1, address)]).await;
+
     let mut client = Client::connect(&plane).await;
     client.send(&request).await;
-    let got = client.reply().await.unwrap();
-    let got = got.text();
-    assert!(!got.contains("6.6.6.6"), "{got}");
-    for there in ["user-agent: me", "x_api_key: 1", "x-sum: 42"] {
-        assert!(got.contains(&format!("\r\n{there}\r\n")), "{there} in {got}");
+    let received = client.reply().await.unwrap();
+    let received = received.text();
+    assert!(!received.contains("6.6.6.6"), "{received}");
+    for field in ["user-agent: me", "x_api_key: 1", "x-sum: 42"] {
+        assert!(received.contains(&format!("\r\n{field}\r\n")), "{field} in {received}");
     }
 
     let config = Config {
@@ -141,20 +147,21 @@ async fn what_a_client_says_about_itself_reaches_no_replica_in_header_or_trailer
     };
     let plane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
     plane.apply(tables(&[(1, address)])).await;
+
     let mut client = Client::connect(&plane).await;
     client.send(&request).await;
-    let got = client.reply().await.unwrap();
-    let got = got.text();
-    for there in ["x-forwarded-prefix: /6.6.6.6", "true-client-ip: 6.6.6.6", "forwarded: for=6.6.6.6"] {
-        assert!(got.contains(&format!("\r\n{there}\r\n")), "a trusted proxy may say {there}: {got}");
+    let received = client.reply().await.unwrap();
+    let received = received.text();
+    for field in ["x-forwarded-prefix: /6.6.6.6", "true-client-ip: 6.6.6.6", "forwarded: for=6.6.6.6"] {
+        assert!(received.contains(&format!("\r\n{field}\r\n")), "a trusted proxy may send {field}: {received}");
     }
-    for gone in ["x_forwarded_for", "user_agent", "x_request_id"] {
-        assert!(!got.contains(gone), "{gone} would be taken for another field: {got}");
+    for removed in ["x_forwarded_for", "user_agent", "x_request_id"] {
+        assert!(!received.contains(removed), "{removed} would be taken for another field: {received}");
     }
 }
 
 /// A proxy that writes a line for each request into this file.
-async fn logged(file: &std::path::Path, backends: &[(u64, SocketAddr)]) -> DataPlane {
+async fn proxy_with_log(file: &std::path::Path, backends: &[(u64, SocketAddr)]) -> DataPlane {
     let config = Config {
         http: vec!["127.0.0.1:0".parse().unwrap()],
         workers: 1,
@@ -192,8 +199,9 @@ async fn every_refusal_has_a_page_a_line_and_a_counter() {
         (b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: x\r\n\r\n", 400, "bad_length"),
         (b"POST / HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n", 400, "encoding_too_early"),
     ];
+
     let file = tempfile::NamedTempFile::new().unwrap();
-    let plane = logged(file.path(), &[(1, dump("web").await)]).await;
+    let plane = proxy_with_log(file.path(), &[(1, dumping_replica("web").await)]).await;
     let mut counts = BTreeMap::new();
     for (request, status, reason) in cases {
         let mut client = Client::connect(&plane).await;
@@ -208,6 +216,7 @@ async fn every_refusal_has_a_page_a_line_and_a_counter() {
         );
         *counts.entry((*reason).to_owned()).or_default() += 1;
     }
+
     until("all are counted", || traffic(&plane).refused == counts).await;
     let lines = || std::fs::read_to_string(file.path()).unwrap();
     until("the lines are written", || lines().matches('\n').count() == cases.len()).await;
@@ -223,13 +232,13 @@ async fn every_refusal_has_a_page_a_line_and_a_counter() {
 #[tokio::test]
 async fn a_target_that_should_have_been_escaped_is_passed_as_it_is() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let plane = logged(file.path(), &[(1, dump("web").await)]).await;
+    let plane = proxy_with_log(file.path(), &[(1, dumping_replica("web").await)]).await;
     for target in ["/dump?q=\"a\"", "/\"<>^`{|}", "/x?a=<b>&c=`d`|{e}^", "/caf\u{e9}?\u{e9}"] {
         let request = format!("GET {target} HTTP/1.1\r\nHost: a\r\n\r\n");
         // Sent whole, byte by byte, and pipelined after another request.
-        for (cut, before) in [(request.len(), ""), (1, ""), (1000, "GET /1 HTTP/1.1\r\nHost: a\r\n\r\n")] {
+        for (segment_size, before) in [(request.len(), ""), (1, ""), (1000, "GET /1 HTTP/1.1\r\nHost: a\r\n\r\n")] {
             let mut client = Client::connect(&plane).await;
-            for piece in [before.as_bytes(), request.as_bytes()].concat().chunks(cut) {
+            for piece in [before.as_bytes(), request.as_bytes()].concat().chunks(segment_size) {
                 client.send(piece).await;
             }
             if !before.is_empty() {
@@ -239,6 +248,7 @@ async fn a_target_that_should_have_been_escaped_is_passed_as_it_is() {
             assert!(reply.text().starts_with(&format!("web GET {target} HTTP/1.1\r\n")), "{target}: {}", reply.text());
         }
     }
+
     let mut client = Client::connect(&plane).await;
     client.send(b"GET /\xff/../x?\xff HTTP/1.1\r\nHost: a\r\n\r\nGET http://a/y?<> HTTP/1.1\r\nHost: a\r\n\r\n").await;
     let mut stream = Vec::new();
@@ -251,6 +261,7 @@ async fn a_target_that_should_have_been_escaped_is_passed_as_it_is() {
         "{}",
         String::from_utf8_lossy(&stream)
     );
+
     let mut client = Client::connect(&plane).await;
     assert_eq!(client.get("/\"/../../x").await.status, 400, "it is resolved as any other");
     let lines = || std::fs::read_to_string(file.path()).unwrap();

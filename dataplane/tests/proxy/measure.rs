@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::world::*;
 
 /// A service with rules for clients, whose replica responds with 500 and the request's target and header names.
-async fn failing(measured: bool) -> DataPlane {
+async fn failing_service(measured: bool) -> DataPlane {
     let replica = serve(|request| async move {
         let names: BTreeSet<&str> = request.headers().keys().map(|name| name.as_str()).collect();
         let text = format!("{} {names:?}", request.uri());
@@ -31,7 +31,7 @@ async fn failing(measured: bool) -> DataPlane {
 }
 
 /// A caller that has sent these bytes, and the forwarder's end of its connection.
-async fn calling(bytes: &str) -> (Client, TcpStream) {
+async fn connect_caller(bytes: &str) -> (Client, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut caller = Client::to(listener.local_addr().unwrap()).await.unwrap();
     caller.send(bytes).await;
@@ -48,8 +48,8 @@ fn failures(plane: &DataPlane) -> u64 {
 
 #[tokio::test]
 async fn each_call_by_name_counts_and_arrives_unchanged() {
-    let plane = failing(true).await;
-    let (mut caller, accepted) = calling("GET /api/../a HTTP/1.1\r\nHost: web\r\nX-Real-IP: a\r\n\r\n").await;
+    let plane = failing_service(true).await;
+    let (mut caller, accepted) = connect_caller("GET /api/../a HTTP/1.1\r\nHost: web\r\nX-Real-IP: a\r\n\r\n").await;
     assert!(plane.services().measure(&service(), &accepted).await);
     drop(accepted);
     let reply = caller.reply().await.unwrap();
@@ -60,8 +60,8 @@ async fn each_call_by_name_counts_and_arrives_unchanged() {
 
 #[tokio::test]
 async fn a_call_without_a_host_counts_although_its_caller_has_stopped_sending() {
-    let plane = failing(true).await;
-    let (mut caller, accepted) = calling("GET /call HTTP/1.0\r\n\r\n").await;
+    let plane = failing_service(true).await;
+    let (mut caller, accepted) = connect_caller("GET /call HTTP/1.0\r\n\r\n").await;
     caller.stream.shutdown().await.unwrap();
     assert!(plane.services().measure(&service(), &accepted).await);
     drop(accepted);
@@ -72,13 +72,15 @@ async fn a_call_without_a_host_counts_although_its_caller_has_stopped_sending() 
 #[tokio::test]
 async fn a_connection_that_the_proxy_does_not_take_keeps_all_its_bytes() {
     const HTTP: &str = "GET / HTTP/1.1\r\nHost: web\r\n\r\n";
-    let (measured, plain, stopped) = (failing(true).await, failing(false).await, failing(true).await);
+    let measured = failing_service(true).await;
+    let plain = failing_service(false).await;
+    let stopped = failing_service(true).await;
     stopped.clone().shutdown(DEADLINE).await;
     let http2 = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     for (plane, bytes) in
         [(&measured, "PING\r\n"), (&measured, ""), (&measured, http2), (&plain, HTTP), (&stopped, HTTP)]
     {
-        let (caller, accepted) = calling(bytes).await;
+        let (caller, accepted) = connect_caller(bytes).await;
         assert!(!plane.services().measure(&service(), &accepted).await, "{bytes:?}");
         drop(caller);
         assert_eq!(Client::on(accepted).rest().await, bytes.as_bytes());

@@ -56,9 +56,9 @@ impl Modules for Loading {
 
 /// Behaves like `Echo`, but these replicas are busy.
 #[derive(Default)]
-struct Crowded(Mutex<BTreeSet<u64>>);
+struct PartlyBusy(Mutex<BTreeSet<u64>>);
 
-impl Modules for Crowded {
+impl Modules for PartlyBusy {
     fn call(&self, replica: ReplicaId, request: http::Request<Body>, when_busy: WhenBusy) -> CallResult {
         match (self.0.lock().unwrap().contains(&replica.0), when_busy) {
             (false, _) => Echo.call(replica, request, when_busy),
@@ -69,7 +69,7 @@ impl Modules for Crowded {
 }
 
 /// A proxy in front of one replica of these modules.
-async fn before(modules: Arc<dyn Modules>) -> DataPlane {
+async fn module_proxy(modules: Arc<dyn Modules>) -> DataPlane {
     let config =
         Config { http: vec!["127.0.0.1:0".parse().unwrap()], workers: 1, limits: limits(), ..Default::default() };
     let plane = DataPlane::start(config, modules).unwrap();
@@ -87,12 +87,13 @@ fn module() -> Upstream {
 #[tokio::test]
 async fn a_request_of_any_kind_waits_whole_for_a_module_that_is_being_loaded() {
     let modules = Arc::new(Loading::default());
-    let plane = before(modules.clone()).await;
+    let plane = module_proxy(modules.clone()).await;
     let mut posting = Client::connect(&plane).await;
     posting.send("POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbo").await;
     let mut getting = Client::connect(&plane).await;
     getting.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     until("both wait", || plane.held() == 2).await;
+
     modules.0.store(true, Ordering::SeqCst);
     posting.send("dy").await;
     let reply = posting.reply().await.unwrap();
@@ -102,11 +103,12 @@ async fn a_request_of_any_kind_waits_whole_for_a_module_that_is_being_loaded() {
 
 #[tokio::test]
 async fn a_request_of_any_kind_goes_whole_to_a_replica_that_is_not_busy() {
-    let modules = Arc::new(Crowded::default());
-    let plane = before(modules.clone()).await;
+    let modules = Arc::new(PartlyBusy::default());
+    let plane = module_proxy(modules.clone()).await;
     let mut upstream = module();
     upstream.backends.extend([6, 7, 8, 9].map(|id| Backend { replica: ReplicaId(id), ..upstream.backends[0].clone() }));
     plane.apply(Arc::new(tables_with(upstream))).await;
+
     modules.0.lock().unwrap().extend([5, 7, 8, 9]);
     let mut client = Client::connect(&plane).await;
     for _ in 0..50 {
@@ -114,6 +116,7 @@ async fn a_request_of_any_kind_goes_whole_to_a_replica_that_is_not_busy() {
         let reply = client.reply().await.unwrap();
         assert_eq!((reply.status, reply.text(), reply.header("x-replica")), (200, "body", Some("6")));
     }
+
     modules.0.lock().unwrap().insert(6);
     let reply = client.get("/").await;
     assert_eq!(reply.status, 503);
@@ -122,26 +125,28 @@ async fn a_request_of_any_kind_goes_whole_to_a_replica_that_is_not_busy() {
 
 #[tokio::test]
 async fn a_request_from_inside_the_process_is_given_to_a_module_and_in_flight_there() {
-    let modules = Arc::new(Crowded::default());
-    let plane = before(modules.clone()).await;
-    let passage = plane.services().choose(&service(), &[]).unwrap();
-    assert_eq!((passage.replica(), passage.address()), (ReplicaId(5), None));
+    let modules = Arc::new(PartlyBusy::default());
+    let plane = module_proxy(modules.clone()).await;
+    let selected = plane.services().choose(&service(), &[]).unwrap();
+    assert_eq!((selected.replica(), selected.address()), (ReplicaId(5), None));
     assert_eq!(traffic(&plane).in_flight[&ReplicaId(5)].requests, 1);
+
     let request = || http::Request::post("/").body(Body::whole("body")).unwrap();
     modules.0.lock().unwrap().insert(5);
-    let given_back = passage.call(request(), WhenBusy::GiveBack).err().unwrap();
+    let returned = selected.call(request(), WhenBusy::GiveBack).err().unwrap();
     modules.0.lock().unwrap().clear();
-    let response = passage.call(*given_back, WhenBusy::GiveBack).ok().unwrap().await.unwrap();
+    let response = selected.call(*returned, WhenBusy::GiveBack).ok().unwrap().await.unwrap();
     assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "body");
-    // A caller that still holds a selected replica after shutdown learns that it is gone.
+
+    // A caller that still holds a selected replica after shutdown gets its request back.
     plane.shutdown(Duration::ZERO).await;
     drop(modules);
-    until("the modules are gone", || passage.call(request(), WhenBusy::Wait).is_err()).await;
+    until("the modules are gone", || selected.call(request(), WhenBusy::Wait).is_err()).await;
 }
 
 #[tokio::test]
-async fn a_module_that_does_not_end_its_request_itself_is_not_waited_for_without_end() {
-    let plane = before(Arc::new(Echo)).await;
+async fn a_module_that_never_responds_times_out() {
+    let plane = module_proxy(Arc::new(Echo)).await;
     let mut upstream = module();
     upstream.response_timeout = Duration::from_millis(200);
     plane.apply(Arc::new(tables_with(upstream))).await;
@@ -151,8 +156,8 @@ async fn a_module_that_does_not_end_its_request_itself_is_not_waited_for_without
 }
 
 #[tokio::test]
-async fn a_module_gets_what_a_replica_would() {
-    let plane = before(Arc::new(Echo)).await;
+async fn a_module_receives_normalized_requests() {
+    let plane = module_proxy(Arc::new(Echo)).await;
     let mut client = Client::connect(&plane).await;
     client
         .send(
@@ -168,8 +173,8 @@ async fn a_module_gets_what_a_replica_would() {
 }
 
 #[tokio::test]
-async fn whether_an_announced_body_is_sent_is_the_modules_to_say() {
-    let plane = before(Arc::new(Echo)).await;
+async fn the_module_decides_on_100_continue() {
+    let plane = module_proxy(Arc::new(Echo)).await;
     for _ in 0..20 {
         let mut client = Client::connect(&plane).await;
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n").await;
@@ -177,14 +182,14 @@ async fn whether_an_announced_body_is_sent_is_the_modules_to_say() {
         client.send("hello").await;
         assert_eq!(client.reply().await.unwrap().text(), "hello");
         client.send("POST /refuse HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n").await;
-        let got = String::from_utf8(client.rest().await).unwrap();
-        assert!(got.starts_with("HTTP/1.1 413 ") && got.ends_with("no"), "{got}");
+        let received = String::from_utf8(client.rest().await).unwrap();
+        assert!(received.starts_with("HTTP/1.1 413 ") && received.ends_with("no"), "{received}");
     }
 }
 
 #[tokio::test]
 async fn a_module_is_called_in_process_and_its_failures_have_pages() {
-    let plane = before(Arc::new(Echo)).await;
+    let plane = module_proxy(Arc::new(Echo)).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n").await;
     let reply = client.reply().await.unwrap();
@@ -196,6 +201,7 @@ async fn a_module_is_called_in_process_and_its_failures_have_pages() {
         assert_eq!(reply.status, status, "{path}");
         assert!(reply.text().contains("shop/web"));
     }
+
     let traffic = &traffic(&plane).services[&service()];
     let counters = &traffic.revisions[&Revision(5)];
     assert_eq!((counters.requests, counters.statuses), (6, [0, 1, 0, 0, 5]));

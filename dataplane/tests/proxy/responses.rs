@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::world::*;
 
 /// A replica that responds to every request with these bytes and closes.
-async fn says(bytes: impl AsRef<[u8]> + Send + Sync + 'static) -> SocketAddr {
+async fn canned_replica(bytes: impl AsRef<[u8]> + Send + Sync + 'static) -> SocketAddr {
     let bytes = Arc::new(bytes);
     raw(move |mut stream| {
         let bytes = Arc::clone(&bytes);
@@ -25,7 +25,7 @@ async fn says(bytes: impl AsRef<[u8]> + Send + Sync + 'static) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_response_that_ends_early_reaches_the_client_as_what_had_come() {
+async fn the_client_receives_all_of_a_truncated_response() {
     let large = format!("HTTP/1.1 200 OK\r\nContent-Length: 300000\r\n\r\n{}end", "x".repeat(200_000));
     for (response, end) in [
         ("HTTP/1.1 200 OK\r\nContent-Length: 30\r\n\r\nabc", "\r\n\r\nabc"),
@@ -35,12 +35,17 @@ async fn a_response_that_ends_early_reaches_the_client_as_what_had_come() {
         ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", "\r\n\r\n"),
         (large.as_str(), "xend"),
     ] {
-        let plane = proxy(&[(1, says(response.to_owned()).await)]).await;
+        let plane = proxy(&[(1, canned_replica(response.to_owned()).await)]).await;
         for _ in 0..30 {
             let mut client = Client::connect(&plane).await;
             client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-            let got = String::from_utf8(client.rest().await).unwrap();
-            assert!(got.starts_with("HTTP/1.1 200 ") && got.ends_with(end), "{:?} of {:?}", got.len(), response.len());
+            let received = String::from_utf8(client.rest().await).unwrap();
+            assert!(
+                received.starts_with("HTTP/1.1 200 ") && received.ends_with(end),
+                "{:?} of {:?}",
+                received.len(),
+                response.len()
+            );
         }
         until("all are counted", || traffic(&plane).services[&service()].total().cut == 30).await;
         let faults = traffic(&plane).faults[&ReplicaId(1)].clone();
@@ -49,10 +54,10 @@ async fn a_response_that_ends_early_reaches_the_client_as_what_had_come() {
 }
 
 #[tokio::test]
-async fn a_response_that_cannot_be_passed_on_is_a_502_that_says_why_and_is_counted() {
+async fn an_invalid_response_is_counted_and_becomes_a_502_with_the_reason() {
     let many = format!("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n{}\r\n", "A: b\r\n".repeat(9000));
     let large = format!("HTTP/1.1 200 OK\r\nContent-Length: 0\r\nA: {}\r\n\r\n", "x".repeat(70_000));
-    for (response, fault, words) in [
+    for (response, defect, message) in [
         ("HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n", ResponseDefect::Length, "Content-Length"),
         (
             "HTTP/1.1 200 OK\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n",
@@ -71,18 +76,19 @@ async fn a_response_that_cannot_be_passed_on_is_a_502_that_says_why_and_is_count
         (many.as_str(), ResponseDefect::HeadTooLarge, "`response_head_max`"),
         (large.as_str(), ResponseDefect::HeadTooLarge, "`response_head_max`"),
     ] {
-        let plane = proxy(&[(1, says(response.to_owned()).await)]).await;
+        let plane = proxy(&[(1, canned_replica(response.to_owned()).await)]).await;
         let mut client = Client::connect(&plane).await;
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n").await;
         let reply = client.reply().await.unwrap();
         assert_eq!(reply.status, 502);
-        assert!(reply.text().contains(words), "{fault:?}: {}", reply.text());
+        assert!(reply.text().contains(message), "{defect:?}: {}", reply.text());
         let traffic = traffic(&plane);
-        assert_eq!(traffic.services[&service()].total().faults, [(fault, 1)].into());
-        assert_eq!(traffic.faults[&ReplicaId(1)].counts, [(fault, 1)].into());
+        assert_eq!(traffic.services[&service()].total().faults, [(defect, 1)].into());
+        assert_eq!(traffic.faults[&ReplicaId(1)].counts, [(defect, 1)].into());
         assert!(traffic.faults[&ReplicaId(1)].last.0 > 0);
     }
-    let plane = proxy(&[(1, says("").await)]).await;
+
+    let plane = proxy(&[(1, canned_replica("").await)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n").await;
     let reply = client.reply().await.unwrap();
@@ -95,17 +101,20 @@ async fn a_response_that_cannot_be_passed_on_is_a_502_that_says_why_and_is_count
 }
 
 #[tokio::test]
-async fn a_large_head_is_passed_on_up_to_the_services_limit() {
+async fn a_large_head_is_forwarded_up_to_the_services_limit() {
     let cookies: String = (0..15).map(|number| format!("Set-Cookie: c{number}={}\r\n", "x".repeat(4000))).collect();
     let many: String = (0..140).map(|number| format!("X-{number}: 1\r\n")).collect();
     for fields in [cookies.as_str(), many.as_str()] {
-        let address = says(format!("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n{fields}\r\nok")).await;
+        let address = canned_replica(format!("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n{fields}\r\nok")).await;
+
         let plane = proxy(&[(1, address)]).await;
         let reply = Client::connect(&plane).await.get("/").await;
         assert_eq!((reply.status, reply.text()), (200, "ok"));
         assert!(reply.header("set-cookie").or(reply.header("x-139")).is_some());
     }
-    let address = says(format!("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nA: {}\r\n\r\nok", "x".repeat(200_000))).await;
+
+    let address =
+        canned_replica(format!("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nA: {}\r\n\r\nok", "x".repeat(200_000))).await;
     for (limit, status) in [(4 << 10, 502), (199_000, 502), (1 << 20, 200)] {
         let mut upstream = upstream(&[(1, address)]);
         upstream.response_head_max = Some(Memory(limit));
@@ -116,16 +125,16 @@ async fn a_large_head_is_passed_on_up_to_the_services_limit() {
 }
 
 #[tokio::test]
-async fn a_reason_is_passed_on_as_it_is() {
+async fn a_reason_phrase_is_forwarded_unchanged() {
     for line in ["HTTP/1.1 599 Disk on fire", "HTTP/1.1 200 Fine", "HTTP/1.1 404 Not Found"] {
-        let plane = proxy(&[(1, says(format!("{line}\r\nContent-Length: 0\r\n\r\n")).await)]).await;
+        let plane = proxy(&[(1, canned_replica(format!("{line}\r\nContent-Length: 0\r\n\r\n")).await)]).await;
         let reply = Client::connect(&plane).await.get("/").await;
         assert!(reply.head.starts_with(&format!("{line}\r\n")), "{}", reply.head);
     }
 }
 
 #[tokio::test]
-async fn a_response_before_the_response_is_passed_on_when_it_comes() {
+async fn an_informational_response_is_forwarded_immediately() {
     let gate = Arc::new(tokio::sync::Notify::new());
     let address = raw({
         let gate = Arc::clone(&gate);
@@ -145,6 +154,7 @@ async fn a_response_before_the_response_is_passed_on_when_it_comes() {
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     // With two pipelined requests, the interim response of the second follows the first response.
@@ -159,15 +169,19 @@ async fn a_response_before_the_response_is_passed_on_when_it_comes() {
         assert_eq!(client.reply().await.unwrap().status, 102);
         assert_eq!(client.reply().await.unwrap().text(), "ok");
     }
+
     let mut old = Client::connect(&plane).await;
     gate.notify_one();
     old.send("GET / HTTP/1.0\r\n\r\n").await;
-    let got = String::from_utf8(old.rest().await).unwrap();
-    assert!(got.starts_with("HTTP/1.0 200 ") && got.ends_with("ok"), "HTTP/1.0 knows no such thing: {got}");
+    let received = String::from_utf8(old.rest().await).unwrap();
+    assert!(
+        received.starts_with("HTTP/1.0 200 ") && received.ends_with("ok"),
+        "HTTP/1.0 knows no such thing: {received}"
+    );
 }
 
 #[tokio::test]
-async fn whether_an_announced_body_is_sent_is_the_replicas_to_say() {
+async fn the_replica_decides_on_100_continue() {
     // The replica rejects the body, requests it, or waits for it without responding.
     let address = raw(|mut stream| async move {
         let head = read_head(&mut stream).await.unwrap();
@@ -189,6 +203,7 @@ async fn whether_an_announced_body_is_sent_is_the_replicas_to_say() {
         stream.write_all(&reply).await.unwrap();
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let head = |path: &str, version: &str| {
         format!("POST {path} HTTP/{version}\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-Continue\r\n\r\n")
@@ -198,9 +213,9 @@ async fn whether_an_announced_body_is_sent_is_the_replicas_to_say() {
     for _ in 0..10 {
         let mut client = Client::connect(&plane).await;
         client.send(head("/refuse", "1.1")).await;
-        let got = String::from_utf8(client.rest().await).unwrap();
-        assert!(got.starts_with("HTTP/1.1 417 ") && got.ends_with("no"), "{got}");
-        assert!(got.contains("\r\nconnection: close\r\n"), "the body could be taken for a request: {got}");
+        let received = String::from_utf8(client.rest().await).unwrap();
+        assert!(received.starts_with("HTTP/1.1 417 ") && received.ends_with("no"), "{received}");
+        assert!(received.contains("\r\nconnection: close\r\n"), "the body could be taken for a request: {received}");
 
         let mut client = Client::connect(&plane).await;
         client.send(head("/ask", "1.1")).await;
@@ -218,7 +233,7 @@ async fn whether_an_announced_body_is_sent_is_the_replicas_to_say() {
         let mut client = Client::connect(&plane).await;
         client.send(head("/wait", "1.1") + "hello").await;
         let reply = client.reply().await.unwrap();
-        assert_eq!((reply.status, reply.text()), (200, "hello"), "nobody has to tell it to go on");
+        assert_eq!((reply.status, reply.text()), (200, "hello"), "it needs no 100 Continue");
 
         let mut client = Client::connect(&plane).await;
         client.send(head("/old", "1.0") + "hello").await;
@@ -227,7 +242,7 @@ async fn whether_an_announced_body_is_sent_is_the_replicas_to_say() {
 }
 
 #[tokio::test]
-async fn a_client_that_sends_nothing_more_gets_its_response() {
+async fn a_half_closed_client_gets_its_response() {
     let gate = Arc::new(tokio::sync::Notify::new());
     let address = raw({
         let gate = Arc::clone(&gate);
@@ -244,6 +259,7 @@ async fn a_client_that_sends_nothing_more_gets_its_response() {
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
@@ -252,26 +268,26 @@ async fn a_client_that_sends_nothing_more_gets_its_response() {
     gate.notify_one();
     assert!(client.exactly(15).await.unwrap().starts_with(b"HTTP/1.1 200 OK"));
     gate.notify_one();
-    let got = String::from_utf8(client.rest().await).unwrap();
-    assert!(got.ends_with("slowl"), "{got}");
+    let received = String::from_utf8(client.rest().await).unwrap();
+    assert!(received.ends_with("slowl"), "{received}");
     assert_eq!(traffic(&plane).services[&service()].total().statuses, [0, 1, 0, 0, 0]);
 }
 
 /// More than the buffers hold between a replica and a client that does not read.
-const FIELD: usize = 30_000;
-const ENOUGH: usize = 600;
+const HINT_BYTES: usize = 30_000;
+const HINT_COUNT: usize = 600;
 
 #[tokio::test]
-async fn a_response_never_begins_inside_of_what_precedes_it() {
+async fn a_response_never_starts_inside_an_informational_one() {
     // For `/hints`, sends more than the client reads, and no final response.
     let address = raw(|mut stream| async move {
-        let hint = format!("HTTP/1.1 103 Early Hints\r\nLink: {}\r\n\r\n", "x".repeat(FIELD));
+        let hint = format!("HTTP/1.1 103 Early Hints\r\nLink: {}\r\n\r\n", "x".repeat(HINT_BYTES));
         while let Some(head) = read_head(&mut stream).await {
             if !head.starts_with("GET /hints ") {
                 stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
                 continue;
             }
-            for _ in 0..ENOUGH {
+            for _ in 0..HINT_COUNT {
                 if stream.write_all(hint.as_bytes()).await.is_err() {
                     return;
                 }
@@ -279,6 +295,7 @@ async fn a_response_never_begins_inside_of_what_precedes_it() {
         }
     })
     .await;
+
     let plane = proxy(&[]).await;
     let mut upstream = upstream(&[(1, address)]);
     upstream.response_timeout = Duration::from_millis(200);
@@ -287,16 +304,18 @@ async fn a_response_never_begins_inside_of_what_precedes_it() {
     client.send("GET /hints HTTP/1.1\r\nHost: a\r\n\r\n").await;
     let is_late = |counters: &Counters| counters.faults.contains_key(&ResponseDefect::Late);
     until("the replica is late", || traffic(&plane).services[&service()].revisions.values().any(is_late)).await;
+
     let mut hints = 0;
     let reply = loop {
         let reply = client.reply().await.unwrap();
         if reply.status != 103 {
             break reply;
         }
-        assert_eq!(reply.header("link").map(str::len), Some(FIELD));
+        assert_eq!(reply.header("link").map(str::len), Some(HINT_BYTES));
         hints += 1;
     };
+
     assert_eq!(reply.status, 504);
-    assert!(hints < ENOUGH, "it took them all, so none was stuck: the test proves nothing");
+    assert!(hints < HINT_COUNT, "it took them all, so none was stuck: the test proves nothing");
     assert_eq!(client.get("/").await.status, 204, "nothing is left over");
 }

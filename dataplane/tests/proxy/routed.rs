@@ -32,7 +32,8 @@ impl MeshConnector for Peer {
 /// Tables with one replica on another node.
 fn remote(replica: u64, routed: Option<SocketAddr>) -> Arc<Tables> {
     let mut upstream = upstream(&[(replica, ([0, 0, 0, 0], 0).into())]);
-    (upstream.backends[0].reach, upstream.backends[0].routed) = (Reach::Via(NodeId(2)), routed);
+    upstream.backends[0].reach = Reach::Via(NodeId(2));
+    upstream.backends[0].routed = routed;
     Arc::new(tables_with(upstream))
 }
 

@@ -21,7 +21,7 @@ use crate::world::*;
 
 const KEY: &[u8] = b"the same on every node";
 
-fn opened() -> Arc<DecryptedSecrets> {
+fn secrets() -> Arc<DecryptedSecrets> {
     let hash = bcrypt::hash_with_salt("secret", 4, [3; 16]).unwrap().to_string();
     Arc::new(DecryptedSecrets {
         keys: BTreeMap::from([(KeyName::Edge, KEY.to_vec().into())]),
@@ -29,14 +29,14 @@ fn opened() -> Arc<DecryptedSecrets> {
     })
 }
 
-fn ruled(backends: &[(u64, SocketAddr)], edge: &Edge) -> Arc<Tables> {
+fn tables_with_rules(backends: &[(u64, SocketAddr)], edge: &Edge) -> Arc<Tables> {
     let secrets = BTreeMap::from([("ANN_HASH".to_owned(), SecretName::new(None, "ANN_HASH").unwrap())]);
     Arc::new(tables_with(Upstream { edge: edge.clone(), secrets, ..upstream(backends) }))
 }
 
 async fn proxy_with(backends: &[(u64, SocketAddr)], edge: Edge) -> DataPlane {
     let plane = start(1, limits());
-    plane.apply_with(ruled(backends, &edge), opened()).await;
+    plane.apply_with(tables_with_rules(backends, &edge), secrets()).await;
     plane
 }
 
@@ -45,8 +45,8 @@ async fn mirror() -> SocketAddr {
     serve(|request| async move {
         let fields = request.headers().iter().map(|(name, value)| format!("{name}: {}\n", value.to_str().unwrap()));
         let text = format!("{}\n{}", request.uri(), fields.collect::<String>());
-        let answer = Response::builder().header("server", "mirror").header("x-frame-options", "SAMEORIGIN");
-        answer.body(Full::new(Bytes::from(text))).unwrap()
+        let response = Response::builder().header("server", "mirror").header("x-frame-options", "SAMEORIGIN");
+        response.body(Full::new(Bytes::from(text))).unwrap()
     })
     .await
 }
@@ -65,10 +65,11 @@ fn two_revisions(backends: &[(u64, SocketAddr)]) -> Arc<Tables> {
     Arc::new(tables_with(Upstream { edge, rewrites, ..upstream(backends) }))
 }
 
-/// The path and the ruled fields in a response of [`mirror`].
-fn form(reply: &Reply) -> BTreeSet<&str> {
-    let is_ruled = |line: &&str| ["/", "x-team", "x-old", "x-forwarded-prefix"].iter().any(|it| line.starts_with(it));
-    reply.text().lines().filter(is_ruled).collect()
+/// The path and the rewritten header fields in a response of [`mirror`].
+fn rewritten_lines(reply: &Reply) -> BTreeSet<&str> {
+    let is_rewritten =
+        |line: &&str| ["/", "x-team", "x-old", "x-forwarded-prefix"].iter().any(|prefix| line.starts_with(prefix));
+    reply.text().lines().filter(is_rewritten).collect()
 }
 
 const REQUEST: &str = "GET /api/v?x=1 HTTP/1.1\r\nHost: a\r\nX-Team: own\r\n\r\n";
@@ -82,12 +83,12 @@ async fn a_replica_gets_requests_in_the_form_of_its_revision() {
         plane.apply(two_revisions(&[(revision, mirror().await)])).await;
         let mut client = Client::connect(&plane).await;
         client.send(REQUEST).await;
-        assert_eq!(form(&client.reply().await.unwrap()), BTreeSet::from(expected));
+        assert_eq!(rewritten_lines(&client.reply().await.unwrap()), BTreeSet::from(expected));
     }
 }
 
 #[tokio::test]
-async fn a_request_that_is_sent_again_gets_the_form_of_the_second_replica() {
+async fn a_retried_request_is_rewritten_for_the_second_replica() {
     for (first, second, expected) in [(1, 2, NEW_FORM), (2, 1, OLD_FORM)] {
         let (accepted, mut connections) = tokio::sync::mpsc::unbounded_channel();
         let failing = raw(move |stream| {
@@ -103,12 +104,12 @@ async fn a_request_that_is_sent_again_gets_the_form_of_the_second_replica() {
         read_head(&mut connection).await.unwrap();
         plane.apply(two_revisions(&[(second, mirror().await)])).await;
         drop(connection);
-        assert_eq!(form(&client.reply().await.unwrap()), BTreeSet::from(expected));
+        assert_eq!(rewritten_lines(&client.reply().await.unwrap()), BTreeSet::from(expected));
     }
 }
 
 #[tokio::test]
-async fn a_redirect_comes_before_all_else() {
+async fn a_redirect_precedes_all_other_rules() {
     let redirect = |from, to: &str| Redirect { from, to: to.to_owned(), status: 301 };
     let edge = Edge {
         redirects: vec![
@@ -118,6 +119,7 @@ async fn a_redirect_comes_before_all_else() {
         deny: BTreeSet::from(["0.0.0.0/0".parse().unwrap()]),
         ..Edge::default()
     };
+
     let plane = proxy_with(&[(1, nobody().await)], edge).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET /x/../y?z=1 HTTP/1.1\r\nHost: WWW.a.test:8080\r\n\r\n").await;
@@ -131,7 +133,7 @@ async fn a_redirect_comes_before_all_else() {
 }
 
 #[tokio::test]
-async fn a_replica_sees_the_path_and_the_fields_that_the_file_says() {
+async fn path_and_header_rules_are_applied() {
     let request = HeaderRules {
         remove: BTreeSet::from(["x-debug".to_owned()]),
         set: fields(&[("x-team", "a"), ("host", "evil")]),
@@ -144,13 +146,15 @@ async fn a_replica_sees_the_path_and_the_fields_that_the_file_says() {
     };
     let edge =
         Edge { strip_prefix: Some("/api".to_owned()), headers: Headers { request, response }, ..Edge::default() };
+
     let plane = proxy_with(&[(1, mirror().await)], edge).await;
     let mut client = Client::connect(&plane).await;
-    let claims = "X-Debug: 1\r\nX_Debug: 1\r\nX_Team: b\r\nX-Forwarded-Prefix: /evil\r\n";
-    client.send(format!("GET /api/v1?x=1 HTTP/1.1\r\nHost: a\r\n{claims}\r\n")).await;
+    let forged_fields = "X-Debug: 1\r\nX_Debug: 1\r\nX_Team: b\r\nX-Forwarded-Prefix: /evil\r\n";
+    client.send(format!("GET /api/v1?x=1 HTTP/1.1\r\nHost: a\r\n{forged_fields}\r\n")).await;
     let reply = client.reply().await.unwrap();
     let (path, rest) = reply.text().split_once('\n').unwrap();
     let seen: BTreeSet<&str> = rest.lines().filter(|line| !line.starts_with("x-request-id")).collect();
+
     let expected = [
         "host: a",
         "x-forwarded-for: 127.0.0.1",
@@ -161,9 +165,11 @@ async fn a_replica_sees_the_path_and_the_fields_that_the_file_says() {
         "x-team: a",
     ];
     assert_eq!((path, seen), ("/v1?x=1", BTreeSet::from(expected)));
+
     let field = |name| reply.header(name);
     assert_eq!([field("server"), field("x-frame-options")], [None, Some("SAMEORIGIN")]);
     assert_eq!(field("access-control-allow-origin"), Some("*"));
+
     for (path, expected) in
         [("/api", "/"), ("/api/", "/"), ("/apix", "/apix"), ("/api//x", "//x"), ("/api/\u{e9}", "/%C3%A9")]
     {
@@ -174,7 +180,7 @@ async fn a_replica_sees_the_path_and_the_fields_that_the_file_says() {
 }
 
 #[tokio::test]
-async fn addresses_are_let_in_and_kept_out() {
+async fn allow_and_deny_lists_filter_client_addresses() {
     let networks = |all: &[&str]| all.iter().map(|network| network.parse().unwrap()).collect::<BTreeSet<_>>();
     for (allow, deny, expected) in [
         (networks(&["127.0.0.0/8"]), networks(&[]), 200),
@@ -189,7 +195,7 @@ async fn addresses_are_let_in_and_kept_out() {
 }
 
 #[tokio::test]
-async fn a_client_that_asks_too_often_is_told_when_to_come_back_and_others_are_served() {
+async fn a_rate_limited_client_gets_retry_after_and_others_are_served() {
     let config = Config {
         http: vec!["127.0.0.1:0".parse().unwrap()],
         workers: 2,
@@ -200,7 +206,8 @@ async fn a_client_that_asks_too_often_is_told_when_to_come_back_and_others_are_s
     let plane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
     let rate_limit = Some(RateLimit { requests_per_second: 1, burst: 20 });
     let edge = Edge { rate_limit, ..Edge::default() };
-    plane.apply_with(ruled(&[(1, named("one").await)], &edge), opened()).await;
+    plane.apply_with(tables_with_rules(&[(1, named("one").await)], &edge), secrets()).await;
+
     let mut limited = None;
     // Over connections that several workers serve.
     for _ in 0..40 {
@@ -211,20 +218,23 @@ async fn a_client_that_asks_too_often_is_told_when_to_come_back_and_others_are_s
             limited = Some(reply);
         }
     }
+
     let limited = limited.expect("more than a burst");
     let seconds = limited.header("retry-after").unwrap();
     assert_eq!(limited.header("ratelimit"), Some(&*format!("\"requests\";r=0;t={seconds}")));
     assert_eq!(limited.header("ratelimit-policy"), Some("\"requests\";q=20;w=20"));
     let count = traffic(&plane).refused["rate_limited"];
     assert!((10..=20).contains(&count), "{count}");
+
     let mut other = Client::connect(&plane).await;
     other.send("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 7.7.7.8\r\n\r\n").await;
     assert_eq!(other.reply().await.unwrap().status, 200);
 }
 
 #[tokio::test]
-async fn a_password_is_asked_for_and_goes_no_further() {
+async fn basic_auth_is_enforced_and_its_credentials_are_not_forwarded() {
     let edge = Edge { basic_auth: vec!["ann:${secrets.ANN_HASH}".parse().unwrap()], ..Edge::default() };
+
     let plane = proxy_with(&[(1, mirror().await)], edge.clone()).await;
     let mut client = Client::connect(&plane).await;
     let reply = client.get("/").await;
@@ -237,21 +247,21 @@ async fn a_password_is_asked_for_and_goes_no_further() {
         assert!(!reply.text().contains("authorization"));
     }
     // Without the secret, all logins fail.
-    plane.apply(ruled(&[(1, mirror().await)], &edge)).await;
+    plane.apply(tables_with_rules(&[(1, mirror().await)], &edge)).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\nAuthorization: Basic YW5uOnNlY3JldA==\r\n\r\n").await;
     assert_eq!(client.reply().await.unwrap().status, 401);
 }
 
 #[tokio::test]
-async fn a_body_that_is_too_large_is_refused_before_it_is_sent_or_when_it_is() {
-    let asked = Count::default();
+async fn an_oversized_body_is_refused_by_its_declared_or_actual_length() {
+    let requests = Count::default();
     let address = {
-        let asked = asked.clone();
+        let requests = requests.clone();
         raw(move |mut stream| {
-            let asked = asked.clone();
+            let requests = requests.clone();
             async move {
                 while read_head(&mut stream).await.is_some() {
-                    asked.add(1);
+                    requests.add(1);
                     let mut rest = Vec::new();
                     let _ = tokio::io::AsyncReadExt::read_to_end(&mut stream, &mut rest).await;
                 }
@@ -259,17 +269,18 @@ async fn a_body_that_is_too_large_is_refused_before_it_is_sent_or_when_it_is() {
         })
         .await
     };
+
     let plane = proxy_with(&[(1, address)], Edge { max_body: Some(Memory(100_000)), ..Edge::default() }).await;
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100001\r\n\r\n").await;
     let reply = client.reply().await.unwrap();
-    assert_eq!((reply.status, asked.get()), (413, 0));
+    assert_eq!((reply.status, requests.get()), (413, 0));
     assert!(reply.text().contains("at most 97.7Ki"), "{}", reply.text());
 
     // A client that waits for `100 Continue` never sends its body.
     let mut client = Client::connect(&plane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100001\r\nExpect: 100-continue\r\n\r\n").await;
-    assert_eq!((client.reply().await.unwrap().status, asked.get()), (413, 0));
+    assert_eq!((client.reply().await.unwrap().status, requests.get()), (413, 0));
     assert!(client.rest().await.is_empty());
 
     let mut client = Client::connect(&plane).await;
@@ -279,24 +290,25 @@ async fn a_body_that_is_too_large_is_refused_before_it_is_sent_or_when_it_is() {
         client.send(&chunk).await;
     }
     assert_eq!(client.reply().await.unwrap().status, 413);
-    until("the replica has seen the beginning", || asked.get() == 1).await;
+    until("the replica has seen the beginning", || requests.get() == 1).await;
     assert!(client.rest().await.is_empty(), "nothing can follow on this connection");
     assert_eq!(traffic(&plane).refused["body_too_large"], 3);
 }
 
 #[tokio::test]
-async fn text_gets_smaller_on_its_way_and_all_else_is_left_alone() {
+async fn only_text_is_compressed() {
     let text = "All work and no play makes Jack a dull boy.\n".repeat(20_000);
     let address = {
         let text = text.clone();
         serve(move |request| {
             let kind = if request.uri() == "/text" { "text/plain" } else { "image/png" };
-            let answer = Response::builder().header("content-type", kind).header("etag", "\"1\"");
-            let answer = answer.body(Full::new(Bytes::from(text.clone()))).unwrap();
-            async move { answer }
+            let response = Response::builder().header("content-type", kind).header("etag", "\"1\"");
+            let response = response.body(Full::new(Bytes::from(text.clone()))).unwrap();
+            async move { response }
         })
         .await
     };
+
     let plane = proxy_with(&[(1, address)], Edge { compress: true, ..Edge::default() }).await;
     let mut client = Client::connect(&plane).await;
     // Twice: the replica's connection is used again.
@@ -308,9 +320,11 @@ async fn text_gets_smaller_on_its_way_and_all_else_is_left_alone() {
         flate2::read::GzDecoder::new(&*reply.body).read_to_string(&mut decoded).unwrap();
         assert!(decoded == text && reply.body.len() < text.len() / 20, "{}", reply.body.len());
     }
+
     let reply = client.get("/text").await;
     assert_eq!([reply.header("content-encoding"), reply.header("vary")], [None, Some("accept-encoding")]);
     assert_eq!(reply.body, text.as_bytes());
+
     client.send("GET /image HTTP/1.1\r\nHost: a\r\nAccept-Encoding: gzip\r\n\r\n").await;
     let reply = client.reply().await.unwrap();
     assert_eq!(
@@ -321,38 +335,40 @@ async fn text_gets_smaller_on_its_way_and_all_else_is_left_alone() {
 }
 
 #[tokio::test]
-async fn what_a_replica_has_said_so_far_arrives_while_it_thinks() {
-    let (go_on, goes_on) = tokio::sync::watch::channel(false);
+async fn compression_flushes_while_the_replica_pauses() {
+    let (release, released) = tokio::sync::watch::channel(false);
     let address = raw(move |mut stream| {
-        let mut goes_on = goes_on.clone();
+        let mut released = released.clone();
         async move {
             read_head(&mut stream).await.unwrap();
             let head = "HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nTransfer-Encoding: chunked\r\n\r\n";
             stream.write_all(format!("{head}3\r\none\r\n").as_bytes()).await.unwrap();
-            goes_on.wait_for(|go_on| *go_on).await.unwrap();
+            released.wait_for(|release| *release).await.unwrap();
             stream.write_all(b"3\r\ntwo\r\n0\r\n\r\n").await.unwrap();
         }
     })
     .await;
+
     let plane = proxy_with(&[(1, address)], Edge { compress: true, ..Edge::default() }).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\nAccept-Encoding: gzip\r\n\r\n").await;
-    let mut came = Vec::new();
+
+    let mut received = Vec::new();
     let first = async {
         loop {
-            came.extend(client.exactly(1).await.unwrap());
-            let Some(body) = came.windows(4).position(|window| window == b"\r\n\r\n") else { continue };
+            received.extend(client.exactly(1).await.unwrap());
+            let Some(body) = received.windows(4).position(|window| window == b"\r\n\r\n") else { continue };
             let mut decoded = Vec::new();
             // One chunk, perhaps not all of it yet.
-            let chunk = came[body + 4..].splitn(2, |byte| *byte == b'\n').nth(1).unwrap_or_default();
+            let chunk = received[body + 4..].splitn(2, |byte| *byte == b'\n').nth(1).unwrap_or_default();
             let _ = flate2::read::GzDecoder::new(chunk).read_to_end(&mut decoded);
             if decoded == b"one" {
                 return;
             }
         }
     };
-    tokio::time::timeout(DEADLINE, first).await.expect("the first part arrives before the second is said");
-    go_on.send(true).unwrap();
+    tokio::time::timeout(DEADLINE, first).await.expect("the first part arrives before the second is sent");
+    release.send(true).unwrap();
 }
 
 /// The cookie that a browser would send back.
@@ -369,6 +385,7 @@ async fn get_with(client: &mut Client, cookie: &str) -> Reply {
 async fn a_session_stays_at_its_replica_and_moves_once_when_that_leaves() {
     let all = [(1, named("one").await), (2, named("two").await), (3, named("three").await), (4, named("four").await)];
     let edge = Edge { sticky: Sticky::Cookie, ..Edge::default() };
+
     // Revisions are numbered as the replicas are.
     let plane = proxy_with(&all[..2], edge.clone()).await;
     let mut client = Client::connect(&plane).await;
@@ -379,14 +396,15 @@ async fn a_session_stays_at_its_replica_and_moves_once_when_that_leaves() {
         let reply = get_with(&mut client, &cookie).await;
         assert_eq!((&reply.body, session(&reply)), (&first.body, None));
     }
+
     // The session's replica is removed, the replicas are replaced in turn, and the session moves to the last.
     let is_first = first.text() == "one";
-    let left = [all[usize::from(is_first)], all[2], all[3]];
-    plane.apply_with(ruled(&left, &edge), opened()).await;
+    let remaining = [all[usize::from(is_first)], all[2], all[3]];
+    plane.apply_with(tables_with_rules(&remaining, &edge), secrets()).await;
     let moved = get_with(&mut client, &cookie).await;
     assert_eq!(moved.text(), "four");
-    let cookie = session(&moved).expect("the client is told where its session is now");
-    plane.apply_with(ruled(&all[2..], &edge), opened()).await;
+    let cookie = session(&moved).expect("the client gets a cookie for the new replica");
+    plane.apply_with(tables_with_rules(&all[2..], &edge), secrets()).await;
     for _ in 0..20 {
         let reply = get_with(&mut client, &cookie).await;
         assert_eq!((reply.text(), session(&reply)), ("four", None));
@@ -394,44 +412,48 @@ async fn a_session_stays_at_its_replica_and_moves_once_when_that_leaves() {
 }
 
 #[tokio::test]
-async fn a_replica_that_takes_no_connection_is_not_insisted_on() {
+async fn a_session_moves_when_its_replica_refuses_connections() {
     let edge = Edge { sticky: Sticky::Cookie, ..Edge::default() };
-    let (one, two) = (named("one").await, named("two").await);
+    let one = named("one").await;
+    let two = named("two").await;
+
     let plane = proxy_with(&[(1, one)], edge.clone()).await;
     let mut client = Client::connect(&plane).await;
     let cookie = session(&client.get("/").await).unwrap();
-    plane.apply_with(ruled(&[(1, nobody().await), (2, two)], &edge), opened()).await;
+    plane.apply_with(tables_with_rules(&[(1, nobody().await), (2, two)], &edge), secrets()).await;
     let reply = get_with(&mut client, &cookie).await;
     assert_eq!((reply.status, reply.text()), (200, "two"));
     assert!(session(&reply).is_some_and(|moved| moved != cookie));
 }
 
 #[tokio::test]
-async fn a_websocket_goes_where_the_session_is() {
+async fn a_websocket_follows_its_sticky_session() {
     let upgraded = |name: &'static str| {
         raw(move |mut stream| async move {
             while let Some(head) = read_head(&mut stream).await {
-                let answer = match head.contains("upgrade: websocket") {
+                let response = match head.contains("upgrade: websocket") {
                     true => format!("HTTP/1.1 101 x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n{name}"),
                     false => format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{name}", name.len()),
                 };
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         })
     };
+
     let all = [(1, upgraded("one").await), (2, upgraded("two").await), (3, upgraded("six").await)];
+
     let plane = proxy_with(&all, Edge { sticky: Sticky::Cookie, ..Edge::default() }).await;
-    let ask = "GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n";
+    let upgrade_request = "GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n";
     for _ in 0..10 {
         let first = Client::connect(&plane).await.get("/").await;
         let mut client = Client::connect(&plane).await;
-        client.send(format!("{ask}Cookie: {}\r\n\r\n", session(&first).unwrap())).await;
+        client.send(format!("{upgrade_request}Cookie: {}\r\n\r\n", session(&first).unwrap())).await;
         assert_eq!(client.reply().await.unwrap().status, 101);
         assert_eq!(client.exactly(3).await.unwrap(), first.body);
     }
     // A client that starts with a WebSocket also gets a session.
     let mut client = Client::connect(&plane).await;
-    client.send(format!("{ask}\r\n")).await;
+    client.send(format!("{upgrade_request}\r\n")).await;
     assert!(session(&client.reply().await.unwrap()).is_some());
 }
 
@@ -446,17 +468,18 @@ async fn requests_from_one_address_go_to_one_replica() {
         ..Default::default()
     };
     let plane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
-    plane.apply(ruled(&all, &Edge { sticky: Sticky::SourceIp, ..Edge::default() })).await;
+    plane.apply(tables_with_rules(&all, &Edge { sticky: Sticky::SourceIp, ..Edge::default() })).await;
+
     let mut chosen = BTreeSet::new();
     for client_number in 0..20 {
-        let mut of_client = BTreeSet::new();
+        let mut replicas = BTreeSet::new();
         for _ in 0..4 {
             let mut client = Client::connect(&plane).await;
             client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 7.7.7.{client_number}\r\n\r\n")).await;
-            of_client.insert(client.reply().await.unwrap().body);
+            replicas.insert(client.reply().await.unwrap().body);
         }
-        assert_eq!(of_client.len(), 1);
-        chosen.extend(of_client);
+        assert_eq!(replicas.len(), 1);
+        chosen.extend(replicas);
     }
     assert_eq!(chosen.len(), 3, "each replica wins some of twenty");
 }

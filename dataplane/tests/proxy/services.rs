@@ -21,23 +21,25 @@ fn address(last: u8) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn what_was_chosen_is_in_flight_until_it_ends_whatever_the_tables_become() {
+async fn a_selection_stays_in_flight_across_table_changes_until_it_is_dropped() {
     let plane = proxy(&[(1, address(1))]).await;
-    let passage = plane.services().choose(&service(), &[]).unwrap();
-    assert_eq!((passage.replica(), passage.address()), (R1, Some(address(1))));
+    let selected = plane.services().choose(&service(), &[]).unwrap();
+    assert_eq!((selected.replica(), selected.address()), (R1, Some(address(1))));
+
     plane.apply(tables(&[(2, address(2))])).await;
     assert_eq!(traffic(&plane).in_flight[&R1].requests, 1, "a drain has to wait for it");
     assert_eq!(plane.services().choose(&service(), &[]).unwrap().replica(), R2);
+
     // A replica that returns to the tables before the request finishes is the same replica.
     plane.apply(tables(&[(1, address(1))])).await;
     let again = plane.services().choose(&service(), &[]).unwrap();
     assert_eq!(traffic(&plane).in_flight[&R1].requests, 2);
-    drop((passage, again));
+    drop((selected, again));
     assert!(traffic(&plane).in_flight.is_empty());
 }
 
 #[tokio::test]
-async fn a_replica_that_is_avoided_or_refuses_again_and_again_is_left_alone() {
+async fn an_avoided_or_ejected_replica_is_not_selected() {
     let plane = proxy(&[(1, address(1)), (2, address(2))]).await;
     let services = plane.services();
     let chosen = |avoid: &[ReplicaId]| services.choose(&service(), avoid).unwrap().replica();
@@ -45,13 +47,15 @@ async fn a_replica_that_is_avoided_or_refuses_again_and_again_is_left_alone() {
         assert_eq!(chosen(&[R1]), R2);
         assert_eq!(chosen(&[R2]), R1);
     }
+
     let refused = services.choose(&service(), &[R2]).unwrap();
     let _equal_load = services.choose(&service(), &[R1]).unwrap();
-    until("it is left alone", || {
+    until("the replica is ejected", || {
         (0..3).for_each(|_| refused.refused(&io::ErrorKind::ConnectionRefused.into()));
         (0..20).all(|_| chosen(&[]) == R2)
     })
     .await;
+
     refused.succeeded();
     let mut seen = std::collections::BTreeSet::new();
     until("both get requests", || {
@@ -67,7 +71,7 @@ async fn the_less_loaded_of_two_gets_more() {
     let services = plane.services();
     let _held: Vec<_> = (0..500).map(|_| services.choose(&service(), &[R2]).unwrap()).collect();
     let to_second = (0..400).filter(|_| services.choose(&service(), &[]).unwrap().replica() == R2).count();
-    // 300 are expected, and 200 if load were not looked at; either way 250 is five deviations away.
+    // 300 are expected, and 200 if load were ignored; either way 250 is five deviations away.
     assert!(to_second > 250, "{to_second} of 400");
 }
 
@@ -98,16 +102,17 @@ async fn a_connection_waits_longer_than_a_request_only_during_a_replacement() {
 async fn a_caller_of_modules_gets_a_local_replica_however_busy_it_is() {
     let plane = proxy(&[]).await;
     let mut both = upstream(&[(1, address(1)), (2, address(2))]);
-    (both.backends[0].reach, both.backends[1].reach) = (Reach::Module, Reach::Via(NodeId(2)));
+    both.backends[0].reach = Reach::Module;
+    both.backends[1].reach = Reach::Via(NodeId(2));
     plane.apply(Arc::new(tables_with(both))).await;
     let services = plane.services();
     let busy: Vec<_> = (0..20).map(|_| services.choose_local(&service(), &[]).unwrap()).collect();
-    assert!(busy.iter().all(|passage| passage.replica() == R1));
+    assert!(busy.iter().all(|selected| selected.replica() == R1));
     assert_eq!(services.choose(&service(), &[]).unwrap().replica(), R2, "other callers use both nodes");
 }
 
 #[tokio::test]
-async fn a_service_without_replicas_is_known_and_leads_nowhere() {
+async fn a_service_without_replicas_resolves_but_has_no_selection() {
     let plane = proxy(&[]).await;
     let services = plane.services();
     assert_eq!(services.resolve(&service(), &service().project), Some(service()));
@@ -118,7 +123,8 @@ async fn a_service_without_replicas_is_known_and_leads_nowhere() {
 #[tokio::test]
 async fn an_alias_resolves_only_within_its_project() {
     let plane = proxy(&[]).await;
-    let (alias, blog): (ServiceName, _) = ("shop/www".parse().unwrap(), Label::new("blog").unwrap());
+    let alias: ServiceName = "shop/www".parse().unwrap();
+    let blog = Label::new("blog").unwrap();
     let mut internal = upstream(&[]);
     internal.endpoint.internal = true;
     let mut tables = tables_with(internal);

@@ -26,21 +26,21 @@ use zeroize::Zeroizing;
 use crate::world::*;
 
 /// A test CA.
-pub struct Authority {
+pub struct TestCa {
     issuer: Issuer<'static, KeyPair>,
     pub pem: String,
 }
 
-impl Authority {
-    pub fn new() -> Authority {
+impl TestCa {
+    pub fn new() -> TestCa {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         let pem = params.self_signed(&key).unwrap().pem();
-        Authority { issuer: Issuer::new(params, key), pem }
+        TestCa { issuer: Issuer::new(params, key), pem }
     }
 
-    /// A chain and its key.
+    /// Issues a certificate, and returns its chain and key.
     fn issue(&self, host: &str) -> (String, KeyPair) {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new([host.to_owned()]).unwrap();
@@ -49,33 +49,33 @@ impl Authority {
 }
 
 /// The certificates in the tables and their decrypted secrets.
-pub struct Shown {
+pub struct TlsTables {
     pub tables: Tables,
-    pub opened: DecryptedSecrets,
+    pub secrets: DecryptedSecrets,
 }
 
-impl Shown {
-    pub fn new(tables: Tables, authority: &Authority) -> Shown {
-        let mut shown = Shown { tables, opened: DecryptedSecrets::default() };
-        shown.tables.certificates.authority = Some(authority.pem.clone());
-        shown.put(KeyName::Authority, authority.issuer.key());
-        shown.opened.keys.insert(KeyName::Edge, Zeroizing::new(vec![7; 32]));
-        shown
+impl TlsTables {
+    pub fn new(tables: Tables, authority: &TestCa) -> TlsTables {
+        let mut tls_tables = TlsTables { tables, secrets: DecryptedSecrets::default() };
+        tls_tables.tables.certificates.authority = Some(authority.pem.clone());
+        tls_tables.add_key(KeyName::Authority, authority.issuer.key());
+        tls_tables.secrets.keys.insert(KeyName::Edge, Zeroizing::new(vec![7; 32]));
+        tls_tables
     }
 
-    fn put(&mut self, name: KeyName, key: &KeyPair) {
-        self.opened.keys.insert(name, Zeroizing::new(key.serialize_der()));
+    fn add_key(&mut self, name: KeyName, key: &KeyPair) {
+        self.secrets.keys.insert(name, Zeroizing::new(key.serialize_der()));
     }
 
-    /// A certificate that clients trust.
-    pub fn certify(&mut self, host: &str, authority: &Authority) {
+    /// Adds a certificate from this CA for the host, as if it had been ordered.
+    pub fn certify(&mut self, host: &str, authority: &TestCa) {
         let (chain, key) = authority.issue(host);
         self.tables.certificates.chains.insert(host.to_owned(), chain);
-        self.put(KeyName::Host(host.to_owned()), &key);
+        self.add_key(KeyName::Host(host.to_owned()), &key);
     }
 
     pub async fn apply(self, plane: &DataPlane) {
-        plane.apply_with(Arc::new(self.tables), Arc::new(self.opened)).await;
+        plane.apply_with(Arc::new(self.tables), Arc::new(self.secrets)).await;
     }
 }
 
@@ -88,7 +88,7 @@ pub fn start_with(config: Config) -> DataPlane {
     DataPlane::start(config, Arc::new(NoModules)).unwrap()
 }
 
-pub fn trusting(authority: &Authority, protocols: &[&str]) -> Arc<ClientConfig> {
+pub fn trusting(authority: &TestCa, protocols: &[&str]) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.pem.as_bytes()).unwrap()).unwrap();
     let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
@@ -108,10 +108,11 @@ pub async fn connect(
 }
 
 /// A server that responds with the client information that it received.
-async fn telling() -> SocketAddr {
+async fn echo_client_fields() -> SocketAddr {
     serve(|request| async move {
-        let said = |name: &str| request.headers().get(name).map_or("-", |value| value.to_str().unwrap()).to_owned();
-        let text = ["host", "x-forwarded-proto", "x-forwarded-for", "x-forwarded-host"].map(said).join(" ");
+        let field_value =
+            |name: &str| request.headers().get(name).map_or("-", |value| value.to_str().unwrap()).to_owned();
+        let text = ["host", "x-forwarded-proto", "x-forwarded-for", "x-forwarded-host"].map(field_value).join(" ");
         Response::new(Full::new(Bytes::from(text)))
     })
     .await
@@ -122,16 +123,18 @@ fn refused(plane: &DataPlane, reason: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn a_host_without_a_certificate_gets_one_of_the_edge_at_once() {
-    let (ca, plane) = (Authority::new(), start_with(config()));
-    Shown::new(tables_with(upstream(&[(1, telling().await)])), &ca).apply(&plane).await;
+async fn a_host_without_a_certificate_immediately_gets_one_from_the_edge_ca() {
+    let ca = TestCa::new();
+    let plane = start_with(config());
+    TlsTables::new(tables_with(upstream(&[(1, echo_client_fields().await)])), &ca).apply(&plane).await;
     let trust = trusting(&ca, &["http/1.1"]);
     for name in ["a.test", "b.c.test", "localhost"] {
         let mut client = connect(&plane, &trust, name).await.unwrap();
         assert_eq!(client.get("/").await.text(), "a https 127.0.0.1 a");
-        // The connection stays, and others come and go.
+        // The connection can be reused.
         assert_eq!(client.get("/").await.status, 200);
     }
+
     // Clients that use an address send no name.
     let stream = TcpStream::connect(plane.secure_addresses()[0]).await.unwrap();
     let address = ServerName::IpAddress(IpAddr::from(std::net::Ipv4Addr::LOCALHOST));
@@ -140,29 +143,35 @@ async fn a_host_without_a_certificate_gets_one_of_the_edge_at_once() {
 }
 
 #[tokio::test]
-async fn the_best_certificate_that_can_be_used_is_shown() {
-    let (edge, public, plane) = (Authority::new(), Authority::new(), start_with(config()));
+async fn the_best_usable_certificate_is_served() {
+    let edge = TestCa::new();
+    let public = TestCa::new();
+    let plane = start_with(config());
     let mut web = upstream(&[(1, named("one").await)]);
     let (chain, key) = public.issue("own.test");
     let tls = Tls::Own { certificate: chain.parse().unwrap(), key: key.serialize_pem().parse().unwrap() };
     web.edge = Edge { tls, ..Edge::default() };
-    let mut shown = Shown::new(tables_with(web), &edge);
+    let mut tls_tables = TlsTables::new(tables_with(web), &edge);
     for route in ["own.test/", "*.own.test/"] {
-        shown.tables.routes.insert(RouteKey::try_from(route.to_owned()).unwrap(), service());
+        tls_tables.tables.routes.insert(RouteKey::try_from(route.to_owned()).unwrap(), service());
     }
+
     // A certificate is ordered, but the service's own takes precedence.
-    shown.certify("own.test", &edge);
-    shown.certify("ordered.test", &public);
-    shown.certify("*.wild.test", &public);
-    shown.certify("damaged.test", &public);
-    shown.tables.certificates.chains.insert("damaged.test".to_owned(), "nothing".to_owned());
-    shown.certify("keyless.test", &public);
-    shown.opened.keys.remove(&KeyName::Host("keyless.test".to_owned()));
+    tls_tables.certify("own.test", &edge);
+    tls_tables.certify("ordered.test", &public);
+    tls_tables.certify("*.wild.test", &public);
+
+    tls_tables.certify("damaged.test", &public);
+    tls_tables.tables.certificates.chains.insert("damaged.test".to_owned(), "nothing".to_owned());
+    tls_tables.certify("keyless.test", &public);
+    tls_tables.secrets.keys.remove(&KeyName::Host("keyless.test".to_owned()));
     let (_, other) = public.issue("mixed.test");
-    shown.certify("mixed.test", &public);
-    shown.put(KeyName::Host("mixed.test".to_owned()), &other);
-    shown.apply(&plane).await;
-    let (by_public, by_edge) = (trusting(&public, &[]), trusting(&edge, &[]));
+    tls_tables.certify("mixed.test", &public);
+    tls_tables.add_key(KeyName::Host("mixed.test".to_owned()), &other);
+    tls_tables.apply(&plane).await;
+
+    let by_public = trusting(&public, &[]);
+    let by_edge = trusting(&edge, &[]);
     for name in ["own.test", "ordered.test", "a.wild.test"] {
         assert!(connect(&plane, &by_public, name).await.is_ok(), "{name}");
         assert!(connect(&plane, &by_edge, name).await.is_err(), "{name}");
@@ -174,14 +183,14 @@ async fn the_best_certificate_that_can_be_used_is_shown() {
 }
 
 #[tokio::test]
-async fn a_session_goes_on_in_another_process() {
-    let ca = Authority::new();
+async fn a_session_is_resumed_in_another_process() {
+    let ca = TestCa::new();
     let one = named("one").await;
     let planes = [start_with(config()), start_with(Config { workers: 2, ..config() })];
     let trust = trusting(&ca, &["http/1.1"]);
     let mut kinds = Vec::new();
     for plane in [&planes[0], &planes[0], &planes[1], &planes[1]] {
-        Shown::new(tables_with(upstream(&[(1, one)])), &ca).apply(plane).await;
+        TlsTables::new(tables_with(upstream(&[(1, one)])), &ca).apply(plane).await;
         let mut client = connect(plane, &trust, "a.test").await.unwrap();
         // The ticket arrives after the handshake.
         assert_eq!(client.get("/").await.text(), "one");
@@ -192,30 +201,34 @@ async fn a_session_goes_on_in_another_process() {
 }
 
 #[tokio::test]
-async fn what_is_no_handshake_is_counted_by_reason_and_ends() {
+async fn failed_handshakes_are_closed_and_counted_by_reason() {
     let plane = start_with(config());
-    Shown::new(tables_with(upstream(&[])), &Authority::new()).apply(&plane).await;
+    TlsTables::new(tables_with(upstream(&[])), &TestCa::new()).apply(&plane).await;
     let address = plane.secure_addresses()[0];
-    let mut left = Client::to(address).await.unwrap();
-    left.stream.shutdown().await.unwrap();
+    let mut disconnected = Client::to(address).await.unwrap();
+    disconnected.stream.shutdown().await.unwrap();
+
     let mut garbage = Client::to(address).await.unwrap();
     garbage.send([22, 3, 1, 0, 5, 9, 9, 9, 9, 9]).await;
     garbage.rest().await;
+
     let mut slow = Client::to(address).await.unwrap();
     slow.send([22, 3, 1, 1]).await;
     slow.rest().await;
+
     for reason in ["tls_left", "tls_malformed", "tls_slow"] {
         until(reason, || refused(&plane, reason) == 1).await;
     }
-    let protocol = connect(&plane, &trusting(&Authority::new(), &["foo"]), "a.test").await;
+
+    let protocol = connect(&plane, &trusting(&TestCa::new(), &["foo"]), "a.test").await;
     assert!(protocol.is_err());
     until("no protocol", || refused(&plane, "tls_no_protocol") == 1).await;
 }
 
 #[tokio::test]
-async fn plain_http_on_the_port_of_https_is_told_where_to_go() {
+async fn plain_http_on_the_https_port_gets_the_correct_url() {
     let plane = start_with(config());
-    Shown::new(tables_with(upstream(&[(1, named("one").await)])), &Authority::new()).apply(&plane).await;
+    TlsTables::new(tables_with(upstream(&[(1, named("one").await)])), &TestCa::new()).apply(&plane).await;
     let address = plane.secure_addresses()[0];
     let mut client = Client::to(address).await.unwrap();
     client.send("GET /x?y=%20 HTTP/1.1\r\nHost: A.test:80\r\n\r\n").await;
@@ -226,62 +239,66 @@ async fn plain_http_on_the_port_of_https_is_told_where_to_go() {
     until("it is counted", || refused(&plane, "http_on_https_port") == 1).await;
 }
 
-async fn ask(plane: &DataPlane, host: &str, more: &str) -> Reply {
+async fn get_plain(plane: &DataPlane, host: &str, extra_fields: &str) -> Reply {
     let mut client = Client::connect(plane).await;
-    client.send(format!("GET /x?y HTTP/1.1\r\nHost: {host}\r\n{more}\r\n")).await;
+    client.send(format!("GET /x?y HTTP/1.1\r\nHost: {host}\r\n{extra_fields}\r\n")).await;
     client.reply().await.unwrap()
 }
 
 #[tokio::test]
-async fn clients_are_moved_to_https_once_they_trust_what_they_find_there() {
-    let ca = Authority::new();
+async fn clients_are_redirected_to_https_once_the_host_has_a_trusted_certificate() {
+    let ca = TestCa::new();
     let trusted = vec!["127.0.0.1/32".parse().unwrap()];
-    let (plane, behind) = (start_with(config()), start_with(Config { trusted_proxies: trusted, ..config() }));
+    let plane = start_with(config());
+    let behind = start_with(Config { trusted_proxies: trusted, ..config() });
     let mut web = upstream(&[(1, named("one").await)]);
     web.edge = Edge { hsts: Some(Duration::from_secs(9)), ..Edge::default() };
     for plane in [&plane, &behind] {
-        let mut shown = Shown::new(tables_with(web.clone()), &ca);
-        shown.certify("a.test", &ca);
-        shown.apply(plane).await;
+        let mut tls_tables = TlsTables::new(tables_with(web.clone()), &ca);
+        tls_tables.certify("a.test", &ca);
+        tls_tables.apply(plane).await;
     }
+
     let port = plane.secure_addresses()[0].port();
-    let reply = ask(&plane, "a.test:80", "").await;
+    let reply = get_plain(&plane, "a.test:80", "").await;
     assert_eq!((reply.status, reply.header("location")), (308, Some(&*format!("https://a.test:{port}/x?y"))));
-    assert_eq!(ask(&plane, "b.test", "").await.status, 200);
-    assert_eq!(ask(&plane, "a.test", "X-Forwarded-Proto: https\r\n").await.status, 421, "a redirect would loop");
-    assert_eq!(ask(&behind, "a.test", "X-Forwarded-Proto: https\r\n").await.status, 200);
+    assert_eq!(get_plain(&plane, "b.test", "").await.status, 200);
+    assert_eq!(get_plain(&plane, "a.test", "X-Forwarded-Proto: https\r\n").await.status, 421, "a redirect would loop");
+    assert_eq!(get_plain(&behind, "a.test", "X-Forwarded-Proto: https\r\n").await.status, 200);
 
     let trust = trusting(&ca, &["http/1.1"]);
-    for (name, told) in [("a.test", Some("max-age=9")), ("b.test", None)] {
+    for (name, expected) in [("a.test", Some("max-age=9")), ("b.test", None)] {
         let mut client = connect(&plane, &trust, name).await.unwrap();
         client.send(format!("GET / HTTP/1.1\r\nHost: {name}\r\n\r\n")).await;
         let reply = client.reply().await.unwrap();
-        assert_eq!((reply.status, reply.header("strict-transport-security")), (200, told), "{name}");
+        assert_eq!((reply.status, reply.header("strict-transport-security")), (200, expected), "{name}");
     }
 }
 
 #[tokio::test]
 async fn a_service_without_tls_is_served_by_plain_http_only() {
-    let (ca, plane) = (Authority::new(), start_with(config()));
+    let ca = TestCa::new();
+    let plane = start_with(config());
     let mut web = upstream(&[(1, named("one").await)]);
     web.edge = Edge { tls: Tls::Off, ..Edge::default() };
-    let mut shown = Shown::new(tables_with(web), &ca);
-    shown.certify("a.test", &ca);
-    shown.apply(&plane).await;
-    assert_eq!(ask(&plane, "a.test", "").await.status, 200);
+    let mut tls_tables = TlsTables::new(tables_with(web), &ca);
+    tls_tables.certify("a.test", &ca);
+    tls_tables.apply(&plane).await;
+    assert_eq!(get_plain(&plane, "a.test", "").await.status, 200);
     let mut client = connect(&plane, &trusting(&ca, &[]), "a.test").await.unwrap();
     let reply = client.get("/").await;
     assert!(reply.status == 421 && reply.text().contains("plain HTTP only"), "{reply:?}");
 }
 
 #[tokio::test]
-async fn an_authority_that_checks_a_host_is_answered_both_ways() {
-    let (ca, plane) = (Authority::new(), start_with(config()));
-    let mut shown = Shown::new(tables_with(upstream(&[(1, named("one").await)])), &ca);
-    shown.certify("a.test", &ca);
+async fn acme_challenges_are_served_by_http_and_by_tls_alpn() {
+    let ca = TestCa::new();
+    let plane = start_with(config());
+    let mut tls_tables = TlsTables::new(tables_with(upstream(&[(1, named("one").await)])), &ca);
+    tls_tables.certify("a.test", &ca);
     let challenge = Challenge { token: "token".to_owned(), authorization: "token.thumbprint".to_owned() };
-    shown.tables.certificates.challenges.insert("a.test".to_owned(), challenge);
-    shown.apply(&plane).await;
+    tls_tables.tables.certificates.challenges.insert("a.test".to_owned(), challenge);
+    tls_tables.apply(&plane).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET /.well-known/acme-challenge/token HTTP/1.1\r\nHost: a.test\r\n\r\n").await;
     assert_eq!(client.reply().await.unwrap().text(), "token.thumbprint", "and no redirect");
@@ -296,9 +313,9 @@ async fn an_authority_that_checks_a_host_is_answered_both_ways() {
     let client = connect(&plane, &config, "a.test").await.unwrap();
     let (_, session) = client.stream.get_ref();
     assert_eq!(session.alpn_protocol(), Some(&b"acme-tls/1"[..]));
-    let (_, shown) = x509_parser::parse_x509_certificate(&session.peer_certificates().unwrap()[0]).unwrap();
+    let (_, certificate) = x509_parser::parse_x509_certificate(&session.peer_certificates().unwrap()[0]).unwrap();
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, b"token.thumbprint");
-    let proof = shown.extensions().iter().find(|extension| extension.oid.to_id_string() == "1.3.6.1.5.5.7.1.31");
+    let proof = certificate.extensions().iter().find(|extension| extension.oid.to_id_string() == "1.3.6.1.5.5.7.1.31");
     let proof = proof.expect("the acmeIdentifier");
     assert!(proof.critical && proof.value == [&[4, 32], digest.as_ref()].concat());
     assert!(connect(&plane, &config, "b.test").await.is_err());
@@ -311,9 +328,9 @@ fn unverified(protocol: &str) -> Arc<ClientConfig> {
     use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
     #[derive(Debug)]
-    struct Anything;
+    struct AcceptAll;
 
-    impl ServerCertVerifier for Anything {
+    impl ServerCertVerifier for AcceptAll {
         fn verify_server_cert(
             &self,
             _: &CertificateDer<'_>,
@@ -345,7 +362,7 @@ fn unverified(protocol: &str) -> Arc<ClientConfig> {
         }
     }
 
-    let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(Anything));
+    let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(AcceptAll));
     let mut config = builder.with_no_client_auth();
     config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
     Arc::new(config)
@@ -353,12 +370,12 @@ fn unverified(protocol: &str) -> Arc<ClientConfig> {
 
 #[tokio::test]
 async fn the_http_api_is_reached_under_its_host_and_by_tls_only() {
-    let ca = Authority::new();
-    let plane = start_with(Config { api: Some(telling().await), ..config() });
-    let mut shown = Shown::new(tables_with(upstream(&[(1, named("one").await)])), &ca);
-    shown.tables.certificates.api_host = Some("cluster.test".to_owned());
-    shown.tables.routes.insert(RouteKey::try_from("cluster.test/api/mine".to_owned()).unwrap(), service());
-    shown.apply(&plane).await;
+    let ca = TestCa::new();
+    let plane = start_with(Config { api: Some(echo_client_fields().await), ..config() });
+    let mut tls_tables = TlsTables::new(tables_with(upstream(&[(1, named("one").await)])), &ca);
+    tls_tables.tables.certificates.api_host = Some("cluster.test".to_owned());
+    tls_tables.tables.routes.insert(RouteKey::try_from("cluster.test/api/mine".to_owned()).unwrap(), service());
+    tls_tables.apply(&plane).await;
     let trust = trusting(&ca, &["http/1.1"]);
     let mut client = connect(&plane, &trust, "cluster.test").await.unwrap();
     for (path, expected) in
@@ -368,6 +385,7 @@ async fn the_http_api_is_reached_under_its_host_and_by_tls_only() {
         let reply = client.reply().await.unwrap();
         assert_eq!(if reply.status == 200 { reply.text() } else { "" }, expected, "{path}");
     }
+
     let mut open = Client::connect(&plane).await;
     open.send("GET /api/v1/status HTTP/1.1\r\nHost: cluster.test\r\n\r\n").await;
     assert_eq!(open.reply().await.unwrap().status, 421);
@@ -376,17 +394,19 @@ async fn the_http_api_is_reached_under_its_host_and_by_tls_only() {
 
 #[tokio::test]
 async fn large_bodies_and_many_requests_are_served_as_without_tls() {
-    let ca = Authority::new();
+    let ca = TestCa::new();
     let plane = start_with(config());
     let echo = serve(|request| async move {
         let body = http_body_util::BodyExt::collect(request.into_body()).await.unwrap().to_bytes();
         Response::new(Full::new(body))
     })
     .await;
-    Shown::new(tables_with(upstream(&[(1, echo)])), &ca).apply(&plane).await;
+    TlsTables::new(tables_with(upstream(&[(1, echo)])), &ca).apply(&plane).await;
+
     let body: Vec<u8> = (0..3_000_000_u32).map(|number| (number % 251) as u8).collect();
     let client = connect(&plane, &trusting(&ca, &[]), "a.test").await.unwrap();
     let (read, mut write) = tokio::io::split(client.stream);
+
     let sending = async {
         for _ in 0..3 {
             let head = format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", body.len());
@@ -405,17 +425,18 @@ async fn large_bodies_and_many_requests_are_served_as_without_tls() {
 }
 
 #[tokio::test]
-async fn a_websocket_by_tls_is_closed_in_good_order_when_its_replica_leaves() {
-    let (ca, plane) = (Authority::new(), start_with(config()));
+async fn a_tls_websocket_is_closed_gracefully_when_its_replica_leaves() {
+    let ca = TestCa::new();
+    let plane = start_with(config());
     let echo = raw(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
-        let agreed = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-        stream.write_all(agreed.as_bytes()).await.unwrap();
+        let switching = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+        stream.write_all(switching.as_bytes()).await.unwrap();
         let (mut read, mut write) = stream.split();
         let _ = tokio::io::copy(&mut read, &mut write).await;
     })
     .await;
-    Shown::new(tables_with(upstream(&[(1, echo)])), &ca).apply(&plane).await;
+    TlsTables::new(tables_with(upstream(&[(1, echo)])), &ca).apply(&plane).await;
     let mut client = connect(&plane, &trusting(&ca, &["http/1.1"]), "a.test").await.unwrap();
     client.send("GET /ws HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n\x02\x03abc").await;
     assert_eq!(client.reply().await.unwrap().status, 101);
@@ -423,9 +444,10 @@ async fn a_websocket_by_tls_is_closed_in_good_order_when_its_replica_leaves() {
     let large = [&[2, 127, 0, 0, 0, 0, 0, 8, 0, 0][..], &[7; 0x80000]].concat();
     client.send(&large).await;
     assert!(client.exactly(large.len()).await.unwrap() == large);
+
     let mut leaving = upstream(&[(2, named("two").await)]);
     leaving.leaving.insert(ReplicaId(1), Duration::ZERO);
-    Shown::new(tables_with(leaving), &ca).apply(&plane).await;
+    TlsTables::new(tables_with(leaving), &ca).apply(&plane).await;
     let frame = client.exactly(4).await.unwrap();
     assert_eq!((frame[0], u16::from_be_bytes([frame[2], frame[3]])), (0x88, 1012));
     client.rest().await;
@@ -433,13 +455,15 @@ async fn a_websocket_by_tls_is_closed_in_good_order_when_its_replica_leaves() {
 }
 
 #[tokio::test]
-async fn the_access_log_says_how_a_request_came() {
+async fn the_access_log_records_the_protocol_and_tls_details() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log");
-    let (ca, plane) = (Authority::new(), start_with(Config { access_log: AccessLog::File(path.clone()), ..config() }));
-    Shown::new(tables_with(upstream(&[(1, named("one").await)])), &ca).apply(&plane).await;
+    let ca = TestCa::new();
+    let plane = start_with(Config { access_log: AccessLog::File(path.clone()), ..config() });
+    TlsTables::new(tables_with(upstream(&[(1, named("one").await)])), &ca).apply(&plane).await;
     connect(&plane, &trusting(&ca, &["http/1.1"]), "a.test").await.unwrap().get("/").await;
-    ask(&plane, "a.test", "").await;
+    get_plain(&plane, "a.test", "").await;
+
     let lines = || std::fs::read_to_string(&path).unwrap_or_default();
     until("both are written", || lines().lines().count() == 2).await;
     let lines: Vec<serde_json::Value> = lines().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -449,15 +473,15 @@ async fn the_access_log_says_how_a_request_came() {
 }
 
 #[tokio::test]
-async fn a_port_stays_one_of_https_when_another_proxy_takes_over() {
-    let ca = Authority::new();
+async fn an_https_listener_still_serves_https_after_a_handover() {
+    let ca = TestCa::new();
     let one = named("one").await;
     let old = start_with(config());
-    Shown::new(tables_with(upstream(&[(1, one)])), &ca).apply(&old).await;
+    TlsTables::new(tables_with(upstream(&[(1, one)])), &ca).apply(&old).await;
     let new = Config { workers: 2, limits: Limits::default(), ..Config::default() };
     let new = DataPlane::start_with(new, old.listeners().unwrap(), Arc::new(NoModules)).unwrap();
     assert_eq!((new.addresses(), new.secure_addresses()), (old.addresses(), old.secure_addresses()));
-    Shown::new(tables_with(upstream(&[(1, one)])), &ca).apply(&new).await;
+    TlsTables::new(tables_with(upstream(&[(1, one)])), &ca).apply(&new).await;
     old.shutdown(DEADLINE).await;
     let mut client = connect(&new, &trusting(&ca, &[]), "a.test").await.unwrap();
     assert_eq!(client.get("/").await.text(), "one");

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::world::*;
 
-const ASK: &str = "GET /ws HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Upgrade\r\nUpgrade: websocket\r\n\
+const UPGRADE_REQUEST: &str = "GET /ws HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Upgrade\r\nUpgrade: websocket\r\n\
                    Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
 /// Accepts the upgrade, sends a greeting immediately, and echoes.
@@ -16,8 +16,8 @@ async fn echo() -> std::net::SocketAddr {
     raw(|mut stream| async move {
         let head = read_head(&mut stream).await.unwrap();
         assert!(head.contains("upgrade: websocket") && head.to_lowercase().contains("connection: upgrade"), "{head}");
-        let agreed = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\nhello";
-        stream.write_all(agreed.as_bytes()).await.unwrap();
+        let switching = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\nhello";
+        stream.write_all(switching.as_bytes()).await.unwrap();
         let (mut read, mut write) = stream.split();
         let _ = tokio::io::copy(&mut read, &mut write).await;
     })
@@ -26,15 +26,18 @@ async fn echo() -> std::net::SocketAddr {
 
 #[tokio::test]
 async fn a_websocket_outlives_a_change_of_tables() {
-    let (one, two) = (echo().await, named("two").await);
+    let one = echo().await;
+    let two = named("two").await;
+
     let plane = proxy(&[(1, one)]).await;
     let mut client = Client::connect(&plane).await;
-    client.send(ASK).await;
+    client.send(UPGRADE_REQUEST).await;
     let reply = client.reply().await.unwrap();
     assert_eq!((reply.status, reply.header("upgrade")), (101, Some("websocket")));
     assert_eq!(client.exactly(5).await.unwrap(), b"hello");
     plane.apply(tables(&[(2, two)])).await;
-    // Bytes that HTTP would refuse, and more than any buffer of ours.
+
+    // The message is invalid as HTTP, and larger than any buffer of the proxy.
     let message = b"\r\r\n\n\0GET".repeat(50_000);
     let (mut read, mut write) = client.stream.split();
     let sending = async { write.write_all(&message).await.unwrap() };
@@ -42,9 +45,11 @@ async fn a_websocket_outlives_a_change_of_tables() {
     let receiving = async { read.read_exact(&mut echoed).await.unwrap() };
     tokio::join!(sending, receiving);
     assert_eq!(echoed, message);
+
     let before = traffic(&plane);
     assert_eq!((before.in_flight[&ReplicaId(1)].upgraded, before.in_flight[&ReplicaId(1)].requests), (1, 0));
     assert_eq!(before.services[&service()].total().requests, 0, "it has not ended");
+
     drop(client);
     until("it is counted", || traffic(&plane).services[&service()].total().requests == 1).await;
     let after = traffic(&plane);
@@ -61,21 +66,23 @@ async fn a_websocket_that_ends_because_its_replica_is_stopped_is_cut() {
             let mut stopped = stopped.clone();
             async move {
                 read_head(&mut stream).await.unwrap();
-                let agreed = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-                stream.write_all(agreed.as_bytes()).await.unwrap();
+                let switching = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+                stream.write_all(switching.as_bytes()).await.unwrap();
                 stopped.wait_for(|stop| *stop).await.unwrap();
             }
         })
         .await;
+
         let plane = proxy(&[(1, address)]).await;
         let mut client = Client::connect(&plane).await;
-        client.send(ASK).await;
+        client.send(UPGRADE_REQUEST).await;
         assert_eq!(client.reply().await.unwrap().status, 101);
         if is_stopped {
             plane.apply(tables(&[])).await;
         }
         stop.send(true).unwrap();
         assert!(client.rest().await.is_empty());
+
         drop(client);
         until("it is counted", || traffic(&plane).services[&service()].total().requests == 1).await;
         assert_eq!(traffic(&plane).services[&service()].total().cut, cut);
@@ -83,10 +90,10 @@ async fn a_websocket_that_ends_because_its_replica_is_stopped_is_cut() {
 }
 
 #[tokio::test]
-async fn an_upgraded_connection_that_we_end_is_cut() {
+async fn an_upgraded_connection_is_cut_by_a_shutdown() {
     let plane = proxy(&[(1, echo().await)]).await;
     let mut client = Client::connect(&plane).await;
-    client.send(ASK).await;
+    client.send(UPGRADE_REQUEST).await;
     assert_eq!(client.reply().await.unwrap().status, 101);
     plane.clone().shutdown(Duration::from_millis(20)).await;
     client.rest().await;
@@ -95,41 +102,44 @@ async fn an_upgraded_connection_that_we_end_is_cut() {
 }
 
 /// Bytes that are invalid HTTP, or that the proxy would alter for hyper.
-const NO_HTTP: &[u8] = b"GET /\"<`\xff> HTTP/1.1\r\n\r\n\x82\x85\r\n\n\"\xff\xfe\r\r\0GET";
+const NOT_HTTP: &[u8] = b"GET /\"<`\xff> HTTP/1.1\r\n\r\n\x82\x85\r\n\n\"\xff\xfe\r\r\0GET";
 
 #[tokio::test]
-async fn what_comes_right_behind_an_upgrade_request_reaches_the_replica_as_it_was_sent() {
-    let (agree, agreed) = tokio::sync::watch::channel(false);
+async fn data_pipelined_after_an_upgrade_request_reaches_the_replica_unchanged() {
+    let (release, released) = tokio::sync::watch::channel(false);
     let address = raw(move |mut stream| {
-        let mut agreed = agreed.clone();
+        let mut released = released.clone();
         async move {
             read_head(&mut stream).await.unwrap();
-            agreed.wait_for(|agree| *agree).await.unwrap();
-            let agreed = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-            stream.write_all(agreed.as_bytes()).await.unwrap();
+            released.wait_for(|release| *release).await.unwrap();
+            let switching = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+            stream.write_all(switching.as_bytes()).await.unwrap();
             let (mut read, mut write) = stream.split();
             let _ = tokio::io::copy(&mut read, &mut write).await;
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     // This also works when pipelined after another request.
-    client.send([ASK.as_bytes(), NO_HTTP].concat()).await;
+    client.send([UPGRADE_REQUEST.as_bytes(), NOT_HTTP].concat()).await;
     until("it is in flight", || traffic(&plane).in_flight.contains_key(&ReplicaId(1))).await;
-    // More comes before the replica has agreed, and more than one read takes.
-    let more = NO_HTTP.repeat(5_000);
+
+    // More data arrives before the replica has accepted the upgrade, and it needs several reads.
+    let more = NOT_HTTP.repeat(5_000);
     client.send(&more).await;
-    agree.send(true).unwrap();
+
+    release.send(true).unwrap();
     assert_eq!(client.reply().await.unwrap().status, 101);
-    assert_eq!(client.exactly(NO_HTTP.len()).await.unwrap(), NO_HTTP);
+    assert_eq!(client.exactly(NOT_HTTP.len()).await.unwrap(), NOT_HTTP);
     assert!(client.exactly(more.len()).await.unwrap() == more);
 }
 
 #[tokio::test]
-async fn what_comes_behind_an_upgrade_that_is_declined_is_http() {
+async fn data_after_a_declined_upgrade_is_parsed_as_http() {
     let address = raw(|mut stream| async move {
-        // Odd bytes in a target are passed as they are.
+        // Unusual bytes in a target are forwarded unchanged.
         while let Ok(head) = read_bytes_of_head(&mut stream).await {
             let line = head.split(|byte| *byte == b'\r').next().unwrap();
             let reply = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", line.len());
@@ -137,20 +147,21 @@ async fn what_comes_behind_an_upgrade_that_is_declined_is_http() {
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
     let first = b"GET /first HTTP/1.1\r\nHost: a\r\n\r\n";
     let odd = b"GET /\"<`\xff> HTTP/1.1\r\nHost: a\r\n\r\n";
-    client.send([first, ASK.as_bytes(), odd, ASK.as_bytes(), NO_HTTP].concat()).await;
+    client.send([first, UPGRADE_REQUEST.as_bytes(), odd, UPGRADE_REQUEST.as_bytes(), NOT_HTTP].concat()).await;
     for line in [&b"GET /first HTTP/1.1"[..], b"GET /ws HTTP/1.1", b"GET /\"<`\xff> HTTP/1.1", b"GET /ws HTTP/1.1"] {
         assert_eq!(client.reply().await.unwrap().body, line);
     }
     assert_eq!(client.reply().await.unwrap().status, 400, "without a Host");
     // This also works if the data arrives after the response, and if the client has half-closed.
     let mut client = Client::connect(&plane).await;
-    client.send(ASK).await;
+    client.send(UPGRADE_REQUEST).await;
     assert_eq!(client.reply().await.unwrap().status, 200);
-    client.send([ASK.as_bytes(), first].concat()).await;
+    client.send([UPGRADE_REQUEST.as_bytes(), first].concat()).await;
     client.stream.shutdown().await.unwrap();
     assert_eq!(client.reply().await.unwrap().body, b"GET /ws HTTP/1.1");
     assert_eq!(client.reply().await.unwrap().body, b"GET /first HTTP/1.1");
@@ -165,7 +176,7 @@ async fn read_bytes_of_head(stream: &mut tokio::net::TcpStream) -> std::io::Resu
     Ok(head)
 }
 
-/// One frame as servers send them, all of whose payload looks like the beginning of a Close frame.
+/// An unmasked server frame. Every byte of its payload looks like the start of a Close frame.
 fn frame(first: u8, length: u16) -> Vec<u8> {
     let mut frame = vec![first, 126];
     frame.extend(length.to_be_bytes());
@@ -189,16 +200,16 @@ async fn read_frame(client: &mut Client) -> Result<(u8, Vec<u8>), String> {
 #[tokio::test]
 async fn a_websocket_that_moves_is_closed_between_two_frames_also_inside_a_message() {
     const CLIENTS: u64 = 20;
-    let (said, mut says) = tokio::sync::mpsc::unbounded_channel();
-    // One endless message, in frames that come in pieces.
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+    // The replica sends one endless message, and writes each frame in pieces.
     let address = raw(move |mut stream| {
-        let said = said.clone();
+        let sender = sender.clone();
         async move {
             read_head(&mut stream).await.unwrap();
-            let agreed = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-            stream.write_all(agreed.as_bytes()).await.unwrap();
+            let switching = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+            stream.write_all(switching.as_bytes()).await.unwrap();
             let (mut read, mut write) = stream.split();
-            let talk = async {
+            let send_frames = async {
                 let mut first = 0x02;
                 loop {
                     for piece in frame(std::mem::take(&mut first), 40_000).chunks(999) {
@@ -206,22 +217,24 @@ async fn a_websocket_that_moves_is_closed_between_two_frames_also_inside_a_messa
                     }
                 }
             };
-            let mut heard = Vec::new();
+
+            let mut received = Vec::new();
             let _: Option<std::io::Result<()>> = tokio::select! {
-                ended = talk => Some(ended),
-                _ = read.read_to_end(&mut heard) => None,
+                ended = send_frames => Some(ended),
+                _ = read.read_to_end(&mut received) => None,
             };
-            said.send(heard).unwrap();
+            sender.send(received).unwrap();
         }
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     let mut clients = tokio::task::JoinSet::new();
-    let at = plane.addresses()[0];
+    let proxy_address = plane.addresses()[0];
     for _ in 0..CLIENTS {
         clients.spawn(async move {
-            let mut client = Client::to(at).await.unwrap();
-            client.send(ASK).await;
+            let mut client = Client::to(proxy_address).await.unwrap();
+            client.send(UPGRADE_REQUEST).await;
             assert_eq!(client.reply().await.unwrap().status, 101);
             let mut first = 0x02;
             loop {
@@ -230,33 +243,36 @@ async fn a_websocket_that_moves_is_closed_between_two_frames_also_inside_a_messa
                         assert_eq!(payload[..2], 1012_u16.to_be_bytes());
                         break;
                     }
-                    (begins, payload) => {
-                        assert_eq!((begins, payload.len()), (std::mem::take(&mut first), 40_000));
+                    (first_byte, payload) => {
+                        assert_eq!((first_byte, payload.len()), (std::mem::take(&mut first), 40_000));
                         assert!(payload.iter().all(|byte| *byte == 0x88));
                     }
                 }
             }
+
             client.send([0x88, 0x82, 0, 0, 0, 0, 3, 0xf4]).await;
-            assert!(client.rest().await.is_empty(), "something came behind the Close frame");
+            assert!(client.rest().await.is_empty(), "data followed the Close frame");
         });
     }
     until("all are upgraded", || {
         traffic(&plane).in_flight.get(&ReplicaId(1)).is_some_and(|flight| u64::from(flight.upgraded) == CLIENTS)
     })
     .await;
+
     let mut upstream = upstream(&[]);
     upstream.leaving = [(ReplicaId(1), Duration::from_millis(500))].into();
     plane.apply(Arc::new(tables_with(upstream))).await;
     while let Some(done) = clients.join_next().await {
         done.unwrap();
     }
+
     until("all are counted", || traffic(&plane).services[&service()].total().requests == CLIENTS).await;
     let total = traffic(&plane).services[&service()].total();
     assert_eq!((total.moved, total.cut, total.statuses), (CLIENTS, 0, [CLIENTS, 0, 0, 0, 0]));
     for _ in 0..CLIENTS {
         // The client's reply, or the proxy's if the client's had not arrived.
-        let heard = tokio::time::timeout(DEADLINE, says.recv()).await.unwrap().unwrap();
-        assert!(heard.is_empty() || heard.starts_with(&[0x88, 0x82]) && heard.len() == 8, "{heard:?}");
+        let received = tokio::time::timeout(DEADLINE, receiver.recv()).await.unwrap().unwrap();
+        assert!(received.is_empty() || received.starts_with(&[0x88, 0x82]) && received.len() == 8, "{received:?}");
     }
 }
 
@@ -265,7 +281,7 @@ async fn only_the_replica_can_agree_to_an_upgrade() {
     // The replica declines, so the following bytes are a normal request and are not tunnelled.
     let plane = proxy(&[(1, named("no").await)]).await;
     let mut client = Client::connect(&plane).await;
-    client.send(format!("{ASK}GET /second HTTP/1.1\r\nHost: a\r\n\r\n")).await;
+    client.send(format!("{UPGRADE_REQUEST}GET /second HTTP/1.1\r\nHost: a\r\n\r\n")).await;
     for _ in 0..2 {
         let reply = client.reply().await.unwrap();
         assert_eq!((reply.status, reply.text()), (200, "no"));
@@ -274,14 +290,15 @@ async fn only_the_replica_can_agree_to_an_upgrade() {
 }
 
 #[tokio::test]
-async fn a_replica_cannot_upgrade_what_nobody_asked_to() {
+async fn a_replica_cannot_switch_protocols_without_an_upgrade_request() {
     let address = raw(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
-        let agreed = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-        stream.write_all(agreed.as_bytes()).await.unwrap();
+        let switching = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+        stream.write_all(switching.as_bytes()).await.unwrap();
         let _ = stream.read_u8().await;
     })
     .await;
+
     let plane = proxy(&[(1, address)]).await;
     assert_eq!(Client::connect(&plane).await.get("/").await.status, 502);
     // Nor can HTTP/2 be reached through it.

@@ -95,13 +95,13 @@ pub fn legacy(plane: &DataPlane) -> HandoverCounters {
 }
 
 /// Waits until a condition holds.
-pub async fn until<F: FnMut() -> bool>(what: &str, mut holds: F) {
+pub async fn until<F: FnMut() -> bool>(description: &str, mut holds: F) {
     let wait = async {
         while !holds() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(tokio::time::timeout(DEADLINE, wait).await.is_ok(), "never happened: {what}");
+    assert!(tokio::time::timeout(DEADLINE, wait).await.is_ok(), "never happened: {description}");
 }
 
 /// A server built on an HTTP library.
@@ -114,8 +114,8 @@ where
         let handler = handler.clone();
         async move {
             let service = service_fn(move |request| {
-                let answered = handler(request);
-                async move { Ok::<_, std::convert::Infallible>(answered.await) }
+                let response = handler(request);
+                async move { Ok::<_, std::convert::Infallible>(response.await) }
             });
             let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         }
@@ -164,7 +164,8 @@ pub async fn read_head(stream: &mut TcpStream) -> Option<String> {
 /// A client's connection.
 pub struct Client<S = TcpStream> {
     pub stream: S,
-    read: Vec<u8>,
+    /// Bytes that were received but not yet returned.
+    buffer: Vec<u8>,
 }
 
 #[derive(Debug)]
@@ -192,18 +193,18 @@ impl Client {
     pub async fn connect(plane: &DataPlane) -> Client {
         let stream = TcpStream::connect(plane.addresses()[0]).await.unwrap();
         stream.set_nodelay(true).unwrap();
-        Client { stream, read: Vec::new() }
+        Client { stream, buffer: Vec::new() }
     }
 
     pub async fn to(address: SocketAddr) -> Result<Client, String> {
         let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
-        Ok(Client { stream, read: Vec::new() })
+        Ok(Client { stream, buffer: Vec::new() })
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     pub fn on(stream: S) -> Client<S> {
-        Client { stream, read: Vec::new() }
+        Client { stream, buffer: Vec::new() }
     }
 
     pub async fn send(&mut self, text: impl AsRef<[u8]>) {
@@ -222,23 +223,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     /// Reads one complete response. An error describes how it was incomplete.
     pub async fn reply_to(&mut self, is_head: bool) -> Result<Reply, String> {
         let read = async {
-            let head = self.line_end(b"\r\n\r\n").await?;
+            let head = self.read_until(b"\r\n\r\n").await?;
             let head = String::from_utf8(head).unwrap();
             let status =
                 head.split(' ').nth(1).and_then(|s| s.parse().ok()).ok_or_else(|| format!("no status: {head}"))?;
+
             let mut reply = Reply { status, head, body: Vec::new() };
             if is_head || status < 200 || status == 204 || status == 304 {
                 return Ok(reply);
             }
+
             if reply.header("transfer-encoding") == Some("chunked") {
                 loop {
-                    let line = String::from_utf8(self.line_end(b"\r\n").await?).unwrap();
+                    let line = String::from_utf8(self.read_until(b"\r\n").await?).unwrap();
                     let size = usize::from_str_radix(line.trim(), 16).map_err(|e| e.to_string())?;
                     if size == 0 {
-                        let trailers = self.line_end(b"\r\n").await?;
+                        let trailers = self.read_until(b"\r\n").await?;
                         if trailers != b"\r\n" {
                             reply.head.push_str(std::str::from_utf8(&trailers).unwrap());
-                            self.line_end(b"\r\n").await?;
+                            self.read_until(b"\r\n").await?;
                         }
                         return Ok(reply);
                     }
@@ -246,6 +249,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
                     self.exactly(2).await?;
                 }
             }
+
             match reply.header("content-length").map(|length| length.parse().unwrap()) {
                 Some(length) => reply.body = self.exactly(length).await?,
                 None => reply.body = self.rest().await,
@@ -255,48 +259,49 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         tokio::time::timeout(DEADLINE, read).await.map_err(|_| "no response in time".to_owned())?
     }
 
-    /// Everything until the connection ends.
+    /// Reads until the connection is closed.
     pub async fn rest(&mut self) -> Vec<u8> {
-        let mut rest = std::mem::take(&mut self.read);
+        let mut rest = std::mem::take(&mut self.buffer);
         let read = self.stream.read_to_end(&mut rest);
         // A reset also counts as a close.
         let _ = tokio::time::timeout(DEADLINE, read).await.expect("the connection ends");
         rest
     }
 
+    /// Reads exactly `count` bytes.
     pub async fn exactly(&mut self, count: usize) -> Result<Vec<u8>, String> {
-        while self.read.len() < count {
-            self.more().await?;
+        while self.buffer.len() < count {
+            self.fill_buffer().await?;
         }
-        let rest = self.read.split_off(count);
-        Ok(std::mem::replace(&mut self.read, rest))
+        let rest = self.buffer.split_off(count);
+        Ok(std::mem::replace(&mut self.buffer, rest))
     }
 
-    async fn line_end(&mut self, end: &[u8]) -> Result<Vec<u8>, String> {
+    async fn read_until(&mut self, end: &[u8]) -> Result<Vec<u8>, String> {
         loop {
-            if let Some(at) = self.read.windows(end.len()).position(|window| window == end) {
+            if let Some(at) = self.buffer.windows(end.len()).position(|window| window == end) {
                 return self.exactly(at + end.len()).await;
             }
-            self.more().await?;
+            self.fill_buffer().await?;
         }
     }
 
-    async fn more(&mut self) -> Result<(), String> {
-        match self.stream.read_buf(&mut self.read).await {
-            Ok(0) => Err(format!("the connection ended after {:?}", String::from_utf8_lossy(&self.read))),
+    async fn fill_buffer(&mut self) -> Result<(), String> {
+        match self.stream.read_buf(&mut self.buffer).await {
+            Ok(0) => Err(format!("the connection ended after {:?}", String::from_utf8_lossy(&self.buffer))),
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
         }
     }
 }
 
-/// A number that several tasks count up.
+/// A counter that is shared between tasks.
 #[derive(Clone, Default)]
 pub struct Count(Arc<AtomicU64>);
 
 impl Count {
-    pub fn add(&self, more: u64) {
-        self.0.fetch_add(more, Ordering::SeqCst);
+    pub fn add(&self, amount: u64) {
+        self.0.fetch_add(amount, Ordering::SeqCst);
     }
 
     pub fn get(&self) -> u64 {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use orca_dataplane::tunnel::{self, Config, Kind, PROBE_PORT, Peer, Tunnel};
 
-use crate::world::{ANSWER_TIME_MAX, Host};
+use crate::world::{Host, RESPONSE_TIME_MAX};
 
 pub const TUNNEL_PORT: u16 = 6885;
 pub const UNDERLAY_MTU: u32 = 1450;
@@ -34,22 +34,25 @@ pub fn nodes(kind: Kind) -> [Node; 2] {
     let name = format!("orca-tunnel-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
     let nodes = [0, 1].map(|number| {
         let name = format!("{name}-{number}");
-        let (host, pins) = (Host::new(name.clone()), PathBuf::from("/sys/fs/bpf").join(&name));
+        let host = Host::new(name.clone());
+        let pins = PathBuf::from("/sys/fs/bpf").join(&name);
         Node { host, pins, config: config(kind, number), number, name }
     });
-    nodes[0].host.cable("eth0", &nodes[1].host, "eth0");
+
+    nodes[0].host.add_veth("eth0", &nodes[1].host, "eth0");
     for Node { host, number, .. } in &nodes {
         host.ip(&format!("link set eth0 mtu {UNDERLAY_MTU}"));
         host.ip(&format!("addr add {}/24 dev eth0", peer(*number).underlay));
         host.ip(&format!("route add default via {}", peer(1 - number).underlay));
-        host.forward(true);
+        host.set_forwarding(true);
         host.inside(|| fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1")).unwrap();
     }
     nodes
 }
 
 pub fn config(kind: Kind, number: u8) -> Config {
-    let (range, mtu) = ("10.224.0.0/11".parse().unwrap(), UNDERLAY_MTU - kind.overhead());
+    let range = "10.224.0.0/11".parse().unwrap();
+    let mtu = UNDERLAY_MTU - kind.overhead();
     Config { kind, port: TUNNEL_PORT, vni: 26, range, block: peer(number).block, mtu, private_key: private_key(number) }
 }
 
@@ -86,8 +89,9 @@ impl Node {
         let host = Host::new(format!("{}-{project}", self.name));
         self.host.ip(&format!("link add name br{project} up type bridge"));
         self.host.ip(&format!("addr add {}/24 dev br{project}", address(1)));
-        self.host.cable(&format!("veth{project}"), &host, "eth0");
+        self.host.add_veth(&format!("veth{project}"), &host, "eth0");
         self.host.ip(&format!("link set dev veth{project} mtu {} master br{project}", self.config.mtu));
+
         host.ip(&format!("link set eth0 mtu {}", self.config.mtu));
         host.ip(&format!("addr add {}/24 dev eth0", address(2)));
         host.ip(&format!("route add default via {}", address(1)));
@@ -101,7 +105,8 @@ impl Node {
 
     /// Sends a full-size probe, and checks the response.
     pub fn probe(&self, other: &Node) -> io::Result<()> {
-        let (socket, payload) = (udp(&self.host, self.address(), 0), payload((self.config.mtu - HEADERS) as usize));
+        let socket = udp(&self.host, self.address(), 0);
+        let payload = payload((self.config.mtu - HEADERS) as usize);
         socket.send_to(&payload, (other.address(), PROBE_PORT))?;
         assert_eq!(receive(&socket), (payload, SocketAddr::new(other.address(), PROBE_PORT)));
         Ok(())
@@ -117,7 +122,7 @@ impl Drop for Node {
 pub fn udp(host: &Host, address: impl Into<IpAddr>, port: u16) -> UdpSocket {
     let address = SocketAddr::new(address.into(), port);
     let socket = host.inside(|| UdpSocket::bind(address)).unwrap();
-    socket.set_read_timeout(Some(ANSWER_TIME_MAX)).unwrap();
+    socket.set_read_timeout(Some(RESPONSE_TIME_MAX)).unwrap();
     socket
 }
 

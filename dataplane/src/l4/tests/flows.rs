@@ -8,7 +8,7 @@ use orca_ebpf::{Flow, Service, UdpFlow, relay};
 
 use super::packet::Packet;
 use super::{
-    ACK, Backend, Bench, Exposed, LOOPBACK, Node, Protocol, SYN, addresses, bench, bench_with, exposed, tcp, udp,
+    ACK, Backend, Exposed, Harness, LOOPBACK, Node, Protocol, SYN, addresses, exposed, harness, harness_with, tcp, udp,
 };
 use crate::l4::host_flows::HostFlows;
 use crate::l4::tables::Raw;
@@ -27,118 +27,125 @@ fn port(protocol: Protocol, backends: Vec<Backend>, node_weight: Option<u16>) ->
 }
 
 /// Where the first packet of each of 400 clients goes; `None` stands for the host.
-fn destinations(bench: &mut Bench, protocol: Protocol, source: &str) -> Vec<Option<IpAddr>> {
+fn destinations(harness: &mut Harness, protocol: Protocol, source: &str) -> Vec<Option<IpAddr>> {
     let packet = |port: u16| Packet::new(protocol, &format!("{source}:{port}"), FRONT).flags(SYN);
-    (20_000..20_400).map(|port| bench.forward("enter", &packet(port)).map(|[_, to]| to.ip())).collect()
+    (20_000..20_400).map(|port| harness.forward("enter", &packet(port)).map(|[_, to]| to.ip())).collect()
 }
 
-fn udp_destinations(bench: &mut Bench) -> Vec<Option<IpAddr>> {
-    destinations(bench, Protocol::Udp, "198.51.100.7")
+fn udp_destinations(harness: &mut Harness) -> Vec<Option<IpAddr>> {
+    destinations(harness, Protocol::Udp, "198.51.100.7")
 }
 
 fn count(destinations: &[Option<IpAddr>], address: [u8; 4]) -> usize {
     destinations.iter().filter(|to| **to == Some(IpAddr::from(address))).count()
 }
 
+/// The rewritten source of the container's reply. The reply is sent twice, to fill the cache and then to use it.
+fn reply_source(harness: &mut Harness, to: &str) -> Option<String> {
+    let mut source = || harness.forward("leave", &tcp("10.9.0.2:8080", to, ACK)).map(|[from, _]| from.to_string());
+    let first = source();
+    assert_eq!(source(), first);
+    first
+}
+
 #[test]
 fn a_client_port_can_be_reused_with_another_frontend() {
-    let Some(mut bench) = bench_with(LOOPBACK, &[443, 444, 445].map(|port| exposed(port, Protocol::Tcp))) else {
+    let Some(mut harness) = harness_with(LOOPBACK, &[443, 444, 445].map(|port| exposed(port, Protocol::Tcp))) else {
         return;
     };
     for front in ["192.0.2.4:443", FRONT, "192.0.2.1:444", "192.0.2.1:445", FRONT] {
-        bench.forward("enter", &tcp(CLIENT, front, SYN)).unwrap();
-        let [source, _] = bench.forward("leave", &tcp("10.9.0.2:8080", CLIENT, SYN | ACK)).unwrap();
+        harness.forward("enter", &tcp(CLIENT, front, SYN)).unwrap();
+        let [source, _] = harness.forward("leave", &tcp("10.9.0.2:8080", CLIENT, SYN | ACK)).unwrap();
         assert_eq!(source.to_string(), front);
     }
 }
 
 #[test]
 fn cached_senders_follow_other_frontends_and_removed_containers() {
-    let Some(mut bench) = bench_with(LOOPBACK, &[exposed(443, Protocol::Tcp)]) else { return };
-    // The first reply fills the cache and the second uses it.
-    let reply = |bench: &mut Bench, to: &str| {
-        let mut source = || bench.forward("leave", &tcp("10.9.0.2:8080", to, ACK)).map(|[from, _]| from.to_string());
-        let first = source();
-        assert_eq!(source(), first);
-        first
-    };
-    assert_eq!(reply(&mut bench, CLIENT).unwrap(), FRONT);
-    assert_eq!(reply(&mut bench, "10.9.0.3:1234"), None);
-    bench.apply(&[]);
-    assert_eq!(reply(&mut bench, CLIENT), None);
-    bench.apply(&[exposed(444, Protocol::Tcp)]);
-    assert_eq!(reply(&mut bench, CLIENT).unwrap(), "192.0.2.1:444");
-    bench.forward("enter", &tcp(CLIENT, "192.0.2.4:444", ACK)).unwrap();
-    assert_eq!(reply(&mut bench, CLIENT).unwrap(), "192.0.2.4:444");
-    assert_eq!(reply(&mut bench, "198.51.100.7:1235").unwrap(), "192.0.2.1:444");
+    let Some(mut harness) = harness_with(LOOPBACK, &[exposed(443, Protocol::Tcp)]) else { return };
+
+    assert_eq!(reply_source(&mut harness, CLIENT).unwrap(), FRONT);
+    assert_eq!(reply_source(&mut harness, "10.9.0.3:1234"), None);
+
+    harness.apply(&[]);
+    assert_eq!(reply_source(&mut harness, CLIENT), None);
+
+    harness.apply(&[exposed(444, Protocol::Tcp)]);
+    assert_eq!(reply_source(&mut harness, CLIENT).unwrap(), "192.0.2.1:444");
+    harness.forward("enter", &tcp(CLIENT, "192.0.2.4:444", ACK)).unwrap();
+    assert_eq!(reply_source(&mut harness, CLIENT).unwrap(), "192.0.2.4:444");
+    assert_eq!(reply_source(&mut harness, "198.51.100.7:1235").unwrap(), "192.0.2.1:444");
 }
 
 #[test]
 fn established_connections_reach_the_container_of_their_syn_on_the_short_path() {
     let ports = [port(Protocol::Tcp, vec![container(2, 1), container(3, 1)], None)];
-    let Some(mut bench) = bench_with(LOOPBACK, &ports) else { return };
+    let Some(mut harness) = harness_with(LOOPBACK, &ports) else { return };
     // While the host may have connections, every packet takes the general path.
-    for balanced in bench.held.services.values() {
-        bench.tables.set_passed_syn(&balanced.service, false).unwrap();
+    for balanced in harness.contents.services.values() {
+        harness.tables.set_passed_syn(&balanced.service, false).unwrap();
     }
+
     for client in (1000..1064).map(|port| format!("198.51.100.7:{port}")) {
-        let [opened, continued] = [SYN, ACK].map(|flags| bench.forward("guard_and_enter", &tcp(&client, FRONT, flags)));
+        let [opened, continued] =
+            [SYN, ACK].map(|flags| harness.forward("guard_and_enter", &tcp(&client, FRONT, flags)));
         assert!(opened.is_some() && opened == continued, "{opened:?} {continued:?}");
     }
-    assert_eq!(bench.counts().iter().map(|counts| counts.packets).sum::<u64>(), 2 * 64);
+    assert_eq!(harness.counts().iter().map(|counts| counts.packets).sum::<u64>(), 2 * 64);
 
     let data = tcp(CLIENT, FRONT, ACK);
-    bench.apply(&[Exposed { from: vec!["203.0.113.0/24".parse().unwrap()], ..ports[0].clone() }]);
-    assert_eq!(bench.verdict("guard_and_enter", &data.bytes()).0, "dropped");
-    bench.apply(&ports);
-    assert!(bench.forward("guard_and_enter", &data).is_some());
-    assert_eq!(bench.forward("guard_and_enter", &tcp(CLIENT, "192.0.2.9:443", ACK)), None);
-    bench.apply(&[]);
-    assert_eq!(bench.forward("guard_and_enter", &data), None);
+    harness.apply(&[Exposed { from: vec!["203.0.113.0/24".parse().unwrap()], ..ports[0].clone() }]);
+    assert_eq!(harness.verdict("guard_and_enter", &data.bytes()).0, "dropped");
+    harness.apply(&ports);
+    assert!(harness.forward("guard_and_enter", &data).is_some());
+    assert_eq!(harness.forward("guard_and_enter", &tcp(CLIENT, "192.0.2.9:443", ACK)), None);
+
+    harness.apply(&[]);
+    assert_eq!(harness.forward("guard_and_enter", &data), None);
 }
 
 #[test]
 fn the_checksum_is_valid_if_the_new_address_has_the_same_sum_as_the_old() {
     // 0x0201 + 0xc000 is the sum of both addresses.
     let backend = Backend { address: "2.1.192.0:8080".parse().unwrap(), ..container(2, 1) };
-    let Some(mut bench) = bench_with(LOOPBACK, &[port(Protocol::Tcp, vec![backend], None)]) else { return };
-    let [source, _] = bench.forward("leave", &tcp("2.1.192.0:8080", CLIENT, ACK)).unwrap();
+    let Some(mut harness) = harness_with(LOOPBACK, &[port(Protocol::Tcp, vec![backend], None)]) else { return };
+    let [source, _] = harness.forward("leave", &tcp("2.1.192.0:8080", CLIENT, ACK)).unwrap();
     assert_eq!(source.to_string(), FRONT);
 }
 
 #[test]
 fn udp_flows_survive_scaling_until_they_are_idle_or_their_container_leaves() {
-    let with = |backends: Vec<Backend>| [port(Protocol::Udp, backends, None)];
-    let Some(mut bench) = bench_with(LOOPBACK, &with(vec![container(2, 1)])) else { return };
-    assert_eq!(count(&udp_destinations(&mut bench), [10, 9, 0, 2]), 400);
-    bench.apply(&with(vec![container(2, 1), container(3, 1)]));
-    assert_eq!(count(&udp_destinations(&mut bench), [10, 9, 0, 2]), 400);
+    let udp_port = |backends: Vec<Backend>| [port(Protocol::Udp, backends, None)];
+    let Some(mut harness) = harness_with(LOOPBACK, &udp_port(vec![container(2, 1)])) else { return };
+    assert_eq!(count(&udp_destinations(&mut harness), [10, 9, 0, 2]), 400);
+    harness.apply(&udp_port(vec![container(2, 1), container(3, 1)]));
+    assert_eq!(count(&udp_destinations(&mut harness), [10, 9, 0, 2]), 400);
 
-    let flows = bench.programs.map_mut("UDP_FLOWS").unwrap();
+    let flows = harness.programs.map_mut("UDP_FLOWS").unwrap();
     let mut flows: HashMap<_, Raw<Flow>, Raw<UdpFlow>> = flows.try_into().unwrap();
     let entries: Vec<_> = flows.iter().map(Result::unwrap).collect();
     for (flow, Raw(entry)) in entries {
         flows.insert(flow, Raw(UdpFlow { seen: entry.seen.wrapping_sub(2 * relay::IDLE), ..entry }), 0).unwrap();
     }
-    let moved = count(&udp_destinations(&mut bench), [10, 9, 0, 3]);
+    let moved = count(&udp_destinations(&mut harness), [10, 9, 0, 3]);
     assert!((150..250).contains(&moved), "{moved} of 400");
 
-    bench.apply(&with(vec![Backend { draining: true, ..container(2, 1) }, container(3, 1)]));
-    assert_eq!(count(&udp_destinations(&mut bench), [10, 9, 0, 3]), 400);
-    bench.apply(&with(vec![container(4, 1)]));
-    assert_eq!(count(&udp_destinations(&mut bench), [10, 9, 0, 4]), 400);
+    harness.apply(&udp_port(vec![Backend { draining: true, ..container(2, 1) }, container(3, 1)]));
+    assert_eq!(count(&udp_destinations(&mut harness), [10, 9, 0, 3]), 400);
+    harness.apply(&udp_port(vec![container(4, 1)]));
+    assert_eq!(count(&udp_destinations(&mut harness), [10, 9, 0, 4]), 400);
 }
 
 #[test]
 fn relayed_udp_flows_stay_with_their_node_until_it_leaves() {
-    let Some(mut bench) = bench_with(LOOPBACK, &[port(Protocol::Udp, Vec::new(), Some(1))]) else { return };
-    assert_eq!(count(&udp_destinations(&mut bench), NODE), 400);
-    bench.apply(&[port(Protocol::Udp, vec![container(2, 1)], Some(1))]);
-    assert_eq!(count(&udp_destinations(&mut bench), NODE), 400);
-    let [_, to] = bench.forward("enter", &udp(CLIENT, FRONT)).unwrap();
+    let Some(mut harness) = harness_with(LOOPBACK, &[port(Protocol::Udp, Vec::new(), Some(1))]) else { return };
+    assert_eq!(count(&udp_destinations(&mut harness), NODE), 400);
+    harness.apply(&[port(Protocol::Udp, vec![container(2, 1)], Some(1))]);
+    assert_eq!(count(&udp_destinations(&mut harness), NODE), 400);
+    let [_, to] = harness.forward("enter", &udp(CLIENT, FRONT)).unwrap();
     assert_eq!(to, container(2, 1).address);
-    bench.apply(&[port(Protocol::Udp, vec![container(2, 1)], None)]);
-    assert_eq!(count(&udp_destinations(&mut bench), [10, 9, 0, 2]), 400);
+    harness.apply(&[port(Protocol::Udp, vec![container(2, 1)], None)]);
+    assert_eq!(count(&udp_destinations(&mut harness), [10, 9, 0, 2]), 400);
 }
 
 #[test]
@@ -147,29 +154,31 @@ fn weights_span_nodes_and_relayed_clients_are_not_divided_again() {
         let mut canary = Exposed { spread: true, ..port(protocol, vec![container(2, 20), container(3, 30)], Some(30)) };
         // There is no next hop to this node.
         canary.nodes.push(Node { id: 3, address: [192, 0, 2, 99].into(), weight: 20 });
-        let Some(mut bench) = bench_with(LOOPBACK, &[canary]) else { return };
+        let Some(mut harness) = harness_with(LOOPBACK, &[canary]) else { return };
         let shares = |all: &[Option<IpAddr>]| {
             let host = all.iter().filter(|to| to.is_none()).count();
             [count(all, [10, 9, 0, 2]), count(all, [10, 9, 0, 3]), count(all, NODE), host]
         };
+
         for (source, expected) in [("198.51.100.7", [80, 120, 120, 80]), ("192.0.2.8", [160, 240, 0, 0])] {
-            let found = shares(&destinations(&mut bench, protocol, source));
+            let actual = shares(&destinations(&mut harness, protocol, source));
             // Four standard deviations.
-            let is_close = |(found, expected): (usize, usize)| found.abs_diff(expected) <= expected.min(40);
-            assert!(found.into_iter().zip(expected).all(is_close), "{protocol} from {source}: {found:?}");
+            let is_close = |(actual, expected): (usize, usize)| actual.abs_diff(expected) <= expected.min(40);
+            assert!(actual.into_iter().zip(expected).all(is_close), "{protocol} from {source}: {actual:?}");
         }
     }
 }
 
 #[test]
 fn the_mss_of_a_relayed_connection_is_clamped_in_both_directions() {
-    let Some(mut bench) = bench_with(LOOPBACK, &[]) else { return };
-    bench.node_mtu = 1450;
-    bench.apply(&[port(Protocol::Tcp, Vec::new(), Some(1))]);
+    let Some(mut harness) = harness_with(LOOPBACK, &[]) else { return };
+    harness.node_mtu = 1450;
+    harness.apply(&[port(Protocol::Tcp, Vec::new(), Some(1))]);
+
     let mss = |packet: &[u8]| u16::from_be_bytes([packet[56], packet[57]]);
-    let (_, syn) = bench.verdict("enter", &tcp(CLIENT, FRONT, SYN).mss(1460).bytes());
+    let (_, syn) = harness.verdict("enter", &tcp(CLIENT, FRONT, SYN).mss(1460).bytes());
     let [source, node] = addresses(&syn).map(|address| address.to_string());
-    let (_, reply) = bench.verdict("enter", &tcp(&node, &source, SYN | ACK).mss(1460).bytes());
+    let (_, reply) = harness.verdict("enter", &tcp(&node, &source, SYN | ACK).mss(1460).bytes());
     assert_eq!(addresses(&reply)[1].to_string(), CLIENT);
     assert_eq!([mss(&syn), mss(&reply)], [1410, 1410]);
 }
@@ -178,30 +187,31 @@ fn the_mss_of_a_relayed_connection_is_clamped_in_both_directions() {
 fn merged_packets_count_individually_toward_the_limit() {
     // The offsets of `gso_segs` and `gso_size` in `struct __sk_buff`, and a value that means about 100 packets.
     for (offset, value) in [(164, 100_u32), (176, 10)] {
-        let Some(mut bench) = bench(|exposed| exposed.packets_per_second = Some(2)) else { return };
+        let Some(mut harness) = harness(|exposed| exposed.packets_per_second = Some(2)) else { return };
         let packet = tcp(CLIENT, FRONT, ACK).payload(1000).bytes();
         let mut context = [0_u8; 180];
         context[offset..offset + 4].copy_from_slice(&value.to_ne_bytes());
         let options = TestRunOptions { data_in: Some(&packet), ctx_in: Some(&context), ..TestRunOptions::new() };
-        assert_eq!(bench.test_run("guard_and_enter", options).return_value, 7, "it is redirected");
-        assert_eq!(bench.verdict("guard_and_enter", &packet).0, "dropped");
+        assert_eq!(harness.test_run("guard_and_enter", options).return_value, 7, "it is redirected");
+        assert_eq!(harness.verdict("guard_and_enter", &packet).0, "dropped");
     }
 }
 
 #[test]
 fn the_socket_lookup_stops_when_unused_and_resumes_after_a_syn_passes_to_the_host() {
-    let Some(mut bench) = bench_with(LOOPBACK, &[exposed(443, Protocol::Tcp)]) else { return };
-    let looks_up = |bench: &Bench| {
-        let service = bench.tables.read().unwrap().services.into_values().next().unwrap().service;
-        service.flags & Service::HOST_FLOWS != 0 || bench.tables.has_passed_syn(&service).unwrap()
+    let Some(mut harness) = harness_with(LOOPBACK, &[exposed(443, Protocol::Tcp)]) else { return };
+    let does_socket_lookup = |harness: &Harness| {
+        let service = harness.tables.read().unwrap().services.into_values().next().unwrap().service;
+        service.flags & Service::HOST_FLOWS != 0 || harness.tables.has_passed_syn(&service).unwrap()
     };
+
     let mut host_flows = HostFlows::default();
     for _ in 0..3 {
-        assert!(looks_up(&bench));
-        host_flows.check(&mut bench.tables, &mut bench.held).unwrap();
+        assert!(does_socket_lookup(&harness));
+        host_flows.check(&mut harness.tables, &mut harness.contents).unwrap();
     }
-    bench.forward("enter", &tcp(CLIENT, FRONT, SYN)).unwrap();
-    assert!(!looks_up(&bench));
-    assert_eq!(bench.forward("enter", &tcp("10.9.0.9:1234", FRONT, SYN)), None);
-    assert!(looks_up(&bench));
+    harness.forward("enter", &tcp(CLIENT, FRONT, SYN)).unwrap();
+    assert!(!does_socket_lookup(&harness));
+    assert_eq!(harness.forward("enter", &tcp("10.9.0.9:1234", FRONT, SYN)), None);
+    assert!(does_socket_lookup(&harness));
 }

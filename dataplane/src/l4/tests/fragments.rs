@@ -3,17 +3,17 @@
 use std::net::SocketAddr;
 
 use super::packet::{Packet, reassemble};
-use super::{Bench, Exposed, LOOPBACK, Protocol, addresses, bench, bench_with, exposed_elsewhere, udp};
+use super::{Exposed, Harness, LOOPBACK, Protocol, addresses, exposed_elsewhere, harness, harness_with, udp};
 
 /// Three fragments, of which the last has a single byte.
 const PAYLOAD: usize = 2 * 1200 - 8 + 1;
 
 /// Forwards a datagram in fragments, and returns its new source and destination.
-fn forward(bench: &mut Bench, program: &str, datagram: Packet) -> [SocketAddr; 2] {
+fn forward(harness: &mut Harness, program: &str, datagram: Packet) -> [SocketAddr; 2] {
     let mut received = Vec::new();
     // Every datagram has the same identifier, so each must replace the entry of the previous one.
     for fragment in datagram.payload(PAYLOAD).fragments(7) {
-        let (verdict, fragment) = bench.verdict(program, &fragment);
+        let (verdict, fragment) = harness.verdict(program, &fragment);
         assert_eq!(verdict, "redirected");
         received.push(fragment);
     }
@@ -26,45 +26,45 @@ fn parse(ends: [&str; 2]) -> [SocketAddr; 2] {
 
 #[test]
 fn fragments_reach_a_container_and_return_from_the_address_that_the_client_used() {
-    let Some(mut bench) = bench(|_| {}) else { return };
+    let Some(mut harness) = harness(|_| {}) else { return };
     for (client, fronts, container) in [
         ("198.51.100.7:1234", ["192.0.2.4:443", "192.0.2.1:443"], "10.9.0.2:8080"),
         ("[2001:db8:7::7]:1234", ["[2001:db8::4]:443", "[2001:db8::1]:443"], "[fd00::2]:8080"),
     ] {
         for front in fronts {
-            assert_eq!(forward(&mut bench, "guard_and_enter", udp(client, front)), parse([client, container]));
-            assert_eq!(forward(&mut bench, "leave", udp(container, client)), parse([front, client]));
+            assert_eq!(forward(&mut harness, "guard_and_enter", udp(client, front)), parse([client, container]));
+            assert_eq!(forward(&mut harness, "leave", udp(container, client)), parse([front, client]));
         }
         for fragment in udp(client, &fronts[1].replace(":443", ":53")).payload(PAYLOAD).fragments(7) {
-            assert_eq!(bench.verdict("guard_and_enter", &fragment), ("passed", fragment));
+            assert_eq!(harness.verdict("guard_and_enter", &fragment), ("passed", fragment));
         }
     }
 }
 
 #[test]
 fn fragments_are_relayed_in_both_directions() {
-    let Some(mut bench) = bench_with(LOOPBACK, &[exposed_elsewhere(443, Protocol::Udp)]) else { return };
+    let Some(mut harness) = harness_with(LOOPBACK, &[exposed_elsewhere(443, Protocol::Udp)]) else { return };
     for (client, front, node) in [
         ("198.51.100.7:1234", "192.0.2.1:443", "192.0.2.8:443"),
         ("[2001:db8:7::7]:1234", "[2001:db8::1]:443", "[2001:db8::8]:443"),
     ] {
         for fragment in udp(client, front).payload(PAYLOAD).fragments(7) {
-            assert_eq!(bench.verdict("guard", &fragment), ("passed", fragment));
+            assert_eq!(harness.verdict("guard", &fragment), ("passed", fragment));
         }
-        let [source, destination] = forward(&mut bench, "enter", udp(client, front));
+        let [source, destination] = forward(&mut harness, "enter", udp(client, front));
         assert_eq!(destination.to_string(), node);
-        assert_eq!(forward(&mut bench, "enter", udp(node, &source.to_string())), parse([front, client]));
+        assert_eq!(forward(&mut harness, "enter", udp(node, &source.to_string())), parse([front, client]));
     }
 }
 
 #[test]
 fn each_fragment_counts_toward_the_limit() {
     for program in ["guard", "guard_and_enter", "limit"] {
-        let Some(mut bench) = bench(|exposed: &mut Exposed| exposed.packets_per_second = Some(1)) else { return };
+        let Some(mut harness) = harness(|exposed: &mut Exposed| exposed.packets_per_second = Some(1)) else { return };
         for (client, front) in [("198.51.100.7:1234", "192.0.2.1:443"), ("[2001:db8:7::7]:1234", "[2001:db8::1]:443")] {
             let fragments = udp(client, front).payload(40_000).fragments(7);
-            assert_ne!(bench.verdict(program, &fragments[0]).0, "dropped", "{program}");
-            let dropped = fragments[1..].iter().filter(|later| bench.verdict(program, later).0 == "dropped").count();
+            assert_ne!(harness.verdict(program, &fragments[0]).0, "dropped", "{program}");
+            let dropped = fragments[1..].iter().filter(|later| harness.verdict(program, later).0 == "dropped").count();
             // More fragments pass on a slow machine.
             assert!(dropped > 0, "{program}");
         }

@@ -7,8 +7,8 @@ use aya::maps::Array;
 use expect_test::expect_file;
 use orca_ebpf::gcra;
 
-use super::packet::{Packet, read, too_long};
-use super::{ACK, Exposed, LOOPBACK, Protocol, SYN, bench_with, exposed, exposed_elsewhere};
+use super::packet::{Packet, describe, packet_too_big};
+use super::{ACK, Exposed, LOOPBACK, Protocol, SYN, exposed, exposed_elsewhere, harness_with};
 
 const FIN: u8 = 1;
 const RST: u8 = 4;
@@ -23,7 +23,7 @@ fn restricted(exposed: Exposed) -> Exposed {
 }
 
 #[test]
-fn packets_are_treated_as_before() {
+fn verdicts_match_the_golden_file() {
     let ports = [Protocol::Tcp, Protocol::Udp].map(|protocol| {
         [
             exposed(443, protocol),
@@ -34,6 +34,7 @@ fn packets_are_treated_as_before() {
             Exposed { backends: Vec::new(), ..exposed(448, protocol) },
         ]
     });
+
     let kinds = [
         (443, "container"),
         (444, "container, restricted"),
@@ -43,22 +44,24 @@ fn packets_are_treated_as_before() {
         (448, "nobody"),
         (80, "not exposed"),
     ];
+
     let mut text = String::new();
     for program in ["guard", "guard_and_enter"] {
-        let Some(mut bench) = bench_with(LOOPBACK, &ports.concat()) else { return };
-        let cells = bench.programs.map_mut("CELLS").unwrap();
+        let Some(mut harness) = harness_with(LOOPBACK, &ports.concat()) else { return };
+        let cells = harness.programs.map_mut("CELLS").unwrap();
         let mut cells: Array<_, u64> = cells.try_into().unwrap();
         (0..gcra::CELLS * gcra::ROWS).for_each(|cell| cells.set(cell, u64::MAX / 2, 0).unwrap());
+
         let mut client_port = 1000;
         for (port, kind) in kinds {
             for family in ["IPv4", "IPv6"] {
                 for protocol in [Protocol::Tcp, Protocol::Udp] {
                     writeln!(text, "{program}: {protocol} over {family}, {kind}").unwrap();
                     for (name, packet) in packets(family == "IPv4", protocol, port, &mut client_port) {
-                        let before = bench.counts();
-                        let (verdict, after) = bench.verdict(program, &packet);
-                        let changed = if after == packet { String::new() } else { format!(" {}", read(&after)) };
-                        let counted = bench.counts().iter().zip(&before).any(|(after, before)| after != before);
+                        let before = harness.counts();
+                        let (verdict, after) = harness.verdict(program, &packet);
+                        let changed = if after == packet { String::new() } else { format!(" {}", describe(&after)) };
+                        let counted = harness.counts().iter().zip(&before).any(|(after, before)| after != before);
                         let counted = if counted { ", counted" } else { "" };
                         writeln!(text, "  {name}: {verdict}{changed}{counted}").unwrap();
                     }
@@ -69,9 +72,9 @@ fn packets_are_treated_as_before() {
     expect_file!["golden.txt"].assert_eq(&text);
 }
 
-/// Each has a client of its own, so that no packet depends on the one before.
+/// The test packets for one port. Each has its own client port, so that no packet depends on the one before.
 fn packets(is_v4: bool, protocol: Protocol, port: u16, client_port: &mut u16) -> Vec<(&'static str, Vec<u8>)> {
-    let (client, node, other, inside, fellow, router) = match is_v4 {
+    let (client, node, other_host, container, peer, router) = match is_v4 {
         true => ("198.51.100.7", "192.0.2.1", "192.0.2.9", "10.9.0.9", "192.0.2.8", "203.0.113.1"),
         false => ("[2001:db8:7::7]", "[2001:db8::1]", "[2001:db8::9]", "[fd00::9]", "[2001:db8::8]", "2001:db8:9::1"),
     };
@@ -82,16 +85,15 @@ fn packets(is_v4: bool, protocol: Protocol, port: u16, client_port: &mut u16) ->
     let is_tcp = protocol == Protocol::Tcp;
     let first = if is_tcp { SYN } else { 0 };
     let transport = if is_v4 { 34 } else { 54 };
+
     let mut packets = vec![
         ("first", packet(client, node).flags(first).bytes()),
-        ("to another host", packet(client, other).flags(first).bytes()),
-        ("from a container's network", packet(inside, node).flags(first).bytes()),
-        ("from another node", packet(fellow, node).flags(first).bytes()),
+        ("to another host", packet(client, other_host).flags(first).bytes()),
+        ("from a container's network", packet(container, node).flags(first).bytes()),
+        ("from another node", packet(peer, node).flags(first).bytes()),
         (
             "sent on by another node",
-            Packet::new(protocol, &format!("{fellow}:{}", 20_000 + port), &format!("{node}:{port}"))
-                .flags(first)
-                .bytes(),
+            Packet::new(protocol, &format!("{peer}:{}", 20_000 + port), &format!("{node}:{port}")).flags(first).bytes(),
         ),
         ("from port 0", Packet::new(protocol, &format!("{client}:0"), &format!("{node}:{port}")).flags(first).bytes()),
         ("at its last hop", packet(client, node).flags(first).hops(1).bytes()),
@@ -102,6 +104,7 @@ fn packets(is_v4: bool, protocol: Protocol, port: u16, client_port: &mut u16) ->
             bytes
         }),
     ];
+
     if is_v4 {
         packets.extend([
             ("with IP options", packet(client, node).flags(first).byte(14, 0x46).bytes()),
@@ -111,6 +114,7 @@ fn packets(is_v4: bool, protocol: Protocol, port: u16, client_port: &mut u16) ->
     } else {
         packets.push(("with an extension header", packet(client, node).flags(first).byte(20, 0).bytes()));
     }
+
     if is_tcp {
         packets.extend([
             ("data", packet(client, node).flags(ACK).payload(3).bytes()),
@@ -121,9 +125,10 @@ fn packets(is_v4: bool, protocol: Protocol, port: u16, client_port: &mut u16) ->
     } else if is_v4 {
         packets.push(("without a checksum", packet(client, node).without_checksum().bytes()));
     }
+
     // `fragments.rs` covers the fragments of UDP datagrams.
     packets.retain(|(name, _)| is_tcp || !name.ends_with("fragment"));
-    let answer = Packet::new(protocol, &format!("{node}:{port}"), &format!("{client}:1")).flags(ACK).payload(40);
-    packets.push(("an answer was too long", too_long(router, &answer)));
+    let reply = Packet::new(protocol, &format!("{node}:{port}"), &format!("{client}:1")).flags(ACK).payload(40);
+    packets.push(("an answer was too long", packet_too_big(router, &reply)));
     packets
 }

@@ -18,11 +18,13 @@ fn open(name: &str, object: &[u8], without: CapabilitySet) -> Result<String, Una
     assert!(Command::new("ip").args(["tuntap", "add", "dev", "tap0", "mode", "tap"]).status().unwrap().success());
     let pins = format!("/sys/fs/bpf/orca-loading-{}-{name}", std::process::id()).into();
     let config = Config { pins, devices: vec!["tap0".to_owned()], addresses: Vec::new(), xdp: XdpMode::On };
+
     // Capabilities belong to a thread.
     let all = capabilities(None).unwrap();
     let mut reduced = all;
     reduced.effective.remove(without);
     set_capabilities(None, reduced).unwrap();
+
     let opened = Kernel::open_object(&config, object);
     set_capabilities(None, all).unwrap();
     Kernel::remove(&config.pins).unwrap();
@@ -59,7 +61,7 @@ fn tc_takes_over_when_the_xdp_program_does_not_load() {
 }
 
 #[test]
-fn root_without_a_capability_is_told_which_one() {
+fn the_error_names_the_capability_that_root_lacks() {
     if skip::unless_root() {
         return;
     }

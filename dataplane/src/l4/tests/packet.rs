@@ -19,13 +19,14 @@ pub struct Packet {
     hops: u8,
     /// The TCP option for the maximum segment size.
     mss: Option<u16>,
-    /// Written over the finished packet.
+    /// An offset and a byte that is written there in the finished packet.
     change: Option<(usize, u8)>,
 }
 
 impl Packet {
     pub fn new(protocol: Protocol, from: &str, to: &str) -> Packet {
-        let (from, to) = (address(from), address(to));
+        let from = address(from);
+        let to = address(to);
         Packet { protocol, from, to, flags: 0, payload: 0, has_checksum: true, hops: 64, mss: None, change: None }
     }
 
@@ -49,8 +50,8 @@ impl Packet {
         Packet { mss: Some(mss), ..self }
     }
 
-    pub fn byte(self, at: usize, value: u8) -> Packet {
-        Packet { change: Some((at, value)), ..self }
+    pub fn byte(self, offset: usize, value: u8) -> Packet {
+        Packet { change: Some((offset, value)), ..self }
     }
 
     pub fn bytes(&self) -> Vec<u8> {
@@ -65,14 +66,16 @@ impl Packet {
             transport.extend([[2, 4], mss.to_be_bytes()].concat());
         }
         transport.extend((0..self.payload).map(|number| number as u8));
+
         if self.has_checksum {
             let sum =
                 !sum(&[&pseudo_header(self.from.0, self.to.0, self.protocol.number(), transport.len()), &transport]);
             transport[checksum..checksum + 2].copy_from_slice(&sum.to_be_bytes());
         }
+
         let mut bytes = with_ip(self.from.0, self.to.0, self.protocol.number(), self.hops, &transport);
-        if let Some((at, value)) = self.change {
-            bytes[at] = value;
+        if let Some((offset, value)) = self.change {
+            bytes[offset] = value;
         }
         bytes
     }
@@ -80,15 +83,20 @@ impl Packet {
     /// The packet in fragments with 1,200 bytes of payload, except for the last.
     pub fn fragments(&self, id: u16) -> Vec<Vec<u8>> {
         const SIZE: usize = 1200;
-        let (from, to, protocol) = (self.from.0, self.to.0, self.protocol.number());
+        let from = self.from.0;
+        let to = self.to.0;
+        let protocol = self.protocol.number();
         let whole = self.bytes();
         let transport = &whole[ETHERNET + if from.is_ipv4() { 20 } else { 40 }..];
+
         let fragment = |(number, part): (usize, &[u8])| {
-            let (offset, more) = ((number * SIZE) as u16, u16::from((number + 1) * SIZE < transport.len()));
+            let offset = (number * SIZE) as u16;
+            let more = u16::from((number + 1) * SIZE < transport.len());
             if from.is_ipv6() {
                 let header = [[protocol, 0], (offset | more).to_be_bytes(), [0, 0], id.to_be_bytes()].concat();
                 return with_ip(from, to, 44, self.hops, &[&header[..], part].concat());
             }
+
             let mut bytes = with_ip(from, to, protocol, self.hops, part);
             bytes[18..22].copy_from_slice(&[id.to_be_bytes(), ((more << 13) | (offset / 8)).to_be_bytes()].concat());
             bytes[24..26].fill(0);
@@ -102,16 +110,16 @@ impl Packet {
 
 /// Joins the fragments of a UDP datagram, which must be in order and have the same addresses.
 pub fn reassemble(fragments: &[Vec<u8>]) -> Vec<u8> {
-    let (mut addresses, mut transport) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut transport = Vec::new();
     for fragment in fragments {
         let ip = &fragment[ETHERNET..];
-        let v4 = |at: usize| IpAddr::from(<[u8; 4]>::try_from(&ip[at..at + 4]).unwrap());
-        let v6 = |at: usize| IpAddr::from(<[u8; 16]>::try_from(&ip[at..at + 16]).unwrap());
         let is_v4 = ip[0] == 0x45;
         assert!(!is_v4 || sum(&[&ip[..20]]) == 0xffff, "the checksum of the IP header");
-        addresses.push(if is_v4 { (v4(12), v4(16)) } else { (v6(8), v6(24)) });
+        addresses.push(if is_v4 { (ipv4_at(ip, 12), ipv4_at(ip, 16)) } else { (ipv6_at(ip, 8), ipv6_at(ip, 24)) });
         transport.extend_from_slice(if is_v4 { &ip[20..] } else { &ip[48..] });
     }
+
     addresses.dedup();
     assert_eq!(addresses.len(), 1, "{addresses:?}");
     with_ip(addresses[0].0, addresses[0].1, Protocol::Udp.number(), 64, &transport)
@@ -138,8 +146,9 @@ fn with_ip(from: IpAddr, to: IpAddr, protocol: u8, hops: u8, payload: &[u8]) -> 
 }
 
 /// A router's ICMP error for a packet that exceeds the next hop's MTU.
-pub fn too_long(router: &str, packet: &Packet) -> Vec<u8> {
-    let (router, node) = (router.parse::<IpAddr>().unwrap(), packet.from.0);
+pub fn packet_too_big(router: &str, packet: &Packet) -> Vec<u8> {
+    let router = router.parse::<IpAddr>().unwrap();
+    let node = packet.from.0;
     let quoted = &packet.bytes()[ETHERNET..];
     let (kind, protocol) = if node.is_ipv4() { ([3, 4], 1) } else { ([2, 0], 58) };
     let mut message = [&kind[..], &[0, 0], &[0, 0, 4, 0xff], quoted].concat();
@@ -150,18 +159,17 @@ pub fn too_long(router: &str, packet: &Packet) -> Vec<u8> {
 }
 
 /// The source and destination of a packet, if all its checksums are valid.
-pub fn read(bytes: &[u8]) -> String {
-    read_ip(&bytes[ETHERNET..], false)
+pub fn describe(bytes: &[u8]) -> String {
+    describe_ip(&bytes[ETHERNET..], false)
 }
 
 /// A quoted packet is truncated, so its TCP or UDP checksum cannot be verified.
-fn read_ip(ip: &[u8], is_quoted: bool) -> String {
-    let v4 = |at: usize| IpAddr::from(<[u8; 4]>::try_from(&ip[at..at + 4]).unwrap());
-    let v6 = |at: usize| IpAddr::from(<[u8; 16]>::try_from(&ip[at..at + 16]).unwrap());
+fn describe_ip(ip: &[u8], is_quoted: bool) -> String {
     let (from, to, protocol, transport) = match ip[0] {
-        0x45 => (v4(12), v4(16), ip[9], &ip[20..]),
-        _ => (v6(8), v6(24), ip[6], &ip[40..]),
+        0x45 => (ipv4_at(ip, 12), ipv4_at(ip, 16), ip[9], &ip[20..]),
+        _ => (ipv6_at(ip, 8), ipv6_at(ip, 24), ip[6], &ip[40..]),
     };
+
     if ip[0] == 0x45 {
         assert_eq!(sum(&[&ip[..20]]), 0xffff, "the checksum of the IP header");
     }
@@ -169,11 +177,20 @@ fn read_ip(ip: &[u8], is_quoted: bool) -> String {
     if !is_quoted && (protocol != Protocol::Udp.number() || transport[6..8] != [0, 0]) {
         assert_eq!(sum(&[&pseudo_header, transport]), 0xffff, "the checksum of protocol {protocol}");
     }
+
     if protocol == 1 || protocol == 58 {
-        return format!("{from} tells {to} of {}", read_ip(&transport[8..], true));
+        return format!("{from} tells {to} of {}", describe_ip(&transport[8..], true));
     }
-    let port = |at: usize| u16::from_be_bytes([transport[at], transport[at + 1]]);
+    let port = |offset: usize| u16::from_be_bytes([transport[offset], transport[offset + 1]]);
     format!("{} -> {}", std::net::SocketAddr::new(from, port(0)), std::net::SocketAddr::new(to, port(2)))
+}
+
+fn ipv4_at(bytes: &[u8], offset: usize) -> IpAddr {
+    IpAddr::from(<[u8; 4]>::try_from(&bytes[offset..offset + 4]).unwrap())
+}
+
+fn ipv6_at(bytes: &[u8], offset: usize) -> IpAddr {
+    IpAddr::from(<[u8; 16]>::try_from(&bytes[offset..offset + 16]).unwrap())
 }
 
 fn pseudo_header(from: IpAddr, to: IpAddr, protocol: u8, length: usize) -> Vec<u8> {

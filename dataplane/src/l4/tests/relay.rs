@@ -7,8 +7,8 @@ use expect_test::expect;
 use orca_ebpf::{Relay, relay};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-use super::packet::{Packet, read, too_long};
-use super::{ACK, Bench, Protocol, SYN, bench_with, exposed_elsewhere, tcp};
+use super::packet::{Packet, describe, packet_too_big};
+use super::{ACK, Harness, Protocol, SYN, exposed_elsewhere, harness_with, tcp};
 use crate::l4::tables::Raw;
 
 /// The ingress device of these tests.
@@ -17,10 +17,11 @@ const FIN: u8 = 1;
 const RST: u8 = 4;
 
 /// A node that has only a route to another node.
-fn bench() -> Option<Bench> {
-    let bench = bench_with(DEVICE, &[Protocol::Tcp, Protocol::Udp].map(|protocol| exposed_elsewhere(443, protocol)))?;
+fn harness() -> Option<Harness> {
+    let harness =
+        harness_with(DEVICE, &[Protocol::Tcp, Protocol::Udp].map(|protocol| exposed_elsewhere(443, protocol)))?;
     enter_network();
-    Some(bench)
+    Some(harness)
 }
 
 /// Moves this thread to its own network namespace, in which all hosts are reached through [`DEVICE`].
@@ -30,6 +31,7 @@ pub fn enter_network() {
     for file in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
         fs::write(format!("/proc/sys/net/{file}"), "1").unwrap();
     }
+
     let ip = |arguments: &str| {
         assert!(Command::new("ip").args(arguments.split(' ')).status().unwrap().success(), "ip {arguments}");
     };
@@ -47,66 +49,68 @@ pub fn enter_network() {
 
 /// The source and destination of a packet, as text.
 fn ends(packet: &[u8]) -> (String, String) {
-    let text = read(packet);
+    let text = describe(packet);
     let (from, to) = text.split_once(" -> ").unwrap();
     (from.to_owned(), to.to_owned())
 }
 
 #[test]
-fn both_directions_of_a_connection_take_the_same_way() {
+fn both_directions_of_a_connection_take_the_same_path() {
     for program in ["guard", "guard_and_enter"] {
-        for (client, node, other) in [
+        for (client, node, peer) in [
             ("198.51.100.7:1234", "192.0.2.1:443", "192.0.2.8:443"),
             ("[2001:db8:7::7]:1234", "[2001:db8::1]:443", "[2001:db8::8]:443"),
         ] {
-            let Some(mut bench) = bench() else { return };
+            let Some(mut harness) = harness() else { return };
             let mut send = |packet: Packet| {
-                let (verdict, packet) = bench.verdict(program, &packet.bytes());
-                assert!(["redirected", "sent back"].contains(&verdict), "{verdict}: {}", read(&packet));
+                let (verdict, packet) = harness.verdict(program, &packet.bytes());
+                assert!(["redirected", "sent back"].contains(&verdict), "{verdict}: {}", describe(&packet));
                 ends(&packet)
             };
-            let (here, there) = send(tcp(client, node, SYN));
-            assert_eq!(there, other);
-            let answered = (node.to_owned(), client.to_owned());
-            let passed_on = (here.clone(), there);
-            assert_eq!(send(tcp(other, &here, SYN | ACK)), answered);
-            assert_eq!(send(tcp(client, node, ACK)), passed_on);
+
+            let (relay_source, destination) = send(tcp(client, node, SYN));
+            assert_eq!(destination, peer);
+            let to_client = (node.to_owned(), client.to_owned());
+            let to_peer = (relay_source.clone(), destination);
+
+            assert_eq!(send(tcp(peer, &relay_source, SYN | ACK)), to_client);
+            assert_eq!(send(tcp(client, node, ACK)), to_peer);
             for length in [1, 2, 1400] {
-                assert_eq!(send(tcp(client, node, ACK).payload(length)), passed_on);
-                assert_eq!(send(tcp(other, &here, ACK).payload(length)), answered);
+                assert_eq!(send(tcp(client, node, ACK).payload(length)), to_peer);
+                assert_eq!(send(tcp(peer, &relay_source, ACK).payload(length)), to_client);
             }
-            assert_eq!(send(tcp(client, node, FIN | ACK)), passed_on);
-            assert_eq!(send(tcp(other, &here, FIN | ACK)), answered);
-            assert_eq!(send(tcp(client, node, ACK)), passed_on);
+            assert_eq!(send(tcp(client, node, FIN | ACK)), to_peer);
+            assert_eq!(send(tcp(peer, &relay_source, FIN | ACK)), to_client);
+            assert_eq!(send(tcp(client, node, ACK)), to_peer);
 
             let datagram = |from, to| Packet::new(Protocol::Udp, from, to);
-            let (here, there) = send(datagram(client, node).payload(5));
-            assert_eq!(there, other);
-            assert_eq!(send(datagram(other, &here).payload(7)), answered);
+            let (relay_source, destination) = send(datagram(client, node).payload(5));
+            assert_eq!(destination, peer);
+            assert_eq!(send(datagram(peer, &relay_source).payload(7)), to_client);
             if client.starts_with('1') {
-                assert_eq!(send(datagram(client, node).without_checksum()), (here, there));
+                assert_eq!(send(datagram(client, node).without_checksum()), (relay_source, destination));
             }
         }
     }
 }
 
 #[test]
-fn both_ends_hear_that_their_packets_are_too_long() {
-    let Some(mut bench) = bench() else { return };
+fn icmp_packet_too_big_reaches_both_ends() {
+    let Some(mut harness) = harness() else { return };
     let mut text = String::new();
-    for (client, node, other, router) in [
+    for (client, node, peer, router) in [
         ("198.51.100.7:1234", "192.0.2.1:443", "192.0.2.8:443", "203.0.113.1"),
         ("[2001:db8:7::7]:1234", "[2001:db8::1]:443", "[2001:db8::8]:443", "2001:db8:9::1"),
     ] {
-        let (_, first) = bench.verdict("enter", &tcp(client, node, SYN).bytes());
-        let (here, _) = ends(&first);
-        bench.verdict("enter", &tcp(other, &here, SYN | ACK).bytes());
+        let (_, first) = harness.verdict("enter", &tcp(client, node, SYN).bytes());
+        let (relay_source, _) = ends(&first);
+        harness.verdict("enter", &tcp(peer, &relay_source, SYN | ACK).bytes());
         let packets = [
-            ("the client", too_long(router, &tcp(&here, other, ACK).payload(40))),
-            ("the other node", too_long(router, &tcp(node, client, ACK).payload(40))),
+            ("the client", packet_too_big(router, &tcp(&relay_source, peer, ACK).payload(40))),
+            ("the other node", packet_too_big(router, &tcp(node, client, ACK).payload(40))),
         ];
         // The port is arbitrary.
-        text += &bench.run_bytes("enter", packets).replace(here.rsplit_once(':').unwrap().1, "PORT");
+        text += &harness.run_bytes("enter", packets).replace(relay_source.rsplit_once(':').unwrap().1, "PORT");
     }
     expect![[r#"
         the client: redirected: 192.0.2.1 tells 198.51.100.7 of 198.51.100.7:1234 -> 192.0.2.1:443
@@ -119,37 +123,42 @@ fn both_ends_hear_that_their_packets_are_too_long() {
 
 #[test]
 fn eviction_removes_both_directions_of_the_longest_idle_connection() {
-    let Some(mut bench) = bench() else { return };
-    let (node, other) = ("192.0.2.1:443", "192.0.2.8:443");
+    let Some(mut harness) = harness() else { return };
+    let node = "192.0.2.1:443";
+    let peer = "192.0.2.8:443";
     let connections = ["198.51.100.7:1234", "198.51.100.7:1235"].map(|client| {
-        let [here, _] = bench.forward("enter", &tcp(client, node, SYN)).unwrap();
-        bench.forward("enter", &tcp(other, &here.to_string(), SYN | ACK)).unwrap();
-        bench.forward("enter", &tcp(client, node, ACK)).unwrap();
-        [tcp(client, node, ACK), tcp(other, &here.to_string(), ACK)]
+        let [relay_source, _] = harness.forward("enter", &tcp(client, node, SYN)).unwrap();
+        harness.forward("enter", &tcp(peer, &relay_source.to_string(), SYN | ACK)).unwrap();
+        harness.forward("enter", &tcp(client, node, ACK)).unwrap();
+        [tcp(client, node, ACK), tcp(peer, &relay_source.to_string(), ACK)]
     });
-    let are_relayed = |bench: &mut Bench, connection: usize| {
-        connections[connection].each_ref().map(|packet| bench.forward("enter", packet).is_some())
+    let are_relayed = |harness: &mut Harness, connection: usize| {
+        connections[connection].each_ref().map(|packet| harness.forward("enter", packet).is_some())
     };
-    let relayed = &mut bench.tables.relayed;
+
+    let relayed = &mut harness.tables.relayed;
     for (ends, Raw(entry)) in relayed.iter().collect::<Result<Vec<_>, _>>().unwrap() {
         relayed.insert(ends, Raw(Relay { seen: entry.seen.wrapping_sub(relay::IDLE), ..entry }), 0).unwrap();
     }
-    bench.tables.evict_relayed(4).unwrap();
-    assert_eq!(are_relayed(&mut bench, 0), [true; 2]);
-    bench.tables.evict_relayed(3).unwrap();
-    assert_eq!([0, 1].map(|connection| are_relayed(&mut bench, connection)), [[true; 2], [false; 2]]);
+
+    harness.tables.evict_relayed(4).unwrap();
+    assert_eq!(are_relayed(&mut harness, 0), [true; 2]);
+    harness.tables.evict_relayed(3).unwrap();
+    assert_eq!([0, 1].map(|connection| are_relayed(&mut harness, connection)), [[true; 2], [false; 2]]);
 }
 
 #[test]
-fn a_node_that_refuses_is_not_asked_again() {
-    let Some(mut bench) = bench() else { return };
-    let (client, node, other) = ("198.51.100.7:1234", "192.0.2.1:443", "192.0.2.8:443");
-    let (_, first) = bench.verdict("enter", &tcp(client, node, SYN).bytes());
+fn a_node_that_refuses_a_connection_gets_no_new_tcp_clients() {
+    let Some(mut harness) = harness() else { return };
+    let client = "198.51.100.7:1234";
+    let node = "192.0.2.1:443";
+    let peer = "192.0.2.8:443";
+    let (_, first) = harness.verdict("enter", &tcp(client, node, SYN).bytes());
     let packets = [
-        ("a refusal", tcp(other, &ends(&first).0, RST | ACK)),
+        ("a refusal", tcp(peer, &ends(&first).0, RST | ACK)),
         ("another client", tcp("198.51.100.8:1234", node, SYN)),
         ("by UDP", Packet::new(Protocol::Udp, client, node)),
     ];
-    let text = bench.run("enter", &packets);
+    let text = harness.run("enter", &packets);
     assert!(text.starts_with("a refusal: passed\nanother client: passed\nby UDP: redirected"), "{text}");
 }

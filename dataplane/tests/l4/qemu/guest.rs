@@ -72,7 +72,7 @@ impl Guest {
             .unwrap_or_else(|error| panic!("no kernel in {}: {error}; run `cargo xtask test`", package.display()));
         let release = releases.next().unwrap().unwrap();
         let files = tempfile::tempdir().unwrap();
-        let initramfs = initramfs(files.path(), &release.path().join("kernel"), test);
+        let initramfs = build_initramfs(files.path(), &release.path().join("kernel"), test);
 
         let mut qemu = Command::new("qemu-system-x86_64");
         qemu.args(["-accel", "tcg", "-m", "512", "-nodefaults", "-display", "none", "-serial", "stdio", "-no-reboot"]);
@@ -85,7 +85,8 @@ impl Guest {
         let mut qemu = host.inside(|| qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()).unwrap();
 
         let (lines, console) = mpsc::channel();
-        let (output, started) = (BufReader::new(qemu.stdout.take().unwrap()), Instant::now());
+        let output = BufReader::new(qemu.stdout.take().unwrap());
+        let started = Instant::now();
         thread::spawn(move || {
             for line in output.split(b'\n').map_while(Result::ok) {
                 let line = String::from_utf8_lossy(&line).trim_end().to_owned();
@@ -132,14 +133,15 @@ impl Drop for Guest {
 }
 
 /// Writes an archive with this binary, the programs that it runs, their libraries and the kernel modules.
-fn initramfs(directory: &Path, modules: &Path, test: &str) -> PathBuf {
+fn build_initramfs(directory: &Path, modules: &Path, test: &str) -> PathBuf {
     let root = directory.join("root");
     let copy = |from: &Path, to: &str| {
         let to = root.join(to.trim_start_matches('/'));
         fs::create_dir_all(to.parent().unwrap()).unwrap();
         fs::copy(from, to).unwrap_or_else(|error| panic!("cannot copy {}: {error}", from.display()));
     };
-    let programs = ["busybox", "ip", "tc"].map(|name| (name, find(name)));
+
+    let programs = ["busybox", "ip", "tc"].map(|name| (name, find_program(name)));
     for (name, program) in programs.into_iter().chain([("tests", std::env::current_exe().unwrap())]) {
         copy(&program, &format!("bin/{name}"));
         // A static program has no libraries, and `ldd` then prints no path.
@@ -149,6 +151,7 @@ fn initramfs(directory: &Path, modules: &Path, test: &str) -> PathBuf {
     for (index, module) in MODULES.iter().enumerate() {
         copy(&modules.join(format!("{module}.ko")), &format!("modules/{index:02}.ko"));
     }
+
     let init = format!(
         "#!/bin/busybox sh
         export PATH=/bin {INSIDE}=1
@@ -165,13 +168,14 @@ fn initramfs(directory: &Path, modules: &Path, test: &str) -> PathBuf {
     );
     fs::write(root.join("init"), init).unwrap();
     fs::set_permissions(root.join("init"), fs::Permissions::from_mode(0o755)).unwrap();
+
     let mut archive = Command::new("sh");
     archive.args(["-c", "find . | cpio --quiet --create --format=newc > ../initramfs"]).current_dir(&root);
     assert!(archive.status().unwrap().success());
     directory.join("initramfs")
 }
 
-fn find(program: &str) -> PathBuf {
+fn find_program(program: &str) -> PathBuf {
     let mut paths = ["/usr/bin", "/usr/sbin", "/bin", "/sbin"].into_iter().map(|path| Path::new(path).join(program));
     paths.find(|path| path.is_file()).unwrap_or_else(|| panic!("`{program}` is missing; run `cargo xtask test`"))
 }

@@ -31,7 +31,9 @@ pub fn run_child() -> bool {
 
 pub fn connection_survives_kill(test: &str) {
     let [first, mut second] = cluster::nodes(Kind::Wireguard);
-    let (client, server, database) = (first.container(1), second.container(1), second.container(2));
+    let client = first.container(1);
+    let server = second.container(1);
+    let database = second.container(2);
     // The second node starts with VXLAN, and keeps its containers when the kind changes.
     second.config.kind = Kind::Vxlan;
     let mut tunnel = second.open();
@@ -55,8 +57,9 @@ pub fn connection_survives_kill(test: &str) {
     let mut connections =
         [(&server, 80), (&database, 5432)].map(|(to, port)| client.host.connect(to.address.into(), port));
     for connection in &mut connections {
-        assert_eq!(connection.hello().1, client.address);
+        assert_eq!(connection.read_greeting().1, client.address);
     }
+
     child.kill().unwrap();
     child.wait().unwrap();
     connections.iter_mut().for_each(|connection| connection.exchange(128 << 10));
