@@ -45,6 +45,7 @@ pub(crate) struct Change<'a> {
     pub at: Timestamp,
     pub actor: Actor,
     pub source: Option<String>,
+    /// The number of events emitted so far, which orders the events of one entry.
     events: u32,
 }
 
@@ -58,8 +59,8 @@ impl Apply for State {
     fn apply(&mut self, index: u64, entry: Entry) -> Applied {
         let Entry { at, actor, source, command } = entry;
         let mut change = Change { state: self, index, at, actor, source, events: 0 };
-        let result = change.carry_out(command);
-        match result {
+
+        match change.execute(command) {
             Ok(Some(detail)) => {
                 self.allocate_overlay();
                 volume::protect_mounted_seeds(self);
@@ -74,12 +75,12 @@ impl Apply for State {
 
 impl Change<'_> {
     /// Returns the change, or [`None`] if the command had no effect. An `Err` leaves the state unchanged.
-    fn carry_out(&mut self, command: Command) -> Result<Option<Detail>, Refusal> {
+    fn execute(&mut self, command: Command) -> Result<Option<Detail>, Refusal> {
         match command {
-            Command::Found(founding) => self.found(*founding),
+            Command::Found(config) => self.bootstrap(*config),
             Command::Admit(node) => self.admit(node),
             Command::CreateJoinToken { id, token } => self.create_join_token(id, token),
-            Command::SetNodeDuty { node, duty } => self.set_node_duty(node, duty),
+            Command::SetNodeDuty { node, duty } => self.set_node_availability(node, duty),
             Command::RemoveNode { node } => self.remove_node(node),
             Command::MoveNode { node, address } => self.move_node(node, address),
             Command::Rebalance { parent, targets } => self.rebalance(parent, targets),
@@ -106,7 +107,7 @@ impl Change<'_> {
             Command::ResealSecrets { key, values } => self.reseal(&key, values),
             Command::FinishRotation { key } => self.finish_rotation(&key),
             Command::CreateToken { id, token } => self.create_token(id, token),
-            Command::RevokeToken { id } => self.revoke(&id),
+            Command::RevokeToken { id } => self.revoke_token(&id),
             Command::Certificate(update) => self.update_certificates(*update),
             Command::Webhook(update) => self.update_webhooks(*update),
             Command::PutPreview(preview) => self.put_preview(*preview),
@@ -114,22 +115,22 @@ impl Change<'_> {
             Command::Backup(update) => self.update_backups(*update),
             Command::Volume(update) => self.update_volumes(update),
             Command::Announce(announcements) => self.announce(announcements),
-            Command::Notified(progress) => Ok(self.notified(progress)),
+            Command::Notified(progress) => Ok(self.advance_delivery_cursors(progress)),
             Command::UpdateProblems(changes) => Ok(self.update_problems(changes)),
             Command::RaiseVersion { parent, to } => self.raise_version(parent, to),
-            Command::Limited { limits, command } => self.carry_out_within(&limits, *command),
+            Command::Limited { limits, command } => self.execute_within_limits(&limits, *command),
         }
     }
 
-    fn found(&mut self, founding: BootstrapConfig) -> Result<Option<Detail>, Refusal> {
+    fn bootstrap(&mut self, config: BootstrapConfig) -> Result<Option<Detail>, Refusal> {
         if self.state.cluster.is_some() {
             return Err(Refusal::Founded);
         }
-        let BootstrapConfig { id, name, ca_certificate, ca_key, root, data_key, token, node, version } = founding;
+        let BootstrapConfig { id, name, ca_certificate, ca_key, root, data_key, token, node, version } = config;
         self.state.version = version;
-        self.say(EventKind::ClusterFounded, None, format!("cluster {name} bootstrapped"));
+        self.emit(EventKind::ClusterFounded, None, format!("cluster {name} bootstrapped"));
         self.state.cluster = Some(Cluster { id, name, founded: self.wall(), ca_certificate, ca_key, root });
-        // One use: the CA's key.
+        // The data key starts with one use, because it seals the CA's key.
         self.state.data_keys.insert(data_key.id.clone(), DataKey { key: data_key, uses: 1, rotating: false });
         self.state.tokens.insert(token.0, token.1);
         self.admit(node)
@@ -141,20 +142,20 @@ impl Change<'_> {
         }
         let differences = change::settings(&self.state.settings, &settings);
         let before = std::mem::replace(&mut self.state.settings, settings);
-        self.reconsider_certificates(&before);
+        self.retry_certificates_after_settings_change(&before);
         self.reschedule_backups(&before);
         self.forget_repositories(&before);
         notify::follow(&mut self.state.notified, &self.state.settings, self.index);
-        self.say(EventKind::SettingsChanged, None, format!("cluster settings changed: {}", differences.join(", ")));
+        self.emit(EventKind::SettingsChanged, None, format!("cluster settings changed: {}", differences.join(", ")));
         Ok(Some(Detail::None))
     }
 
-    fn notified(&mut self, progress: DeliveryCursors) -> Option<Detail> {
+    fn advance_delivery_cursors(&mut self, cursors: DeliveryCursors) -> Option<Detail> {
         let mut detail = None;
-        for (key, index) in progress {
+        for (key, index) in cursors {
             // A receiver that was removed in the meantime is not added back.
-            if let Some(before) = self.state.notified.get_mut(&key).filter(|before| **before < index) {
-                *before = index;
+            if let Some(cursor) = self.state.notified.get_mut(&key).filter(|cursor| **cursor < index) {
+                *cursor = index;
                 detail = Some(Detail::None);
             }
         }
@@ -168,16 +169,23 @@ impl Change<'_> {
 
     fn announce(&mut self, announcements: Vec<Announcement>) -> Result<Option<Detail>, Refusal> {
         for Announcement { kind, service, replica, text } in announcements {
-            self.say_of(kind, service.as_ref(), replica, text);
+            self.emit_for_replica(kind, service.as_ref(), replica, text);
         }
         Ok(Some(Detail::None))
     }
 
-    pub(crate) fn say(&mut self, kind: EventKind, service: Option<&ServiceName>, text: String) {
-        self.say_of(kind, service, None, text);
+    /// Appends an event to the cluster's history.
+    pub(crate) fn emit(&mut self, kind: EventKind, service: Option<&ServiceName>, text: String) {
+        self.emit_for_replica(kind, service, None, text);
     }
 
-    fn say_of(&mut self, kind: EventKind, service: Option<&ServiceName>, replica: Option<ReplicaId>, text: String) {
+    fn emit_for_replica(
+        &mut self,
+        kind: EventKind,
+        service: Option<&ServiceName>,
+        replica: Option<ReplicaId>,
+        text: String,
+    ) {
         let event = Event {
             index: (self.index, self.events),
             at: self.wall(),

@@ -12,12 +12,12 @@ pub fn next_try(deployed: &Deployed) -> Option<Timestamp> {
     let job = deployed.spec().job.as_ref()?;
     let last = deployed.attempts.last_run().filter(|last| last.revision == deployed.template() && last.has_failed())?;
     let ended = last.ended.as_ref()?;
-    let may_help = match &ended.result {
+    let is_retryable = match &ended.result {
         AttemptResult::Exited { .. } | AttemptResult::Unknown { .. } => true,
         AttemptResult::Cancelled(Cancelled::TimedOut { .. }) => true,
         AttemptResult::Cancelled(Cancelled::Because { .. }) | AttemptResult::NotBegun { .. } => false,
     };
-    (may_help && last.tries <= job.retries).then(|| ended.at + restart_delay(last.tries))
+    (is_retryable && last.tries <= job.retries).then(|| ended.at + restart_delay(last.tries))
 }
 
 /// Whether a job has a run that is pending, running, or about to be retried.
@@ -28,6 +28,6 @@ pub fn is_busy(deployed: &Deployed) -> bool {
 /// Whether a service cannot start until it is redeployed, because its release command failed or its deploy was aborted
 /// before that.
 pub fn awaits_release(deployed: &Deployed) -> bool {
-    let is_over = || deployed.attempts.release_of(deployed.template()).is_none_or(Attempt::has_failed);
-    deployed.wanted() > 0 && deployed.is_unreleased() && deployed.rollout.is_none() && is_over()
+    let is_failed_or_absent = || deployed.attempts.release_of(deployed.template()).is_none_or(Attempt::has_failed);
+    deployed.wanted() > 0 && deployed.is_unreleased() && deployed.rollout.is_none() && is_failed_or_absent()
 }

@@ -41,6 +41,7 @@ impl<'a> SelectedCopies<'a> {
             (DeletionScope::Volume, VolumeStatus::Missing | VolumeStatus::Lost) => (Some(volume.status), Vec::new()),
             (DeletionScope::Volume, VolumeStatus::Deleting | VolumeStatus::Absent) => (None, all.collect()),
         };
+
         (current.is_some() || !retained.is_empty()).then_some(SelectedCopies { volume, current, retained })
     }
 
@@ -70,11 +71,13 @@ mod tests {
                 "status": "superseded", "generation": generation, "deleting": false
             })
         };
+
         let volume = json!({
             "name": "shop/data", "id": 1, "kind": "named", "node": "a", "node_id": 1, "node_removed": false,
             "location": { "docker": "new" }, "status": status, "generation": 3, "services": [], "created": 1,
             "retained": [copy("a", 1), copy("b", 2)]
         });
+
         let volume: ListedVolume = serde_json::from_value(volume).unwrap();
         let selected = SelectedCopies::new(&volume, scope)?;
         Some((selected.current.is_some(), selected.retained.iter().map(|copy| copy.generation).collect()))

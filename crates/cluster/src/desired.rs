@@ -14,25 +14,25 @@ use orca_model::spec::{Check, HttpRequest, Probe, Protocol, Scheme, Service, Sou
 use orca_model::state::RevisionRecord;
 use orca_model::time::Timestamp;
 
-/// The desired state of one replica: its immutable settings, and those that newer revisions may change. `means`
-/// resolves a secret name in a template. `runs` are the runs assigned to the replica.
+/// The desired state of one replica: its immutable settings, and those that newer revisions may change.
+/// `resolve_secret` resolves a secret name in a template. `runs` are the runs assigned to the replica.
 pub(crate) fn desired_replica(
     service: &ServiceName,
     revision: Revision,
-    duty: DesiredPhase,
+    phase: DesiredPhase,
     template: &RevisionRecord,
     newest: &RevisionRecord,
-    means: impl Fn(&str) -> Option<SecretName>,
+    resolve_secret: impl Fn(&str) -> Option<SecretName>,
     runs: BTreeMap<String, Timestamp>,
 ) -> DesiredReplica {
     let spec = &template.spec;
-    let named = spec.secrets().into_iter().chain(newest.spec.probe_secrets());
-    let secrets = named.filter_map(|name| Some((name.to_owned(), means(name)?))).collect();
+    let secret_names = spec.secrets().into_iter().chain(newest.spec.probe_secrets());
+    let secrets = secret_names.filter_map(|name| Some((name.to_owned(), resolve_secret(name)?))).collect();
     let probe = |probe: &Option<Probe>| probe.as_ref().map(|probe| adapt_probe(probe, &newest.spec));
     DesiredReplica {
         service: service.clone(),
         revision,
-        duty,
+        duty: phase,
         attach_timeout: None,
         input: None,
         workload: workload(spec, template),
@@ -56,8 +56,16 @@ pub(crate) fn desired_attempt(desired: DesiredReplica, command: Option<&[String]
     if let (Workload::Container(container), Some(command)) = (&mut workload, command) {
         container.command = command.to_vec();
     }
-    let (port, datagrams, liveness, readiness) = (None, false, None, None);
-    DesiredReplica { workload, port, datagrams, liveness, readiness, runs: BTreeMap::new(), ..desired }
+
+    DesiredReplica {
+        workload,
+        port: None,
+        datagrams: false,
+        liveness: None,
+        readiness: None,
+        runs: BTreeMap::new(),
+        ..desired
+    }
 }
 
 /// How long a container waits for its client: long enough for a leader change. The wait counts towards a job's timeout, so
@@ -149,28 +157,40 @@ mod tests {
     }
 
     #[test]
-    fn probes_are_those_of_now_with_their_host_and_their_secrets() {
-        let made_from = record("domain = \"old.test\"\ncommand = [\"a\", \"${secrets.A}\"]\n");
+    fn probes_use_the_newest_revision_with_its_host_and_secrets() {
+        let template = record("domain = \"old.test\"\ncommand = [\"a\", \"${secrets.A}\"]\n");
         let newest = record(
             "domains = [\"new.test\", \"also.test\"]\nliveness.exec = [\"check\", \"${secrets.B}\"]\nreadiness.path = \"/\"\n",
         );
         let service: ServiceName = "shop/web".parse().unwrap();
-        let means = |name: &str| name.parse().ok();
+        let resolve_secret = |name: &str| name.parse().ok();
         let desired = |newest: &RevisionRecord| {
-            desired_replica(&service, Revision(1), DesiredPhase::Run, &made_from, newest, means, BTreeMap::new())
+            desired_replica(
+                &service,
+                Revision(1),
+                DesiredPhase::Run,
+                &template,
+                newest,
+                resolve_secret,
+                BTreeMap::new(),
+            )
         };
+
         let DesiredReplica { readiness, secrets, .. } = desired(&newest);
         assert_eq!(readiness.unwrap().http.host.as_deref(), Some("new.test"));
         assert_eq!(secrets.keys().collect::<Vec<_>>(), ["A", "B"]);
         assert_eq!(desired(&newest).replica_secrets(), BTreeSet::from([&secrets["A"]]), "only the probe uses B");
+
         // An explicit host is kept. Without a domain, the address is used.
         let own = record("domain = \"new.test\"\nreadiness = { path = \"/\", host = \"own.test\" }\n");
         assert_eq!(desired(&own).readiness.unwrap().http.host.as_deref(), Some("own.test"));
         assert_eq!(desired(&record("readiness.path = \"/\"\n")).readiness.unwrap().http.host, None);
         assert_eq!(desired(&record("domain = \"a.test\"\nreadiness.tcp = true\n")).readiness.unwrap().http.host, None);
+
         let mut h2c = record("readiness.path = \"/\"\n");
         h2c.spec.edge.protocol = Protocol::H2c;
         assert_eq!(desired(&h2c).readiness.unwrap().http.protocol, Protocol::H2c);
+
         h2c.spec.edge.protocol = Protocol::Https;
         assert_eq!(desired(&h2c).readiness.unwrap().http.scheme, Scheme::Https);
     }

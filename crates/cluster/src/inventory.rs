@@ -39,15 +39,16 @@ pub const LATE_AFTER: Duration = Duration::from_millis(1_500);
 pub const REPORTS_WITHIN: Duration = Duration::from_secs(15);
 
 /// Smaller clock offsets are ignored, so that report latency has no effect.
-const CLOCKS_APART_MIN: i64 = 1_000;
+const CLOCK_OFFSET_MILLIS_MIN: i64 = 1_000;
 
 /// The number of exited proxies per node whose counters are kept. If more exit during one rollout, an inaccurate
 /// receipt is acceptable.
-const ENDED_KEPT: usize = 4;
+const EXITED_PROXIES_KEPT: usize = 4;
 
 #[derive(Debug, Clone)]
 pub struct Inventory {
-    began: Timestamp,
+    /// The start of the leader's term.
+    term_started: Timestamp,
     nodes: BTreeMap<NodeId, ReceivedReport>,
     /// The last contact with each node. On a new leader, it may predate the term.
     contacts: BTreeMap<NodeId, Timestamp>,
@@ -90,9 +91,18 @@ struct ReceivedReport {
 }
 
 impl Inventory {
-    pub fn new(began: Timestamp) -> Inventory {
-        let (nodes, contacts, restarts, supports, voters, unrouted, evaluations, clock) = Default::default();
-        Inventory { began, nodes, contacts, restarts, supports, voters, unrouted, evaluations, clock }
+    pub fn new(term_started: Timestamp) -> Inventory {
+        Inventory {
+            term_started,
+            nodes: BTreeMap::new(),
+            contacts: BTreeMap::new(),
+            restarts: BTreeMap::new(),
+            supports: BTreeMap::new(),
+            voters: None,
+            unrouted: BTreeMap::new(),
+            evaluations: Arc::default(),
+            clock: WallClock::default(),
+        }
     }
 
     /// Records the current reading of the leader's wall clock.
@@ -119,7 +129,7 @@ impl Inventory {
         self.restarts.contains_key(&node)
     }
 
-    /// The node has a new session, and may run another binary than before.
+    /// Forgets the node's supported version, because a new session may come from a different binary.
     pub fn note_session(&mut self, node: NodeId) {
         self.supports.remove(&node);
     }
@@ -143,7 +153,7 @@ impl Inventory {
     /// operation with a start time in the future would never time out.
     #[must_use]
     pub fn in_our_time(&self, node: NodeId, observed: Observed, now: Timestamp) -> Observed {
-        match self.ahead(node, &observed, now) {
+        match self.clock_offset(node, &observed, now) {
             0 => observed,
             ahead => observed.turned_back(ahead),
         }
@@ -151,54 +161,56 @@ impl Inventory {
 
     /// Reuses the previous report's offset unless it has really changed, so that report latency does not affect
     /// comparisons between reports.
-    fn ahead(&self, node: NodeId, observed: &Observed, now: Timestamp) -> i64 {
+    fn clock_offset(&self, node: NodeId, observed: &Observed, now: Timestamp) -> i64 {
         let ahead = i64::try_from(i128::from(observed.at.0) - i128::from(now.0)).unwrap_or(0);
-        let before = self.nodes.get(&node).map_or(0, |heard| heard.ahead);
-        let is_near = |other: i64| ahead.abs_diff(other) < CLOCKS_APART_MIN.unsigned_abs();
+        let before = self.nodes.get(&node).map_or(0, |report| report.ahead);
+        let is_near = |other: i64| ahead.abs_diff(other) < CLOCK_OFFSET_MILLIS_MIN.unsigned_abs();
         [before, 0].into_iter().find(|other| is_near(*other)).unwrap_or(ahead)
     }
 
     /// Records a report that was [converted to the leader's time](Inventory::in_our_time).
     pub fn record(&mut self, node: NodeId, observed: Observed, now: Timestamp) {
-        let ahead = self.ahead(node, &observed, now);
+        let ahead = self.clock_offset(node, &observed, now);
         let version = observed.facts.cluster_version_max;
         if self.support(node).is_none_or(|support| support.version != version) {
             self.supports.insert(node, Support { version, since: now });
         }
+
         let observed = Arc::new(observed);
         let mut ended = Vec::new();
         if let Some(before) = self.nodes.remove(&node) {
             ended = before.ended;
             if before.observed.traffic.started != observed.traffic.started {
                 ended.push(before.observed);
-                ended.drain(..ended.len().saturating_sub(ENDED_KEPT));
+                ended.drain(..ended.len().saturating_sub(EXITED_PROXIES_KEPT));
             }
         }
+
         self.nodes.insert(node, ReceivedReport { at: now, observed, ahead, ended });
         self.note_contact(node, now);
     }
 
-    /// When the last report came.
+    /// The arrival time of the node's last report.
     pub fn heard(&self, node: NodeId) -> Option<Timestamp> {
-        self.nodes.get(&node).map(|heard| heard.at)
+        self.nodes.get(&node).map(|report| report.at)
     }
 
     pub fn observed(&self, node: NodeId) -> Option<&Observed> {
-        self.nodes.get(&node).map(|heard| &*heard.observed)
+        self.nodes.get(&node).map(|report| &*report.observed)
     }
 
     /// The newest report of each node.
     pub fn reports(&self) -> impl Iterator<Item = (NodeId, &Arc<Observed>)> {
-        self.nodes.iter().map(|(node, heard)| (*node, &heard.observed))
+        self.nodes.iter().map(|(node, report)| (*node, &report.observed))
     }
 
     pub fn all(&self) -> impl Iterator<Item = (NodeId, &Observed)> {
-        self.nodes.iter().map(|(node, heard)| (*node, &*heard.observed))
+        self.nodes.iter().map(|(node, report)| (*node, &*report.observed))
     }
 
     /// The final traffic counters of this node's exited proxies, oldest first.
     pub fn ended(&self, node: NodeId) -> impl Iterator<Item = &Traffic> {
-        self.nodes.get(&node).into_iter().flat_map(|heard| &heard.ended).map(|observed| &observed.traffic)
+        self.nodes.get(&node).into_iter().flat_map(|report| &report.ended).map(|observed| &observed.traffic)
     }
 
     /// The node's report on a replica placed on it.
@@ -242,15 +254,15 @@ impl Inventory {
     /// The start of the node's contact timeout. A node with no known contact counts as reachable until the term
     /// started. Time before the term has little weight, because the agent may have been connected only to another
     /// server.
-    fn silent_from(&self, node: NodeId) -> Timestamp {
-        let usual = self.contact(node).unwrap_or(self.began).max(self.began - SUSPECT_AFTER);
+    fn timeout_start(&self, node: NodeId) -> Timestamp {
+        let usual = self.contact(node).unwrap_or(self.term_started).max(self.term_started - SUSPECT_AFTER);
         let handover = self.restarts.get(&node).filter(|restart| restart.is_handover);
         handover.map_or(usual, |restart| usual.max(restart.announced + HANDOVER_GRACE))
     }
 
     /// The time that the node has been out of contact.
     pub fn silence(&self, node: NodeId, now: Timestamp) -> Duration {
-        now.since(self.silent_from(node))
+        now.since(self.timeout_start(node))
     }
 
     /// Whether the node's last report may be stale and must not be relied on.
@@ -260,7 +272,7 @@ impl Inventory {
 
     /// When the node counts as dead if it stays unreachable. A new leader does not reset the grace period of a restart.
     pub fn dead_at(&self, node: NodeId) -> Timestamp {
-        let usual = self.silent_from(node) + DEAD_AFTER;
+        let usual = self.timeout_start(node) + DEAD_AFTER;
         let Some(&Restart { announced, .. }) = self.restarts.get(&node) else { return usual };
         usual.max(self.contact(node).map_or(announced, |contact| contact.max(announced)) + RESTART_GRACE)
     }
@@ -268,15 +280,16 @@ impl Inventory {
     /// The next time at which one of these nodes, if it stays unreachable, becomes suspect or dead or is no longer
     /// awaited.
     pub fn deadline(&self, nodes: impl Iterator<Item = NodeId>, now: Timestamp) -> Option<Timestamp> {
-        let moments = |node| {
-            let from = self.silent_from(node);
-            let first = self.heard(node).is_none().then_some(self.began + REPORTS_WITHIN);
-            [Some(from + SUSPECT_AFTER), Some(self.dead_at(node)), first]
+        let deadlines = |node| {
+            let from = self.timeout_start(node);
+            let first_report = self.heard(node).is_none().then_some(self.term_started + REPORTS_WITHIN);
+            [Some(from + SUSPECT_AFTER), Some(self.dead_at(node)), first_report]
         };
-        nodes.flat_map(moments).flatten().filter(|at| *at > now).min()
+        nodes.flat_map(deadlines).flatten().filter(|at| *at > now).min()
     }
 
+    /// The start of the leader's term.
     pub fn began(&self) -> Timestamp {
-        self.began
+        self.term_started
     }
 }

@@ -7,53 +7,42 @@
 //!
 //! Inputs are only recorded. Planning runs once when the output is polled, however many inputs have arrived.
 
+mod announcement;
+mod desired_state;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::backup::VolumeName;
 use orca_model::command::{Announcement, Command};
-use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, LogDestinations, Workload, copies_on};
-use orca_model::event;
-use orca_model::event::{Event, EventKind};
+use orca_model::desired::DesiredState;
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
-use orca_model::report::replica::{CRASH_LOOP_AFTER, Observed, Phase, ReplicaReport};
+use orca_model::report::replica::Observed;
 use orca_model::report::traffic::Counters;
 use orca_model::report::waiting::Waiting;
-use orca_model::route::Tables;
 use orca_model::secret::SecretName;
-use orca_model::spec::image::can_move;
-use orca_model::spec::{Deploy, VolumeSource};
-use orca_model::state::attempt::AttemptPurpose;
-use orca_model::state::{Deployed, Placement, PlacementState, RevisionRecord, State, Window};
+use orca_model::spec::Deploy;
+use orca_model::state::{PlacementState, State, Window};
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
-use orca_model::volume::scan::DesiredVolumes;
-use orca_model::volume::{Location, VolumeRecord};
+use orca_model::volume::VolumeRecord;
 
-use crate::desired::{attach_timeout, desired_attempt, desired_replica};
+use self::announcement::Announced;
+use self::desired_state::CachedReplica;
 use crate::inventory::{Inventory, Restart};
 use crate::plan::autoscale::{Autoscaler, Decision};
 use crate::plan::cause::Explain;
 use crate::plan::outage::Outages;
 use crate::plan::route::cache::TableCache;
-use crate::plan::{cron, job, plan, preview, probe_timeouts, rollout, version, volume};
+use crate::plan::{cron, job, plan, preview, rollout, version};
 use crate::view::View;
 
-/// How far back `before` in a receipt looks.
+/// The period of traffic before a rollout that its receipt reports as `before`.
 const RECENT: Duration = Duration::from_secs(60);
 /// The interval between samples of the counters.
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 /// While nothing is in progress, unchanged reports trigger a decision at most this often.
 const DECIDE_EVERY: Duration = Duration::from_secs(5);
-/// The number of recent events searched for those of an applied proposal. It exceeds the number that users cause in the
-/// meantime.
-const EVENTS_LOOKED_AT: usize = 200;
-/// The limit on announcements per proposal, so that the search finds them all. The rest wait for later proposals.
-const ANNOUNCED_AT_ONCE: usize = EVENTS_LOOKED_AT / 2;
-/// Restarts of one replica after which its exits are announced once a minute only.
-const EXITS_ANNOUNCED: u32 = 10;
-
 #[derive(Debug)]
 pub struct Leader {
     term: u64,
@@ -63,15 +52,15 @@ pub struct Leader {
     default_min_healthy: Duration,
     inventory: Inventory,
     /// Counts the desired states of this term.
-    desired_sender: u64,
+    desired_state_count: u64,
     desired_states: BTreeMap<NodeId, DesiredState>,
     table_cache: TableCache,
     /// The inputs from which each replica's part of the desired state was last built.
-    parts: BTreeMap<ReplicaId, Part>,
+    replica_cache: BTreeMap<ReplicaId, CachedReplica>,
     /// The secrets that existed at that time, which determine how a secret name resolves.
-    secrets_there: BTreeSet<SecretName>,
+    cached_secrets: BTreeSet<SecretName>,
     /// The volume records at that time.
-    volumes_there: BTreeMap<VolumeName, VolumeRecord>,
+    cached_volumes: BTreeMap<VolumeName, VolumeRecord>,
     sent: BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
     /// The secret versions last sent to each node. Two desired states may differ only in secret values.
     secrets_sent: BTreeMap<NodeId, BTreeMap<SecretName, u32>>,
@@ -84,22 +73,14 @@ pub struct Leader {
     samples: VecDeque<Sample>,
     /// Each service's traffic from the oldest sample until the last decision, or the last report that counted something.
     recent: Arc<BTreeMap<ServiceName, Window>>,
-    decided: Timestamp,
+    last_decision: Timestamp,
     waiting: BTreeMap<ServiceName, Vec<Waiting>>,
     outages: Outages,
     autoscaler: Autoscaler,
     announced: BTreeMap<ReplicaId, Announced>,
     /// The announcements of the proposal in flight, and the announced state before it.
     announcing: Option<(Vec<Announcement>, BTreeMap<ReplicaId, Announced>)>,
-    orders: VecDeque<LeaderAction>,
-}
-
-/// A replica's part of its node's desired state, and the inputs it was built from.
-#[derive(Debug)]
-struct Part {
-    deployed: Arc<Deployed>,
-    placement: Placement,
-    desired: Arc<DesiredReplica>,
+    actions: VecDeque<LeaderAction>,
 }
 
 /// A snapshot of the proxies' counters.
@@ -107,13 +88,6 @@ struct Part {
 struct Sample {
     at: Timestamp,
     nodes: BTreeMap<NodeId, Arc<Observed>>,
-}
-
-/// The last announced state of a replica.
-#[derive(Debug, Clone, Default)]
-struct Announced {
-    exit: Option<Timestamp>,
-    troubled: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -131,12 +105,12 @@ impl Leader {
             default_min_healthy: Deploy::MIN_HEALTHY,
             state,
             inventory: Inventory::new(now),
-            desired_sender: 0,
+            desired_state_count: 0,
             desired_states: BTreeMap::new(),
             table_cache: TableCache::default(),
-            parts: BTreeMap::new(),
-            secrets_there: BTreeSet::new(),
-            volumes_there: BTreeMap::new(),
+            replica_cache: BTreeMap::new(),
+            cached_secrets: BTreeSet::new(),
+            cached_volumes: BTreeMap::new(),
             sent: BTreeMap::new(),
             secrets_sent: BTreeMap::new(),
             informed: false,
@@ -144,13 +118,13 @@ impl Leader {
             proposing: false,
             samples: VecDeque::new(),
             recent: Arc::default(),
-            decided: Timestamp::default(),
+            last_decision: Timestamp::default(),
             waiting: BTreeMap::new(),
             outages: Outages::default(),
             autoscaler: Autoscaler::default(),
             announced: BTreeMap::new(),
             announcing: None,
-            orders: VecDeque::new(),
+            actions: VecDeque::new(),
         }
     }
 
@@ -161,7 +135,7 @@ impl Leader {
 
     /// Continues the numbering after the desired states that another leader instance sent in this term.
     pub fn number_versions_from(&mut self, count: u64) {
-        self.desired_sender = self.desired_sender.max(count);
+        self.desired_state_count = self.desired_state_count.max(count);
     }
 
     /// Records the current wall-clock time. The driver must call this before passing any other input.
@@ -208,13 +182,15 @@ impl Leader {
         if !self.state.nodes.contains_key(&node) {
             return;
         }
+
         let observed = self.inventory.in_our_time(node, observed, now);
         let before = self.inventory.observed(node).filter(|_| !self.inventory.is_silent(node, now));
-        let is_news = before.is_none_or(|before| observed.is_news(before));
+        let has_changed = before.is_none_or(|before| observed.is_news(before));
         let has_counted = before.is_none_or(|before| observed.traffic.services != before.traffic.services);
+
         self.inventory.record(node, observed, now);
         let is_sampled = self.sample(now);
-        if is_news || !self.is_at_rest(now) || now.since(self.decided) >= DECIDE_EVERY {
+        if has_changed || !self.is_idle(now) || now.since(self.last_decision) >= DECIDE_EVERY {
             self.due = Some(now);
         } else if has_counted || is_sampled {
             self.recent = Arc::new(self.measure_recent());
@@ -223,12 +199,12 @@ impl Leader {
 
     /// Whether no operation in progress depends on time, counters or in-flight requests. A dead node may stay
     /// unreachable for days, and its return counts as a change.
-    fn is_at_rest(&self, now: Timestamp) -> bool {
+    fn is_idle(&self, now: Timestamp) -> bool {
         let State { services, placements, nodes, .. } = &*self.state;
-        let is_there = |node| self.desired_states.contains_key(node) && !self.inventory.is_silent(*node, now);
+        let is_up_to_date = |node| self.desired_states.contains_key(node) && !self.inventory.is_silent(*node, now);
         !self.proposing
             && self.waiting.is_empty()
-            && nodes.iter().all(|(id, node)| node.dead || is_there(id))
+            && nodes.iter().all(|(id, node)| node.dead || is_up_to_date(id))
             && placements.values().all(|placement| placement.state == PlacementState::Serve)
             && services.values().all(|deployed| {
                 let is_complete = deployed.receipts.back().is_none_or(|receipt| receipt.after.is_some());
@@ -248,7 +224,7 @@ impl Leader {
         self.proposing = false;
         // Announcements of a refused or lost proposal must be repeated.
         if let Some((announcements, before)) = self.announcing.take()
-            && !announcements.iter().all(|announcement| self.is_told(announcement))
+            && !announcements.iter().all(|announcement| self.is_in_history(announcement))
         {
             self.announced = before;
         }
@@ -264,7 +240,7 @@ impl Leader {
         if let Some(now) = self.due.take() {
             self.decide(now);
         }
-        self.orders.pop_front()
+        self.actions.pop_front()
     }
 
     /// When [`handle_timeout`](Leader::handle_timeout) should be called next, and why.
@@ -318,49 +294,57 @@ impl Leader {
         if !self.is_informed(now) {
             return;
         }
-        self.decided = now;
+
+        self.last_decision = now;
         let mut cache = std::mem::take(&mut self.table_cache);
         let tables = cache.tables(&self.state, self.view(&BTreeMap::new(), now));
         self.table_cache = cache;
         self.send_desired_states(&tables, now);
         self.note_drains(now);
+
         if self.proposing {
             // Do not plan the next proposal until the outcome of this one is known.
             return;
         }
+
         if let Some(to) = version::next(self.view(&self.recent, now)) {
             self.proposing = true;
-            self.orders.push_back(LeaderAction::Propose(Command::RaiseVersion { parent: self.state.generation, to }));
+            self.actions.push_back(LeaderAction::Propose(Command::RaiseVersion { parent: self.state.generation, to }));
             return;
         }
+
         self.recent = Arc::new(self.measure_recent());
         if let Some(command) = self.autoscale(now) {
             // The next plan uses the new counts.
             self.proposing = true;
-            self.orders.push_back(LeaderAction::Propose(command));
+            self.actions.push_back(LeaderAction::Propose(command));
             return;
         }
-        let made = plan(self.view(&self.recent, now), &tables, self.explain, self.default_min_healthy);
-        if !made.is_partial {
-            self.waiting = made.waiting;
+
+        let planned = plan(self.view(&self.recent, now), &tables, self.explain, self.default_min_healthy);
+        if !planned.is_partial {
+            self.waiting = planned.waiting;
         }
+
         let mut outages = std::mem::take(&mut self.outages);
-        // First: the plan may delete a service.
+        // Outage steps come first, because the plan may delete a service that they refer to.
         let mut steps = outages.next(self.view(&self.recent, now));
         self.outages = outages;
-        steps.extend(made.steps);
+        steps.extend(planned.steps);
+
         let before = self.announced.clone();
         let announcements = self.announcements(now);
         if !announcements.is_empty() {
             self.announcing = Some((announcements.clone(), before));
         }
+
         let command = match (steps.is_empty(), announcements.is_empty()) {
             (true, true) => return,
             (true, false) => Command::Announce(announcements),
-            (false, _) => Command::Adopt { parent: made.parent, steps, announcements },
+            (false, _) => Command::Adopt { parent: planned.parent, steps, announcements },
         };
         self.proposing = true;
-        self.orders.push_back(LeaderAction::Propose(command));
+        self.actions.push_back(LeaderAction::Propose(command));
     }
 
     /// The command that changes the counts of autoscaled services, if an evaluation is due and changes any.
@@ -378,80 +362,6 @@ impl Leader {
         self.informed
     }
 
-    /// Sends a new desired state to every reachable node whose desired state has changed.
-    fn send_desired_states(&mut self, tables: &Tables, now: Timestamp) {
-        let mut changed = Vec::new();
-        self.make_parts();
-        let timeout_policies =
-            probe_timeouts::policies(self.view(&self.recent, now), tables, |name| self.latest_traffic(name, now));
-        for node in self.state.nodes.keys() {
-            if self.inventory.heard(*node).is_none() {
-                continue;
-            }
-            let mut replicas = self.desired_replicas(*node);
-            for (id, policy) in &timeout_policies {
-                if let Some(replica) = replicas.get_mut(id) {
-                    Arc::make_mut(replica).probe_timeouts = *policy;
-                }
-            }
-            let tables = self.table_cache.tables_of(self.view(&BTreeMap::new(), now), tables, *node);
-            let forwarding = LogDestinations::of(&self.state, *node);
-            let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
-            let volumes = DesiredVolumes { copies: copies_on(&self.state, *node), rescan };
-            let allow_outbound = self.state.settings.allow_outbound.clone();
-            let desired =
-                DesiredState { replicas, tables, forwarding, allow_outbound, volumes, ..DesiredState::default() };
-            // A witness receives no routes, certificates or secrets.
-            let desired = if self.state.is_witness(*node) { DesiredState::default() } else { desired };
-            let secrets = self.secret_versions(&desired);
-            let same = self.desired_states.get(node).is_some_and(|last| {
-                last.replicas == desired.replicas
-                    && last.tables.is_same(&desired.tables)
-                    && last.forwarding == desired.forwarding
-                    && last.allow_outbound == desired.allow_outbound
-                    && last.volumes == desired.volumes
-                    && self.secrets_sent.get(node) == Some(&secrets)
-                    && !self.owes_acknowledgement(*node)
-            });
-            if !same {
-                changed.push((*node, desired, secrets));
-            }
-        }
-        for (node, mut desired, secrets) in changed {
-            self.desired_sender += 1;
-            desired.number = DesiredStateVersion { term: self.term, count: self.desired_sender };
-            desired.generation = self.state.generation;
-            desired.tables.number = desired.number;
-            desired.tables.generation = desired.generation;
-            self.sent.insert(node, (desired.number, desired.generation));
-            self.secrets_sent.insert(node, secrets);
-            self.desired_states.insert(node, desired.clone());
-            self.orders.push_back(LeaderAction::SendDesiredState(node, Box::new(desired)));
-        }
-    }
-
-    /// The versions of the secrets that a desired state refers to. Resealing does not change a version.
-    fn secret_versions(&self, desired: &DesiredState) -> BTreeMap<SecretName, u32> {
-        desired
-            .secret_names()
-            .into_iter()
-            .filter_map(|name| Some((name.clone(), self.state.secrets.get(name)?.version)))
-            .collect()
-    }
-
-    /// Whether a replica waits for this node to acknowledge a generation that its last desired state was not built
-    /// from. Even if the tables are unchanged, only an acknowledgement of that generation confirms it.
-    fn owes_acknowledgement(&self, node: NodeId) -> bool {
-        let Some((_, sent)) = self.sent.get(&node) else { return true };
-        self.state.placements.values().any(|placement| match placement.state {
-            PlacementState::Drain { since, .. } => since > *sent,
-            PlacementState::Serve
-            | PlacementState::Prepare
-            | PlacementState::Stop { .. }
-            | PlacementState::Once { .. } => false,
-        })
-    }
-
     /// A replica's drain time starts when the proxies stop routing to it, not when the drain was decided.
     fn note_drains(&mut self, now: Timestamp) {
         let recent = BTreeMap::new();
@@ -467,113 +377,15 @@ impl Leader {
         self.inventory.note_unrouted(&unrouted, now);
     }
 
-    fn desired_replicas(&self, node: NodeId) -> BTreeMap<ReplicaId, Arc<DesiredReplica>> {
-        let here = self.parts.iter().filter(|(_, part)| part.placement.node == node);
-        here.map(|(id, part)| (*id, Arc::clone(&part.desired))).collect()
-    }
-
-    /// Builds every replica's part of a desired state. A part is reused if its service and placement are unchanged,
-    /// since most state changes affect one service.
-    fn make_parts(&mut self) {
-        let mut before = std::mem::take(&mut self.parts);
-        if !self.state.secrets.keys().eq(&self.secrets_there) {
-            before.clear();
-            self.secrets_there = self.state.secrets.keys().cloned().collect();
-        }
-        let volumes_changed = *self.state.volumes != self.volumes_there;
-        if volumes_changed {
-            self.volumes_there.clone_from(&self.state.volumes);
-        }
-        for (id, placement) in &self.state.placements {
-            let Some(deployed) = self.state.services.shared(&placement.service) else { continue };
-            let before = before.remove(id);
-            let is_same = |part: &Part| Arc::ptr_eq(&part.deployed, deployed) && part.placement == *placement;
-            if !volumes_changed && before.as_ref().is_some_and(is_same) {
-                self.parts.extend(before.map(|part| (*id, part)));
-                continue;
-            }
-            let Some(template) = deployed.revisions.get(&placement.revision) else { continue };
-            let newest = deployed.record_for(placement.revision).unwrap_or(template);
-            let made = self.desired_replica(*id, deployed, placement, template, newest);
-            let desired =
-                before.map(|part| part.desired).filter(|desired| **desired == made).unwrap_or_else(|| Arc::new(made));
-            self.parts.insert(*id, Part { deployed: Arc::clone(deployed), placement: placement.clone(), desired });
-        }
-    }
-
-    fn desired_replica(
-        &self,
-        id: ReplicaId,
-        deployed: &Deployed,
-        placement: &Placement,
-        template: &RevisionRecord,
-        newest: &RevisionRecord,
-    ) -> DesiredReplica {
-        let duty = match placement.state {
-            PlacementState::Serve | PlacementState::Drain { .. } => DesiredPhase::Run,
-            PlacementState::Prepare => DesiredPhase::Prepare,
-            PlacementState::Once { stop: false } => DesiredPhase::Once,
-            PlacementState::Stop { erase: false } | PlacementState::Once { stop: true } => DesiredPhase::Stop,
-            PlacementState::Stop { erase: true } => DesiredPhase::StopAndErase,
-        };
-        let means = |name: &str| self.state.secret(&placement.service.project, name).map(|(full, _)| full);
-        // Includes removed schedules: a started run is tracked to completion, so that it is not repeated if the
-        // schedule is added again.
-        let given = deployed.schedules.iter().filter_map(|(cron, record)| Some((cron, record.run?)));
-        let runs = given.filter(|(_, run)| run.replica == id).map(|(cron, run)| (cron.clone(), run.due)).collect();
-        let mut desired = desired_replica(&placement.service, placement.revision, duty, template, newest, means, runs);
-        if let (DesiredPhase::StopAndErase, Workload::Container(container)) = (duty, &mut desired.workload) {
-            container.volumes.retain(|volume| match &volume.source {
-                // A volume with a record is deleted through its record.
-                VolumeSource::Named(name) => {
-                    !self.state.is_volume_shared(&placement.service, name)
-                        && !self.state.volumes.contains_key(&VolumeName::of(&placement.service, name))
-                        && self.state.volume_at(&Location::named(&VolumeName::of(&placement.service, name))).is_none()
-                }
-                VolumeSource::Host(_) => true,
-            });
-        }
-        if let Workload::Container(container) = &mut desired.workload {
-            // The planner pins only the current template. Before version 2, nodes cannot copy the image that it chooses.
-            container.awaits_digest = container.digest.is_none()
-                && can_move(&container.image)
-                && (container.content.is_none() || container.pull)
-                && placement.revision == deployed.template()
-                && self.state.version >= ClusterVersion::V2;
-        }
-        let attempt = deployed.attempts.of(id);
-        let purpose = attempt.map(|attempt| &attempt.purpose);
-        desired.attach_timeout = attempt.filter(|attempt| attempt.attached).map(|_| attach_timeout(&template.spec));
-        desired.input = attempt.and_then(|attempt| attempt.input);
-        if let Workload::Container(container) = &mut desired.workload {
-            if let Some(attempt) = attempt {
-                container.omit_volumes(&attempt.omitted_volumes);
-            }
-            container.gpus.clone_from(&placement.gpus);
-            container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
-            let is_command = matches!(purpose, Some(AttemptPurpose::Command { .. })) && deployed.spec().job.is_none();
-            container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);
-        }
-        match purpose {
-            None => desired,
-            Some(AttemptPurpose::Job { .. }) => desired_attempt(desired, None),
-            Some(AttemptPurpose::Command { command }) => desired_attempt(desired, Some(command)),
-            Some(AttemptPurpose::Release) => {
-                let release = template.spec.release.as_ref();
-                desired_attempt(desired, release.map(|release| release.command.as_slice()))
-            }
-        }
-    }
-
     /// Keeps the last minute of counters. Sampling starts once every node has reported, because it is unknown how much
     /// of a late proxy's count is new. Returns whether a sample was added.
     fn sample(&mut self, now: Timestamp) -> bool {
-        let early = self.samples.back().is_some_and(|sample| now.since(sample.at) < SAMPLE_EVERY);
-        if early || !self.is_informed(now) {
+        let is_too_early = self.samples.back().is_some_and(|sample| now.since(sample.at) < SAMPLE_EVERY);
+        if is_too_early || !self.is_informed(now) {
             return false;
         }
         let at = self.view(&BTreeMap::new(), now).counted_at();
-        let nodes = self.inventory.reports().map(|(node, seen)| (node, Arc::clone(seen))).collect();
+        let nodes = self.inventory.reports().map(|(node, observed)| (node, Arc::clone(observed))).collect();
         self.samples.push_back(Sample { at, nodes });
         while self.samples.len() > 1 && self.samples.get(1).is_some_and(|sample| now.since(sample.at) >= RECENT) {
             self.samples.pop_front();
@@ -592,7 +404,7 @@ impl Leader {
         self.view(&self.recent, now).counted_since_reports(name, &sample.nodes, sample.at).counters
     }
 
-    /// From the oldest sample kept until now.
+    /// Each service's traffic from the oldest retained sample until now.
     fn measure_recent(&self) -> BTreeMap<ServiceName, Window> {
         let Some(Sample { at: from, nodes }) = self.samples.front() else { return BTreeMap::new() };
         let recent = BTreeMap::new();
@@ -604,88 +416,6 @@ impl Leader {
         });
         windows.collect()
     }
-
-    /// Whether this is among the newest events.
-    fn is_told(&self, announcement: &Announcement) -> bool {
-        let newest = self.state.events.iter().rev().take(EVENTS_LOOKED_AT);
-        newest.into_iter().any(|event| {
-            let Announcement { kind, service, replica, text } = announcement;
-            event.kind == *kind && event.service == *service && event.replica == *replica && event.text == *text
-        })
-    }
-
-    /// The state of a replica as announced by an earlier leader.
-    fn told_before(&self, replica: ReplicaId) -> Announced {
-        let events = &self.state.events;
-        let told = events.iter().rev().find(|e| e.kind == EventKind::ReplicaExited && e.replica == Some(replica));
-        // Anything older was announced and has since left the history. Events use the wall clock, and exits use the
-        // steady clock.
-        let steady = |event: &Event| self.inventory.clock().when(event.at);
-        let exit = told.map(|event| steady(event)).or_else(|| event::complete_since(events));
-        Announced { exit, troubled: false }
-    }
-
-    /// Replica changes that have not been announced yet, up to the limit for one proposal.
-    fn announcements(&mut self, now: Timestamp) -> Vec<Announcement> {
-        let mut announcements = Vec::new();
-        let mut announced = std::mem::take(&mut self.announced);
-        announced.retain(|replica, _| self.state.placements.contains_key(replica));
-        for (id, placement) in &self.state.placements {
-            // A replica can produce two announcements.
-            if announcements.len() + 2 > ANNOUNCED_AT_ONCE {
-                break;
-            }
-            // The outcome of an attempt has its own event.
-            if matches!(placement.state, PlacementState::Once { .. }) {
-                continue;
-            }
-            let Some(report) = self.inventory.replica(placement.node, *id) else { continue };
-            let last = announced.entry(*id).or_insert_with(|| self.told_before(*id));
-            announce(*id, report, last, now, &mut announcements);
-        }
-        self.announced = announced;
-        announcements
-    }
-}
-
-fn announce(
-    id: ReplicaId,
-    report: &ReplicaReport,
-    last: &mut Announced,
-    now: Timestamp,
-    announcements: &mut Vec<Announcement>,
-) {
-    let mut say = |kind, text| {
-        let service = Some(report.service.clone());
-        announcements.push(Announcement { kind, service, replica: Some(id), text });
-    };
-    if let Some(exit) = &report.last_exit
-        && last.exit.is_none_or(|at| exit.at > at)
-        && report.phase != Phase::Stopping
-        && report.phase != Phase::Gone
-    {
-        let often = report.restarts > EXITS_ANNOUNCED;
-        let lately = last.exit.is_some_and(|at| now.since(at) < Duration::from_secs(60));
-        if !(often && lately) {
-            last.exit = Some(exit.at);
-            let how =
-                if exit.out_of_memory { ", out of memory".to_owned() } else { format!(" with code {}", exit.code) };
-            let times = match report.failures {
-                failures if failures >= CRASH_LOOP_AFTER => format!(", crash-looping ({failures} times)"),
-                _ => String::new(),
-            };
-            say(
-                EventKind::ReplicaExited,
-                format!("{id} exited{how} after {:.1} s{times}", exit.after_ms as f64 / 1000.0),
-            );
-        }
-    }
-    let troubled = report.phase != Phase::Ready && report.trouble.is_some() && report.failures >= CRASH_LOOP_AFTER;
-    if last.troubled && report.phase == Phase::Ready {
-        last.troubled = false;
-        say(EventKind::ReplicaRecovered, format!("{id} is ready again"));
-    }
-    last.troubled |= troubled;
 }
 
 #[cfg(test)]
@@ -693,11 +423,12 @@ mod tests {
     use orca_model::command::{Applied, Entry, NewNode};
     use orca_model::event::Actor;
     use orca_model::id::Revision;
-    use orca_model::report::replica::{Exit, ExitReason, ReplicaUsage};
+    use orca_model::report::replica::{Exit, ExitReason, Phase, ReplicaReport, ReplicaUsage};
     use orca_model::report::traffic::{Counters, ServiceTraffic, Traffic};
     use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SealingPublicKey};
-    use orca_model::state::{Run, ScheduleRecord};
+    use orca_model::state::{Placement, Run, ScheduleRecord};
 
+    use super::announcement::EVENTS_SEARCHED;
     use super::*;
     use crate::apply::Apply as _;
     use crate::apply::put::tests::put;
@@ -744,7 +475,8 @@ mod tests {
         fn place(&mut self) -> ReplicaId {
             self.state.replicas_made += 1;
             let id = ReplicaId(self.state.replicas_made);
-            let (service, revision) = ("shop/web".parse().unwrap(), Revision(1));
+            let service = "shop/web".parse().unwrap();
+            let revision = Revision(1);
             let state = PlacementState::Serve;
             self.state
                 .placements
@@ -758,8 +490,8 @@ mod tests {
     }
 
     fn desired_states(leader: &mut Leader) -> Vec<DesiredState> {
-        let orders = std::iter::from_fn(|| leader.poll_order());
-        let desired_states = orders.filter_map(|order| match order {
+        let actions = std::iter::from_fn(|| leader.poll_order());
+        let desired_states = actions.filter_map(|action| match action {
             LeaderAction::SendDesiredState(_, desired) => Some(*desired),
             LeaderAction::Propose(_) => None,
         });
@@ -767,8 +499,8 @@ mod tests {
     }
 
     #[test]
-    fn more_exits_than_one_proposal_tells_are_told_by_several_and_each_once() {
-        const COUNT: usize = 3 * EVENTS_LOOKED_AT;
+    fn exits_beyond_the_limit_of_one_proposal_are_each_announced_once() {
+        const COUNT: usize = 3 * EVENTS_SEARCHED;
         let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nreplicas = 500\n");
         let replicas: Vec<ReplicaId> = (0..COUNT).map(|_| world.place()).collect();
         let exit = Exit {
@@ -779,36 +511,40 @@ mod tests {
             last_lines: vec![],
             ending: ExitReason::default(),
         };
+
         let report = ReplicaReport {
             restarts: 1,
             failures: 1,
             last_exit: Some(exit),
             ..ReplicaReport::bare("shop/web".parse().unwrap(), Revision(1), Phase::Starting, world.now)
         };
+
         let report = Arc::new(report);
         let replicas = replicas.into_iter().map(|id| (id, Arc::clone(&report))).collect();
         let mut leader = world.leader();
         let now = world.now;
         leader.handle_report(NODE, Observed { at: now, replicas, ..Observed::default() }, now);
-        let mut told = Vec::new();
+        let mut announced = Vec::new();
+
         for _ in 0..COUNT {
-            let Some(order) = leader.poll_order() else { break };
-            let LeaderAction::Propose(command) = order else { continue };
+            let Some(action) = leader.poll_order() else { break };
+            let LeaderAction::Propose(command) = action else { continue };
             let (Command::Announce(announcements) | Command::Adopt { announcements, .. }) = &command else { panic!() };
-            told.extend(announcements.iter().map(|announcement| announcement.text.clone()));
+            announced.extend(announcements.iter().map(|announcement| announcement.text.clone()));
             world.apply(command);
             leader.handle_state(Arc::new(world.state.clone()), now);
             leader.handle_proposed(now);
         }
-        let distinct: BTreeSet<_> = told.iter().collect();
-        assert_eq!((told.len(), distinct.len()), (COUNT, COUNT));
-        let announces = std::iter::from_fn(|| leader.poll_order()).any(|order| match order {
+
+        let distinct: BTreeSet<_> = announced.iter().collect();
+        assert_eq!((announced.len(), distinct.len()), (COUNT, COUNT));
+        let announces = std::iter::from_fn(|| leader.poll_order()).any(|action| match action {
             LeaderAction::Propose(Command::Announce(announcements) | Command::Adopt { announcements, .. }) => {
                 !announcements.is_empty()
             }
             LeaderAction::Propose(_) | LeaderAction::SendDesiredState(..) => false,
         });
-        assert!(!announces, "all of it is told");
+        assert!(!announces, "every exit has been announced");
     }
 
     #[test]
@@ -818,15 +554,16 @@ mod tests {
         world.place();
         let mut leader = world.leader();
         let now = world.now;
-        let heard = || Observed { at: now, ..Observed::default() };
-        leader.handle_report(NODE, heard(), now);
+        let empty_report = || Observed { at: now, ..Observed::default() };
+        leader.handle_report(NODE, empty_report(), now);
         let first = desired_states(&mut leader).pop().unwrap();
-        leader.handle_report(NODE, heard(), now);
+        leader.handle_report(NODE, empty_report(), now);
         assert_eq!(desired_states(&mut leader), []);
+
         world.set_secret(2);
         leader.handle_state(Arc::new(world.state.clone()), now);
         let sent = desired_states(&mut leader);
-        let [second] = sent.as_slice() else { panic!("{} goals", sent.len()) };
+        let [second] = sent.as_slice() else { panic!("{} desired states", sent.len()) };
         assert!(second.number > first.number && second.replicas == first.replicas);
     }
 
@@ -839,49 +576,61 @@ mod tests {
     }
 
     #[test]
-    fn at_rest_a_report_without_news_decides_nothing_and_one_with_news_does_at_once() {
+    fn an_idle_leader_decides_immediately_only_when_a_report_has_changed() {
         let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 8080\n");
         let id = world.place();
         let web = world.state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
-        (web.rollout, web.settled) = (None, Some(Revision(1)));
+        web.rollout = None;
+        web.settled = Some(Revision(1));
         web.revisions.get_mut(&Revision(1)).unwrap().digest = Some("sha256:1".to_owned());
         let mut leader = world.leader();
         let start = world.now;
-        let hear = |leader: &mut Leader, millis: u64, report: ReplicaReport| {
+        let report_causes_decision = |leader: &mut Leader, millis: u64, report: ReplicaReport| {
             let at = start + Duration::from_millis(millis);
-            let seen = Observed { at, replicas: BTreeMap::from([(id, Arc::new(report))]), ..Observed::default() };
-            leader.handle_report(NODE, seen, at);
+            let observed = Observed { at, replicas: BTreeMap::from([(id, Arc::new(report))]), ..Observed::default() };
+            leader.handle_report(NODE, observed, at);
             leader.poll_order();
-            leader.decided == at
+            leader.last_decision == at
         };
-        assert!(hear(&mut leader, 0, report(Phase::Ready, 1)), "the first is news");
-        assert!(!hear(&mut leader, 1_000, report(Phase::Ready, 2)));
-        assert!(hear(&mut leader, 2_000, report(Phase::Unready, 2)));
+        assert!(report_causes_decision(&mut leader, 0, report(Phase::Ready, 1)), "the first report is a change");
+        assert!(!report_causes_decision(&mut leader, 1_000, report(Phase::Ready, 2)));
+        assert!(report_causes_decision(&mut leader, 2_000, report(Phase::Unready, 2)));
+
         // The service is unhealthy, so every report may matter.
-        assert!(hear(&mut leader, 3_000, report(Phase::Unready, 2)));
-        assert!(hear(&mut leader, 4_000, report(Phase::Ready, 2)));
-        assert!(!hear(&mut leader, 5_000, report(Phase::Ready, 2)));
-        assert!(hear(&mut leader, 9_000, report(Phase::Ready, 2)), "now and then it looks all the same");
-        assert!(!hear(&mut leader, 9_500, report(Phase::Ready, 2)));
-        assert!(hear(&mut leader, 17_000, report(Phase::Ready, 2)), "a node that was silent reports again");
+        assert!(report_causes_decision(&mut leader, 3_000, report(Phase::Unready, 2)));
+        assert!(report_causes_decision(&mut leader, 4_000, report(Phase::Ready, 2)));
+        assert!(!report_causes_decision(&mut leader, 5_000, report(Phase::Ready, 2)));
+        assert!(
+            report_causes_decision(&mut leader, 9_000, report(Phase::Ready, 2)),
+            "unchanged reports cause a periodic decision"
+        );
+        assert!(!report_causes_decision(&mut leader, 9_500, report(Phase::Ready, 2)));
+        assert!(
+            report_causes_decision(&mut leader, 17_000, report(Phase::Ready, 2)),
+            "an unreachable node reports again"
+        );
+
         leader.handle_connected(NODE);
-        assert!(hear(&mut leader, 17_500, report(Phase::Ready, 2)), "it is to be sent its goal");
+        assert!(
+            report_causes_decision(&mut leader, 17_500, report(Phase::Ready, 2)),
+            "a new connection needs its desired state"
+        );
     }
 
     #[test]
-    fn a_receipt_counts_nothing_from_before_its_rollout_once_proxies_were_heard_after_that() {
+    fn the_baseline_of_a_rollout_is_the_first_report_after_its_start() {
         let web: ServiceName = "shop/web".parse().unwrap();
         let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 8080\n");
-        let begin = world.now;
+        let start = world.now;
         let mut leader = world.leader();
-        let mut hear = |at: Timestamp, requests: u64, phase: Phase| {
+        let mut send_report = |at: Timestamp, requests: u64, phase: Phase| {
             let counters = Counters { requests, ..Counters::default() };
             let counted = ServiceTraffic { revisions: [(Revision(1), counters)].into(), ..ServiceTraffic::default() };
             let traffic = Traffic { at, services: [(web.clone(), Arc::new(counted))].into(), ..Traffic::default() };
             let replicas = world.state.placements.keys().map(|id| (*id, Arc::new(report(phase, 1)))).collect();
             leader.handle_report(NODE, Observed { at, replicas, traffic, ..Observed::default() }, at);
-            while let Some(order) = leader.poll_order() {
-                let LeaderAction::Propose(command) = order else { continue };
+            while let Some(action) = leader.poll_order() {
+                let LeaderAction::Propose(command) = action else { continue };
                 world.apply(command);
                 leader.handle_state(Arc::new(world.state.clone()), at);
                 leader.handle_proposed(at);
@@ -890,17 +639,23 @@ mod tests {
             let baseline = rollout.baseline.unwrap();
             (world.state.placements.len(), baseline.at, baseline.tally.0[&NODE].counted.requests)
         };
-        let before = begin - Duration::from_millis(800);
-        assert_eq!(hear(before, 100, Phase::Ready), (1, before, 100), "it does not wait for better counts");
-        let after = begin + Duration::from_millis(20);
-        assert_eq!(hear(after, 180, Phase::Pulling), (1, after, 180));
-        assert_eq!(hear(begin + Duration::from_millis(500), 230, Phase::Starting), (1, after, 180), "once is enough");
+
+        let before = start - Duration::from_millis(800);
+        assert_eq!(send_report(before, 100, Phase::Ready), (1, before, 100), "it does not wait for better counts");
+        let after = start + Duration::from_millis(20);
+        assert_eq!(send_report(after, 180, Phase::Pulling), (1, after, 180));
+        assert_eq!(
+            send_report(start + Duration::from_millis(500), 230, Phase::Starting),
+            (1, after, 180),
+            "once is enough"
+        );
     }
 
     #[test]
-    fn a_run_is_the_replicas_until_it_is_over_also_of_a_schedule_that_was_taken_out() {
+    fn a_run_stays_assigned_after_its_schedule_is_removed() {
         let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
-        let (r1, due) = (world.place(), world.now);
+        let r1 = world.place();
+        let due = world.now;
         let record = ScheduleRecord { run: Some(Run { due, replica: r1 }), ..ScheduleRecord::default() };
         let web = world.state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
         web.schedules.insert("0 10 * * *".to_owned(), record);

@@ -53,7 +53,9 @@ impl Usage {
     }
 
     fn all_secrets(&self) -> (u64, u64) {
-        self.secrets.values().fold((0, 0), |(count, bytes), (more, theirs)| (count + more, bytes + theirs))
+        self.secrets
+            .values()
+            .fold((0, 0), |(count, bytes), (scope_count, scope_bytes)| (count + scope_count, bytes + scope_bytes))
     }
 
     /// The first limit that this usage exceeds by more than `before` did.
@@ -68,25 +70,29 @@ impl Usage {
             scope_secret_bytes,
             desired_state_bytes,
         } = limits;
-        let mut found = None;
-        let mut look = |what: Limit, limit: u64, wanted: u64, was: u64| {
-            if wanted > limit && wanted > was && found.is_none() {
-                found = Some(Excess { what, limit, wanted });
+
+        let mut first_excess = None;
+        let mut check_limit = |kind: Limit, limit: u64, requested: u64, previous: u64| {
+            if requested > limit && requested > previous && first_excess.is_none() {
+                first_excess = Some(Excess { what: kind, limit, wanted: requested });
             }
         };
-        look(Limit::Projects, projects, self.projects, before.projects);
-        look(Limit::Services, services, self.services, before.services);
-        look(Limit::Tokens, tokens, self.tokens, before.tokens);
+
+        check_limit(Limit::Projects, projects, self.projects, before.projects);
+        check_limit(Limit::Services, services, self.services, before.services);
+        check_limit(Limit::Tokens, tokens, self.tokens, before.tokens);
         for (scope, (count, bytes)) in &self.secrets {
             let (count_before, bytes_before) = before.secrets.get(scope).copied().unwrap_or_default();
-            look(Limit::ScopeSecrets(scope.clone()), scope_secrets, *count, count_before);
-            look(Limit::ScopeSecretBytes(scope.clone()), scope_secret_bytes, *bytes, bytes_before);
+            check_limit(Limit::ScopeSecrets(scope.clone()), scope_secrets, *count, count_before);
+            check_limit(Limit::ScopeSecretBytes(scope.clone()), scope_secret_bytes, *bytes, bytes_before);
         }
-        let ((count, bytes), (count_before, bytes_before)) = (self.all_secrets(), before.all_secrets());
-        look(Limit::Secrets, secrets, count, count_before);
-        look(Limit::SecretBytes, secret_bytes, bytes, bytes_before);
-        look(Limit::GoalBytes, desired_state_bytes, self.desired_state_bytes, before.desired_state_bytes);
-        found
+
+        let (count, bytes) = self.all_secrets();
+        let (count_before, bytes_before) = before.all_secrets();
+        check_limit(Limit::Secrets, secrets, count, count_before);
+        check_limit(Limit::SecretBytes, secret_bytes, bytes, bytes_before);
+        check_limit(Limit::GoalBytes, desired_state_bytes, self.desired_state_bytes, before.desired_state_bytes);
+        first_excess
     }
 }
 
@@ -98,10 +104,12 @@ pub fn json_bytes(value: &impl Serialize) -> u64 {
             self.0 += bytes.len() as u64;
             Ok(bytes.len())
         }
+
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
     }
+
     let mut count = Count(0);
     serde_json::to_writer(&mut count, value).expect("our types have string keys and no fallible serialisers");
     count.0
@@ -226,9 +234,9 @@ mod tests {
             }
         }
 
-        fn is_too_much(&mut self, command: Command, what: &Limit) {
+        fn assert_exceeds(&mut self, command: Command, limit: &Limit) {
             match self.apply(command) {
-                Err(Refusal::TooMuch(excess)) => assert_eq!(excess.what, *what, "{excess}"),
+                Err(Refusal::TooMuch(excess)) => assert_eq!(excess.what, *limit, "{excess}"),
                 other => panic!("{other:?}"),
             }
         }
@@ -239,14 +247,16 @@ mod tests {
             let mut now = Timestamp(1_000_000 * (self.index + 1));
             let mut leader =
                 Leader::new(self.index, Arc::new(self.state.clone()), now, crate::plan::cause::explain_by_debug);
-            let (mut seen, mut longest) = (Observed::default(), 0);
+            let mut report = Observed::default();
+            let mut longest = 0;
+
             for _ in 0..2_000 {
                 now = now + Duration::from_millis(500);
-                seen.at = now;
-                leader.handle_report(NODE, seen.clone(), now);
+                report.at = now;
+                leader.handle_report(NODE, report.clone(), now);
                 leader.handle_timeout(now);
-                while let Some(order) = leader.poll_order() {
-                    match order {
+                while let Some(action) = leader.poll_order() {
+                    match action {
                         LeaderAction::Propose(command) => {
                             self.apply(command).unwrap();
                             leader.handle_state(Arc::new(self.state.clone()), now);
@@ -257,7 +267,7 @@ mod tests {
                             let length = json_bytes(&desired);
                             assert!(length <= counted, "{length} bytes, and {counted} were counted");
                             longest = length.max(longest);
-                            seen = observed(&desired, now);
+                            report = observed(&desired, now);
                         }
                     }
                 }
@@ -292,13 +302,14 @@ mod tests {
         [[service]]\nname = \"db\"\nimage = \"db:1\"\n[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
 
     #[test]
-    fn a_desired_state_is_never_longer_than_was_counted() {
+    fn a_desired_state_never_exceeds_its_computed_bound() {
         let mut world = World::new(Limits::OURS);
         world.apply(secret("KEY", 1, 10)).unwrap();
         world.apply(Command::PutServices(put("shop", SHOP))).unwrap();
         let first = world.settle();
         let counted = Usage::of(&world.state).desired_state_bytes;
-        assert!(first * 3 / 2 > counted, "{first} bytes, and {counted} are counted: that is far too careful");
+        assert!(first * 3 / 2 > counted, "{first} bytes, and {counted} are counted: the bound is far too high");
+
         // Covers a secret that resolves to a longer name, new replicas with a longer specification, a scale-down, and a
         // rollback.
         world.apply(secret("shop/KEY", 1, 10)).unwrap();
@@ -306,81 +317,91 @@ mod tests {
         world.apply(Command::PutServices(put("shop", &longer))).unwrap();
         world.settle();
         let web: ServiceName = "shop/web".parse().unwrap();
+
         for replicas in [1, 9] {
             world.apply(Command::Scale { service: web.clone(), replicas }).unwrap();
             world.settle();
         }
+
         world.apply(Command::Restart { service: web.clone(), pull: true }).unwrap();
         world.settle();
         world.apply(Command::Rollback { service: web, to: Some(Revision(1)) }).unwrap();
         world.settle();
     }
 
-    #[test]
-    fn what_is_at_its_limit_stays_and_may_become_less_and_not_more() {
-        let all = Limits::default();
-        let scope = Scope::Project(label("shop"));
-        let one = |name: &str| put(name, "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
-        let token = |name: &str| {
-            let id: TokenId = format!("{name}aaaaaaa").parse().unwrap();
-            let token = Token {
-                name: name.to_owned(),
-                hash: orca_model::secret::TokenHash(Opaque(vec![])),
-                role: Role::Viewer,
-                project: None,
-                created: Timestamp(1),
-                expires: None,
-            };
-            Command::CreateToken { id, token }
+    fn create_token(name: &str) -> Command {
+        let id: TokenId = format!("{name}aaaaaaa").parse().unwrap();
+        let token = Token {
+            name: name.to_owned(),
+            hash: orca_model::secret::TokenHash(Opaque(vec![])),
+            role: Role::Viewer,
+            project: None,
+            created: Timestamp(1),
+            expires: None,
         };
+        Command::CreateToken { id, token }
+    }
 
-        let mut world = World::new(Limits { tokens: 1, ..all });
-        world.apply(token("a")).unwrap();
-        world.is_too_much(token("b"), &Limit::Tokens);
+    #[test]
+    fn usage_at_a_limit_may_shrink_but_not_grow() {
+        let unlimited = Limits::default();
+        let scope = Scope::Project(label("shop"));
+        let one_service = |name: &str| put(name, "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
 
-        let mut world = World::new(Limits { projects: 2, services: 2, ..all });
+        let mut world = World::new(Limits { tokens: 1, ..unlimited });
+        world.apply(create_token("a")).unwrap();
+        world.assert_exceeds(create_token("b"), &Limit::Tokens);
+
+        let mut world = World::new(Limits { projects: 2, services: 2, ..unlimited });
         world.apply(secret("shop/A", 1, 1)).unwrap();
-        world.apply(Command::PutServices(one("blog"))).unwrap();
-        world.apply(Command::PutServices(one("shop"))).unwrap();
-        world.is_too_much(Command::PutServices(one("wiki")), &Limit::Projects);
-        let two = put("blog", "[[service]]\nname = \"api\"\nimage = \"web:1\"\n");
-        world.is_too_much(Command::PutServices(two), &Limit::Services);
+        world.apply(Command::PutServices(one_service("blog"))).unwrap();
+        world.apply(Command::PutServices(one_service("shop"))).unwrap();
+        world.assert_exceeds(Command::PutServices(one_service("wiki")), &Limit::Projects);
+        let second_service = put("blog", "[[service]]\nname = \"api\"\nimage = \"web:1\"\n");
+        world.assert_exceeds(Command::PutServices(second_service), &Limit::Services);
 
-        let mut world =
-            World::new(Limits { secrets: 3, scope_secrets: 2, secret_bytes: 300, scope_secret_bytes: 200, ..all });
+        let mut world = World::new(Limits {
+            secrets: 3,
+            scope_secrets: 2,
+            secret_bytes: 300,
+            scope_secret_bytes: 200,
+            ..unlimited
+        });
         world.apply(secret("shop/A", 1, 100)).unwrap();
-        world.is_too_much(secret("shop/B", 1, 101), &Limit::ScopeSecretBytes(scope.clone()));
+        world.assert_exceeds(secret("shop/B", 1, 101), &Limit::ScopeSecretBytes(scope.clone()));
         world.apply(secret("shop/B", 1, 100)).unwrap();
-        world.is_too_much(secret("shop/C", 1, 0), &Limit::ScopeSecrets(scope));
-        world.is_too_much(secret("blog/A", 1, 101), &Limit::SecretBytes);
+        world.assert_exceeds(secret("shop/C", 1, 0), &Limit::ScopeSecrets(scope));
+        world.assert_exceeds(secret("blog/A", 1, 101), &Limit::SecretBytes);
         world.apply(secret("blog/A", 1, 100)).unwrap();
-        world.is_too_much(secret("A", 1, 0), &Limit::Secrets);
+        world.assert_exceeds(secret("A", 1, 0), &Limit::Secrets);
         // As after an upgrade to a version that allows less.
-        world.limits = Limits { secrets: 1, scope_secrets: 1, secret_bytes: 1, scope_secret_bytes: 1, ..all };
+        world.limits = Limits { secrets: 1, scope_secrets: 1, secret_bytes: 1, scope_secret_bytes: 1, ..unlimited };
         world.apply(secret("shop/A", 2, 100)).unwrap();
         world.apply(secret("shop/A", 3, 50)).unwrap();
-        world.apply(Command::PutServices(one("blog"))).unwrap();
+        world.apply(Command::PutServices(one_service("blog"))).unwrap();
         assert!(world.apply(secret("shop/A", 4, 51)).is_err());
         world.apply(Command::RemoveSecret { name: "shop/A".parse().unwrap(), if_unused: false }).unwrap();
     }
 
+    fn large_service(replicas: u32) -> String {
+        let values: String = (0..30).map(|at| format!("V{at} = \"{}\"\n", "x".repeat(4_000))).collect();
+        format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nreplicas = {replicas}\n[service.env]\n{values}")
+    }
+
     #[test]
-    fn a_service_that_no_desired_state_could_hold_is_refused_by_plan_and_by_deploy_with_what_to_do() {
+    fn an_oversized_service_is_refused_by_plan_and_deploy_with_a_hint() {
         let mut world = World::new(Limits::OURS);
-        let text = |replicas: u32| {
-            let values: String = (0..30).map(|at| format!("V{at} = \"{}\"\n", "x".repeat(4_000))).collect();
-            format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nreplicas = {replicas}\n[service.env]\n{values}")
-        };
-        let large = put("shop", &text(100));
+        let large = put("shop", &large_service(100));
         let Err(planned) = preview_within(&world.state, &large, CallerScope::Cluster, &Limits::OURS) else {
             panic!("it is accepted")
         };
         assert_eq!(world.apply(Command::PutServices(large)), Err(planned.clone()));
+
         let expected = "use fewer replicas, smaller environments and commands, or fewer routes and domains";
         assert!(planned.to_string().contains(expected) && planned.to_string().contains("8Mi"), "{planned}");
-        world.apply(Command::PutServices(put("shop", &text(10)))).unwrap();
+        world.apply(Command::PutServices(put("shop", &large_service(10)))).unwrap();
         let service: ServiceName = "shop/web".parse().unwrap();
-        world.is_too_much(Command::Scale { service, replicas: 100 }, &Limit::GoalBytes);
+        world.assert_exceeds(Command::Scale { service, replicas: 100 }, &Limit::GoalBytes);
     }
 
     #[test]
@@ -402,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_without_limits_does_what_it_always_did() {
+    fn an_entry_without_limits_is_not_limited() {
         let text = r#"{"at":1,"actor":"orca","source":null,"command":{"limited":{"limits":{"tokens":1},"command":
             {"announce":[]}}}}"#;
         let entry: Entry = serde_json::from_str(text).unwrap();

@@ -62,7 +62,8 @@ impl MetricRecorder {
     /// Samples the interval that ends now. The first call after a pause only reads the counters, because it is unknown
     /// when their requests arrived. The same applies to a node that was unreachable.
     pub fn record(&mut self, view: View<'_>) {
-        let (interval, previous) = (nearest_interval(view.now), nearest_interval(self.recorded));
+        let interval = nearest_interval(view.now);
+        let previous = nearest_interval(self.recorded);
         if interval <= previous {
             return;
         }
@@ -73,12 +74,13 @@ impl MetricRecorder {
         self.nodes.retain(|node, _| view.state.nodes.contains_key(node));
         self.services.retain(|name, _| view.state.services.contains_key(name));
 
-        let (mut cluster, mut is_measured) = (Totals::default(), false);
+        let mut cluster = Totals::default();
+        let mut is_measured = false;
         let mut services: BTreeMap<&ServiceName, Totals> = BTreeMap::new();
         for (node, report) in view.inventory.all().filter(|(node, _)| is_reachable(*node)) {
-            let mut of_node = Totals::default();
+            let mut node_totals = Totals::default();
             for replica in report.replicas.values() {
-                for totals in [&mut cluster, &mut of_node, services.entry(&replica.service).or_default()] {
+                for totals in [&mut cluster, &mut node_totals, services.entry(&replica.service).or_default()] {
                     totals.add_replica(replica);
                 }
             }
@@ -87,11 +89,11 @@ impl MetricRecorder {
                 continue;
             };
             for (name, requests) in proxy.advance(view.inventory.ended(node), &report.traffic) {
-                for totals in [&mut cluster, &mut of_node, services.entry(name).or_default()] {
+                for totals in [&mut cluster, &mut node_totals, services.entry(name).or_default()] {
                     totals.requests.add(&requests);
                 }
             }
-            self.nodes.entry(node).or_default().push(interval, of_node.sample(elapsed));
+            self.nodes.entry(node).or_default().push(interval, node_totals.sample(elapsed));
             is_measured = true;
         }
         if !is_measured {
@@ -209,6 +211,7 @@ fn markers<'a>(view: View<'_>, services: impl Iterator<Item = (&'a ServiceName, 
             });
         }
     }
+
     markers.sort_by_key(|marker| marker.at);
     markers.split_off(markers.len().saturating_sub(MARKERS_MAX))
 }

@@ -77,6 +77,7 @@ pub fn report(health: &Health, finding: &HealthFinding, explanation: Option<&str
         HealthSeverity::Critical => "critical",
         HealthSeverity::Warning => "warning",
     };
+
     let cause = one_line(&finding.cause);
     let fix = finding.fix.as_deref().map(|fix| format!("; fix: {}", one_line(fix))).unwrap_or_default();
     let explanation = explanation.map(|text| format!("; AI explanation: {}", one_line(text))).unwrap_or_default();
@@ -85,6 +86,7 @@ pub fn report(health: &Health, finding: &HealthFinding, explanation: Option<&str
         [service] => Some(service.clone()),
         _ => None,
     };
+
     let failed = health.checks.iter().filter(|check| check.outcome == CheckOutcome::Failed);
     let problem = Problem { cause, service, checks: failed.map(|check| check.name.clone()).collect() };
     ProblemChange::Found { key: finding.key.clone(), problem, text }
@@ -141,11 +143,13 @@ mod tests {
             evidence: Vec::new(),
             fix: Some("delete files".to_owned()),
         };
+
         let outcome = match sample {
             'x' => CheckOutcome::Failed,
             '?' => CheckOutcome::Unknown,
             _ => CheckOutcome::Passed,
         };
+
         let check = |name: &str, outcome| HealthCheck { name: name.to_owned(), outcome, detail: String::new() };
         Health {
             findings: (sample == 'x').then_some(finding).into_iter().collect(),
@@ -160,7 +164,8 @@ mod tests {
 
     /// Evaluates one sample every 10 s, and returns the events with their second. `|` is a change of leader.
     fn events(samples: &str) -> Vec<String> {
-        let (mut state, mut monitor) = (State::default(), Monitor::default());
+        let mut state = State::default();
+        let mut monitor = Monitor::default();
         for (step, sample) in (0..).zip(samples.chars()) {
             if sample == '|' {
                 monitor = Monitor::default();
@@ -199,7 +204,8 @@ mod tests {
 
     #[test]
     fn a_repeated_proposal_changes_nothing() {
-        let (mut state, health) = (State::default(), health('x'));
+        let mut state = State::default();
+        let health = health('x');
         let finding = &health.findings[0];
         for change in [report(&health, finding, None), ProblemChange::Cleared { key: finding.key.clone() }] {
             assert!(matches!(apply(&mut state, 1, vec![change.clone()]), Applied::Done { .. }));

@@ -39,46 +39,55 @@ pub fn check_settings(state: &State, inventory: &Inventory, new: &Settings) -> R
 
 fn check_range(state: &State, inventory: &Inventory, new: &Settings) -> Result<(), Conflict> {
     let Some(range) = new.container_cidr() else {
-        let (services, containers) = (new.service_cidr(), new.container_cidr.unwrap_or(CONTAINER_CIDR));
+        let services = new.service_cidr();
+        let containers = new.container_cidr.unwrap_or(CONTAINER_CIDR);
         let message = format!("service_cidr {services} overlaps container_cidr {containers}");
         return Err(Conflict { message, hint: OTHER_RANGE });
     };
+
     let workers = state.workers();
     for node in &workers {
-        let mut routes = inventory.observed(*node).into_iter().flat_map(|seen| &seen.facts.network.routes);
+        let mut routes = inventory.observed(*node).into_iter().flat_map(|report| &report.facts.network.routes);
         if let Some(route) =
             routes.find(|route| route.network.prefix_len() >= ROUTE_PREFIX_MIN && overlaps(route.network, range))
         {
-            let (name, network, device) = (state.node_name(*node), route.network, &route.device);
+            let name = state.node_name(*node);
+            let network = route.network;
+            let device = &route.device;
             let message = format!("container_cidr {range} overlaps the route {network} dev {device} on node {name}");
             return Err(Conflict { message, hint: OTHER_RANGE });
         }
     }
-    let mut tried = state.overlay.clone();
-    tried.allocate_blocks(Some(range), &workers);
-    if tried.blocks.len() < workers.len() {
-        let (blocks, nodes) = (tried.blocks.len(), workers.len());
+
+    let mut overlay = state.overlay.clone();
+    overlay.allocate_blocks(Some(range), &workers);
+    if overlay.blocks.len() < workers.len() {
+        let blocks = overlay.blocks.len();
+        let nodes = workers.len();
         let message = format!("container_cidr {range} has a /16 block for only {blocks} of the {nodes} nodes");
         return Err(Conflict { message, hint: "use a shorter prefix: a /11 has room for 32 nodes" });
     }
+
     Ok(())
 }
 
 fn check_port(state: &State, inventory: &Inventory, port: u16) -> Result<(), Conflict> {
     let hint = "set `[network] tunnel_port` to a UDP port that is free on every node";
     for (id, node) in &state.nodes {
-        let mesh = inventory.observed(*id).and_then(|seen| seen.facts.mesh);
+        let mesh = inventory.observed(*id).and_then(|report| report.facts.mesh);
         if mesh.is_some_and(|mesh| mesh.port() == port) || node.address.ends_with(&format!(":{port}")) {
             let message = format!("tunnel_port {port} is already used by Orca on node {}", node.name);
             return Err(Conflict { message, hint });
         }
     }
+
     for (name, deployed) in &state.services {
         let mut exposed = deployed.spec().expose.keys();
         if exposed.any(|exposed| exposed.transport == Transport::Udp && exposed.number.get() == port) {
             return Err(Conflict { message: format!("tunnel_port {port} is already exposed by {name}"), hint });
         }
     }
+
     Ok(())
 }
 
@@ -93,9 +102,11 @@ pub fn check_aliases(state: &State, put: &PutServices) -> Result<(), Conflict> {
     for (name, deployed) in others {
         owners.extend(names(deployed.spec()).map(|taken| (taken, &name.service)));
     }
+
     for service in put.services.values() {
         if let Some((name, owner)) = names(service).find_map(|name| Some((name, *owners.get(name)?))) {
-            let (project, service) = (&put.project, &service.name);
+            let project = &put.project;
+            let service = &service.name;
             let message =
                 format!("{project}/{service} cannot use the name `{name}`, which refers to {project}/{owner}");
             return Err(Conflict {
@@ -104,6 +115,7 @@ pub fn check_aliases(state: &State, put: &PutServices) -> Result<(), Conflict> {
             });
         }
     }
+
     Ok(())
 }
 
@@ -200,7 +212,9 @@ mod tests {
         report.facts.network.routes = ["0.0.0.0/1", "10.70.3.0/24", "10.230.0.0/24"].map(route).into();
         let mut inventory = Inventory::new(NOW);
         inventory.record(NodeId(2), report, NOW);
-        let check = |keys: &str| check_settings(&state, &inventory, &settings(keys)).map_err(|it| it.message);
+        let check =
+            |keys: &str| check_settings(&state, &inventory, &settings(keys)).map_err(|conflict| conflict.message);
+
         for (keys, message) in [
             (
                 "container_cidr = \"10.64.0.0/12\"",

@@ -21,8 +21,8 @@ use crate::inventory::Inventory;
 /// The limit on events in one request to a collector. Other receivers get one event per request.
 pub const BATCH_MAX: usize = 200;
 
-/// A receiver of the second kind also gets the first. [`Notify::EVENTS`] cannot have these kinds: the list is stored with each
-/// receiver, also by earlier releases and in clusters of version 1.
+/// A receiver that subscribes to the second kind of a pair also gets the first. [`Notify::EVENTS`] cannot have these
+/// kinds: the list is stored with each receiver, also by earlier releases and in clusters of version 1.
 const IMPLIED: [(EventKind, EventKind); 4] = [
     (EventKind::BackupWarning, EventKind::BackupFailed),
     (EventKind::VolumeMissing, EventKind::ServiceDown),
@@ -61,7 +61,7 @@ impl NotificationTarget<'_> {
         }
     }
 
-    fn at_once(&self) -> usize {
+    fn batch_size(&self) -> usize {
         match self {
             NotificationTarget::Notify(_) => 1,
             NotificationTarget::Collector(..) => BATCH_MAX,
@@ -86,7 +86,7 @@ pub fn targets(settings: &Settings) -> impl Iterator<Item = NotificationTarget<'
 }
 
 /// The number of consecutive failures after which users are notified.
-const FAILURES_TOLD: u32 = 3;
+const REPORT_AFTER_FAILURES: u32 = 3;
 /// Events that cannot be sent for this long are dropped as stale.
 const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -97,15 +97,22 @@ pub struct Delivery {
     done: (u64, u32),
     sending: Option<(u64, u32)>,
     failures: u32,
-    again: Timestamp,
-    is_told: bool,
+    retry_at: Timestamp,
+    is_failure_reported: bool,
     /// The last poll found nothing to send.
     is_idle: bool,
 }
 
 impl Delivery {
     pub fn after(done: (u64, u32)) -> Delivery {
-        Delivery { done, sending: None, failures: 0, again: Timestamp::default(), is_told: false, is_idle: false }
+        Delivery {
+            done,
+            sending: None,
+            failures: 0,
+            retry_at: Timestamp::default(),
+            is_failure_reported: false,
+            is_idle: false,
+        }
     }
 
     pub fn done(&self) -> (u64, u32) {
@@ -121,12 +128,12 @@ impl Delivery {
         now: Timestamp,
         wall: Timestamp,
     ) -> Vec<Arc<Event>> {
-        if self.sending.is_some() || now < self.again {
+        if self.sending.is_some() || now < self.retry_at {
             return Vec::new();
         }
         let newer =
             state.events.after(self.done).filter(|event| target.wants(event.kind) && wall.since(event.at) < AGE_MAX);
-        let events: Vec<_> = newer.take(target.at_once()).cloned().collect();
+        let events: Vec<_> = newer.take(target.batch_size()).cloned().collect();
         self.sending = events.last().map(|event| event.index);
         self.is_idle = events.is_empty();
         events
@@ -134,35 +141,36 @@ impl Delivery {
 
     /// When to poll again without new input. With nothing to send, only a new event requires a poll.
     pub fn poll_timeout(&self) -> Option<Timestamp> {
-        (self.sending.is_none() && self.failures > 0 && !self.is_idle).then_some(self.again)
+        (self.sending.is_none() && self.failures > 0 && !self.is_idle).then_some(self.retry_at)
     }
 
     /// Returns whether to report a delivery failure. It is reported once until delivery recovers.
     #[must_use]
-    pub fn handle_answer(&mut self, answer: ExportResult, now: Timestamp) -> bool {
+    pub fn handle_answer(&mut self, result: ExportResult, now: Timestamp) -> bool {
         let Some(sent) = self.sending.take() else { return false };
-        let after = match answer {
+        let after = match result {
             ExportResult::Accepted { rejected } => {
                 // Some recipients behind one target may have rejected the event. This is reported as a failure and not
                 // retried.
-                let is_told = rejected > 0;
-                let is_news = is_told && !self.is_told;
-                *self = Delivery { is_told, ..Delivery::after(sent) };
-                return is_news;
+                let is_failure_reported = rejected > 0;
+                let should_report = is_failure_reported && !self.is_failure_reported;
+                *self = Delivery { is_failure_reported, ..Delivery::after(sent) };
+                return should_report;
             }
             // The next event may be accepted. If none is, the failure has already been reported.
             ExportResult::Refused => {
                 self.done = sent;
-                self.failures = self.failures.max(FAILURES_TOLD - 1);
+                self.failures = self.failures.max(REPORT_AFTER_FAILURES - 1);
                 None
             }
             ExportResult::Later { after } => after,
         };
+
         self.failures = self.failures.saturating_add(1);
-        self.again = now + pause(self.failures, after);
-        let is_news = self.failures >= FAILURES_TOLD && !self.is_told;
-        self.is_told |= is_news;
-        is_news
+        self.retry_at = now + pause(self.failures, after);
+        let should_report = self.failures >= REPORT_AFTER_FAILURES && !self.is_failure_reported;
+        self.is_failure_reported |= should_report;
+        should_report
     }
 }
 
@@ -185,7 +193,7 @@ pub(crate) fn follow(progress: &mut DeliveryCursors, settings: &Settings, now: u
 }
 
 /// The minimum interval between two events about the same collector.
-const LOSS_TOLD_EVERY: Duration = Duration::from_secs(600);
+const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The losses of log lines that have been reported in events.
 #[derive(Debug, Default)]
@@ -194,30 +202,32 @@ pub struct Losses(BTreeMap<(NodeId, String), ReportedLoss>);
 #[derive(Debug)]
 struct ReportedLoss {
     lost: u64,
-    again: Timestamp,
+    next_report: Timestamp,
 }
 
 impl Losses {
     /// Returns new losses once a collector responds again, because the count keeps growing while it is unreachable.
     pub fn news(&mut self, state: &State, inventory: &Inventory, now: Timestamp) -> Vec<String> {
-        let mut news = Vec::new();
-        for (node, seen) in inventory.all() {
-            for ExportStatus { to, lost, fault, .. } in &seen.facts.forwarded {
+        let mut messages = Vec::new();
+        for (node, report) in inventory.all() {
+            for ExportStatus { to, lost, fault: error, .. } in &report.facts.forwarded {
                 // Losses that a new leader finds were reported by its predecessor.
-                let new = || ReportedLoss { lost: *lost, again: now };
-                let told = self.0.entry((node, to.clone())).or_insert_with(new);
+                let new = || ReportedLoss { lost: *lost, next_report: now };
+                let reported = self.0.entry((node, to.clone())).or_insert_with(new);
                 // The count drops when the node's process restarts.
-                told.lost = told.lost.min(*lost);
-                if *lost > told.lost && fault.is_none() && now >= told.again {
-                    let (count, name) = (grouped(lost - told.lost), state.node_name(node));
-                    news.push(format!(
+                reported.lost = reported.lost.min(*lost);
+                if *lost > reported.lost && error.is_none() && now >= reported.next_report {
+                    let count = grouped(lost - reported.lost);
+                    let name = state.node_name(node);
+                    messages.push(format!(
                         "{count} log lines of {name} were lost: {to} was unreachable, was too slow or rejected them"
                     ));
-                    *told = ReportedLoss { lost: *lost, again: now + LOSS_TOLD_EVERY };
+                    *reported = ReportedLoss { lost: *lost, next_report: now + LOSS_REPORT_INTERVAL };
                 }
             }
         }
-        news
+
+        messages
     }
 }
 
@@ -237,7 +247,7 @@ mod tests {
         state.apply(index, Entry { at: NOW, actor: Actor::Orca, source: None, command });
     }
 
-    fn happen(state: &mut State, index: u64, kind: EventKind) {
+    fn emit(state: &mut State, index: u64, kind: EventKind) {
         let announcement = Announcement { kind, service: None, replica: None, text: format!("{index}") };
         apply(state, index, Command::Announce(vec![announcement]));
     }
@@ -247,49 +257,57 @@ mod tests {
         apply(state, index, Command::SetSettings(Box::new(settings(&file).unwrap())));
     }
 
+    fn texts(events: Vec<Arc<Event>>) -> Vec<String> {
+        events.iter().map(|event| event.text.clone()).collect::<Vec<_>>()
+    }
+
+    fn poll_texts(state: &State, delivery: &mut Delivery, now: Timestamp) -> Vec<String> {
+        let target = targets(&state.settings).next().unwrap();
+        texts(delivery.poll(state, target, now, NOW))
+    }
+
     #[test]
-    fn each_gets_what_it_asked_for_from_then_on_whoever_leads() {
+    fn a_receiver_gets_later_events_of_its_kinds_across_leader_changes() {
         let mut state = State::default();
-        happen(&mut state, 1, EventKind::NodeDead);
+        emit(&mut state, 1, EventKind::NodeDead);
         let hook = "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n";
         set(&mut state, 2, hook);
-        happen(&mut state, 3, EventKind::NodeDead);
-        happen(&mut state, 4, EventKind::NodeAlive);
-        happen(&mut state, 5, EventKind::NodeDead);
-        let texts = |events: Vec<Arc<Event>>| events.iter().map(|event| event.text.clone()).collect::<Vec<_>>();
-        let next = |state: &State, delivery: &mut Delivery, now| {
-            let target = targets(&state.settings).next().unwrap();
-            texts(delivery.poll(state, target, now, NOW))
-        };
+        emit(&mut state, 3, EventKind::NodeDead);
+        emit(&mut state, 4, EventKind::NodeAlive);
+        emit(&mut state, 5, EventKind::NodeDead);
         let key = "https://a.test/x";
         let mut delivery = Delivery::after(state.notified[key]);
-        assert_eq!(next(&state, &mut delivery, NOW), ["3"]);
-        assert!(next(&state, &mut delivery, NOW).is_empty(), "one at a time");
+        assert_eq!(poll_texts(&state, &mut delivery, NOW), ["3"]);
+        assert!(poll_texts(&state, &mut delivery, NOW).is_empty(), "one at a time");
         assert!(!delivery.handle_answer(ExportResult::Accepted { rejected: 0 }, NOW));
+
         apply(&mut state, 6, Command::Notified([(key.to_owned(), delivery.done())].into()));
         // Another leader resumes from there. Changing the event list keeps the progress.
         set(&mut state, 7, &hook.replace("\"node_dead\"", "\"node_dead\", \"settings_changed\""));
         let mut delivery = Delivery::after(state.notified[key]);
-        let told: Vec<bool> = (0..4)
+        let reported: Vec<bool> = (0..4)
             .map(|_| {
                 let now = delivery.poll_timeout().unwrap_or(NOW);
-                assert_eq!(next(&state, &mut delivery, now), ["5"]);
+                assert_eq!(poll_texts(&state, &mut delivery, now), ["5"]);
                 delivery.handle_answer(ExportResult::Later { after: None }, now)
             })
             .collect();
-        assert_eq!(told, [false, false, true, false]);
+        assert_eq!(reported, [false, false, true, false]);
+
         let now = delivery.poll_timeout().unwrap();
-        assert_eq!(next(&state, &mut delivery, now), ["5"]);
-        assert!(!delivery.handle_answer(ExportResult::Refused, now), "it was told");
+        assert_eq!(poll_texts(&state, &mut delivery, now), ["5"]);
+        assert!(!delivery.handle_answer(ExportResult::Refused, now), "the failure was already reported");
+
         let now = delivery.poll_timeout().unwrap();
-        assert_eq!(next(&state, &mut delivery, now).len(), 1, "the next one has its chance");
+        assert_eq!(poll_texts(&state, &mut delivery, now).len(), 1, "the next event is still sent");
         // A receiver that is removed and added again starts over.
         set(&mut state, 8, "");
         assert!(state.notified.is_empty());
+
         apply(&mut state, 9, Command::Notified([(key.to_owned(), (9, 0))].into()));
         assert!(state.notified.is_empty());
         set(&mut state, 10, hook);
-        assert!(next(&state, &mut Delivery::after(state.notified[key]), NOW).is_empty());
+        assert!(poll_texts(&state, &mut Delivery::after(state.notified[key]), NOW).is_empty());
     }
 
     #[test]
@@ -298,22 +316,23 @@ mod tests {
         set(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
         let position = |state: &State| position_after_test(state, targets(&state.settings).next().unwrap());
         assert_eq!(position(&state), None);
-        happen(&mut state, 2, EventKind::NotifyFailed);
+        emit(&mut state, 2, EventKind::NotifyFailed);
         assert_eq!(position(&state), Some(state.events.back().unwrap().index));
-        happen(&mut state, 3, EventKind::NodeDead);
-        happen(&mut state, 4, EventKind::NotifyFailed);
+        emit(&mut state, 3, EventKind::NodeDead);
+        emit(&mut state, 4, EventKind::NotifyFailed);
         assert_eq!(position(&state), None);
+    }
+
+    fn delivered(events: &str, kind: EventKind) -> usize {
+        let mut state = State::default();
+        set(&mut state, 1, &format!("[[notify]]\nwebhook = \"https://a.test/x\"\n{events}"));
+        emit(&mut state, 2, kind);
+        let target = targets(&state.settings).next().unwrap();
+        Delivery::after(state.notified["https://a.test/x"]).poll(&state, target, NOW, NOW).len()
     }
 
     #[test]
     fn the_default_events_include_threats_to_data() {
-        let delivered = |events: &str, kind| {
-            let mut state = State::default();
-            set(&mut state, 1, &format!("[[notify]]\nwebhook = \"https://a.test/x\"\n{events}"));
-            happen(&mut state, 2, kind);
-            let target = targets(&state.settings).next().unwrap();
-            Delivery::after(state.notified["https://a.test/x"]).poll(&state, target, NOW, NOW).len()
-        };
         for kind in
             [EventKind::BackupWarning, EventKind::VolumeMissing, EventKind::VolumeMoveFailed, EventKind::NodeCloned]
         {
@@ -326,53 +345,56 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_in_part_is_told_once_and_not_sent_again() {
+    fn a_partial_rejection_is_reported_once_and_not_retried() {
         let mut state = State::default();
         set(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
         let mut delivery = Delivery::after(state.notified["https://a.test/x"]);
-        let told = [1, 1, 0, 1].into_iter().zip(2..).map(|(rejected, index)| {
-            happen(&mut state, index, EventKind::NodeDead);
+        let reported = [1, 1, 0, 1].into_iter().zip(2..).map(|(rejected, index)| {
+            emit(&mut state, index, EventKind::NodeDead);
             assert_eq!(delivery.poll(&state, targets(&state.settings).next().unwrap(), NOW, NOW).len(), 1);
             delivery.handle_answer(ExportResult::Accepted { rejected }, NOW)
         });
-        assert_eq!(told.collect::<Vec<_>>(), [true, false, false, true]);
+        assert_eq!(reported.collect::<Vec<_>>(), [true, false, false, true]);
+    }
+
+    fn poll_count(state: &State, delivery: &mut Delivery, now: Timestamp) -> usize {
+        delivery.poll(state, targets(&state.settings).next().unwrap(), now, NOW).len()
     }
 
     #[test]
-    fn after_a_refusal_a_target_without_events_is_left_alone_until_there_is_one() {
+    fn after_a_refusal_a_target_is_not_polled_until_a_new_event() {
         let mut state = State::default();
         set(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
-        happen(&mut state, 2, EventKind::NodeDead);
+        emit(&mut state, 2, EventKind::NodeDead);
         let mut delivery = Delivery::after(state.notified["https://a.test/x"]);
-        let next = |state: &State, delivery: &mut Delivery, now| {
-            delivery.poll(state, targets(&state.settings).next().unwrap(), now, NOW).len()
-        };
-        assert_eq!(next(&state, &mut delivery, NOW), 1);
+        assert_eq!(poll_count(&state, &mut delivery, NOW), 1);
         assert!(delivery.handle_answer(ExportResult::Refused, NOW));
         let again = delivery.poll_timeout().unwrap();
-        assert_eq!((next(&state, &mut delivery, again), delivery.poll_timeout()), (0, None));
-        happen(&mut state, 3, EventKind::NodeDead);
-        assert_eq!(next(&state, &mut delivery, again), 1);
+        assert_eq!((poll_count(&state, &mut delivery, again), delivery.poll_timeout()), (0, None));
+        emit(&mut state, 3, EventKind::NodeDead);
+        assert_eq!(poll_count(&state, &mut delivery, again), 1);
     }
 
     #[test]
-    fn lost_lines_are_told_when_the_collector_is_back_and_not_all_the_time() {
-        let (state, mut inventory, mut losses) = (State::default(), Inventory::new(NOW), Losses::default());
-        let mut news = |lost: u64, fault: Option<&str>, minute: u64| {
+    fn lost_log_lines_are_reported_at_a_limited_rate_once_the_collector_responds() {
+        let state = State::default();
+        let mut inventory = Inventory::new(NOW);
+        let mut losses = Losses::default();
+        let mut reported_losses = |lost: u64, error: Option<&str>, minute: u64| {
             let now = NOW + Duration::from_secs(60 * minute);
             let forwarded =
-                ExportStatus { to: "x".to_owned(), lost, fault: fault.map(str::to_owned), ..Default::default() };
+                ExportStatus { to: "x".to_owned(), lost, fault: error.map(str::to_owned), ..Default::default() };
             let facts = HostFacts { forwarded: vec![forwarded], ..HostFacts::default() };
             inventory.record(NodeId(1), Observed { at: now, facts, ..Observed::default() }, now);
-            let news = losses.news(&state, &inventory, now).into_iter();
-            news.map(|one| one.split(' ').next().unwrap().to_owned()).collect::<Vec<_>>().join(" ")
+            let messages = losses.news(&state, &inventory, now).into_iter();
+            messages.map(|message| message.split(' ').next().unwrap().to_owned()).collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(news(5, None, 0), "", "the leader before has told it");
-        assert_eq!(news(900, Some("away"), 1), "");
-        assert_eq!(news(1_005, None, 2), "1,000");
-        assert_eq!(news(1_006, None, 3), "");
-        assert_eq!(news(1_007, None, 12), "2");
-        assert_eq!(news(0, None, 13), "");
-        assert_eq!(news(3, None, 30), "3", "it was restarted");
+        assert_eq!(reported_losses(5, None, 0), "", "the previous leader has reported it");
+        assert_eq!(reported_losses(900, Some("away"), 1), "");
+        assert_eq!(reported_losses(1_005, None, 2), "1,000");
+        assert_eq!(reported_losses(1_006, None, 3), "");
+        assert_eq!(reported_losses(1_007, None, 12), "2");
+        assert_eq!(reported_losses(0, None, 13), "");
+        assert_eq!(reported_losses(3, None, 30), "3", "it was restarted");
     }
 }

@@ -31,14 +31,15 @@ pub struct PreviewServices {
 }
 
 /// Derives the services of a preview from the original's current services.
-pub fn copy(state: &State, wish: &PreviewParams) -> Result<PreviewServices, PreviewError> {
-    let PreviewParams { from, name, lifetime, images, schedules } = wish;
+pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, PreviewError> {
+    let PreviewParams { from, name, lifetime, images, schedules } = params;
     if lifetime.is_zero() || *lifetime > LIFETIME_MAX {
         return Err(PreviewError::Lifetime);
     }
     let Ok(project) = Label::new(&format!("{from}-{name}")) else {
         return Err(PreviewError::TooLong { from: from.clone(), name: name.clone() });
     };
+
     state.can_preview(&project, from, PREVIEWS_MAX)?;
     state.check_name_unused(&project)?;
     // An update would replace the services of that project, and let it expire again.
@@ -51,6 +52,7 @@ pub fn copy(state: &State, wish: &PreviewParams) -> Result<PreviewServices, Prev
     if originals.is_empty() {
         return Err(PreviewError::NoProject(from.clone()));
     }
+
     let own = || state.services.iter().filter(|(name, own)| name.project == project && own.removal.is_none());
     let mut notes = Vec::new();
     let mut services = BTreeMap::new();
@@ -68,29 +70,32 @@ pub fn copy(state: &State, wish: &PreviewParams) -> Result<PreviewServices, Prev
         }
         services.insert(original.service.clone(), spec.clone());
     }
+
     if services.is_empty() {
         return Err(PreviewError::Empty { from: from.clone(), notes });
     }
+
     for (service, image) in images {
         let name = || ServiceName::new(from.clone(), service.clone());
         match services.get_mut(service).map(|spec| &mut spec.source) {
-            Some(Source::Image(there)) => there.clone_from(image),
+            Some(Source::Image(current)) => current.clone_from(image),
             Some(Source::Module(_)) => return Err(PreviewError::Module(name())),
             None => return Err(PreviewError::NoService(name())),
         }
     }
+
     let hosts = services.values().flat_map(|spec| &spec.routes).filter_map(|route| match &route.host {
         Host::Exact(host) => Some(host.clone()),
         Host::Wildcard(_) | Host::Any => None,
     });
     let names = Names { preview: name, project: &project, settings: &state.settings, hosts: hosts.collect() };
-    let there: BTreeSet<Label> = services.keys().cloned().collect();
+    let included: BTreeSet<Label> = services.keys().cloned().collect();
     let addresses = Addresses::new(state, from, name, &project);
     for spec in services.values_mut() {
         // A preview runs the image that was built for the original, and inherits none of the build's secrets.
         spec.build = None;
-        spec.depends_on.retain(|other| there.contains(other));
-        spec.conditions.retain(|other, _| there.contains(other));
+        spec.depends_on.retain(|other| included.contains(other));
+        spec.conditions.retain(|other, _| included.contains(other));
         if !schedules && !spec.schedules.is_empty() {
             notes.push(format!("{} does not run on its schedule; use --schedules to enable it", spec.name));
             spec.schedules.clear();
@@ -101,23 +106,26 @@ pub fn copy(state: &State, wish: &PreviewParams) -> Result<PreviewServices, Prev
             notes.push(format!("{} uses the preview's addresses instead of the original's in {rewritten}", spec.name));
         }
     }
+
     for (service, spec) in &services {
-        if let Some(fault) = check::service(spec).first() {
+        if let Some(error) = check::service(spec).first() {
             let service = ServiceName::new(from.clone(), service.clone());
-            return Err(PreviewError::Invalid { service, fault: fault.to_string() });
+            return Err(PreviewError::Invalid { service, fault: error.to_string() });
         }
     }
+
     for (name, deployed) in own().filter(|(name, _)| state.is_pinned(name)) {
         if !services.contains_key(&name.service) {
             notes.push(format!("{name} is stopped; its data is kept until the preview is removed"));
-            services.insert(name.service.clone(), at_rest(deployed.spec()));
+            services.insert(name.service.clone(), without_workload(deployed.spec()));
         }
     }
+
     Ok(PreviewServices { project: Project { name: project, services }, notes })
 }
 
 /// The service with no workload and no routes, so that only its volumes remain.
-fn at_rest(spec: &Service) -> Service {
+fn without_workload(spec: &Service) -> Service {
     Service {
         replicas: 0,
         autoscale: None,
@@ -156,6 +164,7 @@ impl Names<'_> {
             spec.deploy.strategy = Strategy::Rolling;
             spec.deploy.auto_promote = None;
         }
+
         if !spec.expose.is_empty() {
             let ports: Vec<String> = spec.expose.keys().map(ToString::to_string).collect();
             notes.push(format!(
@@ -165,29 +174,34 @@ impl Names<'_> {
                 self.project,
                 spec.name
             ));
-            // Its port was known by that.
+            // The port may have been derived from `expose`, which is cleared below.
             if let Some((port, Transport::Tcp)) = spec.listens_on() {
                 spec.port = Some(port);
             }
             spec.expose.clear();
         }
+
         let had_routes = !spec.routes.is_empty();
         // A custom certificate covers only the original's names.
         if matches!(spec.edge.tls, Tls::Own { .. }) {
             spec.edge.tls = Tls::Auto;
         }
+
         let routes = std::mem::take(&mut spec.routes);
         spec.routes = routes.into_iter().filter_map(|route| self.route(spec, route, notes)).collect();
         if had_routes && spec.routes.is_empty() {
             spec.edge = Edge { protocol: spec.edge.protocol, ..Edge::default() };
         }
+
         spec.main_domain = spec.main_domain.as_deref().map(|host| self.host(host));
         for probe in [&mut spec.liveness, &mut spec.readiness].into_iter().flatten() {
-            probe.http.host = probe.http.host.take().map(|host| self.known(&host).unwrap_or(host));
+            probe.http.host = probe.http.host.take().map(|host| self.preview_host_of(&host).unwrap_or(host));
         }
+
         for route in &mut spec.edge.port_routes {
             route.domain = route.domain.as_deref().map(|host| self.host(host));
         }
+
         spec.edge.port_routes.retain(|entry| {
             let Some(domain) = &entry.domain else { return true };
             let serves =
@@ -225,11 +239,12 @@ impl Names<'_> {
                 Host::Exact(format!("{}.{domain}", self.project.hyphenated()))
             }
         };
+
         Some(Route { host, path })
     }
 
     /// The preview's name for a host of the original.
-    fn known(&self, host: &str) -> Option<String> {
+    fn preview_host_of(&self, host: &str) -> Option<String> {
         self.hosts.contains(host).then(|| self.host(host))
     }
 
@@ -238,7 +253,7 @@ impl Names<'_> {
         let (scheme, rest) = url.split_once("://")?;
         let end = rest.find(['/', ':', '?', '#']).unwrap_or(rest.len());
         let (host, path) = rest.split_at(end);
-        Some(format!("{scheme}://{}{path}", self.known(host)?))
+        Some(format!("{scheme}://{}{path}", self.preview_host_of(host)?))
     }
 }
 
@@ -246,7 +261,9 @@ impl Names<'_> {
 mod tests {
     use std::time::Duration;
 
+    use orca_model::backup::Snapshot;
     use orca_model::state::preview::LIFETIME;
+    use orca_model::time::Timestamp;
     use orca_model::volume::{Location, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
 
     use super::*;
@@ -256,8 +273,9 @@ mod tests {
         Label::new(text).unwrap()
     }
 
-    fn wish() -> PreviewParams {
-        let (images, schedules) = (BTreeMap::new(), false);
+    fn default_params() -> PreviewParams {
+        let images = BTreeMap::new();
+        let schedules = false;
         PreviewParams { from: label("shop"), name: label("pr-1"), lifetime: LIFETIME, images, schedules }
     }
 
@@ -285,10 +303,10 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_has_names_of_its_own_and_one_replica_and_takes_nothing_away_from_its_original() {
+    fn a_copy_has_its_own_names_and_one_replica_and_does_not_conflict_with_its_original() {
         let state = shop(&without_secrets(SHOP));
         let images = BTreeMap::from([(label("api"), "api:pr-1".to_owned())]);
-        let copied = copy(&state, &PreviewParams { images, ..wish() }).unwrap();
+        let copied = copy(&state, &PreviewParams { images, ..default_params() }).unwrap();
         assert_eq!(copied.project.name, label("shop-pr-1"));
         assert_eq!(
             routes(&copied, "api"),
@@ -297,10 +315,12 @@ mod tests {
             copied.project
         );
         assert_eq!(routes(&copied, "any"), ["shop-pr-1.localhost/any/*"]);
+
         let api = &copied.project.services[&label("api")];
         assert_eq!((api.replicas, &api.source), (1, &Source::Image("api:pr-1".to_owned())));
         let to: Vec<&str> = api.edge.redirects.iter().map(|redirect| redirect.to.as_str()).collect();
         assert_eq!(to, ["https://pr-1.api.test/x", "https://b.test"]);
+
         let db = &copied.project.services[&label("db")];
         assert_eq!((db.port, db.expose.len(), db.volumes.len()), (Some(5432), 0, 1));
         assert!(copied.project.services[&label("any")].schedules.is_empty());
@@ -314,83 +334,86 @@ mod tests {
             "[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\nroutes = [\"/*\"]\n\
              port_routes = [{ domain = \"console.test\", port = 81 }, { path = \"/ws/*\", port = 82 }]\n",
         );
-        let copied = copy(&state, &wish()).unwrap();
+        let copied = copy(&state, &default_params()).unwrap();
         let kept = &copied.project.services[&label("web")].edge.port_routes;
         assert_eq!(Vec::from_iter(kept.iter().map(|route| route.port)), [82]);
         assert!(copied.notes.iter().any(|note| note.contains("port 81")), "{:?}", copied.notes);
     }
 
     #[test]
-    fn a_wildcard_that_can_have_no_certificate_is_left_out_and_that_is_said() {
+    fn a_wildcard_that_cannot_get_a_certificate_is_omitted_with_a_note() {
         let mut state = shop(&without_secrets(SHOP));
         state.settings.acme_email = Some("ops@shop.test".to_owned());
-        let copied = copy(&state, &wish()).unwrap();
+        let copied = copy(&state, &default_params()).unwrap();
         assert_eq!(routes(&copied, "api"), ["pr-1.api.test/v1/*", "pr-1.www.api.test/*"]);
         assert!(copied.notes.iter().any(|note| note.contains("*.api.test") && note.contains("DNS")));
     }
 
     #[test]
-    fn what_is_stopped_or_has_the_host_is_left_out_and_nothing_depends_on_it() {
+    fn services_that_are_stopped_or_have_host_access_are_omitted_with_their_dependency_edges() {
         let text = "[[service]]\nname = \"api\"\nimage = \"a\"\nport = 80\ndepends_on = [\"agent\"]\n\
             [[service]]\nname = \"agent\"\nimage = \"b\"\nport = 81\nprivileged = true\n";
-        let copied = copy(&shop(text), &wish()).unwrap();
+        let copied = copy(&shop(text), &default_params()).unwrap();
         assert_eq!(copied.project.services.keys().collect::<Vec<_>>(), [&label("api")]);
         assert!(copied.project.services[&label("api")].depends_on.is_empty());
         let mut state = shop(text);
         state.services.get_mut(&"shop/api".parse().unwrap()).unwrap().stopped = true;
-        let refused = copy(&state, &wish()).unwrap_err();
+        let refused = copy(&state, &default_params()).unwrap_err();
         assert!(matches!(&refused, PreviewError::Empty { .. }), "{refused}");
         assert!(refused.to_string().contains("shop/api is stopped"), "{refused}");
     }
 
+    fn snapshot(at: u64) -> Snapshot {
+        let fields = serde_json::json!({
+            "id": "ab", "volume": "shop-pr-1/data", "at": at, "bytes": 1, "added": 1, "copied": "at-rest"
+        });
+        serde_json::from_value(fields).unwrap()
+    }
+
     #[test]
     fn backups_belong_to_the_project_that_had_the_name_when_they_were_created() {
-        use orca_model::backup::Snapshot;
-        use orca_model::time::Timestamp;
-        let snapshot = |at: u64| -> Snapshot {
-            let fields = serde_json::json!({
-                "id": "ab", "volume": "shop-pr-1/data", "at": at, "bytes": 1, "added": 1, "copied": "at-rest"
-            });
-            serde_json::from_value(fields).unwrap()
-        };
-        let (text, project) = ("[[service]]\nname = \"db\"\nimage = \"db\"\n", label("shop-pr-1"));
+        let text = "[[service]]\nname = \"db\"\nimage = \"db\"\n";
+        let project = label("shop-pr-1");
         let mut state = shop(text);
         state.backups.volumes.entry(snapshot(0).volume).or_default().last = Some(snapshot(50));
-        assert!(matches!(copy(&state, &wish()), Err(PreviewError::NameInUse { .. })), "a removed project's backup");
+        assert!(
+            matches!(copy(&state, &default_params()), Err(PreviewError::NameInUse { .. })),
+            "a removed project's backup"
+        );
         assert!(state.is_own_backup(&snapshot(50)), "the project can be deployed again and restored");
 
         state.ended_previews.insert(project.clone(), Timestamp(60));
-        assert!(copy(&state, &wish()).is_ok(), "an ended preview does not reserve its name");
+        assert!(copy(&state, &default_params()).is_ok(), "an ended preview does not reserve its name");
         assert!(!state.is_own_backup(&snapshot(50)));
 
         deploy(&mut state, "shop-pr-1", text);
         let db = state.services.get_mut(&"shop-pr-1/db".parse().unwrap()).unwrap();
         db.revisions.values_mut().for_each(|record| record.at = Timestamp(70));
-        let PreviewParams { from, name, lifetime, .. } = wish();
+        let PreviewParams { from, name, lifetime, .. } = default_params();
         state.previews.insert(project, Preview { name, from, since: Timestamp(70), lifetime, announced: false });
         state.backups.volumes.entry(snapshot(0).volume).or_default().last = Some(snapshot(90));
         assert_eq!([65, 80, 90, 95].map(|at| state.is_own_backup(&snapshot(at))), [false, true, true, false]);
     }
 
     #[test]
-    fn an_update_takes_no_data_away() {
+    fn an_update_keeps_all_data() {
         let text = "[[service]]\nname = \"api\"\nimage = \"a\"\n[[service]]\nname = \"web\"\nimage = \"b\"\n\
             [[service]]\nname = \"db\"\nimage = \"c\"\nvolume = { name = \"data\", path = \"/d\" }\n";
         let mut state = shop(text);
         deploy(&mut state, "shop-pr-1", text);
-        let PreviewParams { from, name, lifetime, .. } = wish();
-        let preview = Preview { name, from, since: orca_model::time::Timestamp(1), lifetime, announced: false };
+        let PreviewParams { from, name, lifetime, .. } = default_params();
+        let preview = Preview { name, from, since: Timestamp(1), lifetime, announced: false };
         state.previews.insert(label("shop-pr-1"), preview);
         // The deploy above stands for the creation of the preview.
         state.events.clear();
 
         state.services.get_mut(&"shop/db".parse().unwrap()).unwrap().stopped = true;
-        let copied = copy(&state, &wish()).unwrap();
+        let copied = copy(&state, &default_params()).unwrap();
         assert_eq!((copied.project.services[&label("db")].replicas, copied.notes.len()), (1, 0));
 
         state.services.remove(&"shop/db".parse().unwrap());
         state.services.remove(&"shop/web".parse().unwrap());
-        let copied = copy(&state, &wish()).unwrap();
+        let copied = copy(&state, &default_params()).unwrap();
         assert_eq!(copied.project.services.keys().collect::<Vec<_>>(), [&label("api"), &label("db")]);
         let db = &copied.project.services[&label("db")];
         assert_eq!((db.replicas, db.volumes.len()), (0, 1));
@@ -403,30 +426,51 @@ mod tests {
             location: Location::Docker("0123".to_owned()),
             generation: 1,
             status: VolumeStatus::Ready,
-            created: orca_model::time::Timestamp(1),
+            created: Timestamp(1),
             retained: Vec::new(),
         };
         state.volumes.insert("shop-pr-1/web-data".parse().unwrap(), record);
-        assert_eq!(copy(&state, &wish()).unwrap().project.services[&label("web")].replicas, 0);
+        assert_eq!(copy(&state, &default_params()).unwrap().project.services[&label("web")].replicas, 0);
+    }
+
+    fn copy_error(state: &State, params: PreviewParams) -> PreviewError {
+        copy(state, &params).unwrap_err()
     }
 
     #[test]
-    fn what_cannot_be_copied_is_refused_with_the_reason() {
+    fn an_invalid_preview_is_refused_with_the_reason() {
         let mut state = shop(&without_secrets(SHOP));
-        let unable = |state: &State, wish: PreviewParams| copy(state, &wish).unwrap_err();
-        let of = |name: &str| BTreeMap::from([(label(name), "x:1".to_owned())]);
-        assert!(matches!(unable(&state, PreviewParams { from: label("else"), ..wish() }), PreviewError::NoProject(_)));
+        let image_override = |name: &str| BTreeMap::from([(label(name), "x:1".to_owned())]);
         assert!(matches!(
-            unable(&state, PreviewParams { name: label(&"x".repeat(60)), ..wish() }),
+            copy_error(&state, PreviewParams { from: label("else"), ..default_params() }),
+            PreviewError::NoProject(_)
+        ));
+        assert!(matches!(
+            copy_error(&state, PreviewParams { name: label(&"x".repeat(60)), ..default_params() }),
             PreviewError::TooLong { .. }
         ));
-        assert!(matches!(unable(&state, PreviewParams { lifetime: Duration::ZERO, ..wish() }), PreviewError::Lifetime));
-        assert!(matches!(unable(&state, PreviewParams { images: of("web"), ..wish() }), PreviewError::NoService(_)));
-        assert!(matches!(unable(&state, PreviewParams { images: of("any"), ..wish() }), PreviewError::Module(_)));
+        assert!(matches!(
+            copy_error(&state, PreviewParams { lifetime: Duration::ZERO, ..default_params() }),
+            PreviewError::Lifetime
+        ));
+        assert!(matches!(
+            copy_error(&state, PreviewParams { images: image_override("web"), ..default_params() }),
+            PreviewError::NoService(_)
+        ));
+        assert!(matches!(
+            copy_error(&state, PreviewParams { images: image_override("any"), ..default_params() }),
+            PreviewError::Module(_)
+        ));
+
         state.kept_volumes.insert(label("shop-pr-1"));
-        assert_eq!(unable(&state, wish()), PreviewError::Taken(label("shop-pr-1")), "it would find their data");
+        assert_eq!(
+            copy_error(&state, default_params()),
+            PreviewError::Taken(label("shop-pr-1")),
+            "it would find their data"
+        );
+
         state.kept_volumes.clear();
         deploy(&mut state, "shop-pr-1", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
-        assert_eq!(unable(&state, wish()), PreviewError::Taken(label("shop-pr-1")));
+        assert_eq!(copy_error(&state, default_params()), PreviewError::Taken(label("shop-pr-1")));
     }
 }

@@ -16,7 +16,7 @@ use orca_model::status::{NodeCondition, NodeStatus, Status};
 pub const HEALTHY_FOR: Duration = Duration::from_secs(10);
 /// How long a node waits for the confirmation of a new binary before it rolls back.
 pub const TRIAL_MAX: Duration = Duration::from_secs(90);
-/// For the update or the rollback of one node. It covers a reload and a trial.
+/// The time limit for the update or the rollback of one node. It covers a reload and a trial.
 pub const NODE_MAX: Duration = Duration::from_secs(180);
 /// How long the nodes remain reserved for a command that has stopped sending requests.
 pub const LEASE: Duration = Duration::from_secs(30);
@@ -101,7 +101,9 @@ impl Update {
     /// Starts the rollback. The first cause is kept.
     pub fn fail(&mut self, cause: String, now: Duration) {
         if self.failure.is_none() {
-            (self.failure, self.current, self.since) = (Some(cause), None, now);
+            self.failure = Some(cause);
+            self.current = None;
+            self.since = now;
         }
     }
 
@@ -128,6 +130,7 @@ impl Update {
                 self.changed.remove(&node.name);
             }
         }
+
         let cause = match self.failure.clone() {
             Some(cause) => cause,
             None => match self.advance(nodes, now) {
@@ -135,6 +138,7 @@ impl Update {
                 Err(cause) => cause,
             },
         };
+
         self.fail(cause.clone(), now);
         self.roll_back(nodes, now)
             .unwrap_or_else(|| Step::Failed { cause, remaining: self.changed.iter().cloned().collect() })
@@ -151,11 +155,13 @@ impl Update {
                 return Err(format!("{}: {cause}", node.name));
             }
         }
+
         let in_phase = |phase| nodes.iter().find(|node| node.phase() == Some(phase));
         if let Some(node) = in_phase(InstallPhase::Switching) {
             self.switching_at = now;
             return self.wait(node, "the new binary did not take over", now, NODE_MAX);
         }
+
         if let Some(node) = in_phase(InstallPhase::Trial) {
             let other_binary = (!node.runs_release()).then_some("it does not run the binary of the release");
             if let Some(problem) = node.problem.as_deref().or(other_binary) {
@@ -166,20 +172,25 @@ impl Update {
             if now.saturating_sub(since) < HEALTHY_FOR {
                 return Ok(Step::Wait);
             }
-            (self.since, self.healthy_since) = (now, None);
+            self.since = now;
+            self.healthy_since = None;
             return Ok(Step::Confirm(node.name.clone()));
         }
+
         if let Some((node, problem)) = nodes.iter().find_map(|node| Some((node, node.problem.as_deref()?))) {
             return self.wait(node, problem, now, NODE_MAX);
         }
+
         // The previous choice stands, because its request may still arrive.
         let outdated = nodes.iter().filter(|node| !node.runs_release());
         let Some(node) = outdated.min_by_key(|node| (self.current.as_ref() != Some(&node.name), node.rank)) else {
             return Ok(Step::Complete);
         };
+
         if node.phase() != Some(InstallPhase::Staged) {
             return Err(format!("{}: its binary was replaced during the update", node.name));
         }
+
         self.select(node, now);
         self.wait(node, "it did not start the installation", now, NODE_MAX)?;
         self.changed.insert(node.name.clone());
@@ -192,7 +203,8 @@ impl Update {
 
     fn select(&mut self, node: &NodeView, now: Duration) {
         if self.current.as_ref() != Some(&node.name) {
-            (self.current, self.since) = (Some(node.name.clone()), now);
+            self.current = Some(node.name.clone());
+            self.since = now;
         }
     }
 
@@ -207,6 +219,7 @@ impl Update {
             Some(InstallPhase::Confirmed) => Some(3),
             Some(InstallPhase::Staged | InstallPhase::Finishing | InstallPhase::RolledBack) | None => None,
         };
+
         let candidates = nodes.iter().filter(|node| !self.skipped.contains(&node.name));
         let keyed = candidates
             .filter_map(|node| Some(((order(node)?, self.current.as_ref() != Some(&node.name), node.rank), node)));
@@ -218,6 +231,7 @@ impl Update {
             self.skipped.extend(unreachable.chain([node]).map(|node| node.name.clone()));
             return Some(Step::Wait);
         }
+
         let is_reversible = node.phase().is_some_and(InstallPhase::is_reversible);
         Some(if is_reversible { Step::RollBack(node.name.clone()) } else { Step::Wait })
     }
@@ -238,13 +252,14 @@ pub fn unavailability(node: &NodeStatus) -> Option<String> {
 fn regression(node: &NodeStatus, status: &Status, before: &Status) -> Option<String> {
     let earlier = before.nodes.iter().find(|earlier| earlier.id == node.id).and_then(|node| node.facts.as_ref());
     if let (Some(earlier), Some(facts)) = (earlier, &node.facts) {
-        if let (None, Some(fault)) = (&earlier.fault, &facts.fault) {
-            return Some(fault.clone());
+        if let (None, Some(error)) = (&earlier.fault, &facts.fault) {
+            return Some(error.clone());
         }
         if matches!(earlier.containers, Engine::Ready { .. }) && !matches!(facts.containers, Engine::Ready { .. }) {
             return Some("it cannot reach Docker".to_owned());
         }
     }
+
     let replicas = before.services.iter().flat_map(|service| &service.replicas);
     let were_ready: BTreeSet<ReplicaId> =
         replicas.filter(|replica| replica.phase == Phase::Ready && !replica.once).map(|replica| replica.id).collect();

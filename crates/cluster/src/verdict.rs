@@ -69,10 +69,12 @@ impl Awaited {
         let Some(service) = service else {
             return if self == Awaited::Removed { Verdict::Done } else { Verdict::Overtaken };
         };
+
         // Another command has removed the service, or a deploy has cancelled its removal.
         if (service.state == ServiceState::Removing) != (self == Awaited::Removed) {
             return Verdict::Overtaken;
         }
+
         let is_stopped = service.state == ServiceState::Stopped;
         let needs_promotion = service.waiting.iter().any(|waiting| matches!(waiting, Waiting::ForPromotion { .. }));
         match self {
@@ -105,50 +107,60 @@ pub fn verdicts<'a>(
 ) -> BTreeMap<ServiceName, Verdict> {
     let services: BTreeMap<&ServiceName, &ServiceStatus> =
         services.iter().map(|service| (&service.name, service)).collect();
-    let (mut verdicts, mut settling) = (BTreeMap::new(), Vec::new());
+    let mut verdicts = BTreeMap::new();
+    let mut settling = Vec::new();
     for (name, awaited) in awaited {
         let service = services.get(name).copied();
         verdicts.insert(name.clone(), awaited.verdict(service));
         settling.extend(service.filter(|_| matches!(awaited, Awaited::Settled | Awaited::Started)));
     }
+
     // Each iteration settles one service.
-    while let Some(service) = settling.iter().find(|service| waits_in_vain(service, &verdicts)) {
+    while let Some(service) = settling.iter().find(|service| waits_for_failed_dependency(service, &verdicts)) {
         verdicts.insert(service.name.clone(), Verdict::Degraded);
     }
+
     while let Some(service) = services.values().find(|service| follows_canary(service, &verdicts)) {
         verdicts.insert(service.name.clone(), Verdict::Canary);
     }
+
     verdicts
 }
 
 /// Whether a rollout continues only after a user has promoted the canary of a dependency.
 fn follows_canary(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
-    let is_canary = |waiting: &Waiting| {
-        let Waiting::ForDependency { service: needed } = waiting else { return false };
-        verdicts.get(&ServiceName::new(service.name.project.clone(), needed.clone())) == Some(&Verdict::Canary)
-    };
-    let is_going = verdicts.get(&service.name) == Some(&Verdict::Going) && service.rollout.is_some();
-    is_going && service.waiting.iter().any(is_canary)
+    let is_rolling_out = verdicts.get(&service.name) == Some(&Verdict::Going) && service.rollout.is_some();
+    is_rolling_out
+        && service.waiting.iter().any(|waiting| dependency_verdict(service, waiting, verdicts) == Some(Verdict::Canary))
 }
 
-fn waits_in_vain(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
-    let in_vain = |waiting: &Waiting| {
-        let Waiting::ForDependency { service: needed } = waiting else { return false };
-        let needed = ServiceName::new(service.name.project.clone(), needed.clone());
-        verdicts.get(&needed).is_some_and(|verdict| verdict.is_failure())
-    };
-    let goes_on = verdicts.get(&service.name) == Some(&Verdict::Going) && service.rollout.is_none();
-    goes_on && service.waiting.iter().any(in_vain)
+/// The verdict of the dependency that `waiting` names, if it names one.
+fn dependency_verdict(
+    service: &ServiceStatus,
+    waiting: &Waiting,
+    verdicts: &BTreeMap<ServiceName, Verdict>,
+) -> Option<Verdict> {
+    let Waiting::ForDependency { service: needed } = waiting else { return None };
+    verdicts.get(&ServiceName::new(service.name.project.clone(), needed.clone())).copied()
+}
+
+fn waits_for_failed_dependency(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
+    let is_waiting = verdicts.get(&service.name) == Some(&Verdict::Going) && service.rollout.is_none();
+    is_waiting
+        && service
+            .waiting
+            .iter()
+            .any(|waiting| dependency_verdict(service, waiting, verdicts).is_some_and(Verdict::is_failure))
 }
 
 fn settled(service: &ServiceStatus) -> Verdict {
-    let was_given_up = service.receipt_of(service.revision).is_some_and(|receipt| receipt.outcome == Outcome::Failed);
+    let has_failed = service.receipt_of(service.revision).is_some_and(|receipt| receipt.outcome == Outcome::Failed);
     match (&service.rollout, service.state) {
         (_, ServiceState::Canary) => Verdict::Canary,
         (Some(_), _) => Verdict::Going,
         (None, ServiceState::Running | ServiceState::Stopped) => Verdict::Done,
         (None, ServiceState::CrashLooping | ServiceState::Failing) => Verdict::Degraded,
-        (None, ServiceState::Degraded) if was_given_up => Verdict::Degraded,
+        (None, ServiceState::Degraded) if has_failed => Verdict::Degraded,
         (
             None,
             ServiceState::Starting
@@ -161,7 +173,8 @@ fn settled(service: &ServiceStatus) -> Verdict {
     }
 }
 
-/// The count is the change: a rollout that it joined can fail or be replaced without undoing it.
+/// The verdict for a `scale`. Only the count matters: a rollout that the command joined can fail or be replaced without
+/// undoing it.
 fn scaled(revision: Revision, replicas: u32, service: &ServiceStatus) -> Verdict {
     let verdict = match rolled_out(revision, service) {
         Verdict::RolledBack | Verdict::Overtaken if service.wanted == replicas => settled(service),
@@ -172,7 +185,7 @@ fn scaled(revision: Revision, replicas: u32, service: &ServiceStatus) -> Verdict
 
 fn rolled_out(revision: Revision, service: &ServiceStatus) -> Verdict {
     let ended = service.receipt_of(revision).map(|receipt| receipt.outcome);
-    let is_as_asked = matches!(service.state, ServiceState::Running | ServiceState::Stopped);
+    let runs_as_deployed = matches!(service.state, ServiceState::Running | ServiceState::Stopped);
     match (&service.rollout, ended) {
         (Some(rollout), _) if rollout.to == revision => {
             if service.state == ServiceState::Canary {
@@ -182,13 +195,13 @@ fn rolled_out(revision: Revision, service: &ServiceStatus) -> Verdict {
             }
         }
         (_, Some(Outcome::Done)) => Verdict::Done,
-        (None, Some(Outcome::RolledBack)) if is_as_asked => Verdict::RolledBack,
+        (None, Some(Outcome::RolledBack)) if runs_as_deployed => Verdict::RolledBack,
         // A later rollout does not change how this one ended.
         (Some(_), Some(Outcome::RolledBack)) => Verdict::RolledBack,
         (None, Some(Outcome::RolledBack)) | (_, Some(Outcome::Failed)) => Verdict::Degraded,
         (Some(_), None) => Verdict::Overtaken,
         (None, None) if service.revision == revision => {
-            if is_as_asked {
+            if runs_as_deployed {
                 Verdict::Done
             } else {
                 Verdict::Going
@@ -268,9 +281,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn every_end_of_a_rollout_is_told_apart() {
+    fn each_outcome_of_a_rollout_has_its_own_verdict() {
         let awaited = Awaited::Revision(Revision(5));
-        let with = |revision: u64, state: ServiceState, rollout, ended: Option<(u64, Outcome)>| {
+        let verdict_for = |revision: u64, state: ServiceState, rollout, ended: Option<(u64, Outcome)>| {
             let mut service = service("shop/api", revision, state);
             service.rollout = rollout;
             if state == ServiceState::Canary {
@@ -279,20 +292,22 @@ pub(crate) mod tests {
             service.last_receipt = ended.map(|(revision, outcome)| receipt(revision, outcome));
             awaited.verdict(Some(&service))
         };
-        let (running, updating) = (ServiceState::Running, ServiceState::Updating);
+
+        let running = ServiceState::Running;
+        let updating = ServiceState::Updating;
         assert_eq!(awaited.verdict(None), Verdict::Overtaken);
         assert_eq!(Awaited::Removed.verdict(None), Verdict::Done);
-        assert_eq!(with(5, updating, Some(rollout(5, 4)), Some((4, Outcome::Done))), Verdict::Going);
-        assert_eq!(with(4, ServiceState::RollingBack, Some(rollout(5, 4)), None), Verdict::Going);
-        assert_eq!(with(5, ServiceState::Canary, Some(rollout(5, 4)), None), Verdict::Canary);
-        assert_eq!(with(6, updating, Some(rollout(6, 4)), Some((5, Outcome::RolledBack))), Verdict::RolledBack);
-        assert_eq!(with(5, running, None, Some((5, Outcome::Done))), Verdict::Done);
-        assert_eq!(with(6, updating, Some(rollout(6, 5)), Some((5, Outcome::Done))), Verdict::Done);
-        assert_eq!(with(4, running, None, Some((5, Outcome::RolledBack))), Verdict::RolledBack);
-        assert_eq!(with(4, ServiceState::Degraded, None, Some((5, Outcome::RolledBack))), Verdict::Degraded);
-        assert_eq!(with(5, ServiceState::Failing, None, Some((5, Outcome::Failed))), Verdict::Degraded);
-        assert_eq!(with(6, updating, Some(rollout(6, 4)), None), Verdict::Overtaken);
-        assert_eq!(with(5, ServiceState::Removing, None, None), Verdict::Overtaken);
+        assert_eq!(verdict_for(5, updating, Some(rollout(5, 4)), Some((4, Outcome::Done))), Verdict::Going);
+        assert_eq!(verdict_for(4, ServiceState::RollingBack, Some(rollout(5, 4)), None), Verdict::Going);
+        assert_eq!(verdict_for(5, ServiceState::Canary, Some(rollout(5, 4)), None), Verdict::Canary);
+        assert_eq!(verdict_for(6, updating, Some(rollout(6, 4)), Some((5, Outcome::RolledBack))), Verdict::RolledBack);
+        assert_eq!(verdict_for(5, running, None, Some((5, Outcome::Done))), Verdict::Done);
+        assert_eq!(verdict_for(6, updating, Some(rollout(6, 5)), Some((5, Outcome::Done))), Verdict::Done);
+        assert_eq!(verdict_for(4, running, None, Some((5, Outcome::RolledBack))), Verdict::RolledBack);
+        assert_eq!(verdict_for(4, ServiceState::Degraded, None, Some((5, Outcome::RolledBack))), Verdict::Degraded);
+        assert_eq!(verdict_for(5, ServiceState::Failing, None, Some((5, Outcome::Failed))), Verdict::Degraded);
+        assert_eq!(verdict_for(6, updating, Some(rollout(6, 4)), None), Verdict::Overtaken);
+        assert_eq!(verdict_for(5, ServiceState::Removing, None, None), Verdict::Overtaken);
     }
 
     #[test]
@@ -306,26 +321,28 @@ pub(crate) mod tests {
         assert!(verdicts(awaited, &services).values().all(|verdict| *verdict == Verdict::Canary));
     }
 
+    fn all_have_verdict(services: &[ServiceStatus], verdict: Verdict) -> bool {
+        let awaited = services.iter().map(|service| (&service.name, Awaited::Settled));
+        verdicts(awaited, services).values().all(|actual| *actual == verdict)
+    }
+
     #[test]
-    fn what_waits_for_a_service_that_failed_is_not_waited_for() {
+    fn the_wait_ends_for_a_service_whose_dependency_has_failed() {
         let mut services = ["shop/api", "shop/db", "shop/worker"].map(|name| service(name, 1, ServiceState::Starting));
-        let all = |services: &[ServiceStatus], verdict| {
-            let awaited = services.iter().map(|service| (&service.name, Awaited::Settled));
-            verdicts(awaited, services).values().all(|is| *is == verdict)
-        };
         for (at, needs) in [(0, "db"), (2, "api")] {
             services[at].waiting = vec![Waiting::ForDependency { service: needs.parse().unwrap() }];
         }
         services[1].state = ServiceState::Failing;
-        assert!(all(&services, Verdict::Degraded));
+        assert!(all_have_verdict(&services, Verdict::Degraded));
         // The exception is a service that is starting again.
         services[1].state = ServiceState::Starting;
-        assert!(all(&services, Verdict::Going));
+        assert!(all_have_verdict(&services, Verdict::Going));
     }
 
     #[test]
     fn a_deploy_waits_for_the_verdict_of_auto_promote_and_a_scale_only_for_its_replicas() {
-        let (revision, until) = (Revision(5), Timestamp(1));
+        let revision = Revision(5);
+        let until = Timestamp(1);
         let mut canary = service("shop/api", 5, ServiceState::Canary);
         canary.rollout = Some(rollout(5, 4));
         canary.waiting = vec![Waiting::ForMeasurement { revision, weight: 10, until, requests: 0, requests_min: 20 }];

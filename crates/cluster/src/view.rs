@@ -34,7 +34,7 @@ impl View<'_> {
     }
 
     /// The time out of contact of each node that has not been declared dead.
-    fn silences(&self) -> impl Iterator<Item = Duration> {
+    fn times_since_contact(&self) -> impl Iterator<Item = Duration> {
         let living = self.state.nodes.iter().filter(|(_, node)| !node.dead);
         living.map(|(id, _)| self.inventory.silence(*id, self.now))
     }
@@ -42,8 +42,8 @@ impl View<'_> {
     /// Whether more than half of the nodes became unreachable together. The fault is then probably on the leader's
     /// side, and reacting would help no replica.
     pub fn is_cut_off(&self) -> bool {
-        let late = self.silences().filter(|silence| *silence >= LATE_AFTER).count();
-        late * 2 > self.silences().count()
+        let late = self.times_since_contact().filter(|elapsed| *elapsed >= LATE_AFTER).count();
+        late * 2 > self.times_since_contact().count()
     }
 
     /// Whether a node has been unreachable for so long that peers should not rely on its replicas.
@@ -88,8 +88,8 @@ impl View<'_> {
         let ready = self.state.placements_of(&placement.service).filter(|(id, other)| {
             !self.inventory.is_silent(other.node, self.now) && self.serving_report(*id, other).is_some()
         });
-        let wanted = self.state.services.get(&placement.service).map_or(0, |deployed| deployed.wanted());
-        ready.count() < wanted as usize
+        let desired = self.state.services.get(&placement.service).map_or(0, |deployed| deployed.wanted());
+        ready.count() < desired as usize
     }
 
     /// Whether every node has reported, is unreachable, or has timed out. Until then, a healthy replica is
@@ -116,14 +116,14 @@ impl View<'_> {
     /// Whether every proxy uses tables from this generation or a later one. An unreachable node may keep serving with
     /// older tables, so it counts until it is declared dead.
     pub fn acknowledged(&self, generation: Generation) -> bool {
-        let mut counting = self.workers().filter(|(id, node)| !node.dead || self.is_back(**id));
-        counting.all(|(node, _)| self.uses(*node, generation))
+        let mut proxies = self.workers().filter(|(id, node)| !node.dead || self.is_reporting_again(**id));
+        proxies.all(|(node, _)| self.has_acknowledged(*node, generation))
     }
 
     /// Whether every reachable node has acknowledged this generation. False if no node is reachable.
     pub fn acknowledged_by_heard(&self, generation: Generation) -> bool {
         let mut nodes = self.serving_nodes().peekable();
-        nodes.peek().is_some() && nodes.all(|node| self.uses(node, generation))
+        nodes.peek().is_some() && nodes.all(|node| self.has_acknowledged(node, generation))
     }
 
     /// The nodes that may still serve with tables from before this generation or, without one, from before the newest
@@ -131,20 +131,20 @@ impl View<'_> {
     pub fn nodes_behind(&self, generation: Option<Generation>) -> Vec<NodeId> {
         let is_current = |node: NodeId| {
             let needed = generation.or_else(|| self.sent.get(&node).map(|(_, sent)| *sent));
-            needed.is_some_and(|needed| self.uses(node, needed))
+            needed.is_some_and(|needed| self.has_acknowledged(node, needed))
         };
-        let counting = self.workers().filter(|(id, node)| !node.dead || self.is_back(**id));
-        counting.map(|(id, _)| *id).filter(|node| !is_current(*node)).collect()
+        let proxies = self.workers().filter(|(id, node)| !node.dead || self.is_reporting_again(**id));
+        proxies.map(|(id, _)| *id).filter(|node| !is_current(*node)).collect()
     }
 
-    fn uses(&self, node: NodeId, generation: Generation) -> bool {
-        self.inventory.observed(node).is_some_and(|seen| seen.acknowledged.1 >= generation)
+    fn has_acknowledged(&self, node: NodeId, generation: Generation) -> bool {
+        self.inventory.observed(node).is_some_and(|observed| observed.acknowledged.1 >= generation)
     }
 
     /// Whether every node that counts uses the newest tables it was sent.
     pub fn tables_in_use(&self) -> bool {
         self.serving_nodes().all(|node| match (self.sent.get(&node), self.inventory.observed(node)) {
-            (Some((number, _)), Some(seen)) => seen.acknowledged.0 >= *number,
+            (Some((number, _)), Some(observed)) => observed.acknowledged.0 >= *number,
             _ => false,
         })
     }
@@ -153,7 +153,8 @@ impl View<'_> {
     pub fn in_flight(&self, replica: ReplicaId) -> u64 {
         let busy = self.busy(replica);
         let requests = u64::from(busy.requests) + u64::from(busy.upgraded);
-        let service = self.state.placements.get(&replica).and_then(|p| self.state.services.get(&p.service));
+        let service =
+            self.state.placements.get(&replica).and_then(|placement| self.state.services.get(&placement.service));
         let records = service.into_iter().flat_map(|deployed| deployed.schedules.values());
         let runs = records.filter(|record| record.run.is_some_and(|run| run.replica == replica)).count();
         requests + runs as u64
@@ -162,7 +163,7 @@ impl View<'_> {
     /// A replica's open traffic, summed over all nodes.
     pub fn busy(&self, replica: ReplicaId) -> InFlight {
         let mut total = InFlight::default();
-        let reports = self.inventory.all().filter_map(|(_, seen)| seen.traffic.in_flight.get(&replica));
+        let reports = self.inventory.all().filter_map(|(_, observed)| observed.traffic.in_flight.get(&replica));
         reports.for_each(|busy| total.add(*busy));
         total
     }
@@ -170,8 +171,8 @@ impl View<'_> {
     /// A service's counters, summed over all proxies.
     pub fn totals(&self, service: &ServiceName) -> Counters {
         let mut totals = Counters::default();
-        for (_, seen) in self.inventory.all() {
-            if let Some(traffic) = seen.traffic.services.get(service) {
+        for (_, observed) in self.inventory.all() {
+            if let Some(traffic) = observed.traffic.services.get(service) {
                 totals.add(&traffic.total());
             }
         }
@@ -181,8 +182,8 @@ impl View<'_> {
     /// The traffic of an exposed port, summed over all nodes.
     pub fn port(&self, port: ExposedPort) -> PortTraffic {
         let mut total = PortTraffic::default();
-        for (_, seen) in self.inventory.all() {
-            if let Some(traffic) = seen.facts.ports.get(&port) {
+        for (_, observed) in self.inventory.all() {
+            if let Some(traffic) = observed.facts.ports.get(&port) {
                 total.add(traffic);
             }
         }
@@ -200,8 +201,9 @@ impl View<'_> {
     }
 
     fn tally_of(&self, count: impl Fn(&Traffic) -> Counters) -> TrafficBaseline {
-        let proxies = self.inventory.all().map(|(node, seen)| (node, &seen.traffic));
-        let counted = |t: &Traffic| ProxyCount { started: t.started, gaps: t.gaps, counted: count(t) };
+        let proxies = self.inventory.all().map(|(node, observed)| (node, &observed.traffic));
+        let counted =
+            |traffic: &Traffic| ProxyCount { started: traffic.started, gaps: traffic.gaps, counted: count(traffic) };
         TrafficBaseline(proxies.map(|(node, traffic)| (node, counted(traffic))).collect())
     }
 
@@ -224,31 +226,36 @@ impl View<'_> {
                 reports.keys().any(|node| !self.state.is_witness(*node) && self.inventory.is_silent(*node, self.now));
             return TrafficDelta { at_least, ..TrafficDelta::default() };
         }
-        let count = |traffic: &Traffic| {
-            let (started, gaps) = (traffic.started, traffic.gaps);
-            ProxyCount { started, gaps, counted: traffic.total(service) }
+
+        let count = |traffic: &Traffic| ProxyCount {
+            started: traffic.started,
+            gaps: traffic.gaps,
+            counted: traffic.total(service),
         };
-        let tally = TrafficBaseline(reports.iter().map(|(node, seen)| (*node, count(&seen.traffic))).collect());
+
+        let tally = TrafficBaseline(reports.iter().map(|(node, observed)| (*node, count(&observed.traffic))).collect());
         self.counted_since(service, &tally, at)
     }
 
     /// Whether the same proxies report now as in `reports`, and still share the service's counters with those reports.
     fn has_counted_nothing(&self, service: &ServiceName, reports: &BTreeMap<NodeId, Arc<Observed>>) -> bool {
-        let mut now = self.inventory.all();
-        let is_same = |(node, then): (&NodeId, &Arc<Observed>)| {
-            let Some((_, seen)) = now.next().filter(|(other, _)| other == node) else { return false };
-            let (then, seen) = (&then.traffic, &seen.traffic);
-            let shares = match (then.services.get(service), seen.services.get(service)) {
-                (Some(then), Some(seen)) => Arc::ptr_eq(then, seen),
+        let mut current = self.inventory.all();
+        let is_same = |(node, earlier): (&NodeId, &Arc<Observed>)| {
+            let Some((_, observed)) = current.next().filter(|(other, _)| other == node) else { return false };
+            let earlier = &earlier.traffic;
+            let observed = &observed.traffic;
+            let shares_counters = match (earlier.services.get(service), observed.services.get(service)) {
+                (Some(earlier), Some(observed)) => Arc::ptr_eq(earlier, observed),
                 (None, None) => true,
                 (Some(_), None) | (None, Some(_)) => false,
             };
-            let is_over_before = |traffic: &Traffic| traffic.started < then.started;
-            shares
-                && (then.started, then.gaps) == (seen.started, seen.gaps)
-                && self.inventory.ended(*node).all(is_over_before)
+            let is_earlier_process = |traffic: &Traffic| traffic.started < earlier.started;
+            shares_counters
+                && (earlier.started, earlier.gaps) == (observed.started, observed.gaps)
+                && self.inventory.ended(*node).all(is_earlier_process)
         };
-        reports.iter().all(is_same) && now.next().is_none()
+
+        reports.iter().all(is_same) && current.next().is_none()
     }
 
     /// The traffic of one template since a tally.
@@ -264,14 +271,14 @@ impl View<'_> {
 
     fn difference(&self, tally: &TrafficBaseline, at: Timestamp, count: impl Fn(&Traffic) -> Counters) -> TrafficDelta {
         let mut counted = TrafficDelta::default();
-        for (node, seen) in self.inventory.all().filter(|(node, _)| !self.state.is_witness(*node)) {
+        for (node, observed) in self.inventory.all().filter(|(node, _)| !self.state.is_witness(*node)) {
             let base = tally.0.get(&node);
-            let lives = self.inventory.ended(node).chain([&seen.traffic]);
-            for traffic in lives {
+            let proxy_processes = self.inventory.ended(node).chain([&observed.traffic]);
+            for traffic in proxy_processes {
                 match base {
                     Some(base) if traffic.started == base.started => {
                         counted.counters.add(&count(traffic).since(&base.counted));
-                        counted.at_least |= traffic.started != seen.traffic.started || traffic.gaps != base.gaps;
+                        counted.at_least |= traffic.started != observed.traffic.started || traffic.gaps != base.gaps;
                     }
                     // This proxy exited before the tally.
                     Some(base) if traffic.started < base.started => {}
@@ -286,6 +293,7 @@ impl View<'_> {
             }
             counted.at_least |= self.inventory.is_silent(node, self.now);
         }
+
         counted.at_least |=
             tally.0.keys().any(|node| !self.state.is_witness(*node) && self.inventory.heard(*node).is_none());
         counted
@@ -293,7 +301,7 @@ impl View<'_> {
 
     /// When the counters that [`totals`](View::totals) sums were read.
     pub fn counted_at(&self) -> Timestamp {
-        self.inventory.all().map(|(_, seen)| seen.traffic.at).max().unwrap_or(self.now)
+        self.inventory.all().map(|(_, observed)| observed.traffic.at).max().unwrap_or(self.now)
     }
 
     /// The nodes that have a proxy and can run replicas: all except witnesses.
@@ -304,7 +312,7 @@ impl View<'_> {
     fn serving_nodes(&self) -> impl Iterator<Item = NodeId> {
         let nodes = self.workers();
         let serving = nodes.filter(|(id, node)| match node.dead {
-            true => self.is_back(**id),
+            true => self.is_reporting_again(**id),
             false => !self.inventory.is_silent(**id, self.now),
         });
         serving.map(|(id, _)| *id)
@@ -312,7 +320,7 @@ impl View<'_> {
 
     /// Whether a dead node is reporting again. Its proxy may have kept serving with old tables, so it counts from its
     /// first report, before the state records its return.
-    fn is_back(&self, node: NodeId) -> bool {
+    fn is_reporting_again(&self, node: NodeId) -> bool {
         self.inventory.heard(node).is_some() && !self.inventory.is_silent(node, self.now)
     }
 }
@@ -334,22 +342,22 @@ mod tests {
     }
 
     /// A leader's inventory that is fed with proxy counters.
-    struct Counting {
+    struct Fixture {
         inventory: Inventory,
         now: Timestamp,
     }
 
-    impl Counting {
-        fn new() -> Counting {
-            Counting { inventory: Inventory::new(T), now: T }
+    impl Fixture {
+        fn new() -> Fixture {
+            Fixture { inventory: Inventory::new(T), now: T }
         }
 
         /// Reports that a node's proxy, started `started` seconds after [`T`], has served `requests` requests.
-        fn hear(&mut self, node: NodeId, started: u64, requests: u64) -> &mut Counting {
-            self.hear_with(node, started, requests, 0)
+        fn report(&mut self, node: NodeId, started: u64, requests: u64) -> &mut Fixture {
+            self.report_with_gaps(node, started, requests, 0)
         }
 
-        fn hear_with(&mut self, node: NodeId, started: u64, requests: u64, gaps: u64) -> &mut Counting {
+        fn report_with_gaps(&mut self, node: NodeId, started: u64, requests: u64, gaps: u64) -> &mut Fixture {
             let counters = Counters { requests, ..Counters::default() };
             let service = ServiceTraffic { revisions: BTreeMap::from([(Revision(1), counters)]), ..Default::default() };
             let started = T + Duration::from_secs(started);
@@ -359,103 +367,105 @@ mod tests {
             self
         }
 
-        fn wait(&mut self, seconds: u64) -> &mut Counting {
+        fn wait(&mut self, seconds: u64) -> &mut Fixture {
             self.now = self.now + Duration::from_secs(seconds);
             self
         }
 
-        fn with<R>(&self, look: impl FnOnce(View<'_>) -> R) -> R {
-            let (state, sent, recent) = (State::default(), BTreeMap::new(), BTreeMap::new());
-            look(View { state: &state, inventory: &self.inventory, sent: &sent, recent: &recent, now: self.now })
+        fn with_view<R>(&self, query: impl FnOnce(View<'_>) -> R) -> R {
+            let state = State::default();
+            let sent = BTreeMap::new();
+            let recent = BTreeMap::new();
+            query(View { state: &state, inventory: &self.inventory, sent: &sent, recent: &recent, now: self.now })
         }
 
         fn tally(&self) -> (TrafficBaseline, Timestamp) {
-            self.with(|view| (view.tally(&web()), view.counted_at()))
+            self.with_view(|view| (view.tally(&web()), view.counted_at()))
         }
 
         /// The requests since the tally, and whether the count is exact.
         fn since(&self, (tally, at): &(TrafficBaseline, Timestamp)) -> (u64, &'static str) {
-            let counted = self.with(|view| view.counted_since(&web(), tally, *at));
+            let counted = self.with_view(|view| view.counted_since(&web(), tally, *at));
             (counted.counters.requests, if counted.at_least { "at least" } else { "exactly" })
         }
     }
 
     #[test]
-    fn what_is_counted_between_two_moments_is_exact_while_no_proxy_restarts() {
-        let mut counting = Counting::new();
-        let before = counting.hear(N1, 0, 100).hear(N2, 0, 10).wait(5).tally();
-        assert_eq!(counting.hear(N1, 0, 150).hear(N2, 0, 11).since(&before), (51, "exactly"));
+    fn a_count_is_exact_while_no_proxy_restarts() {
+        let mut fixture = Fixture::new();
+        let before = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).tally();
+        assert_eq!(fixture.report(N1, 0, 150).report(N2, 0, 11).since(&before), (51, "exactly"));
     }
 
     #[test]
-    fn a_proxy_that_restarts_takes_nothing_from_what_was_counted() {
-        let mut counting = Counting::new();
-        let before = counting.hear(N1, 0, 100).hear(N2, 0, 10).wait(5).tally();
-        counting.hear(N1, 0, 150).wait(5);
-        assert_eq!(counting.hear(N1, 8, 3).hear(N2, 0, 20).since(&before), (50 + 3 + 10, "at least"));
+    fn a_proxy_restart_loses_no_reported_requests() {
+        let mut fixture = Fixture::new();
+        let before = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).tally();
+        fixture.report(N1, 0, 150).wait(5);
+        assert_eq!(fixture.report(N1, 8, 3).report(N2, 0, 20).since(&before), (50 + 3 + 10, "at least"));
         // The count is higher than before the restart, so no decrease reveals the restart.
-        assert_eq!(counting.hear(N1, 8, 700).since(&before), (50 + 700 + 10, "at least"));
-        assert_eq!(counting.wait(1).hear(N1, 11, 1).hear(N2, 0, 20).since(&before), (50 + 700 + 1 + 10, "at least"));
+        assert_eq!(fixture.report(N1, 8, 700).since(&before), (50 + 700 + 10, "at least"));
+        assert_eq!(fixture.wait(1).report(N1, 11, 1).report(N2, 0, 20).since(&before), (50 + 700 + 1 + 10, "at least"));
         // Between two later moments nothing was restarted.
-        let later = counting.tally();
-        assert_eq!(counting.hear(N1, 11, 5).since(&later), (4, "exactly"));
+        let later = fixture.tally();
+        assert_eq!(fixture.report(N1, 11, 5).since(&later), (4, "exactly"));
     }
 
     #[test]
-    fn another_leader_goes_on_counting_where_the_one_before_began() {
-        let before = Counting::new().hear(N1, 0, 100).hear(N2, 0, 10).wait(5).tally();
-        let mut counting = Counting::new();
-        assert_eq!(counting.wait(6).hear(N1, 0, 130).hear(N2, 0, 12).since(&before), (32, "exactly"));
+    fn a_new_leader_counts_from_the_baseline_of_its_predecessor() {
+        let before = Fixture::new().report(N1, 0, 100).report(N2, 0, 10).wait(5).tally();
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.wait(6).report(N1, 0, 130).report(N2, 0, 12).since(&before), (32, "exactly"));
         // The current leader never receives the counts of n1's proxy from before its restart.
-        let mut counting = Counting::new();
-        assert_eq!(counting.wait(6).hear(N1, 6, 400).hear(N2, 0, 12).since(&before), (402, "at least"));
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.wait(6).report(N1, 6, 400).report(N2, 0, 12).since(&before), (402, "at least"));
         // n2 has not reported yet.
-        let mut counting = Counting::new();
-        assert_eq!(counting.wait(6).hear(N1, 0, 130).since(&before), (30, "at least"));
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.wait(6).report(N1, 0, 130).since(&before), (30, "at least"));
     }
 
     #[test]
-    fn a_proxy_that_is_killed_while_it_hands_over_leaves_the_least() {
-        let mut counting = Counting::new();
-        let before = counting.hear_with(N1, 0, 100, 1).wait(5).tally();
-        assert_eq!(counting.hear_with(N1, 0, 150, 1).since(&before), (50, "exactly"));
-        assert_eq!(counting.hear_with(N1, 0, 170, 2).since(&before), (70, "at least"));
+    fn a_proxy_killed_during_a_handover_makes_the_count_a_lower_bound() {
+        let mut fixture = Fixture::new();
+        let before = fixture.report_with_gaps(N1, 0, 100, 1).wait(5).tally();
+        assert_eq!(fixture.report_with_gaps(N1, 0, 150, 1).since(&before), (50, "exactly"));
+        assert_eq!(fixture.report_with_gaps(N1, 0, 170, 2).since(&before), (70, "at least"));
         // A successor reported its counts and then exited, losing them.
-        assert_eq!(counting.hear_with(N1, 0, 90, 2).since(&before), (0, "at least"));
+        assert_eq!(fixture.report_with_gaps(N1, 0, 90, 2).since(&before), (0, "at least"));
     }
 
     #[test]
-    fn what_a_node_counted_before_it_was_first_heard_is_not_of_this_rollout() {
-        let mut counting = Counting::new();
-        let before = counting.wait(5).hear(N1, 0, 100).tally();
-        assert_eq!(counting.hear(N1, 0, 101).hear(N2, 0, 9_000).since(&before), (1, "at least"));
-        let mut counting = Counting::new();
-        let before = counting.wait(5).hear(N1, 0, 100).tally();
-        assert_eq!(counting.hear(N1, 0, 101).hear(N2, 7, 20).since(&before), (21, "exactly"));
+    fn requests_before_the_first_report_of_a_node_are_not_counted() {
+        let mut fixture = Fixture::new();
+        let before = fixture.wait(5).report(N1, 0, 100).tally();
+        assert_eq!(fixture.report(N1, 0, 101).report(N2, 0, 9_000).since(&before), (1, "at least"));
+        let mut fixture = Fixture::new();
+        let before = fixture.wait(5).report(N1, 0, 100).tally();
+        assert_eq!(fixture.report(N1, 0, 101).report(N2, 7, 20).since(&before), (21, "exactly"));
     }
 
     #[test]
-    fn counted_from_reports_is_what_is_counted_from_a_tally() {
-        for what in ["nothing", "a request", "a restart", "a gap", "silence", "another node"] {
-            let mut counting = Counting::new();
-            let (tally, at) = counting.hear(N1, 0, 100).hear(N2, 0, 10).wait(5).tally();
+    fn counting_from_reports_equals_counting_from_a_tally() {
+        for scenario in ["nothing", "a request", "a restart", "a gap", "silence", "another node"] {
+            let mut fixture = Fixture::new();
+            let (tally, at) = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).tally();
             let reports: BTreeMap<_, _> =
-                counting.inventory.reports().map(|(node, seen)| (node, Arc::clone(seen))).collect();
-            counting.wait(1);
+                fixture.inventory.reports().map(|(node, observed)| (node, Arc::clone(observed))).collect();
+            fixture.wait(1);
             // The next report of N1 shares all counters with the previous one.
-            let next = counting.inventory.observed(N1).unwrap().clone();
-            counting.inventory.record(N1, next, counting.now);
-            match what {
-                "a request" => _ = counting.hear(N2, 0, 11),
-                "a restart" => _ = counting.hear(N2, 6, 3),
-                "a gap" => _ = counting.hear_with(N2, 0, 10, 1),
-                "silence" => _ = counting.wait(60),
-                "another node" => _ = counting.hear(NodeId(3), 6, 1),
+            let next = fixture.inventory.observed(N1).unwrap().clone();
+            fixture.inventory.record(N1, next, fixture.now);
+            match scenario {
+                "a request" => _ = fixture.report(N2, 0, 11),
+                "a restart" => _ = fixture.report(N2, 6, 3),
+                "a gap" => _ = fixture.report_with_gaps(N2, 0, 10, 1),
+                "silence" => _ = fixture.wait(60),
+                "another node" => _ = fixture.report(NodeId(3), 6, 1),
                 _ => {}
             }
-            let by_tally = counting.with(|view| view.counted_since(&web(), &tally, at));
-            let by_reports = counting.with(|view| view.counted_since_reports(&web(), &reports, at));
-            assert_eq!(by_reports, by_tally, "{what}");
+            let by_tally = fixture.with_view(|view| view.counted_since(&web(), &tally, at));
+            let by_reports = fixture.with_view(|view| view.counted_since_reports(&web(), &reports, at));
+            assert_eq!(by_reports, by_tally, "{scenario}");
         }
     }
 }

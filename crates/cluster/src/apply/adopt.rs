@@ -1,6 +1,7 @@
 //! Applies the leader's plans. Each step fully specifies its change, so this module makes no decisions.
 
 use std::collections::BTreeMap;
+use std::mem::discriminant;
 use std::time::Duration;
 
 use orca_model::autoscale::{Autoscaled, ReplicaLoad, ScalingChange};
@@ -26,7 +27,7 @@ use super::Change;
 /// Receipts kept for each service.
 const RECEIPTS_KEPT: usize = 50;
 /// How often to report a schedule whose outcome does not change.
-const ALIKE_TOLD_EVERY: Duration = Duration::from_secs(60 * 60);
+const REPEATED_OUTCOME_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 impl Change<'_> {
     pub(super) fn adopt(
@@ -39,15 +40,15 @@ impl Change<'_> {
             return Err(Refusal::Moved { planned: parent, now: self.state.generation });
         }
         for step in steps {
-            let named = cfg!(debug_assertions).then(|| step.clone());
-            let taken = self.take(step);
-            debug_assert!(taken.is_some(), "this step names what its parent does not have: {named:?}");
+            let description = cfg!(debug_assertions).then(|| step.clone());
+            let result = self.apply_step(step);
+            debug_assert!(result.is_some(), "this step names what its parent does not have: {description:?}");
         }
         self.announce(announcements)
     }
 
     /// Returns `None` and changes nothing if the step refers to a missing object, which is a planner bug.
-    fn take(&mut self, step: Step) -> Option<()> {
+    fn apply_step(&mut self, step: Step) -> Option<()> {
         match step {
             Step::Place { service, node } => self.place(&service, node, PlacementState::Serve),
             Step::Prepare { service, node } => self.place(&service, node, PlacementState::Prepare),
@@ -56,43 +57,45 @@ impl Change<'_> {
             Step::Autoscale { service, replicas, load } => self.autoscale(&service, replicas, load),
             Step::Start { replica } => self.start(replica),
             Step::Erase { service, node } => self.erase(&service, node),
-            Step::Volume { volume, step } => self.take_volume_step(&volume, step),
+            Step::Volume { volume, step } => self.apply_volume_step(&volume, step),
             Step::Drain { replica } => self.drain(replica),
             Step::Stop { replica, erase } => self.stop(replica, erase),
-            Step::Cut { replica, connections } => self.cut(replica, connections),
+            Step::Cut { replica, connections } => self.record_cut_connections(replica, connections),
             Step::StartMove { service, replica } => self.start_move(&service, replica),
             Step::EndMove { service, replica, failure } => self.end_move(&service, replica, failure),
             Step::Forget { replica } => self.forget(replica),
-            Step::Begin { service, baseline } => self.begin_from(&service, baseline),
-            Step::Pin { service, revision, digest } => self.pin(&service, revision, &digest),
+            Step::Begin { service, baseline } => self.record_baseline(&service, baseline),
+            Step::Pin { service, revision, digest } => self.pin_digest(&service, revision, &digest),
             Step::StartVerification { service, verification } => self.start_verification(&service, verification),
             Step::PassVerification { service } => self.pass_verification(&service),
-            Step::Try { service, trial } => self.try_out(&service, trial),
-            Step::Promote { service, because } => self.promote_because(&service, &because),
-            Step::GiveUp { service, failure, receipt } => self.give_up(&service, failure, receipt),
+            Step::Try { service, trial } => self.start_trial(&service, trial),
+            Step::Promote { service, because } => self.promote_automatically(&service, &because),
+            Step::GiveUp { service, failure, receipt } => self.abort_rollout(&service, failure, receipt),
             Step::Settle { service, receipt } => self.settle(&service, *receipt),
-            Step::Complete { service, revision, after } => self.complete(&service, revision, after),
+            Step::Complete { service, revision, after } => self.complete_receipt(&service, revision, after),
             Step::Recover { service } => self.recover(&service),
-            Step::Down { service } => self.note_down(&service, true),
-            Step::Up { service } => self.note_down(&service, false),
-            Step::Schedule { service, next } => self.schedule(&service, next),
-            Step::Reset { service, cron, next } => self.reset(&service, &cron, next),
-            Step::Run { service, cron, due, replica, next } => self.run(&service, &cron, Run { due, replica }, next),
-            Step::Ran { service, cron, due, ending } => self.ran(&service, &cron, due, ending),
-            Step::Skip { service, cron, due, reason, next } => self.skip(&service, &cron, due, reason, next),
+            Step::Down { service } => self.set_down(&service, true),
+            Step::Up { service } => self.set_down(&service, false),
+            Step::Schedule { service, next } => self.set_schedules(&service, next),
+            Step::Reset { service, cron, next } => self.reset_schedule(&service, &cron, next),
+            Step::Run { service, cron, due, replica, next } => {
+                self.start_run(&service, &cron, Run { due, replica }, next)
+            }
+            Step::Ran { service, cron, due, ending } => self.finish_run(&service, &cron, due, ending),
+            Step::Skip { service, cron, due, reason, next } => self.skip_run(&service, &cron, due, reason, next),
             Step::AddAttempt { service, purpose, tries } => self.add_attempt(&service, purpose, tries),
             Step::RunDue { service, cron, due, next } => self.run_due(&service, &cron, due, next),
             Step::PlaceAttempt { service, number, node } => self.place_attempt(&service, number, node),
             Step::CancelAttempt { service, number, cancelled } => self.cancel_attempt(&service, number, cancelled),
             Step::EndAttempt { service, number, result } => self.end_attempt(&service, number, result),
-            Step::Clock { ahead, set } => self.clock(ahead, set),
-            Step::Route { route, service } => self.route(route, service),
+            Step::Clock { ahead, set } => self.set_clock(ahead, set),
+            Step::Route { route, service } => self.set_route(route, service),
             Step::Delete { service } => self.delete(&service),
             Step::AnnouncePreview { project } => self.announce_preview(&project),
             Step::EndPreview { project } => self.end_preview(&project),
             Step::ForgetPreview { project } => self.forget_preview(&project),
-            Step::Bury { node } => self.bury(node),
-            Step::Revive { node } => self.revive(node),
+            Step::Bury { node } => self.mark_dead(node),
+            Step::Revive { node } => self.mark_alive(node),
             Step::SetTunnelKey { node, key } => self.set_tunnel_key(node, key),
             Step::Remove { node } => self.remove_node(node).ok().map(|_| ()),
         }
@@ -119,7 +122,7 @@ impl Change<'_> {
     fn place_revision(&mut self, service: &ServiceName, revision: Revision, node: NodeId, state: PlacementState) {
         let replica = self.new_replica(service, revision, node, state);
         let name = self.state.node_name(node);
-        self.say(EventKind::RolloutStep, Some(service), format!("{replica} ({revision}) placed on {name}"));
+        self.emit(EventKind::RolloutStep, Some(service), format!("{replica} ({revision}) placed on {name}"));
     }
 
     fn assign_gpus(&mut self, gpus: Vec<GpuId>) -> Option<()> {
@@ -133,7 +136,7 @@ impl Change<'_> {
         let deployed = self.deployed(service)?;
         let change = ScalingChange { at, from: deployed.wanted(), to: replicas, load };
         deployed.autoscaled = Some(Autoscaled { replicas, last_change: Some(change) });
-        self.say(EventKind::Scaled, Some(service), change.to_string());
+        self.emit(EventKind::Scaled, Some(service), change.to_string());
         Some(())
     }
 
@@ -142,8 +145,9 @@ impl Change<'_> {
         placement.state = PlacementState::Serve;
         // The readiness timeout starts here.
         placement.since = self.at;
-        let (service, revision) = (placement.service.clone(), placement.revision);
-        self.say(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is starting"));
+        let service = placement.service.clone();
+        let revision = placement.revision;
+        self.emit(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is starting"));
         Some(())
     }
 
@@ -153,7 +157,7 @@ impl Change<'_> {
         let revision = deployed.template();
         let replica = self.new_replica(service, revision, node, PlacementState::Stop { erase: true });
         let name = self.state.node_name(node);
-        self.say(
+        self.emit(
             EventKind::RolloutStep,
             Some(service),
             format!("{replica} is erasing the service's volumes on {name}"),
@@ -186,10 +190,12 @@ impl Change<'_> {
             && others().all(|(_, other)| other.state != PlacementState::Serve);
         let placement = self.state.placements.get_mut(&replica)?;
         let deployed = self.state.services.get_mut(&placement.service)?;
+
         // The generation that this command produces. Tables built from it no longer list the replica.
         let since = Generation(self.state.generation.0 + 1);
         placement.state = PlacementState::Drain { since, at: self.at };
-        let (service, revision) = (placement.service.clone(), placement.revision);
+        let service = placement.service.clone();
+        let revision = placement.revision;
         let template = deployed.template();
         let is_swapped = deployed.spec().is_swapped() || has_exclusive_data || yields_last_gpus;
         if let Some(rollout) = deployed.rollout.as_mut().filter(|_| is_swapped && revision != template) {
@@ -201,8 +207,9 @@ impl Change<'_> {
         {
             rollout.replaced += 1;
         }
+
         self.hold_for_waiting_writers(&service);
-        self.say(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is draining"));
+        self.emit(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is draining"));
         Some(())
     }
 
@@ -216,23 +223,23 @@ impl Change<'_> {
         Some(())
     }
 
-    fn cut(&mut self, replica: ReplicaId, connections: u32) -> Option<()> {
+    fn record_cut_connections(&mut self, replica: ReplicaId, connections: u32) -> Option<()> {
         let service = self.state.placements.get(&replica)?.service.clone();
         if let Some(rollout) = self.rollout(&service) {
             rollout.cut = rollout.cut.saturating_add(connections.into());
         }
         let text = format!("{replica} is stopped with {}", count(connections, "open connection"));
-        self.say(EventKind::RolloutStep, Some(&service), text);
+        self.emit(EventKind::RolloutStep, Some(&service), text);
         Some(())
     }
 
     fn forget(&mut self, replica: ReplicaId) -> Option<()> {
         let placement = self.state.placements.remove(&replica)?;
-        self.say(EventKind::RolloutStep, Some(&placement.service), format!("{replica} was removed"));
+        self.emit(EventKind::RolloutStep, Some(&placement.service), format!("{replica} was removed"));
         Some(())
     }
 
-    fn begin_from(&mut self, service: &ServiceName, baseline: Baseline) -> Option<()> {
+    fn record_baseline(&mut self, service: &ServiceName, baseline: Baseline) -> Option<()> {
         let rollout = self.rollout(service)?;
         if rollout.baseline.replace(baseline).is_some() {
             return Some(());
@@ -241,11 +248,11 @@ impl Change<'_> {
             Some(from) => format!("rollout from {from} to {} started", rollout.to),
             None => format!("rollout of {} started", rollout.to),
         };
-        self.say(EventKind::RolloutStarted, Some(service), text);
+        self.emit(EventKind::RolloutStarted, Some(service), text);
         Some(())
     }
 
-    fn pin(&mut self, service: &ServiceName, revision: Revision, digest: &str) -> Option<()> {
+    fn pin_digest(&mut self, service: &ServiceName, revision: Revision, digest: &str) -> Option<()> {
         let deployed = self.deployed(service)?;
         for record in deployed.revisions.values_mut().filter(|record| record.template == revision) {
             record.digest = Some(digest.to_owned());
@@ -267,19 +274,24 @@ impl Change<'_> {
         Some(())
     }
 
-    fn try_out(&mut self, service: &ServiceName, trial: Trial) -> Option<()> {
+    fn start_trial(&mut self, service: &ServiceName, trial: Trial) -> Option<()> {
         self.rollout(service)?.trial = Some(trial);
         Some(())
     }
 
-    fn promote_because(&mut self, service: &ServiceName, because: &str) -> Option<()> {
-        let text = format!("{} promoted: {because}", self.rollout(service)?.to);
+    fn promote_automatically(&mut self, service: &ServiceName, reason: &str) -> Option<()> {
+        let text = format!("{} promoted: {reason}", self.rollout(service)?.to);
         self.set_promoted(service);
-        self.say(EventKind::Promoted, Some(service), text);
+        self.emit(EventKind::Promoted, Some(service), text);
         Some(())
     }
 
-    fn give_up(&mut self, service: &ServiceName, failure: RolloutFailure, receipt: Option<Box<Receipt>>) -> Option<()> {
+    fn abort_rollout(
+        &mut self,
+        service: &ServiceName,
+        failure: RolloutFailure,
+        receipt: Option<Box<Receipt>>,
+    ) -> Option<()> {
         let deployed = self.deployed(service)?;
         let target = deployed.target;
         let text = match receipt {
@@ -292,11 +304,12 @@ impl Change<'_> {
             }
             None => {
                 let text = format!("{target} was abandoned: {}", failure.cause);
-                self.turn_back(service, failure);
+                self.start_rollback(service, failure);
                 text
             }
         };
-        self.say(EventKind::RolloutFailed, Some(service), text);
+
+        self.emit(EventKind::RolloutFailed, Some(service), text);
         Some(())
     }
 
@@ -304,7 +317,8 @@ impl Change<'_> {
         let reports_errors = self.state.version >= ClusterVersion::V3 && receipt.failed_requests() > 0;
         let deployed = self.deployed(service)?;
         deployed.rollout = None;
-        let (revision, target) = (receipt.revision, deployed.target);
+        let revision = receipt.revision;
+        let target = deployed.target;
         let (kind, text) = match receipt.outcome {
             // A revision that has never had a ready replica is not a rollback target. It is evaluated when it starts.
             Outcome::Done if deployed.wanted() == 0 && !deployed.is_proven() && deployed.spec().job.is_none() => {
@@ -312,8 +326,8 @@ impl Change<'_> {
             }
             Outcome::Done => {
                 deployed.settled = Some(revision);
-                let does = if deployed.spec().job.is_some() { "will be used for the next run" } else { "is serving" };
-                let mut text = format!("{revision} {does}");
+                let status = if deployed.spec().job.is_some() { "will be used for the next run" } else { "is serving" };
+                let mut text = format!("{revision} {status}");
                 if reports_errors {
                     text += &format!(", but {} failed during the rollout", count(receipt.failed_requests(), "request"));
                 }
@@ -325,13 +339,14 @@ impl Change<'_> {
                 (EventKind::RolloutFailed, text)
             }
         };
+
         keep_receipt(deployed, receipt);
         self.forget_old_revisions(service);
-        self.say(kind, Some(service), text);
+        self.emit(kind, Some(service), text);
         Some(())
     }
 
-    fn complete(&mut self, service: &ServiceName, revision: Revision, after: Window) -> Option<()> {
+    fn complete_receipt(&mut self, service: &ServiceName, revision: Revision, after: Window) -> Option<()> {
         let receipt = self.deployed(service)?.receipts.iter_mut().rev().find(|receipt| receipt.revision == revision)?;
         receipt.after = Some(after);
         receipt.tally = TrafficBaseline::default();
@@ -341,21 +356,21 @@ impl Change<'_> {
     fn recover(&mut self, service: &ServiceName) -> Option<()> {
         let deployed = self.deployed(service)?;
         deployed.settled = Some(deployed.target);
-        self.say(EventKind::ReplicaRecovered, Some(service), "became ready after its rollout failed".to_owned());
+        self.emit(EventKind::ReplicaRecovered, Some(service), "became ready after its rollout failed".to_owned());
         Some(())
     }
 
-    fn note_down(&mut self, service: &ServiceName, down: bool) -> Option<()> {
+    fn set_down(&mut self, service: &ServiceName, down: bool) -> Option<()> {
         self.deployed(service)?.down = down;
         let (kind, text) = match down {
             true => (EventKind::ServiceDown, "no replica has been ready for a minute"),
             false => (EventKind::ServiceRecovered, "a replica has been ready again for a minute"),
         };
-        self.say(kind, Some(service), text.to_owned());
+        self.emit(kind, Some(service), text.to_owned());
         Some(())
     }
 
-    fn schedule(&mut self, service: &ServiceName, next: BTreeMap<String, Option<Timestamp>>) -> Option<()> {
+    fn set_schedules(&mut self, service: &ServiceName, next: BTreeMap<String, Option<Timestamp>>) -> Option<()> {
         let deployed = self.deployed(service)?;
         deployed.schedules.retain(|cron, record| next.contains_key(cron) || record.run.is_some());
         for (cron, record) in &mut deployed.schedules {
@@ -370,42 +385,42 @@ impl Change<'_> {
         Some(())
     }
 
-    fn clock(&mut self, ahead: i64, set: Option<(Timestamp, Timestamp)>) -> Option<()> {
+    fn set_clock(&mut self, ahead: i64, set: Option<(Timestamp, Timestamp)>) -> Option<()> {
         self.state.clock_ahead = ahead;
         if let Some((from, to)) = set {
-            let way = if to > from { "forward" } else { "back" };
+            let direction = if to > from { "forward" } else { "back" };
             let text = format!(
-                "the clock of this server was set {way}, from {} to {}; deadlines are not affected",
+                "the clock of this server was set {direction}, from {} to {}; deadlines are not affected",
                 from.to_minute(),
                 to.to_minute()
             );
-            self.say(EventKind::ClockSet, None, text);
+            self.emit(EventKind::ClockSet, None, text);
         }
         Some(())
     }
 
-    fn reset(&mut self, service: &ServiceName, cron: &str, next: Timestamp) -> Option<()> {
+    fn reset_schedule(&mut self, service: &ServiceName, cron: &str, next: Timestamp) -> Option<()> {
         let record = self.schedule_record(service, cron)?;
         record.decided = record.decided.max(record.next);
         record.next = Some(next);
         let text = format!("`{cron}`: the clock was set back; the next run is due at {}", next.to_minute());
-        self.say(EventKind::ScheduleSkipped, Some(service), text);
+        self.emit(EventKind::ScheduleSkipped, Some(service), text);
         Some(())
     }
 
-    fn run(&mut self, service: &ServiceName, cron: &str, run: Run, next: Option<Timestamp>) -> Option<()> {
+    fn start_run(&mut self, service: &ServiceName, cron: &str, run: Run, next: Option<Timestamp>) -> Option<()> {
         let record = self.schedule_record(service, cron)?;
         record.next = next;
         record.run = Some(run);
         Some(())
     }
 
-    fn ran(&mut self, service: &ServiceName, cron: &str, due: Timestamp, ending: RunOutcome) -> Option<()> {
+    fn finish_run(&mut self, service: &ServiceName, cron: &str, due: Timestamp, ending: RunOutcome) -> Option<()> {
         let replica = self.schedule_record(service, cron)?.run.take().map(|run| run.replica);
-        self.ended(service, cron, LastRun { due, replica, ending })
+        self.record_run_outcome(service, cron, LastRun { due, replica, ending })
     }
 
-    fn skip(
+    fn skip_run(
         &mut self,
         service: &ServiceName,
         cron: &str,
@@ -414,55 +429,58 @@ impl Change<'_> {
         next: Option<Timestamp>,
     ) -> Option<()> {
         self.schedule_record(service, cron)?.next = next;
-        self.ended(service, cron, LastRun { due, replica: None, ending: RunOutcome::Skipped { reason } })
+        self.record_run_outcome(service, cron, LastRun { due, replica: None, ending: RunOutcome::Skipped { reason } })
     }
 
     /// Records and reports the outcome of a run. A repeated outcome is reported only periodically, so that a job that
     /// runs every minute does not flood the history.
-    fn ended(&mut self, service: &ServiceName, cron: &str, last: LastRun) -> Option<()> {
+    fn record_run_outcome(&mut self, service: &ServiceName, cron: &str, last: LastRun) -> Option<()> {
         let at = self.at;
         let record = self.schedule_record(service, cron)?;
-        let way = |ending: &RunOutcome| std::mem::discriminant(ending);
-        let alike = record.last.as_ref().is_some_and(|before| way(&before.ending) == way(&last.ending));
+
+        let is_repeated =
+            record.last.as_ref().is_some_and(|before| discriminant(&before.ending) == discriminant(&last.ending));
         let LastRun { due, replica, ending } = &last;
-        let on = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
-        let (kind, what) = match ending {
-            RunOutcome::Done => (EventKind::ScheduleRan, format!("ran{on}")),
-            RunOutcome::Failed { reason } => (EventKind::ScheduleFailed, format!("failed{on}: {reason}")),
+        let on_replica = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
+        let (kind, summary) = match ending {
+            RunOutcome::Done => (EventKind::ScheduleRan, format!("ran{on_replica}")),
+            RunOutcome::Failed { reason } => (EventKind::ScheduleFailed, format!("failed{on_replica}: {reason}")),
             RunOutcome::Skipped { reason } => (EventKind::ScheduleSkipped, format!("skipped: {reason}")),
             RunOutcome::Unknown { reason } => {
-                (EventKind::ScheduleFailed, format!("may have started{on}; its result is unknown: {reason}"))
+                (EventKind::ScheduleFailed, format!("may have started{on_replica}; its result is unknown: {reason}"))
             }
         };
-        let mut text = format!("`{cron}` due at {}: {what}", due.to_minute());
+        let mut text = format!("`{cron}` due at {}: {summary}", due.to_minute());
         record.last = Some(last);
-        if alike && at.since(record.told) < ALIKE_TOLD_EVERY {
+        if is_repeated && at.since(record.told) < REPEATED_OUTCOME_INTERVAL {
             record.untold += 1;
             return Some(());
         }
         record.told = at;
         match std::mem::take(&mut record.untold) {
             0 => {}
-            untold if alike => text.push_str(&format!(" ({untold} earlier runs had the same result)")),
-            untold => text.push_str(&format!(" ({untold} earlier runs had a different result)")),
+            unreported if is_repeated => text.push_str(&format!(" ({unreported} earlier runs had the same result)")),
+            unreported => text.push_str(&format!(" ({unreported} earlier runs had a different result)")),
         }
-        self.say(kind, Some(service), text);
+        self.emit(kind, Some(service), text);
         Some(())
     }
 
-    fn route(&mut self, route: RouteKey, service: Option<ServiceName>) -> Option<()> {
+    fn set_route(&mut self, route: RouteKey, service: Option<ServiceName>) -> Option<()> {
         let before = match &service {
             Some(to) => self.state.routes.insert(route.clone(), to.clone()),
             // The route may just have been deleted along with its holder.
             None => self.state.routes.remove(&route),
         };
+
         if let (Some(from), Some(to)) = (before, service) {
-            self.say(
+            self.emit(
                 EventKind::RolloutStep,
                 Some(&to),
                 format!("{} now routes to this service instead of {from}", route.0),
             );
         }
+
         Some(())
     }
 
@@ -476,23 +494,23 @@ impl Change<'_> {
         self.remember_mounts(service);
         self.state.services.remove(service).then_some(())?;
         self.state.routes.retain(|_, holder| holder != service);
-        self.say(EventKind::ServiceRemoved, Some(service), "gone".to_owned());
+        self.emit(EventKind::ServiceRemoved, Some(service), "gone".to_owned());
         Some(())
     }
 
-    fn bury(&mut self, node: NodeId) -> Option<()> {
+    fn mark_dead(&mut self, node: NodeId) -> Option<()> {
         let record = self.state.nodes.get_mut(&node)?;
         record.dead = true;
         let text = format!("{} is unreachable; its replicas are being rescheduled", record.name);
-        self.say(EventKind::NodeDead, None, text);
+        self.emit(EventKind::NodeDead, None, text);
         Some(())
     }
 
-    fn revive(&mut self, node: NodeId) -> Option<()> {
+    fn mark_alive(&mut self, node: NodeId) -> Option<()> {
         let record = self.state.nodes.get_mut(&node)?;
         record.dead = false;
         let text = format!("{} is reachable again", record.name);
-        self.say(EventKind::NodeAlive, None, text);
+        self.emit(EventKind::NodeAlive, None, text);
         Some(())
     }
 
@@ -532,7 +550,7 @@ mod tests {
     use crate::apply::service::tests::apply;
 
     #[test]
-    fn a_route_that_changes_hands_is_told_of_as_it_is_written() {
+    fn a_route_that_moves_to_another_service_is_reported_as_written() {
         let mut state = State::default();
         let route = RouteKey(Route { host: Host::Any, path: "/x".to_owned() });
         for service in ["shop/old", "shop/new"] {
@@ -541,7 +559,7 @@ mod tests {
             let applied = apply(&mut state, Command::Adopt { parent, steps, announcements: Vec::new() });
             assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
         }
-        let told: Vec<&str> = state.events.iter().map(|event| event.text.as_str()).collect();
-        assert_eq!(told, ["/x/* now routes to this service instead of shop/old"]);
+        let events: Vec<&str> = state.events.iter().map(|event| event.text.as_str()).collect();
+        assert_eq!(events, ["/x/* now routes to this service instead of shop/old"]);
     }
 }

@@ -9,15 +9,15 @@ use super::Change;
 
 const STATE: &str = "the cluster state";
 
-fn drilled(what: &str, drill: &Drill) -> (EventKind, String) {
+fn drill_event(subject: &str, drill: &Drill) -> (EventKind, String) {
     match drill {
-        Drill { why: Some(why), .. } => {
-            (EventKind::BackupFailed, format!("the backup of {what} cannot be restored: {why}"))
+        Drill { why: Some(reason), .. } => {
+            (EventKind::BackupFailed, format!("the backup of {subject} cannot be restored: {reason}"))
         }
         Drill { snapshot, took_ms, .. } => {
-            let made = snapshot.as_ref().map_or_else(String::new, |(_, at)| at.to_minute());
+            let created_at = snapshot.as_ref().map_or_else(String::new, |(_, at)| at.to_minute());
             let secs = took_ms.div_ceil(1000);
-            (EventKind::BackupDrilled, format!("{what} is restorable as of {made}; restoring took {secs} s"))
+            (EventKind::BackupDrilled, format!("{subject} is restorable as of {created_at}; restoring took {secs} s"))
         }
     }
 }
@@ -32,31 +32,33 @@ impl Change<'_> {
             BackupUpdate::Stopping(services) => backups.stopped = services,
             BackupUpdate::Resume => self.resume_restored(),
             BackupUpdate::Key(key) => backups.key = Some(key),
-            BackupUpdate::Begin { what, at } => _ = backups.begun.insert(what, at),
+            BackupUpdate::Begin { what: task, at } => _ = backups.begun.insert(task, at),
             BackupUpdate::Made(mut snapshot) => {
-                snapshot.why = snapshot.why.map(|why| why.chars().take(WHY_LENGTH_MAX).collect());
+                snapshot.why = snapshot.why.as_deref().map(truncate_reason);
                 let text = format!("{} backed up as {}, {}", snapshot.volume, snapshot.short_id(), snapshot.manner());
                 let record = backups.volumes.entry(snapshot.volume.clone()).or_default();
-                (record.last, record.failure, record.lost) = (Some(snapshot), None, false);
-                self.say(EventKind::BackupMade, None, text);
+                record.last = Some(snapshot);
+                record.failure = None;
+                record.lost = false;
+                self.emit(EventKind::BackupMade, None, text);
             }
-            BackupUpdate::Failed { volume, why } => {
-                let why: String = why.chars().take(WHY_LENGTH_MAX).collect();
-                let text = format!("{volume} was not backed up: {why}");
-                backups.volumes.entry(volume).or_default().failure = Some(BackupFailure { at: now, why });
-                self.say(EventKind::BackupFailed, None, text);
+            BackupUpdate::Failed { volume, why: reason } => {
+                let reason = truncate_reason(&reason);
+                let text = format!("{volume} was not backed up: {reason}");
+                backups.volumes.entry(volume).or_default().failure = Some(BackupFailure { at: now, why: reason });
+                self.emit(EventKind::BackupFailed, None, text);
             }
             BackupUpdate::Drilled { volume, mut drill } => {
-                if let Some(why) = &mut drill.why {
-                    *why = why.chars().take(WHY_LENGTH_MAX).collect();
+                if let Some(reason) = &mut drill.why {
+                    *reason = truncate_reason(reason);
                 }
-                let (kind, text) = drilled(&volume.to_string(), &drill);
+                let (kind, text) = drill_event(&volume.to_string(), &drill);
                 backups.volumes.entry(volume).or_default().drill = Some(drill);
-                self.say(kind, None, text);
+                self.emit(kind, None, text);
             }
             BackupUpdate::Restored { service, snapshots } => {
-                let of = |snapshot: &Snapshot| format!("{} of {}", snapshot.volume, snapshot.at.to_minute());
-                let restored: Vec<String> = snapshots.iter().map(of).collect();
+                let describe = |snapshot: &Snapshot| format!("{} of {}", snapshot.volume, snapshot.at.to_minute());
+                let restored: Vec<String> = snapshots.iter().map(describe).collect();
                 for snapshot in &snapshots {
                     if let Some(record) = backups.volumes.get_mut(&snapshot.volume) {
                         // Otherwise users would keep restoring the volume, overwriting newer data.
@@ -65,28 +67,30 @@ impl Change<'_> {
                         }
                     }
                 }
-                self.say(EventKind::BackupRestored, Some(&service), format!("restored {}", restored.join(", ")));
+                self.emit(EventKind::BackupRestored, Some(&service), format!("restored {}", restored.join(", ")));
             }
-            BackupUpdate::StateMade(made) => {
-                let text = format!("{STATE} backed up as {}", made.short_id());
-                (backups.state.last, backups.state.failure) = (Some(made), None);
-                self.say(EventKind::BackupMade, None, text);
+            BackupUpdate::StateMade(backup) => {
+                let text = format!("{STATE} backed up as {}", backup.short_id());
+                backups.state.last = Some(backup);
+                backups.state.failure = None;
+                self.emit(EventKind::BackupMade, None, text);
             }
-            BackupUpdate::StateFailed { why } => {
-                let why: String = why.chars().take(WHY_LENGTH_MAX).collect();
-                let text = format!("{STATE} was not backed up: {why}");
-                backups.state.failure = Some(BackupFailure { at: now, why });
-                self.say(EventKind::BackupFailed, None, text);
+            BackupUpdate::StateFailed { why: reason } => {
+                let reason = truncate_reason(&reason);
+                let text = format!("{STATE} was not backed up: {reason}");
+                backups.state.failure = Some(BackupFailure { at: now, why: reason });
+                self.emit(EventKind::BackupFailed, None, text);
             }
             BackupUpdate::StateDrilled(mut drill) => {
-                if let Some(why) = &mut drill.why {
-                    *why = why.chars().take(WHY_LENGTH_MAX).collect();
+                if let Some(reason) = &mut drill.why {
+                    *reason = truncate_reason(reason);
                 }
-                let (kind, text) = drilled(STATE, &drill);
+                let (kind, text) = drill_event(STATE, &drill);
                 backups.state.drill = Some(drill);
-                self.say(kind, None, text);
+                self.emit(kind, None, text);
             }
         }
+
         Ok(Some(Detail::None))
     }
 
@@ -97,7 +101,7 @@ impl Change<'_> {
             if let Ok(Some(_)) = self.set_stopped(&service, false) {
                 let text = "the server that coordinated the restore of its volumes was lost, so the service was \
                             restarted; if it still has the old data, repeat the restore";
-                self.say(EventKind::BackupFailed, Some(&service), text.to_owned());
+                self.emit(EventKind::BackupFailed, Some(&service), text.to_owned());
             }
         }
     }
@@ -110,23 +114,30 @@ impl Change<'_> {
         }
     }
 
-    /// A schedule counts from when it was set: nothing was due before.
+    /// Restarts each changed schedule now, so that no run is due for the time before it was set.
     pub(super) fn reschedule_backups(&mut self, before: &Settings) {
-        let schedules = |settings: &Settings| {
-            let backup = settings.backup.as_ref();
-            [backup.and_then(|backup| backup.schedule.clone()), backup.and_then(|backup| backup.drill.clone())]
-        };
-        let (old, new) = (schedules(before), schedules(&self.state.settings));
+        let old = schedules(before);
+        let new = schedules(&self.state.settings);
         let now = self.wall();
-        for (at, what) in [Schedulable::Backup, Schedulable::Drill].into_iter().enumerate() {
-            if old[at] != new[at] {
-                match &new[at] {
-                    Some(_) => _ = self.state.backups.begun.insert(what, now),
-                    None => _ = self.state.backups.begun.remove(&what),
+        for (index, task) in [Schedulable::Backup, Schedulable::Drill].into_iter().enumerate() {
+            if old[index] != new[index] {
+                match &new[index] {
+                    Some(_) => _ = self.state.backups.begun.insert(task, now),
+                    None => _ = self.state.backups.begun.remove(&task),
                 }
             }
         }
     }
+}
+
+/// The schedules of backups and of restore tests, in that order.
+fn schedules(settings: &Settings) -> [Option<String>; 2] {
+    let backup = settings.backup.as_ref();
+    [backup.and_then(|backup| backup.schedule.clone()), backup.and_then(|backup| backup.drill.clone())]
+}
+
+fn truncate_reason(reason: &str) -> String {
+    reason.chars().take(WHY_LENGTH_MAX).collect()
 }
 
 #[cfg(test)]
@@ -177,18 +188,21 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_due_once_at_its_time_and_made_up_for_when_it_was_missed() {
+    fn a_backup_is_due_once_and_a_missed_one_runs_late() {
         let mut state = State::default();
         assert_eq!((state.due_backup(START), state.next_backup(START)), (None, None));
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         assert_eq!(state.due_backup(START + 2 * HOUR), None);
         assert_eq!(state.next_backup(START), Some(START + 3 * HOUR));
+
         // Three days without a leader.
         let late = START + 76 * HOUR;
         assert_eq!(state.due_backup(late), Some(Schedulable::Backup));
+
         update(&mut state, late, BackupUpdate::Begin { what: Schedulable::Backup, at: late });
         assert_eq!(state.due_backup(late), None);
         assert_eq!(state.next_backup(late), Some(START + 99 * HOUR));
+
         // A new schedule starts over, and setting the clock back does not suspend it.
         apply(&mut state, late, Command::SetSettings(Box::new(settings("0 4 * * *"))));
         assert_eq!(state.next_backup(late), Some(START + 100 * HOUR));
@@ -202,13 +216,15 @@ mod tests {
         let run = START + 3 * HOUR;
         update(&mut state, run, BackupUpdate::Begin { what: Schedulable::Backup, at: run });
         assert_eq!(state.backup_retry(), None);
+
         for (failed, due) in [(1, 31), (31, 62), (600, 1_200), (36_000, 50_400)] {
             let [failed, due] = [failed, due].map(|secs| run + Duration::from_secs(secs));
             update(&mut state, failed, BackupUpdate::StateFailed { why: "no space".to_owned() });
             assert_eq!(state.backup_retry(), Some(due));
         }
-        let made = StateBackup { id: "01".to_owned(), cluster: "prod".to_owned(), at: run, bytes: 1, added: 1 };
-        update(&mut state, run + 14 * HOUR, BackupUpdate::StateMade(made));
+
+        let backup = StateBackup { id: "01".to_owned(), cluster: "prod".to_owned(), at: run, bytes: 1, added: 1 };
+        update(&mut state, run + 14 * HOUR, BackupUpdate::StateMade(backup));
         assert_eq!(state.backup_retry(), None);
     }
 
@@ -227,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_been_due_for_longest_comes_first() {
+    fn the_longest_overdue_task_runs_first() {
         let mut state = State::default();
         let mut both = settings("0 * * * *");
         both.backup.as_mut().unwrap().drill = Some("30 1 * * *".to_owned());
@@ -242,22 +258,26 @@ mod tests {
     fn a_repository_is_expected_where_one_was_written_until_another_is_set() {
         let mut state = State::default();
         let repository = |text: &str| text.parse::<Repository>().unwrap();
-        let (disk, bucket) = (repository("/mnt/backups"), repository("s3:https://s3.example.com/orca"));
+        let disk = repository("/mnt/backups");
+        let bucket = repository("s3:https://s3.example.com/orca");
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         assert!(!state.backups.expects(NodeId(1), &disk));
+
         update(&mut state, START, BackupUpdate::Written { node: NodeId(1), repository: disk.clone() });
         assert!(state.backups.expects(NodeId(1), &disk));
         assert!(!state.backups.expects(NodeId(2), &disk), "each node has its own directory");
+
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 4 * * *"))));
         assert!(state.backups.expects(NodeId(1), &disk));
         apply(&mut state, START, Command::SetSettings(Box::default()));
         assert!(!state.backups.expects(NodeId(1), &disk));
+
         update(&mut state, START, BackupUpdate::Written { node: NodeId(1), repository: bucket.clone() });
         assert!(state.backups.expects(NodeId(2), &bucket), "all nodes see one bucket");
     }
 
     #[test]
-    fn what_a_lost_restore_has_stopped_starts_again() {
+    fn services_stopped_by_an_abandoned_restore_are_restarted() {
         let mut state = State::default();
         deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
         let gone: ServiceName = "shop/gone".parse().unwrap();
@@ -283,7 +303,8 @@ mod tests {
         let why = "x".repeat(2 * WHY_LENGTH_MAX);
         update(&mut state, START, BackupUpdate::Failed { volume: volume.clone(), why });
         assert_eq!(state.backups.volumes[&volume].trouble().map(str::len), Some(WHY_LENGTH_MAX));
-        let made = Snapshot {
+
+        let backup = Snapshot {
             id: "0123456789abcdef".to_owned(),
             volume: volume.clone(),
             at: START,
@@ -294,41 +315,47 @@ mod tests {
             why: None,
             origin: None,
         };
-        update(&mut state, START, BackupUpdate::Made(made.clone()));
+
+        update(&mut state, START, BackupUpdate::Made(backup.clone()));
         assert_eq!(state.backups.volumes[&volume].trouble(), None);
         let drill = Drill { at: START, snapshot: None, took_ms: 5, why: Some("broken".to_owned()) };
         update(&mut state, START, BackupUpdate::Drilled { volume: volume.clone(), drill });
-        update(&mut state, START, BackupUpdate::Made(made.clone()));
+        update(&mut state, START, BackupUpdate::Made(backup.clone()));
         assert_eq!(state.backups.volumes[&volume].trouble(), Some("broken"));
-        let drill = Drill { at: START, snapshot: Some((made.id, START)), took_ms: 1_500, why: None };
+
+        let drill = Drill { at: START, snapshot: Some((backup.id, START)), took_ms: 1_500, why: None };
         update(&mut state, START, BackupUpdate::Drilled { volume: volume.clone(), drill });
         assert_eq!(state.backups.volumes[&volume].trouble(), None);
+
         let last = state.events.back().unwrap();
         assert_eq!(last.kind, EventKind::BackupDrilled);
         assert_eq!(last.text, "shop/data is restorable as of 2026-01-01 00:00 UTC; restoring took 2 s");
     }
+
     #[test]
     fn the_clusters_own_state_is_recorded_like_a_volume() {
         let mut state = State::default();
         update(&mut state, START, BackupUpdate::StateFailed { why: "no space".to_owned() });
         assert_eq!(state.backups.state.trouble(), Some("no space"));
-        let made = StateBackup {
+
+        let backup = StateBackup {
             id: "0123456789abcdef".to_owned(),
             cluster: "prod".to_owned(),
             at: START,
             bytes: 1,
             added: 1,
         };
-        update(&mut state, START, BackupUpdate::StateMade(made.clone()));
+
+        update(&mut state, START, BackupUpdate::StateMade(backup.clone()));
         assert_eq!(state.backups.state.trouble(), None);
-        let drill = Drill { at: START, snapshot: Some((made.id, START)), took_ms: 10, why: None };
+        let drill = Drill { at: START, snapshot: Some((backup.id, START)), took_ms: 10, why: None };
         update(&mut state, START, BackupUpdate::StateDrilled(drill));
         let last = state.events.back().unwrap();
         assert_eq!(last.text, "the cluster state is restorable as of 2026-01-01 00:00 UTC; restoring took 1 s");
     }
 
     #[test]
-    fn what_an_earlier_version_stored_is_read() {
+    fn backup_records_of_an_earlier_version_round_trip() {
         let stored = r#"{"begun":{"backup":5},"volumes":{"shop/data":{"failure":{"at":5,"why":"no"}}}}"#;
         let read: Backups = serde_json::from_str(stored).unwrap();
         assert!(read.state.is_empty());

@@ -24,7 +24,8 @@ impl Change<'_> {
             CertificateUpdate::Account(account) => certificates.account = Some(account),
             CertificateUpdate::Begin { host } => {
                 let record = certificates.hosts.entry(host).or_default();
-                (record.order, record.asked) = (Some(Order { begun: now, challenge: None }), false);
+                record.order = Some(Order { begun: now, challenge: None });
+                record.asked = false;
             }
             CertificateUpdate::Show { host, challenge }
                 if challenge.token.len() + challenge.authorization.len() > CHALLENGE_BYTES_MAX =>
@@ -45,7 +46,7 @@ impl Change<'_> {
                     issued.not_after.to_minute()
                 );
                 certificates.hosts.insert(host, HostCertificate { issued: Some(issued), ..HostCertificate::default() });
-                self.say(EventKind::CertificateIssued, None, text);
+                self.emit(EventKind::CertificateIssued, None, text);
             }
             CertificateUpdate::RenewAt { host, at } => {
                 let record = certificates.hosts.get_mut(&host);
@@ -68,34 +69,39 @@ impl Change<'_> {
                 }
             }
         }
+
         Ok(Some(Detail::None))
     }
+
     fn fail_certificate(&mut self, host: String, mut failure: CertificateFailure) {
         failure.detail = failure.detail.chars().take(DETAIL_LENGTH_MAX).collect();
         let record = self.state.certificates.hosts.entry(host.clone()).or_default();
         record.order = None;
         let CertificateFailure { problem, detail, .. } = &failure;
         let text = format!("no certificate for {host}: {problem}: {detail}");
+
         // The loss of a leader is reported separately, and the order restarts immediately.
-        let is_news = *problem != Problem::Interrupted;
+        let is_reported = *problem != Problem::Interrupted;
         record.failures.push_back(failure);
         while record.failures.len() > FAILURES_KEPT {
             record.failures.pop_front();
         }
-        if is_news {
-            self.say(EventKind::CertificateFailed, None, text);
+
+        if is_reported {
+            self.emit(EventKind::CertificateFailed, None, text);
         }
     }
 
     /// New settings may have fixed the cause of a failure, making its backoff unnecessary.
-    pub(super) fn reconsider_certificates(&mut self, before: &Settings) {
+    pub(super) fn retry_certificates_after_settings_change(&mut self, before: &Settings) {
         let settings = &self.state.settings;
-        let is_other_authority = before.acme_directory() != settings.acme_directory();
-        if !is_other_authority && before.acme_email == settings.acme_email && before.acme == settings.acme {
+        let has_ca_changed = before.acme_directory() != settings.acme_directory();
+        if !has_ca_changed && before.acme_email == settings.acme_email && before.acme == settings.acme {
             return;
         }
+
         for record in self.state.certificates.hosts.values_mut() {
-            if is_other_authority {
+            if has_ca_changed {
                 // Each CA has its own rate limits.
                 record.failures.clear();
             }
@@ -116,8 +122,8 @@ impl Change<'_> {
     }
 }
 
-fn too_large(at: Timestamp, what: &str) -> CertificateFailure {
-    let detail = format!("{what} exceeds the size limit");
+fn too_large(at: Timestamp, subject: &str) -> CertificateFailure {
+    let detail = format!("{subject} exceeds the size limit");
     CertificateFailure { at, problem: Problem::Other, detail, retry_at: None }
 }
 
@@ -185,13 +191,14 @@ mod tests {
     }
 
     #[test]
-    fn no_authority_can_make_a_record_grow() {
+    fn oversized_ca_responses_do_not_grow_a_record() {
         let mut world = World::default();
         for _ in 0..2 * FAILURES_KEPT {
             world.fail(Problem::Other, &"ü".repeat(100_000));
         }
         assert_eq!(world.record().failures.len(), FAILURES_KEPT);
         assert!(world.record().failures.iter().all(|failure| failure.detail.chars().count() == DETAIL_LENGTH_MAX));
+
         world.update(CertificateUpdate::Begin { host: HOST.to_owned() });
         let challenge = Challenge { token: "t".repeat(CHALLENGE_BYTES_MAX), authorization: "k".to_owned() };
         world.update(CertificateUpdate::Show { host: HOST.to_owned(), challenge });
@@ -199,26 +206,28 @@ mod tests {
         assert_eq!((&world.record().order, &world.record().issued), (&None, &None));
     }
 
+    fn set_acme(email: &str, directory: Option<&str>) -> Command {
+        let acme_email = Some(email.to_owned());
+        let acme_directory = directory.map(str::to_owned);
+        Command::SetSettings(Box::new(Settings { acme_email, acme_directory, ..Settings::default() }))
+    }
+
     #[test]
-    fn other_settings_let_what_failed_be_tried_again_and_leave_what_is_good() {
+    fn changed_settings_retry_only_failed_orders() {
         let mut world = World::default();
-        let settings = |email: &str, directory: Option<&str>| {
-            let (acme_email, acme_directory) = (Some(email.to_owned()), directory.map(str::to_owned));
-            Command::SetSettings(Box::new(Settings { acme_email, acme_directory, ..Settings::default() }))
-        };
-        world.apply(settings("a@example.com", None));
+        world.apply(set_acme("a@example.com", None));
         world.fail(Problem::Rejected, "that address is no good");
-        world.apply(settings("b@example.com", None));
+        world.apply(set_acme("b@example.com", None));
         assert!(world.record().asked);
-        world.apply(settings("b@example.com", Some("https://ca.example.com/dir")));
+        world.apply(set_acme("b@example.com", Some("https://ca.example.com/dir")));
         assert!(world.record().failures.is_empty());
         world.update(issued("PEM"));
-        world.apply(settings("c@example.com", Some("https://ca.example.com/dir")));
+        world.apply(set_acme("c@example.com", Some("https://ca.example.com/dir")));
         assert!(!world.record().asked);
     }
 
     #[test]
-    fn asking_again_for_a_host_that_nobody_knows_makes_no_record() {
+    fn a_retry_for_an_unknown_host_creates_no_record() {
         let mut world = World::default();
         let retry = CertificateUpdate::Retry { host: HOST.to_owned() };
         assert!(matches!(world.update(retry.clone()), Applied::Unchanged { .. }));

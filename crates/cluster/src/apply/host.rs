@@ -11,39 +11,47 @@ use orca_model::state::{Deployed, State};
 /// project. The project's existing routes are exempt.
 pub fn check(state: &State, service: &ServiceName, spec: &Service) -> Result<(), Refusal> {
     // A preview and its original have the same owner.
-    let ours = |name: &ServiceName| state.owner(&name.project) == state.owner(&service.project);
-    let there = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
+    let has_same_owner = |name: &ServiceName| state.owner(&name.project) == state.owner(&service.project);
+    let active_services = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
     let current = state.services.get(service).filter(|deployed| deployed.removal.is_none()).map(Deployed::spec);
+
     // The service's own routes are skipped first, because a scan for each of them is slow in a large project.
     for route in spec.routes.iter().filter(|route| current.is_none_or(|current| !current.routes.contains(*route))) {
-        if there().any(|(name, deployed)| ours(name) && deployed.spec().routes.contains(route)) {
+        if active_services().any(|(name, deployed)| has_same_owner(name) && deployed.spec().routes.contains(route)) {
             continue;
         }
         // The host of the API belongs to no project.
         if matches!(&route.host, Host::Exact(name) if Some(name) == state.settings.domain.as_ref()) {
-            let (service, host) = (service.clone(), Box::new(route.host.clone()));
+            let service = service.clone();
+            let host = Box::new(route.host.clone());
             return Err(Refusal::HostOfCluster { service, host });
         }
-        for held in covering(&route.host) {
-            let mut holders = there().filter(|(_, deployed)| has(deployed, &held)).map(|(name, _)| name).peekable();
+        for covering_host in covering_hosts(&route.host) {
+            let mut holders = active_services()
+                .filter(|(_, deployed)| serves_host(deployed, &covering_host))
+                .map(|(name, _)| name)
+                .peekable();
             if holders.peek().is_none() {
                 continue;
             }
-            if let Some(owner) = holders.find(|name| !ours(name)) {
-                let (host, held) = (Box::new(route.host.clone()), Box::new(held));
-                let (service, owner) = (service.clone(), owner.clone());
-                return Err(Refusal::HostTaken { service, host, owner, held });
+            if let Some(owner) = holders.find(|name| !has_same_owner(name)) {
+                let host = Box::new(route.host.clone());
+                let covering_host = Box::new(covering_host);
+                let service = service.clone();
+                let owner = owner.clone();
+                return Err(Refusal::HostTaken { service, host, owner, held: covering_host });
             }
             // The project already receives this host's requests, regardless of any wildcard above it.
             break;
         }
     }
+
     Ok(())
 }
 
 /// The hosts that match requests to this one, in the proxy's order of preference. A route without a host name conflicts
 /// only with other such routes.
-fn covering(host: &Host) -> Vec<Host> {
+fn covering_hosts(host: &Host) -> Vec<Host> {
     let (mut hosts, mut rest) = match host {
         Host::Exact(name) | Host::Wildcard(name) => (vec![host.clone()], name.as_str()),
         Host::Any => return vec![Host::Any],
@@ -56,19 +64,21 @@ fn covering(host: &Host) -> Vec<Host> {
 }
 
 /// Whether the service receives requests to this host, either now or after a failed rollout.
-fn has(deployed: &Deployed, host: &Host) -> bool {
+fn serves_host(deployed: &Deployed, host: &Host) -> bool {
     deployed.records_at_stake().any(|record| record.spec.routes.iter().any(|route| route.host == *host))
 }
 
 #[cfg(test)]
 mod tests {
+    use orca_model::command::put::PutServices;
+
     use super::*;
     use crate::apply::put::tests::put;
     use crate::apply::put::{CallerScope, preview};
     use crate::apply::service::tests::{deploy, web};
 
     #[test]
-    fn the_host_of_the_api_is_no_projects() {
+    fn no_project_can_claim_the_api_host() {
         let mut state = State::default();
         state.settings.domain = Some("orca.test".to_owned());
         let text = "[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"orca.test\"\n";
@@ -77,18 +87,26 @@ mod tests {
         assert!(preview(&state, &put("blog", text), CallerScope::Cluster).is_ok());
     }
 
-    #[test]
-    fn whoever_is_limited_to_a_project_takes_no_host_of_another() {
-        let text = |domain: &str, route: &str| {
-            format!(
-                "[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"{domain}\"\n\
+    fn with_domain(domain: &str, route: &str) -> String {
+        format!(
+            "[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"{domain}\"\n\
                  routes = [\"{route}\"]\n"
-            )
-        };
+        )
+    }
+
+    fn request(project: &str, domain: &str, route: &str) -> PutServices {
+        put(project, &with_domain(domain, route))
+    }
+
+    fn without_domain(route: &str) -> String {
+        format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\nroutes = [\"{route}\"]\n")
+    }
+
+    #[test]
+    fn a_project_scoped_caller_cannot_claim_another_projects_host() {
         let mut state = State::default();
-        deploy(&mut state, "shop", &text("*.a.test", "/*"));
-        deploy(&mut state, "blog", &text("blog.test", "/*"));
-        let asked = |project: &str, domain: &str, route: &str| put(project, &text(domain, route));
+        deploy(&mut state, "shop", &with_domain("*.a.test", "/*"));
+        deploy(&mut state, "blog", &with_domain("blog.test", "/*"));
         for (domain, route, taken) in [
             ("www.a.test", "/x", true),
             ("*.a.test", "/x", true),
@@ -97,7 +115,7 @@ mod tests {
             ("blog.test", "/x", false),
             ("www.blog.test", "/*", false),
         ] {
-            let put = asked("blog", domain, route);
+            let put = request("blog", domain, route);
             let refused = matches!(
                 preview(&state, &put, CallerScope::Project),
                 Err(Refusal::HostTaken { owner, .. }) if owner == web()
@@ -105,21 +123,20 @@ mod tests {
             assert_eq!(refused, taken, "{domain}{route}");
             assert!(preview(&state, &put, CallerScope::Cluster).is_ok(), "{domain}{route}");
         }
-        assert!(preview(&state, &asked("shop", "www.a.test", "/*"), CallerScope::Project).is_ok(), "its own");
+        assert!(preview(&state, &request("shop", "www.a.test", "/*"), CallerScope::Project).is_ok(), "its own");
+
         // A longer path also takes requests from a route without a host name. A route with its own host name does not.
-        let nameless = |route: &str| {
-            format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\nroutes = [\"{route}\"]\n")
-        };
-        deploy(&mut state, "hello", &nameless("/*"));
-        let refused = preview(&state, &put("blog", &nameless("/login/*")), CallerScope::Project).unwrap_err();
+        deploy(&mut state, "hello", &without_domain("/*"));
+        let refused = preview(&state, &put("blog", &without_domain("/login/*")), CallerScope::Project).unwrap_err();
         assert_eq!(
             refused.to_string(),
             "blog/web has no domain, and hello/web already serves requests to any host; a token limited to blog \
              cannot claim them: give blog/web a domain"
         );
-        assert!(preview(&state, &asked("blog", "login.test", "/*"), CallerScope::Project).is_ok());
+        assert!(preview(&state, &request("blog", "login.test", "/*"), CallerScope::Project).is_ok());
+
         // The project keeps exactly the routes that an authorized caller gave it.
-        deploy(&mut state, "blog", &text("www.a.test", "/blog"));
-        assert!(preview(&state, &asked("blog", "www.a.test", "/blog"), CallerScope::Project).is_ok());
+        deploy(&mut state, "blog", &with_domain("www.a.test", "/blog"));
+        assert!(preview(&state, &request("blog", "www.a.test", "/blog"), CallerScope::Project).is_ok());
     }
 }

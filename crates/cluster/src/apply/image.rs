@@ -16,11 +16,12 @@ impl Change<'_> {
                 Ok(detail)
             }
             ImageCommand::Replicated { service, content, error } => {
-                let records = self.present(&service)?.revisions.values_mut();
+                let records = self.active_service(&service)?.revisions.values_mut();
                 let mut detail = None;
                 for local in records.filter_map(|record| record.local.as_mut()) {
                     if local.content == content && !local.is_replicated {
-                        (local.is_replicated, local.copy_error) = (error.is_none(), error.clone());
+                        local.is_replicated = error.is_none();
+                        local.copy_error = error.clone();
                         detail = Some(Detail::None);
                     }
                 }
@@ -74,10 +75,13 @@ mod tests {
 
     #[test]
     fn a_local_image_is_replicated_only_by_a_successful_copy() {
-        let (mut state, web): (_, ServiceName) = (State::default(), "shop/web".parse().unwrap());
+        let mut state = State::default();
+        let web: ServiceName = "shop/web".parse().unwrap();
         deploy(&mut state, "web:1", "a");
         let mut copied = |content: &str, error: Option<&str>| {
-            let (service, content, error) = (web.clone(), content.to_owned(), error.map(str::to_owned));
+            let service = web.clone();
+            let content = content.to_owned();
+            let error = error.map(str::to_owned);
             apply(&mut state, Command::Image(ImageCommand::Replicated { service, content, error }));
             let local = state.services[&web].target_record().local.clone().unwrap();
             (local.is_replicated, local.copy_error)
@@ -87,19 +91,25 @@ mod tests {
         assert_eq!(copied("a", None), (true, None));
     }
 
+    fn replaced_by(state: &State, content: &str, at: u64) -> Option<String> {
+        let content = Some(content.to_owned());
+        let changed_at = Some(Timestamp(at));
+        let image = LocalImage { content, changed_at, ..LocalImage::default() };
+        successor(state, "web:2", &image).map(|local| local.content.clone())
+    }
+
     #[test]
     fn an_image_that_was_replaced_has_a_successor_until_it_is_tagged_again() {
-        let (mut state, service): (_, ServiceName) = (State::default(), "shop/web".parse().unwrap());
+        let mut state = State::default();
+        let service: ServiceName = "shop/web".parse().unwrap();
         deploy(&mut state, "web:1", "old");
         deploy(&mut state, "web:2", "new");
         apply(&mut state, Command::Image(ImageCommand::Replicated { service, content: "new".to_owned(), error: None }));
-        let replaced_by = |content: &str, at: u64| {
-            let (content, changed_at) = (Some(content.to_owned()), Some(Timestamp(at)));
-            let image = LocalImage { content, changed_at, ..LocalImage::default() };
-            successor(&state, "web:2", &image).map(|local| local.content.clone())
-        };
-        assert_eq!(replaced_by("old", 5).as_deref(), Some("new"));
-        assert_eq!([replaced_by("old", 25), replaced_by("new", 5), replaced_by("unknown", 5)], [None, None, None]);
+        assert_eq!(replaced_by(&state, "old", 5).as_deref(), Some("new"));
+        assert_eq!(
+            [replaced_by(&state, "old", 25), replaced_by(&state, "new", 5), replaced_by(&state, "unknown", 5)],
+            [None, None, None]
+        );
     }
 
     #[test]
@@ -113,7 +123,8 @@ mod tests {
 
     #[test]
     fn an_image_from_a_registry_replaces_a_local_one_of_its_name() {
-        let (mut state, web): (_, ServiceName) = (State::default(), "shop/web".parse().unwrap());
+        let mut state = State::default();
+        let web: ServiceName = "shop/web".parse().unwrap();
         deploy(&mut state, "web:1", "built");
         let pulled = LocalImage { digests: vec!["pulled".to_owned()], ..LocalImage::default() };
         let mut next = put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\ncommand = [\"run\"]\n");

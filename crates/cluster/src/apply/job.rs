@@ -13,7 +13,7 @@ use super::Change;
 use crate::attempts::is_busy;
 
 /// The limit on pending or running attempts of one service. More indicate a runaway client loop.
-const GOING_MAX: usize = 20;
+const ACTIVE_ATTEMPTS_MAX: usize = 20;
 
 impl Change<'_> {
     /// Runs a job now, or runs the given command in a separate container with the service's image and settings.
@@ -25,60 +25,64 @@ impl Change<'_> {
         input: Option<InputMode>,
     ) -> Result<Option<Detail>, Refusal> {
         let at = self.at;
-        let deployed = self.present(name)?;
-        let cannot = |reason: String| Err(Refusal::CannotRun { service: name.clone(), reason });
+        let deployed = self.active_service(name)?;
+        let refuse = |reason: String| Err(Refusal::CannotRun { service: name.clone(), reason });
+
         let is_job = deployed.spec().job.is_some();
         if deployed.spec().is_module() {
-            return cannot("it is a Wasm module and cannot run commands".to_owned());
+            return refuse("it is a Wasm module and cannot run commands".to_owned());
         }
         if !is_job && command.is_empty() {
-            return cannot(format!(
+            return refuse(format!(
                 "it is a service, not a job; to run a command with its image: orca run {name} -- CMD"
             ));
         }
         if is_job && deployed.stopped {
-            return cannot(format!("it is stopped; start it first: orca start {name}"));
+            return refuse(format!("it is stopped; start it first: orca start {name}"));
         }
-        if is_job && let Some(going) = deployed.attempts.going().next() {
-            return cannot(format!("attempt {} is still active; follow it: orca job logs {name}", going.number));
+        if is_job && let Some(active) = deployed.attempts.going().next() {
+            return refuse(format!("attempt {} is still active; follow it: orca job logs {name}", active.number));
         }
         if is_job && is_busy(deployed) {
-            return cannot("its last run failed and is about to be retried".to_owned());
+            return refuse("its last run failed and is about to be retried".to_owned());
         }
+
         let is_contended = !is_job && deployed.spec().is_exclusive() && deployed.wanted() > 0;
         let has_host_port = deployed.spec().host.network && deployed.spec().port.is_some();
         // Only a client that attaches shows the notice about omitted volumes.
         if is_contended && (has_host_port || !attached) {
-            let why = "its replica has a volume or a host port that two containers cannot use at the same time";
-            return cannot(format!("{why}; run the command in it: orca exec {name} -- CMD"));
+            let conflict = "its replica has a volume or a host port that two containers cannot use at the same time";
+            return refuse(format!("{conflict}; run the command in it: orca exec {name} -- CMD"));
         }
-        if deployed.attempts.going().count() >= GOING_MAX {
-            return cannot(format!("{GOING_MAX} one-off commands are still active, which is the limit"));
+        if deployed.attempts.going().count() >= ACTIVE_ATTEMPTS_MAX {
+            return refuse(format!("{ACTIVE_ATTEMPTS_MAX} one-off commands are still active, which is the limit"));
         }
+
         // A revision that is still rolling out may never serve.
         let settled = deployed.settled_record().filter(|_| !is_job).map(|record| record.template);
         let template = settled.unwrap_or_else(|| deployed.template());
         let purpose =
             if command.is_empty() { AttemptPurpose::Job { due: None } } else { AttemptPurpose::Command { command } };
-        let what = match &purpose {
+        let description = match &purpose {
             AttemptPurpose::Job { .. } => "run requested".to_owned(),
             AttemptPurpose::Release | AttemptPurpose::Command { .. } => "command requested".to_owned(),
         };
         let spec = deployed.revisions.get(&template).map_or(deployed.spec(), |record| &record.spec);
         let omitted_volumes = spec.written_volumes().filter(|_| is_contended && attached).cloned().collect();
+
         let attempt = deployed.attempts.add(purpose, template, 1, at);
         attempt.attached = attached;
         attempt.input = input;
         attempt.omitted_volumes = omitted_volumes;
         let number = attempt.number;
-        self.say(EventKind::RunAsked, Some(name), format!("{what} as attempt {number}"));
+        self.emit(EventKind::RunAsked, Some(name), format!("{description} as attempt {number}"));
         Ok(Some(Detail::Attempt(number)))
     }
 
     pub(super) fn stop_attempt(&mut self, name: &ServiceName, number: u64) -> Result<Option<Detail>, Refusal> {
-        let attempt = self.present(name)?.attempts.get(number);
-        let is_going = attempt.is_some_and(|attempt| attempt.ended.is_none() && attempt.cancelled.is_none());
-        if !is_going {
+        let attempt = self.active_service(name)?.attempts.get(number);
+        let is_active = attempt.is_some_and(|attempt| attempt.ended.is_none() && attempt.cancelled.is_none());
+        if !is_active {
             return Ok(None);
         }
         let reason = format!("{} asked for it", self.actor);
@@ -119,8 +123,8 @@ impl Change<'_> {
         let replica = self.new_replica(name, revision, node, PlacementState::Once { stop: false });
         self.state.services.get_mut(name)?.attempts.get_mut(number)?.replica = Some(replica);
         let node = self.state.node_name(node);
-        let what = self.what(name, number)?;
-        self.say(EventKind::RunStarted, Some(name), format!("{what} is running as {replica} on {node}"));
+        let description = self.describe_attempt(name, number)?;
+        self.emit(EventKind::RunStarted, Some(name), format!("{description} is running as {replica} on {node}"));
         Some(())
     }
 
@@ -151,18 +155,20 @@ impl Change<'_> {
                 AttemptPurpose::Command { .. } => {}
             }
         }
+
         // The container has stopped and is removed like any other.
         if let Some(placement) = attempt.replica.and_then(|replica| self.state.placements.get_mut(&replica)) {
             placement.state = PlacementState::Stop { erase: false };
         }
-        let what = self.what(name, number)?;
+
+        let description = self.describe_attempt(name, number)?;
         let kind = if attempt.has_succeeded() { EventKind::RunDone } else { EventKind::RunFailed };
-        self.say(kind, Some(name), format!("{what} {text}"));
+        self.emit(kind, Some(name), format!("{description} {text}"));
         Some(())
     }
 
-    /// `attempt 7`, `the release command of v3 (attempt 8)`.
-    fn what(&self, name: &ServiceName, number: u64) -> Option<String> {
+    /// The name of an attempt in events, such as `attempt 7` or `the release command of v3 (attempt 8)`.
+    fn describe_attempt(&self, name: &ServiceName, number: u64) -> Option<String> {
         self.state.services.get(name)?.attempts.get(number).map(Attempt::in_words)
     }
 }

@@ -13,20 +13,26 @@ use crate::limit::ServiceSizes;
 
 impl Change<'_> {
     /// Applies the command to a copy, which replaces the state if it is within the limits.
-    pub(super) fn carry_out_within(&mut self, limits: &Limits, command: Command) -> Result<Option<Detail>, Refusal> {
-        let mut tried = self.state.clone();
+    pub(super) fn execute_within_limits(
+        &mut self,
+        limits: &Limits,
+        command: Command,
+    ) -> Result<Option<Detail>, Refusal> {
+        let mut candidate = self.state.clone();
         let mut change = Change {
-            state: &mut tried,
+            state: &mut candidate,
             index: self.index,
             at: self.at,
             actor: self.actor.clone(),
             source: self.source.clone(),
             events: self.events,
         };
-        let detail = change.carry_out(command)?;
+
+        let detail = change.execute(command)?;
         let events = change.events;
-        crate::limit::check(limits, self.state, &tried).map_err(Refusal::TooMuch)?;
-        (*self.state, self.events) = (tried, events);
+        crate::limit::check(limits, self.state, &candidate).map_err(Refusal::TooMuch)?;
+        *self.state = candidate;
+        self.events = events;
         Ok(detail)
     }
 }
@@ -38,12 +44,13 @@ pub fn exceeded_limit(limits: &Limits, state: &State, command: &Command, sizes: 
     if !matches!(command, Command::Limited { .. }) {
         return None;
     }
+
     let entry = Entry { at: Timestamp::default(), actor: Actor::Orca, source: None, command };
-    let mut tried = state.clone();
-    match tried.apply(0, entry) {
+    let mut candidate = state.clone();
+    match candidate.apply(0, entry) {
         Applied::Refused(refusal) => Some(refusal),
         Applied::Done { .. } => {
-            crate::limit::check_desired_state(limits, state, &tried, sizes).err().map(Refusal::TooMuch)
+            crate::limit::check_desired_state(limits, state, &candidate, sizes).err().map(Refusal::TooMuch)
         }
         Applied::Unchanged { .. } => None,
     }

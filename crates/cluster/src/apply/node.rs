@@ -18,17 +18,18 @@ impl Change<'_> {
         if let Some(token) = &token {
             let now = self.wall();
             let record = self.state.join_tokens.get(token).ok_or_else(|| Refusal::NoToken(token.clone()))?;
-            if let Some(by) = record.used {
+            if let Some(used_by) = record.used {
                 // The node is retrying because the response was lost.
-                return match self.state.nodes.get(&by) {
-                    Some(known) if known.sealing_key == sealing_key => Ok(Some(Detail::Node(by))),
-                    Some(_) | None => Err(Refusal::JoinTokenUsed { by: self.state.node_name(by) }),
+                return match self.state.nodes.get(&used_by) {
+                    Some(known) if known.sealing_key == sealing_key => Ok(Some(Detail::Node(used_by))),
+                    Some(_) | None => Err(Refusal::JoinTokenUsed { by: self.state.node_name(used_by) }),
                 };
             }
             if now >= record.expires {
                 return Err(Refusal::JoinTokenExpired);
             }
         }
+
         if self.state.nodes.values().any(|node| node.name == name) {
             return Err(Refusal::NodeNameTaken { name });
         }
@@ -36,43 +37,63 @@ impl Change<'_> {
             // Services of a previously single-node cluster may have no addresses.
             self.state.allocate_addresses();
         }
+
         if let Some(record) = token.and_then(|token| self.state.join_tokens.get_mut(&token)) {
             record.used = Some(id);
         }
-        self.say(EventKind::NodeAdmitted, None, format!("node {name} admitted to the cluster"));
-        let (admitted, dead, duty) = (self.wall(), false, Availability::Serve);
-        self.state.nodes.insert(id, Node { name, address, sealing_key, admitted, dead, role, duty, root, witness });
+
+        self.emit(EventKind::NodeAdmitted, None, format!("node {name} admitted to the cluster"));
+        let node = Node {
+            name,
+            address,
+            sealing_key,
+            admitted: self.wall(),
+            dead: false,
+            role,
+            duty: Availability::Serve,
+            root,
+            witness,
+        };
+
+        self.state.nodes.insert(id, node);
         Ok(Some(Detail::Node(id)))
     }
 
     pub(super) fn create_join_token(&mut self, id: TokenId, token: JoinToken) -> Result<Option<Detail>, Refusal> {
         let now = self.wall();
         self.state.join_tokens.retain(|_, token| now < token.expires);
-        self.say(EventKind::TokenCreated, None, format!("join token {id} created"));
+        self.emit(EventKind::TokenCreated, None, format!("join token {id} created"));
         self.state.join_tokens.insert(id, token);
         Ok(Some(Detail::None))
     }
 
-    pub(super) fn set_node_duty(&mut self, id: NodeId, duty: Availability) -> Result<Option<Detail>, Refusal> {
-        let stays = |(other, node): (&NodeId, &Node)| {
+    pub(super) fn set_node_availability(
+        &mut self,
+        id: NodeId,
+        availability: Availability,
+    ) -> Result<Option<Detail>, Refusal> {
+        let is_remaining_server = |(other, node): (&NodeId, &Node)| {
             *other != id && node.role == NodeRole::Server && node.duty != Availability::Leave
         };
-        let is_last = !self.state.nodes.iter().any(stays);
+
+        let is_last = !self.state.nodes.iter().any(is_remaining_server);
         let node = self.state.nodes.get_mut(&id).ok_or(Refusal::NoNode(id))?;
-        if node.duty == duty {
+        if node.duty == availability {
             return Ok(None);
         }
-        if duty == Availability::Leave && node.role == NodeRole::Server && is_last {
+        if availability == Availability::Leave && node.role == NodeRole::Server && is_last {
             return Err(Refusal::LastServer(node.name.clone()));
         }
-        node.duty = duty;
+
+        node.duty = availability;
         let name = node.name.clone();
-        let text = match duty {
+        let text = match availability {
             Availability::Serve => format!("node {name} accepts replicas again"),
             Availability::Drain => format!("node {name} is being drained"),
             Availability::Leave => format!("node {name} is being drained and will then be removed"),
         };
-        self.say(EventKind::NodeDrained, None, text);
+
+        self.emit(EventKind::NodeDrained, None, text);
         Ok(Some(Detail::None))
     }
 
@@ -83,13 +104,16 @@ impl Change<'_> {
         if is_server(node) && self.state.nodes.values().filter(|node| is_server(node)).count() == 1 {
             return Err(Refusal::LastServer(name));
         }
-        let here: Vec<_> = self.state.placements.iter().filter(|(_, p)| p.node == id).map(|(id, _)| *id).collect();
-        for replica in here {
+
+        let replicas: Vec<_> =
+            self.state.placements.iter().filter(|(_, placement)| placement.node == id).map(|(id, _)| *id).collect();
+        for replica in replicas {
             self.state.placements.remove(&replica);
         }
+
         self.state.nodes.remove(&id);
         self.state.lose_volume_records(|node| node == id);
-        self.say(EventKind::NodeRemoved, None, format!("node {name} removed"));
+        self.emit(EventKind::NodeRemoved, None, format!("node {name} removed"));
         Ok(Some(Detail::None))
     }
 
@@ -107,17 +131,19 @@ impl Change<'_> {
 /// rescheduled.
 pub fn bootstrap_again(state: &mut State, id: NodeId, node: NewNode, now: Timestamp) {
     let NewNode { name, address, sealing_key, role, token: _, root, witness } = node;
-    let (dead, duty) = (false, Availability::Serve);
-    let node = Node { name, address, sealing_key, admitted: now, dead, role, duty, root, witness };
+    let node =
+        Node { name, address, sealing_key, admitted: now, dead: false, role, duty: Availability::Serve, root, witness };
     state.nodes = BTreeMap::from([(id, node)]);
     state.placements = orca_model::state::Placements::default();
     state.join_tokens = BTreeMap::new();
     state.moves.clear();
     state.unpin_local_images();
+
     // A version 1 state has no volume records, without which services would start empty.
     super::version::raise_to_newest(state);
     state.allocate_overlay();
     state.lose_volumes(now);
+
     // All backups are in the currently configured repository, which must exist for this node.
     let written = state.backups.written.pop_first();
     state.backups.written = written.map(|(_, repository)| (id, repository)).into_iter().collect();
@@ -144,7 +170,7 @@ mod tests {
         deploy(&mut state, "shop", DB);
         let db: ServiceName = "shop/db".parse().unwrap();
         state.services.get_mut(&db).unwrap().home = Some(NodeId(7));
-        let made = Snapshot {
+        let snapshot = Snapshot {
             id: "0123456789abcdef".to_owned(),
             volume: "shop/data".parse().unwrap(),
             at: Timestamp(1),
@@ -155,7 +181,7 @@ mod tests {
             why: None,
             origin: None,
         };
-        apply(&mut state, Command::Backup(Box::new(BackupUpdate::Made(made.clone()))));
+        apply(&mut state, Command::Backup(Box::new(BackupUpdate::Made(snapshot.clone()))));
         assert_eq!(without_data(&state), []);
 
         let node = NewNode::server("n1", "", SealingPublicKey(Opaque(vec![])));
@@ -163,7 +189,7 @@ mod tests {
         let (_, record) = state.unavailable_volume(&db, state.services[&db].spec()).expect("the service waits");
         assert_eq!(record.status, VolumeStatus::Lost, "also from a version 1 state");
         assert_eq!(without_data(&state), std::slice::from_ref(&db));
-        let restored = BackupUpdate::Restored { service: db, snapshots: vec![made] };
+        let restored = BackupUpdate::Restored { service: db, snapshots: vec![snapshot] };
         apply(&mut state, Command::Backup(Box::new(restored)));
         assert_eq!(without_data(&state), []);
     }

@@ -55,9 +55,11 @@ impl Change<'_> {
                 return Err(VolumeRefusal::Changed(volume.clone()).into());
             }
         }
+
         for (name, value) in secrets {
             self.set_secret(name, value.version, value)?;
         }
+
         let text = format!("{project}, a preview of {from}, is kept for {}", Span(lifetime));
         let preview = Preview { name, from, since: self.at, lifetime, announced: false };
         // Link the preview first, because its services need the original's secrets.
@@ -72,14 +74,16 @@ impl Change<'_> {
                 return Err(refusal);
             }
         };
+
         if let Detail::Put(outcome) = &detail {
-            let removed = outcome.services.iter().filter(|(_, what)| matches!(what, ServiceOutcome::Removed));
+            let removed = outcome.services.iter().filter(|(_, change)| matches!(change, ServiceOutcome::Removed));
             for (name, _) in removed {
                 self.remove(name, WITH_VOLUMES)?;
             }
         }
+
         self.adopt_copies(volumes);
-        self.say(EventKind::PreviewCreated, None, text);
+        self.emit(EventKind::PreviewCreated, None, text);
         Ok(Some(detail))
     }
 
@@ -93,7 +97,7 @@ impl Change<'_> {
             let text =
                 format!("volume {volume} was created on {} from the original's data", self.state.node_name(node));
             let service = self.state.services_using(&volume).pop_first();
-            self.say(EventKind::VolumeAdopted, service.as_ref(), text);
+            self.emit(EventKind::VolumeAdopted, service.as_ref(), text);
         }
         self.state.update_homes();
     }
@@ -103,6 +107,7 @@ impl Change<'_> {
         if !self.state.previews.contains_key(project) {
             return Err(Refusal::Preview(PreviewError::Absent(project.clone())));
         }
+
         let services = self
             .state
             .services
@@ -112,6 +117,7 @@ impl Change<'_> {
         for name in &services {
             self.remove(name, WITH_VOLUMES)?;
         }
+
         Ok((!services.is_empty()).then_some(Detail::None))
     }
 
@@ -119,16 +125,16 @@ impl Change<'_> {
         let at = self.at;
         let preview = self.state.previews.get_mut(project)?;
         preview.announced = true;
-        let left = Span(preview.ends().since(at));
-        let again = format!("orca env create {} --from {}", preview.name, preview.from);
-        let text = format!("{project} will be removed in {left}, with its volumes; to keep it: {again}");
-        self.say(EventKind::PreviewEnds, None, text);
+        let remaining = Span(preview.ends().since(at));
+        let renew_command = format!("orca env create {} --from {}", preview.name, preview.from);
+        let text = format!("{project} will be removed in {remaining}, with its volumes; to keep it: {renew_command}");
+        self.emit(EventKind::PreviewEnds, None, text);
         Some(())
     }
 
     pub(super) fn end_preview(&mut self, project: &Label) -> Option<()> {
         let lifetime = Span(self.state.previews.get(project)?.lifetime);
-        self.say(
+        self.emit(
             EventKind::PreviewEnds,
             None,
             format!("{project} is being removed: its lifetime of {lifetime} has expired"),
@@ -151,7 +157,8 @@ impl Change<'_> {
                 ended.retain(|_, at| Some(*at) > oldest);
             }
         }
-        self.say(EventKind::PreviewRemoved, None, format!("{project} was removed"));
+
+        self.emit(EventKind::PreviewRemoved, None, format!("{project} was removed"));
         Some(())
     }
 }
@@ -191,7 +198,8 @@ mod tests {
 
     fn preview(name: &str, from: &str, limit: u64) -> Command {
         let put = PutServices { prune: true, ..put(&format!("{from}-{name}"), TEXT) };
-        let (name, from) = (label(name), label(from));
+        let name = label(name);
+        let from = label(from);
         Command::PutPreview(Box::new(PutPreview {
             name,
             from,
@@ -207,8 +215,8 @@ mod tests {
         let name: SecretName = name.parse().unwrap();
         let key = DataKeyId { scope: name.scope(), version: 1 };
         let ciphertext = || Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![1]) };
-        let made = SealedDataKey { id: key.clone(), root: 1, created: Timestamp(1), key: ciphertext() };
-        apply(state, Command::AddDataKey(made));
+        let data_key = SealedDataKey { id: key.clone(), root: 1, created: Timestamp(1), key: ciphertext() };
+        apply(state, Command::AddDataKey(data_key));
         let value = SealedValue { key, version: 1, value: ciphertext() };
         let applied = apply(state, Command::SetSecret { name, version: 1, value });
         assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
@@ -221,7 +229,7 @@ mod tests {
         state
     }
 
-    fn refused(applied: &Applied) -> String {
+    fn refusal_message(applied: &Applied) -> String {
         match applied {
             Applied::Refused(refusal) => refusal.to_string(),
             Applied::Done { .. } | Applied::Unchanged { .. } => panic!("not refused: {applied:?}"),
@@ -233,15 +241,18 @@ mod tests {
         let mut state = shop();
         // The same services without the link.
         let other = apply(&mut state, Command::PutServices(put("shop-pr-1", TEXT)));
-        assert!(refused(&other).contains("needs secret KEY"), "{other:?}");
+        assert!(refusal_message(&other).contains("needs secret KEY"), "{other:?}");
         assert!(matches!(apply(&mut state, preview("pr-1", "shop", 5)), Applied::Done { .. }));
+
         let (name, _) = state.secret(&label("shop-pr-1"), "KEY").unwrap();
         assert_eq!(name.to_string(), "shop/KEY");
         assert_eq!(state.owner(&label("shop-pr-1")), &label("shop"));
+
         // The preview's own secret takes precedence.
         set_secret(&mut state, "shop-pr-1/KEY");
         assert_eq!(state.secret(&label("shop-pr-1"), "KEY").unwrap().0.to_string(), "shop-pr-1/KEY");
         assert_eq!(state.secret(&label("shop"), "KEY").unwrap().0.to_string(), "shop/KEY");
+
         let steps = vec![Step::ForgetPreview { project: label("shop-pr-1") }];
         let parent = state.generation;
         apply(&mut state, Command::Adopt { parent, steps, announcements: Vec::new() });
@@ -253,16 +264,18 @@ mod tests {
         let mut state = State::default();
         deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
         let missing = apply(&mut state, preview("pr-1", "shop", 5));
-        assert!(refused(&missing).contains("needs secret KEY"), "{missing:?}");
+        assert!(refusal_message(&missing).contains("needs secret KEY"), "{missing:?}");
         assert!(state.previews.is_empty());
+
         let mut state = shop();
         assert!(matches!(apply(&mut state, preview("pr-1", "shop", 1)), Applied::Done { .. }));
         let more = apply(&mut state, preview("pr-2", "shop", 1));
-        assert!(refused(&more).contains("shop has 1 previews"), "{more:?}");
+        assert!(refusal_message(&more).contains("shop has 1 previews"), "{more:?}");
+
         // The project name alone does not grant access to the project's secrets.
         set_secret(&mut state, "shop-pr-3/KEY");
         let taken = apply(&mut state, preview("pr-3", "shop", 5));
-        assert!(refused(&taken).contains("already exists"), "{taken:?}");
+        assert!(refusal_message(&taken).contains("already exists"), "{taken:?}");
     }
 
     #[test]
@@ -271,17 +284,20 @@ mod tests {
         for name in ["pr-1", "pr-2"] {
             apply(&mut state, preview(name, "shop", 5));
         }
-        let ledger = |image: &str| format!("[[service]]\nname = \"ledger\"\nimage = \"{image}\"\n");
-        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger("a")), Applied::Done { .. }));
-        let permanent = |state: &State| ["shop-pr-1", "shop-pr-2"].map(|it| state.is_permanent_preview(&label(it)));
+        let ledger_service = |image: &str| format!("[[service]]\nname = \"ledger\"\nimage = \"{image}\"\n");
+        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger_service("a")), Applied::Done { .. }));
+        let permanent =
+            |state: &State| ["shop-pr-1", "shop-pr-2"].map(|project| state.is_permanent_preview(&label(project)));
         assert_eq!(permanent(&state), [true, false]);
 
         let parent = state.generation;
         apply(&mut state, Command::RaiseVersion { parent, to: ClusterVersion::V2 });
         state.events.clear();
         assert_eq!(permanent(&state), [true, false]);
-        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger("b")), Applied::Done { .. }));
-        assert!(refused(&deploy(&mut state, "shop-pr-2", &ledger("b"))).contains("is a preview of shop"));
+        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger_service("b")), Applied::Done { .. }));
+        assert!(
+            refusal_message(&deploy(&mut state, "shop-pr-2", &ledger_service("b"))).contains("is a preview of shop")
+        );
     }
 
     #[test]
@@ -305,15 +321,16 @@ mod tests {
         };
         assert!(matches!(apply(&mut state, with_data("first")), Applied::Done { .. }));
         assert_eq!(state.data_node(&"shop-pr-1/web".parse().unwrap()), Some(node));
-        assert!(refused(&apply(&mut state, with_data("second"))).contains("in the meantime"));
+        assert!(refusal_message(&apply(&mut state, with_data("second"))).contains("in the meantime"));
         assert_eq!(state.volumes[&volume].location, location("first"));
     }
 
     #[test]
-    fn the_same_again_only_renews_its_time() {
+    fn repeating_a_preview_only_renews_its_lifetime() {
         let mut state = shop();
         apply(&mut state, preview("pr-1", "shop", 1));
-        let (first, services) = (state.previews[&label("shop-pr-1")].since, state.services.clone());
+        let first = state.previews[&label("shop-pr-1")].since;
+        let services = state.services.clone();
         assert!(matches!(apply(&mut state, preview("pr-1", "shop", 1)), Applied::Done { detail: Detail::None, .. }));
         assert!(state.previews[&label("shop-pr-1")].since > first);
         assert_eq!(state.services, services);
@@ -321,10 +338,12 @@ mod tests {
             apply(&mut state, Command::RemovePreview { project: label("shop-pr-1") }),
             Applied::Done { .. }
         ));
+
         let removal = state.services[&"shop-pr-1/web".parse().unwrap()].removal;
         assert_eq!(removal, Some(WITH_VOLUMES));
         assert!(state.services[&"shop/web".parse().unwrap()].removal.is_none());
+
         let again = apply(&mut state, Command::RemovePreview { project: label("shop") });
-        assert!(refused(&again).contains("no preview shop"), "{again:?}");
+        assert!(refusal_message(&again).contains("no preview shop"), "{again:?}");
     }
 }

@@ -15,17 +15,18 @@ impl Change<'_> {
                     if self.state.problems.contains_key(&key) {
                         continue;
                     }
-                    self.say(EventKind::ProblemFound, problem.service.as_ref(), text);
+                    self.emit(EventKind::ProblemFound, problem.service.as_ref(), text);
                     self.state.problems.insert(key, problem);
                 }
                 ProblemChange::Cleared { key } => {
                     let Some(problem) = self.state.problems.remove(&key) else { continue };
                     let text = format!("resolved: {}", problem.cause);
-                    self.say(EventKind::ProblemCleared, problem.service.as_ref(), text);
+                    self.emit(EventKind::ProblemCleared, problem.service.as_ref(), text);
                 }
             }
             detail = Some(Detail::None);
         }
+
         detail
     }
 }

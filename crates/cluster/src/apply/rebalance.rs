@@ -21,19 +21,22 @@ impl Change<'_> {
         if parent != self.state.generation {
             return Err(Refusal::Moved { planned: parent, now: self.state.generation });
         }
+
         let mut moves: BTreeMap<ServiceName, Vec<Move>> = BTreeMap::new();
         for (replica, to) in targets {
             let Some(placement) = self.state.placements.get(&replica) else { continue };
-            let one = Move { replica, from: placement.node, to, phase: MovePhase::Pending };
-            moves.entry(placement.service.clone()).or_default().push(one);
+            let replica_move = Move { replica, from: placement.node, to, phase: MovePhase::Pending };
+            moves.entry(placement.service.clone()).or_default().push(replica_move);
         }
+
         if moves.is_empty() || self.state.moves.values().flatten().any(Move::is_open) {
             return Ok(None);
         }
+
         let replicas = count(moves.values().flatten().count() as u64, "replica");
         let services = count(moves.len() as u64, "service");
         self.state.moves = moves;
-        self.say(EventKind::Rebalanced, None, format!("rebalance started: moving {replicas} of {services}"));
+        self.emit(EventKind::Rebalanced, None, format!("rebalance started: moving {replicas} of {services}"));
         Ok(Some(Detail::None))
     }
 
@@ -43,7 +46,7 @@ impl Change<'_> {
         let successor = self.new_replica(service, revision, to, PlacementState::Serve);
         self.move_of(service, replica)?.phase = MovePhase::Starting { successor };
         let text = format!("{successor} ({revision}) placed on {} to replace {replica}", self.state.node_name(to));
-        self.say(EventKind::RolloutStep, Some(service), text);
+        self.emit(EventKind::RolloutStep, Some(service), text);
         Some(())
     }
 
@@ -63,11 +66,11 @@ impl Change<'_> {
             (None, MovePhase::Pending | MovePhase::Done { .. } | MovePhase::Failed { .. }) => return None,
         };
         self.move_of(service, replica)?.phase = phase;
-        self.say(EventKind::Rebalanced, Some(service), text);
+        self.emit(EventKind::Rebalanced, Some(service), text);
         Some(())
     }
 
     fn move_of(&mut self, service: &ServiceName, replica: ReplicaId) -> Option<&mut Move> {
-        self.state.moves.get_mut(service)?.iter_mut().find(|one| one.replica == replica)
+        self.state.moves.get_mut(service)?.iter_mut().find(|replica_move| replica_move.replica == replica)
     }
 }

@@ -28,6 +28,7 @@ pub(super) fn adopt_homes(state: &mut State) {
             adopted.push((VolumeName::of(name, volume), node, status, created));
         }
     }
+
     for (volume, node, status, created) in adopted {
         if state.volumes.get(&volume).is_none_or(|record| record.status == VolumeStatus::New) {
             state.put_volume(&volume, (node, Location::named(&volume)), VolumeKind::Named, status, created);
@@ -44,23 +45,25 @@ impl Change<'_> {
         let new: Vec<_> = written.filter(|volume| self.state.current_volume(volume).is_none()).collect();
         let now = self.wall();
         for volume in new {
-            let plain = Location::named(&volume);
-            let is_taken = self.state.volumes.get(&volume).is_some_and(|record| record.has_copy(node, &plain))
-                || self.state.volume_at(&plain).is_some_and(|owner| *owner != volume)
-                || self
-                    .state
-                    .volume_history
-                    .renames_in(&volume.project)
-                    .iter()
-                    .any(|rename| rename.from == volume.volume);
-            let location = match plain {
+            let default_location = Location::named(&volume);
+            let is_taken =
+                self.state.volumes.get(&volume).is_some_and(|record| record.has_copy(node, &default_location))
+                    || self.state.volume_at(&default_location).is_some_and(|owner| *owner != volume)
+                    || self
+                        .state
+                        .volume_history
+                        .renames_in(&volume.project)
+                        .iter()
+                        .any(|rename| rename.from == volume.volume);
+            let location = match default_location {
                 Location::Docker(name) if is_taken => {
                     Location::Docker(format!("{name}.{}", self.state.volumes_created + 1))
                 }
-                plain => plain,
+                location => location,
             };
             self.state.put_volume(&volume, (node, location), VolumeKind::Named, VolumeStatus::New, now);
         }
+
         if self.state.is_pinned(service) {
             self.state.services.get_mut(service).expect("it was looked up above").home = Some(node);
         }
@@ -98,7 +101,7 @@ impl Change<'_> {
         }
     }
 
-    pub(super) fn take_volume_step(&mut self, name: &VolumeName, step: VolumeStep) -> Option<()> {
+    pub(super) fn apply_volume_step(&mut self, name: &VolumeName, step: VolumeStep) -> Option<()> {
         match step {
             VolumeStep::Adopt { kind, node, location } => self.adopt_volume(name, kind, node, location),
             VolumeStep::Retain { kind, node, location, reason } => {
@@ -117,14 +120,16 @@ impl Change<'_> {
             VolumeStep::Missing => {
                 let record = self.state.volumes.get_mut(name)?;
                 record.status = VolumeStatus::Missing;
-                let (node, location) = (record.node, record.location.clone());
+                let node = record.node;
+                let location = record.location.clone();
                 let text = format!("volume {name} is missing: {} has no {location}", self.state.node_name(node));
                 self.announce_volume(EventKind::VolumeMissing, name, text);
             }
             VolumeStep::Release => {
                 let record = self.state.volumes.get_mut(name)?;
                 record.status = VolumeStatus::Absent;
-                let (node, location) = (record.node, record.location.clone());
+                let node = record.node;
+                let location = record.location.clone();
                 self.retain_copy(name, node, location, RetainedReason::Replaced)?;
             }
             VolumeStep::Forget => self.state.volumes.get_mut(name)?.status = VolumeStatus::Absent,
@@ -150,26 +155,34 @@ impl Change<'_> {
                     .retain(|copy| copy.node != node || copy.location != location);
             }
         }
-        if self.state.volumes.get(name).is_some_and(|it| it.status == VolumeStatus::Absent && it.retained.is_empty()) {
+
+        if self
+            .state
+            .volumes
+            .get(name)
+            .is_some_and(|record| record.status == VolumeStatus::Absent && record.retained.is_empty())
+        {
             self.state.volumes.remove(name);
         }
+
         self.state.update_homes();
         Some(())
     }
 
     fn adopt_volume(&mut self, name: &VolumeName, kind: VolumeKind, node: NodeId, location: Location) {
-        let on = self.state.node_name(node);
+        let node_name = self.state.node_name(node);
         let (event, text) = match kind.undo_hint() {
             Some(hint) => {
                 let path = kind.path().unwrap_or_default();
                 let text = format!(
-                    "{path} holds data ({location}) and is now volume {name}: the service stays on {on}, and its replica \
+                    "{path} holds data ({location}) and is now volume {name}: the service stays on {node_name}, and its replica \
                      stops before the next one starts; {hint}"
                 );
                 (EventKind::VolumePinned, text)
             }
-            None => (EventKind::VolumeAdopted, format!("volume {name} was found on {on} ({location})")),
+            None => (EventKind::VolumeAdopted, format!("volume {name} was found on {node_name} ({location})")),
         };
+
         let now = self.wall();
         self.state.put_volume(name, (node, location), kind, VolumeStatus::Ready, now);
         self.announce_volume(event, name, text);
@@ -184,17 +197,18 @@ impl Change<'_> {
     ) -> Option<()> {
         let since = self.wall();
         let expires = (reason == RetainedReason::Replaced).then(|| since + REPLACED_KEPT);
-        let place = format!("{location} on {}", self.state.node_name(node));
+        let copy_location = format!("{location} on {}", self.state.node_name(node));
         let record = self.state.volumes.get_mut(name)?;
         let text = match expires {
             Some(expires) => format!(
-                "the data of a replaced replica at {} is kept until {} and then deleted: {place}, a copy of volume \
+                "the data of a replaced replica at {} is kept until {} and then deleted: {copy_location}, a copy of volume \
                  {name}",
                 record.kind.path().unwrap_or_default(),
                 expires.to_minute()
             ),
-            None => format!("another copy of volume {name} was found and is kept unused: {place}"),
+            None => format!("another copy of volume {name} was found and is kept unused: {copy_location}"),
         };
+
         let generation = record.generation;
         record.retained.push(RetainedCopy { node, location, generation, reason, since, expires, deleting: false });
         self.announce_volume(EventKind::VolumeRetained, name, text);
@@ -206,6 +220,6 @@ impl Change<'_> {
         let owner = self.state.volumes.get(name).and_then(|record| record.kind.service());
         let owner = owner.map(|service| ServiceName::new(name.project.clone(), service.clone()));
         let service = owner.or_else(|| self.state.services_using(name).pop_first());
-        self.say(kind, service.as_ref(), text);
+        self.emit(kind, service.as_ref(), text);
     }
 }

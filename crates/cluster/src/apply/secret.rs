@@ -24,27 +24,29 @@ impl Change<'_> {
         if version != current + 1 {
             return Err(Refusal::SecretMoved { name });
         }
+
         let Some(key) = self.state.data_keys.get_mut(&value.key) else {
             return Err(Refusal::NoDataKey(value.key));
         };
+
         key.uses += 1;
         let last_replica = (self.state.version >= ClusterVersion::V2).then_some(ReplicaId(self.state.replicas_made));
         let record = SecretRecord { version, value, at: self.wall(), by: self.actor.clone(), last_replica };
-        self.say(EventKind::SecretSet, None, format!("secret {name} set, version {version}"));
+        self.emit(EventKind::SecretSet, None, format!("secret {name} set, version {version}"));
         self.state.secrets.insert(name.clone(), record);
         self.retry_certificates_with(&name);
         Ok(Some(Detail::None))
     }
 
     pub(super) fn remove_secret(&mut self, name: SecretName, if_unused: bool) -> Result<Option<Detail>, Refusal> {
-        let by = self.state.secret_users(&name);
-        if if_unused && !by.is_empty() {
-            return Err(Refusal::SecretInUse { name, by });
+        let users = self.state.secret_users(&name);
+        if if_unused && !users.is_empty() {
+            return Err(Refusal::SecretInUse { name, by: users });
         }
         if self.state.secrets.remove(&name).is_none() {
             return Err(Refusal::NoSecret(name));
         }
-        self.say(EventKind::SecretRemoved, None, format!("secret {name} removed"));
+        self.emit(EventKind::SecretRemoved, None, format!("secret {name} removed"));
         Ok(Some(Detail::None))
     }
 
@@ -63,9 +65,9 @@ impl Change<'_> {
         if self.state.data_keys.keys().any(|other| other.scope == id.scope && other.version >= id.version) {
             return Err(Refusal::DataKeyTaken(id));
         }
-        let what = if rotates { "to re-encrypt its secrets" } else { "for new values" };
-        let text = format!("data key {} of {} created {what}", id.version, id.scope);
-        self.say(EventKind::DataKeyMade, None, text);
+        let purpose = if rotates { "to re-encrypt its secrets" } else { "for new values" };
+        let text = format!("data key {} of {} created {purpose}", id.version, id.scope);
+        self.emit(EventKind::DataKeyMade, None, text);
         self.state.data_keys.insert(id, DataKey { key, uses: 0, rotating: rotates });
         Ok(Some(Detail::None))
     }
@@ -78,6 +80,7 @@ impl Change<'_> {
         let Some(key) = self.state.data_keys.get_mut(id) else {
             return Err(Refusal::NoDataKey(id.clone()));
         };
+
         let mut changed = false;
         for (name, value) in values {
             let Some(record) = self.state.secrets.get_mut(&name) else { continue };
@@ -89,6 +92,7 @@ impl Change<'_> {
                 changed = true;
             }
         }
+
         Ok(changed.then_some(Detail::None))
     }
 
@@ -96,16 +100,19 @@ impl Change<'_> {
         if let Some((name, _)) = self.state.older_secrets(id).next() {
             return Err(Refusal::SecretMoved { name: name.clone() });
         }
+
         let Some(key) = self.state.data_keys.get_mut(id) else {
             return Err(Refusal::NoDataKey(id.clone()));
         };
+
         if !std::mem::take(&mut key.rotating) {
             return Ok(None);
         }
+
         self.state.data_keys.retain(|other, _| other.scope != id.scope || other.version >= id.version);
         let count = self.state.secrets.keys().filter(|name| name.scope() == id.scope).count();
         let text = format!("{count} secrets of {} re-encrypted with data key {}", id.scope, id.version);
-        self.say(EventKind::SecretsRotated, None, text);
+        self.emit(EventKind::SecretsRotated, None, text);
         Ok(Some(Detail::None))
     }
 
@@ -124,6 +131,7 @@ impl Change<'_> {
                 return Err(Refusal::SecretMoved { name: name.clone() });
             }
         }
+
         let id = key.id.clone();
         let uses = values.len() as u64;
         for (name, value) in values {
@@ -131,8 +139,9 @@ impl Change<'_> {
                 record.value = value;
             }
         }
+
         self.state.data_keys.insert(id.clone(), DataKey { key, uses, rotating: false });
-        self.say(
+        self.emit(
             EventKind::SecretsRotated,
             None,
             format!("{uses} secrets of {scope} re-encrypted with data key {}", id.version),
@@ -155,6 +164,15 @@ mod tests {
     use crate::apply::Apply as _;
     use crate::apply::service::tests::{apply, deploy, settle, web};
 
+    fn data_key(byte: u8) -> SealedDataKey {
+        SealedDataKey {
+            id: DataKeyId { scope: Scope::Global, version: 1 },
+            root: 1,
+            created: Timestamp(1),
+            key: Ciphertext { nonce: Opaque(vec![byte]), bytes: Opaque(vec![byte]) },
+        }
+    }
+
     #[test]
     fn a_data_key_is_never_replaced_by_another_of_its_id() {
         let mut state = State::default();
@@ -164,17 +182,18 @@ mod tests {
             let applied = state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
             (applied, state.data_keys.values().next().map(|kept| kept.key.clone()))
         };
-        let key = |byte| SealedDataKey {
-            id: DataKeyId { scope: Scope::Global, version: 1 },
-            root: 1,
-            created: Timestamp(1),
-            key: Ciphertext { nonce: Opaque(vec![byte]), bytes: Opaque(vec![byte]) },
-        };
-        apply(Command::AddDataKey(key(1)));
-        let (second, kept) = apply(Command::AddDataKey(key(2)));
-        assert!(matches!(second, Applied::Unchanged { .. }) && kept == Some(key(1)), "{second:?}");
-        let (rotated, kept) = apply(Command::RotateDataKey { key: key(3), values: BTreeMap::new() });
-        assert_eq!((rotated, kept), (Applied::Refused(Refusal::DataKeyTaken(key(3).id)), Some(key(1))));
+
+        apply(Command::AddDataKey(data_key(1)));
+        let (second, kept) = apply(Command::AddDataKey(data_key(2)));
+        assert!(matches!(second, Applied::Unchanged { .. }) && kept == Some(data_key(1)), "{second:?}");
+
+        let (rotated, kept) = apply(Command::RotateDataKey { key: data_key(3), values: BTreeMap::new() });
+        assert_eq!((rotated, kept), (Applied::Refused(Refusal::DataKeyTaken(data_key(3).id)), Some(data_key(1))));
+    }
+
+    fn referring_settings(state: &State, project: Option<&str>, name: &str) -> Vec<String> {
+        let project = project.map(|project| project.parse().unwrap());
+        state.secret_settings(&SecretName::new(project, name).unwrap())
     }
 
     #[test]
@@ -183,18 +202,18 @@ mod tests {
         let file = orca_config::toml::SourceFile { name: "cluster.toml".to_owned(), text: text.to_owned() };
         let mut state = State::default();
         apply(&mut state, Command::SetSettings(Box::new(orca_config::toml::settings(&file).unwrap())));
-        let users = |project: Option<&str>, name| {
-            let project = project.map(|project| project.parse().unwrap());
-            state.secret_settings(&SecretName::new(project, name).unwrap())
-        };
-        assert_eq!(users(None, "KEY"), ["[ai]"]);
-        assert!(users(None, "OTHER").is_empty() && users(Some("shop"), "KEY").is_empty());
+        assert_eq!(referring_settings(&state, None, "KEY"), ["[ai]"]);
+        assert!(
+            referring_settings(&state, None, "OTHER").is_empty()
+                && referring_settings(&state, Some("shop"), "KEY").is_empty()
+        );
     }
 
     #[test]
-    fn a_secret_that_is_referred_to_stays_and_one_that_is_not_goes() {
+    fn only_an_unreferenced_secret_can_be_removed() {
         let mut state = State::default();
-        let (scope, name) = (Scope::Global, SecretName::new(None, "KEY").unwrap());
+        let scope = Scope::Global;
+        let name = SecretName::new(None, "KEY").unwrap();
         let bytes = || Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
         let id = DataKeyId { scope, version: 1 };
         let key = SealedDataKey { id: id.clone(), root: 1, created: Timestamp(1), key: bytes() };
@@ -207,14 +226,17 @@ mod tests {
         let remove = |if_unused| Command::RemoveSecret { name: name.clone(), if_unused };
         let in_use = Applied::Refused(Refusal::SecretInUse { name: name.clone(), by: vec![web()] });
         assert_eq!(apply(&mut state, remove(true)), in_use);
+
         deploy(&mut state, "shop", without);
         assert_eq!(apply(&mut state, remove(true)), in_use, "the rollout may have to go back");
         // The entry as an earlier version wrote it.
         assert!(matches!(apply(&mut state.clone(), remove(false)), Applied::Done { .. }));
+
         settle(&mut state);
         let url = "shop/web".parse().unwrap();
         let repo = Some(BuildRepo { url, branch: Branch::default(), credential: Some("KEY".to_owned()) });
         let secrets = [("npmrc".to_owned(), "KEY".to_owned())].into();
+
         for build in [BuildSpec { secrets, ..BuildSpec::default() }, BuildSpec { repo, ..BuildSpec::default() }] {
             let mut built = state.clone();
             let deployed = built.services.get_mut(&web()).unwrap();

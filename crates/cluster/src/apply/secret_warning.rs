@@ -22,6 +22,7 @@ pub fn of_urls(put: &PutServices, is_invalid: impl Fn(&str, UrlPart) -> bool) ->
             }
         }
     }
+
     warnings
 }
 
@@ -41,6 +42,7 @@ pub fn of_outdated(state: &State, outcome: &PutOutcome) -> Vec<String> {
                 .push(format!("{service} runs with an outdated value of secret {names}; run `orca restart {service}`"));
         }
     }
+
     warnings
 }
 
@@ -61,6 +63,14 @@ mod tests {
 
     const WEB: &str = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
 
+    fn url_warnings(put: &PutServices, value: &str) -> BTreeSet<String> {
+        of_urls(put, |_, part| !part.accepts(value.as_bytes()))
+    }
+
+    fn required_version(put: &PutServices) -> ClusterVersion {
+        service(put.services.values().next().unwrap()).version
+    }
+
     #[test]
     fn a_value_that_breaks_a_url_is_reported_wherever_the_url_is() {
         for key in [
@@ -69,18 +79,20 @@ mod tests {
             "liveness.exec = [\"check\", \"URL\"]",
             "file = [{ path = \"/etc/db\", content = \"db: URL\" }]",
         ] {
-            let with = |url: &str| put("shop", &format!("{WEB}{}\n", key.replace("URL", url)));
-            let warnings = |put: &PutServices, value: &str| of_urls(put, |_, part| !part.accepts(value.as_bytes()));
-            let version = |put: &PutServices| service(put.services.values().next().unwrap()).version;
+            let put_with_url = |url: &str| put("shop", &format!("{WEB}{}\n", key.replace("URL", url)));
 
-            let plain = with("postgres://app:${secrets.PW}@db/app");
+            let plain = put_with_url("postgres://app:${secrets.PW}@db/app");
             let expected = "shop/web uses secret PW in a URL, and its value has characters that must be encoded there; \
                             write ${secrets.PW|urlencode}";
-            assert_eq!(Vec::from_iter(warnings(&plain, "a/b")), [expected], "{key}");
-            assert!(warnings(&plain, "ab").is_empty(), "{key}");
-            let encoded = with("postgres://app:${secrets.PW|urlencode}@db/app");
-            assert!(warnings(&encoded, "a/b").is_empty(), "{key}");
-            assert_eq!((version(&plain), version(&encoded)), (ClusterVersion::V1, ClusterVersion::V2), "{key}");
+            assert_eq!(Vec::from_iter(url_warnings(&plain, "a/b")), [expected], "{key}");
+            assert!(url_warnings(&plain, "ab").is_empty(), "{key}");
+            let encoded = put_with_url("postgres://app:${secrets.PW|urlencode}@db/app");
+            assert!(url_warnings(&encoded, "a/b").is_empty(), "{key}");
+            assert_eq!(
+                (required_version(&plain), required_version(&encoded)),
+                (ClusterVersion::V1, ClusterVersion::V2),
+                "{key}"
+            );
         }
     }
 
@@ -103,12 +115,13 @@ mod tests {
         state.placements.insert(ReplicaId(number), placement);
     }
 
+    fn outdated_warnings(state: &State, text: &str) -> Vec<String> {
+        of_outdated(state, &preview(state, &put("shop", text), CallerScope::Cluster).unwrap())
+    }
+
     #[test]
     fn a_secret_is_outdated_until_the_replicas_from_before_it_are_replaced() {
         let text = format!("{WEB}env.A = \"${{secrets.KEY}}\"\nliveness.exec = [\"check\", \"${{secrets.PROBE}}\"]\n");
-        let warnings = |state: &State, text: &str| {
-            of_outdated(state, &preview(state, &put("shop", text), CallerScope::Cluster).unwrap())
-        };
         for version in [ClusterVersion::V1, ClusterVersion::V2] {
             // A new value, and a project's secret in place of the global one.
             for changed in ["KEY", "shop/KEY"] {
@@ -119,18 +132,21 @@ mod tests {
                 settle(&mut state);
                 place(&mut state, 1, PlacementState::Serve);
                 set(&mut state, "PROBE");
-                assert!(warnings(&state, &text).is_empty());
+                assert!(outdated_warnings(&state, &text).is_empty());
 
                 set(&mut state, changed);
                 place(&mut state, 2, PlacementState::Serve);
                 let expected = "shop/web runs with an outdated value of secret KEY; run `orca restart shop/web`";
-                assert_eq!(warnings(&state, &text), [expected]);
-                assert!(warnings(&state, &text.replace("web:1", "web:2")).is_empty(), "the deploy replaces them");
+                assert_eq!(outdated_warnings(&state, &text), [expected]);
+                assert!(
+                    outdated_warnings(&state, &text.replace("web:1", "web:2")).is_empty(),
+                    "the deploy replaces them"
+                );
                 let is_stored = serde_json::to_string(&state).unwrap().contains("last_replica");
                 assert_eq!(is_stored, version == ClusterVersion::V2);
 
                 place(&mut state, 1, PlacementState::Stop { erase: false });
-                assert!(warnings(&state, &text).is_empty());
+                assert!(outdated_warnings(&state, &text).is_empty());
             }
         }
     }

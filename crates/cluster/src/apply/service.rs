@@ -19,7 +19,7 @@ const AUTOSCALED: &str = "the autoscaler sets its count; change `min` and `max` 
 impl Change<'_> {
     pub(super) fn scale(&mut self, name: &ServiceName, replicas: u32) -> Result<Option<Detail>, Refusal> {
         let scaled = self.state.version >= ClusterVersion::V2;
-        let deployed = self.present(name)?;
+        let deployed = self.active_service(name)?;
         let record = deployed.target_record();
         let before = record.spec.replicas;
         if before == replicas {
@@ -27,15 +27,16 @@ impl Change<'_> {
         }
         let mut spec = record.spec.clone();
         spec.replicas = replicas;
-        if let Some(reason) = cannot_scale(&spec) {
+        if let Some(reason) = scale_refusal_reason(&spec) {
             return Err(Refusal::CannotScale { service: name.clone(), replicas, reason });
         }
         let record = RevisionRecord { spec, note: format!("scale to {replicas}"), scaled, ..record.clone() };
-        let revision = self.revise(name, record);
+
+        let revision = self.add_revision(name, record);
         if scaled {
             self.scale_settled(name, replicas);
         }
-        self.say(EventKind::Scaled, Some(name), format!("scaled from {before} to {replicas} replicas"));
+        self.emit(EventKind::Scaled, Some(name), format!("scaled from {before} to {replicas} replicas"));
         Ok(Some(Detail::Revision(revision)))
     }
 
@@ -49,44 +50,50 @@ impl Change<'_> {
     }
 
     pub(super) fn set_stopped(&mut self, name: &ServiceName, stopped: bool) -> Result<Option<Detail>, Refusal> {
-        let (at, from_zero) = (self.at, self.starts_from_zero(name));
-        let deployed = self.present(name)?;
+        let at = self.at;
+        let from_zero = self.starts_from_zero(name);
+        let deployed = self.active_service(name)?;
         if deployed.stopped == stopped {
             return Ok(None);
         }
+
         deployed.stopped = stopped;
         // A deliberate stop is not an outage, and a failure to start again must be reported.
         deployed.down &= !stopped;
-        let (target, proven) = (deployed.target, deployed.is_proven());
+        let target = deployed.target;
+        let proven = deployed.is_proven();
         match &mut deployed.rollout {
             Some(rollout) if !stopped && rollout.direction == Direction::Forward => {
-                (rollout.started, rollout.from_zero) = (at, from_zero);
+                rollout.started = at;
+                rollout.from_zero = from_zero;
             }
             // The service was deployed while stopped, so its readiness can only be verified now.
             None if !stopped && !proven => self.begin(name, target),
             Some(_) | None => {}
         }
+
         match stopped {
-            true => self.say(EventKind::Stopped, Some(name), "stopped".to_owned()),
-            false => self.say(EventKind::Started, Some(name), "started".to_owned()),
+            true => self.emit(EventKind::Stopped, Some(name), "stopped".to_owned()),
+            false => self.emit(EventKind::Started, Some(name), "started".to_owned()),
         }
+
         Ok(Some(Detail::None))
     }
 
     pub(super) fn set_maintenance(&mut self, name: &ServiceName, enabled: bool) -> Result<Option<Detail>, Refusal> {
-        if std::mem::replace(&mut self.present(name)?.maintenance, enabled) == enabled {
+        if std::mem::replace(&mut self.active_service(name)?.maintenance, enabled) == enabled {
             return Ok(None);
         }
         let message = if enabled { "maintenance mode turned on" } else { "maintenance mode turned off" };
-        self.say(EventKind::SettingsChanged, Some(name), message.to_owned());
+        self.emit(EventKind::SettingsChanged, Some(name), message.to_owned());
         Ok(Some(Detail::None))
     }
 
     pub(super) fn restart(&mut self, name: &ServiceName, pull: bool) -> Result<Option<Detail>, Refusal> {
         let records_promotions = self.state.version >= ClusterVersion::V2;
-        let deployed = self.present(name)?;
+        let deployed = self.active_service(name)?;
         if let Some(rollout) = &deployed.rollout {
-            return Err(busy(name, rollout));
+            return Err(busy_refusal(name, rollout));
         }
         let record = deployed.target_record();
         // A canary that was stopped before its promotion.
@@ -105,12 +112,13 @@ impl Change<'_> {
             unreleased: record.spec.release.is_some() && (pull || deployed.is_unreleased()),
             ..record.clone()
         };
-        let revision = self.revise(name, record);
+
+        let revision = self.add_revision(name, record);
         if !stays_canary {
             self.set_promoted(name);
         }
-        let what = if pull { "redeployed" } else { "restarted" };
-        self.say(EventKind::Restarted, Some(name), format!("{what} as {revision}"));
+        let verb = if pull { "redeployed" } else { "restarted" };
+        self.emit(EventKind::Restarted, Some(name), format!("{verb} as {revision}"));
         Ok(Some(Detail::Revision(revision)))
     }
 
@@ -122,18 +130,18 @@ impl Change<'_> {
         deployed.removal = Some(removal);
         deployed.rollout = None;
         let text = if removal.volumes { "removed, with its volumes" } else { "removed" };
-        self.say(EventKind::ServiceRemoved, Some(name), text.to_owned());
+        self.emit(EventKind::ServiceRemoved, Some(name), text.to_owned());
         Ok(Some(Detail::None))
     }
 
     pub(super) fn promote(&mut self, name: &ServiceName) -> Result<Option<Detail>, Refusal> {
-        let deployed = self.present(name)?;
+        let deployed = self.active_service(name)?;
         let canary = matches!(deployed.spec().deploy.strategy, Strategy::Canary { .. });
         match &deployed.rollout {
             Some(rollout) if canary && rollout.direction == Direction::Forward && !rollout.promoted => {
                 let to = rollout.to;
                 self.set_promoted(name);
-                self.say(EventKind::Promoted, Some(name), format!("{to} promoted"));
+                self.emit(EventKind::Promoted, Some(name), format!("{to} promoted"));
                 Ok(Some(Detail::None))
             }
             _ => Err(Refusal::NothingToPromote(name.clone())),
@@ -142,7 +150,8 @@ impl Change<'_> {
 
     pub(super) fn rollback(&mut self, name: &ServiceName, to: Option<Revision>) -> Result<Option<Detail>, Refusal> {
         let version = self.state.version;
-        let deployed = self.present(name)?;
+        let deployed = self.active_service(name)?;
+
         // During a rollout, a rollback returns to the source revision, whose replicas still exist.
         if let (Some(rollout), None) = (&deployed.rollout, to) {
             let to = rollout.to;
@@ -152,16 +161,17 @@ impl Change<'_> {
             if rollout.direction != Direction::Forward {
                 return Ok(None);
             }
-            let why = RolloutFailure {
+            let failure = RolloutFailure {
                 cause: format!("{} asked for a rollback", self.actor),
                 evidence: Vec::new(),
                 fix: None,
                 asked: true,
             };
-            self.turn_back(name, why);
-            self.say(EventKind::RolledBack, Some(name), format!("rollout of {to} cancelled"));
+            self.start_rollback(name, failure);
+            self.emit(EventKind::RolledBack, Some(name), format!("rollout of {to} cancelled"));
             return Ok(Some(Detail::None));
         }
+
         // An entry names no revision if there is none to return to, if the rollout has finished since it was proposed, or if
         // an earlier release wrote it.
         let previous = || if version >= ClusterVersion::V2 { deployed.previous() } else { previous_template(deployed) };
@@ -172,6 +182,7 @@ impl Change<'_> {
         if deployed.target == to {
             return Ok(None);
         }
+
         // Requesting an unreleased revision again does not make it released.
         let unreleased = deployed.revisions.get(&record.template).is_some_and(|template| template.unreleased);
         // If the revision's replicas still exist, they are reused without a restart.
@@ -183,18 +194,20 @@ impl Change<'_> {
         if let Some(replicas) = count {
             keep_count(&mut record, replicas);
         }
-        let there = self
+
+        let has_replicas = self
             .state
             .placements_of(name)
             .any(|(_, placement)| placement.revision == record.template && placement.state == PlacementState::Serve);
         let record = RevisionRecord {
-            template: if there { record.template } else { next },
+            template: if has_replicas { record.template } else { next },
             unreleased,
             pull: false,
             awaits: BTreeMap::new(),
             note: format!("rollback to {to}"),
             ..record.clone()
         };
+
         let claimed = self.state.claimed_routes();
         let mut routes = record.spec.routes.iter();
         if let Some((route, owner)) =
@@ -206,12 +219,13 @@ impl Change<'_> {
         if let Some((port, owner)) = ports.find_map(|port| Some((*port, self.state.exposes(*port, name)?.clone()))) {
             return Err(Refusal::PortTaken { service: name.clone(), port, owner });
         }
-        let revision = self.revise(name, record);
+
+        let revision = self.add_revision(name, record);
         if let Some(replicas) = count {
             self.scale_settled(name, replicas);
         }
         self.set_promoted(name);
-        self.say(EventKind::RolledBack, Some(name), format!("rolled back to {to}, as {revision}"));
+        self.emit(EventKind::RolledBack, Some(name), format!("rolled back to {to}, as {revision}"));
         Ok(Some(Detail::Revision(revision)))
     }
 
@@ -229,7 +243,7 @@ impl Change<'_> {
     }
 
     /// A service that exists and is not being removed.
-    pub(super) fn present(&mut self, name: &ServiceName) -> Result<&mut Deployed, Refusal> {
+    pub(super) fn active_service(&mut self, name: &ServiceName) -> Result<&mut Deployed, Refusal> {
         let deployed = self.state.services.get_mut(name).ok_or_else(|| Refusal::NoService(name.clone()))?;
         match deployed.removal {
             Some(_) => Err(Refusal::Removing(name.clone())),
@@ -238,32 +252,36 @@ impl Change<'_> {
     }
 
     /// Makes this the service's newest revision and its target, and starts the rollout to it.
-    pub(super) fn revise(&mut self, name: &ServiceName, record: RevisionRecord) -> Revision {
+    pub(super) fn add_revision(&mut self, name: &ServiceName, record: RevisionRecord) -> Revision {
         let record = RevisionRecord { at: self.wall(), by: self.actor.clone(), ..record };
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
         let revision = next_revision(deployed);
-        let same = record.template == deployed.template();
+        let has_same_template = record.template == deployed.template();
         if record.spec.autoscale.is_some() {
             // The autoscaler continues from the count in effect, also if the previous revision had a fixed one.
             let replicas = deployed.replicas_of(deployed.spec());
             deployed.autoscaled.get_or_insert_default().replicas = replicas;
         }
+
         deployed.revisions.insert(revision, record);
         deployed.target = revision;
         match &mut deployed.rollout {
             // The same replicas are already rolling out, so retarget the rollout to this revision.
-            Some(rollout) if same && rollout.direction == Direction::Forward => rollout.to = revision,
+            Some(rollout) if has_same_template && rollout.direction == Direction::Forward => rollout.to = revision,
             Some(_) | None => self.begin(name, revision),
         }
+
         self.forget_old_revisions(name);
         revision
     }
 
     /// Starts the rollout of the target, replacing any active rollout.
     pub(super) fn begin(&mut self, name: &ServiceName, to: Revision) {
-        let (at, from_zero) = (self.at, self.starts_from_zero(name));
+        let at = self.at;
+        let from_zero = self.starts_from_zero(name);
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
-        let (from, promoted) = (deployed.settled, deployed.is_promoted(deployed.template()));
+        let from = deployed.settled;
+        let promoted = deployed.is_promoted(deployed.template());
         deployed.rollout = Some(Rollout {
             to,
             from,
@@ -287,10 +305,10 @@ impl Change<'_> {
     }
 
     /// Makes the settled revision the target again.
-    pub(super) fn turn_back(&mut self, name: &ServiceName, why: RolloutFailure) {
+    pub(super) fn start_rollback(&mut self, name: &ServiceName, failure: RolloutFailure) {
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
         if let (Some(settled), Some(rollout)) = (deployed.settled, &mut deployed.rollout) {
-            rollout.direction = Direction::Back { why };
+            rollout.direction = Direction::Back { why: failure };
             deployed.target = settled;
         }
     }
@@ -310,7 +328,7 @@ impl Change<'_> {
     }
 }
 
-pub(super) fn busy(name: &ServiceName, rollout: &Rollout) -> Refusal {
+pub(super) fn busy_refusal(name: &ServiceName, rollout: &Rollout) -> Refusal {
     Refusal::Busy { service: name.clone(), to: rollout.to, since: rollout.started }
 }
 
@@ -328,7 +346,7 @@ pub fn check_scale(state: &State, service: &ServiceName, replicas: u32) -> Resul
     }
     let spec = Service { replicas, ..deployed.spec().clone() };
     match check::service(&spec).into_iter().next() {
-        Some(fault) => Err(Refusal::CannotScale { service: service.clone(), replicas, reason: fault.message }),
+        Some(error) => Err(Refusal::CannotScale { service: service.clone(), replicas, reason: error.message }),
         None => Ok(()),
     }
 }
@@ -339,10 +357,13 @@ pub fn check_rollback(state: &State, service: &ServiceName, to: Option<Revision>
     // The command itself reports a missing service or revision.
     let deployed = state.services.get(service);
     if to.is_none()
-        && deployed.is_some_and(|it| it.rollout.is_none() && it.removal.is_none() && it.previous().is_none())
+        && deployed.is_some_and(|deployed| {
+            deployed.rollout.is_none() && deployed.removal.is_none() && deployed.previous().is_none()
+        })
     {
         return Err(Refusal::NothingBefore(service.clone()));
     }
+
     let Some(record) = deployed.zip(to).and_then(|(deployed, to)| deployed.revisions.get(&to)) else { return Ok(()) };
     let is_missing = |secret: &&str| state.secret(&service.project, secret).is_none();
     let missing = record.spec.secrets().into_iter().filter(is_missing);
@@ -352,18 +373,20 @@ pub fn check_rollback(state: &State, service: &ServiceName, to: Option<Revision>
 
 /// The refusal rules of the first version, which must never change. They do not track those of [`check`], because a log
 /// would then replay differently after an upgrade.
-fn cannot_scale(spec: &Service) -> Option<String> {
+fn scale_refusal_reason(spec: &Service) -> Option<String> {
     if spec.job.is_some() {
         return Some("a job has no replicas".to_owned());
     }
     if spec.autoscale.is_some() {
         return Some(AUTOSCALED.to_owned());
     }
+
     const REPLICAS_MAX: u32 = 500;
     let replicas = spec.replicas;
     if replicas > REPLICAS_MAX {
         return Some(format!("a service can have at most {REPLICAS_MAX} replicas, not {replicas}"));
     }
+
     let written = spec.volumes.iter().find_map(|volume| match &volume.source {
         VolumeSource::Named(name) if !volume.read_only => Some(name),
         VolumeSource::Named(_) | VolumeSource::Host(_) => None,
@@ -375,8 +398,9 @@ fn cannot_scale(spec: &Service) -> Option<String> {
 /// Gives a revision the count that `orca scale` set, unless it cannot run that many replicas.
 fn keep_count(record: &mut RevisionRecord, replicas: u32) {
     let spec = Service { replicas, ..record.spec.clone() };
-    if cannot_scale(&spec).is_none() {
-        (record.spec, record.scaled) = (spec, true);
+    if scale_refusal_reason(&spec).is_none() {
+        record.spec = spec;
+        record.scaled = true;
     }
 }
 
@@ -427,25 +451,28 @@ pub(crate) mod tests {
     /// Completes the rollout of the target successfully.
     pub(in crate::apply) fn settle(state: &mut State) {
         let deployed = deployed(state);
-        (deployed.rollout, deployed.settled) = (None, Some(deployed.target));
+        deployed.rollout = None;
+        deployed.settled = Some(deployed.target);
+    }
+
+    fn service_file(image: u32, path: &str, replicas: u32) -> String {
+        format!(
+            "[[service]]\nname = \"web\"\nimage = \"web:{image}\"\nport = 80\nreplicas = {replicas}\n\
+                 domain = \"a.test\"\nroutes = [\"{path}\"]\n"
+        )
     }
 
     #[test]
-    fn rollback_goes_to_the_revision_before_whatever_changed_but_not_to_another_number_of_the_same() {
-        let text = |image: u32, path: &str, replicas: u32| {
-            format!(
-                "[[service]]\nname = \"web\"\nimage = \"web:{image}\"\nport = 80\nreplicas = {replicas}\n\
-                 domain = \"a.test\"\nroutes = [\"{path}\"]\n"
-            )
-        };
+    fn a_rollback_returns_to_the_previous_configuration_and_skips_count_changes() {
         let mut state = State::default();
         for (image, path, replicas) in [(1, "/*", 1), (2, "/*", 1), (2, "/x", 1), (2, "/x", 3)] {
-            deploy(&mut state, "shop", &text(image, path, replicas));
+            deploy(&mut state, "shop", &service_file(image, path, replicas));
             settle(&mut state);
             let revision = deployed(&mut state).target;
             deployed(&mut state).receipts.push_back(served(revision));
         }
-        assert_eq!(deployed(&mut state).previous(), Some(Revision(2)), "only the route is another");
+        assert_eq!(deployed(&mut state).previous(), Some(Revision(2)), "only the route differs");
+
         apply(&mut state, Command::Rollback { service: web(), to: Some(Revision(2)) });
         let target = deployed(&mut state).target_record().clone();
         assert_eq!((target.spec.routes.first().unwrap().path.as_str(), target.spec.replicas), ("/", 1));
@@ -501,7 +528,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn nothing_goes_back_to_what_a_missing_secret_keeps_from_starting() {
+    fn a_rollback_to_a_revision_with_a_missing_secret_is_refused() {
         let mut state = State::default();
         deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
         let first = deployed(&mut state).target;
@@ -510,23 +537,26 @@ pub(crate) mod tests {
         deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:2\"\n");
         let refused = check_rollback(&state, &web(), Some(first)).unwrap_err();
         assert!(refused.to_string().contains("shop/web needs secret KEY, which is not set"), "{refused}");
+
         for to in [None, Some(deployed(&mut state).target), Some(Revision(9))] {
             assert_eq!(check_rollback(&state, &web(), to), Ok(()));
         }
     }
 
+    /// Completes a deploy and returns the desired number of replicas.
+    fn deploy_and_count(state: &mut State, tag: u32, keys: &str) -> u32 {
+        deploy(state, "shop", &format!("[[service]]\nname = \"web\"\nimage = \"web:{tag}\"\n{keys}\n"));
+        settle(state);
+        deployed(state).wanted()
+    }
+
     #[test]
     fn deploys_and_rollbacks_keep_the_autoscaled_count_within_their_bounds() {
         let mut state = State { version: ClusterVersion::V2, ..State::default() };
-        let wanted = |state: &mut State, tag: u32, keys: &str| {
-            deploy(state, "shop", &format!("[[service]]\nname = \"web\"\nimage = \"web:{tag}\"\n{keys}\n"));
-            settle(state);
-            deployed(state).wanted()
-        };
-        assert_eq!(wanted(&mut state, 1, "replicas = 8"), 8);
-        assert_eq!(wanted(&mut state, 2, "autoscale = { max = 10, cpu = 70 }"), 8);
-        assert_eq!(wanted(&mut state, 3, "autoscale = { max = 5, cpu = 70 }"), 5);
-        assert_eq!(wanted(&mut state, 4, "autoscale = { min = 2, max = 20, cpu = 70 }"), 5);
+        assert_eq!(deploy_and_count(&mut state, 1, "replicas = 8"), 8);
+        assert_eq!(deploy_and_count(&mut state, 2, "autoscale = { max = 10, cpu = 70 }"), 8);
+        assert_eq!(deploy_and_count(&mut state, 3, "autoscale = { max = 5, cpu = 70 }"), 5);
+        assert_eq!(deploy_and_count(&mut state, 4, "autoscale = { min = 2, max = 20, cpu = 70 }"), 5);
         apply(&mut state, Command::Rollback { service: web(), to: Some(Revision(2)) });
         settle(&mut state);
         assert_eq!(deployed(&mut state).wanted(), 5);
@@ -534,7 +564,7 @@ pub(crate) mod tests {
         assert!(check_scale(&state, &web(), 3).unwrap_err().to_string().contains("[service.autoscale]"));
         let scaled = apply(&mut state, Command::Scale { service: web(), replicas: 3 });
         assert!(matches!(scaled, Applied::Refused(Refusal::CannotScale { .. })), "{scaled:?}");
-        assert_eq!(wanted(&mut state, 5, "replicas = 2"), 2);
+        assert_eq!(deploy_and_count(&mut state, 5, "replicas = 2"), 2);
     }
 
     fn served(revision: Revision) -> Receipt {
@@ -556,7 +586,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_scale_is_refused_for_when_it_is_applied_is_what_it_always_was() {
+    fn applying_a_scale_uses_the_rules_of_the_first_version() {
         let mut state = State::default();
         deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
         // A rule of a later version rejects this.

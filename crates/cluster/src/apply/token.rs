@@ -9,29 +9,35 @@ use super::Change;
 
 impl Change<'_> {
     pub(super) fn create_token(&mut self, id: TokenId, token: Token) -> Result<Option<Detail>, Refusal> {
-        let whose = shown_name(&token.name, id.as_str());
-        let text = format!("token {id} created for {whose} ({:?})", token.role).to_lowercase();
-        self.say(EventKind::TokenCreated, None, text);
+        let name = shown_name(&token.name, id.as_str());
+        let text = format!("token {id} created for {name} ({:?})", token.role).to_lowercase();
+        self.emit(EventKind::TokenCreated, None, text);
         self.state.tokens.insert(id, token);
         Ok(Some(Detail::None))
     }
 
-    pub(super) fn revoke(&mut self, id: &TokenId) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn revoke_token(&mut self, id: &TokenId) -> Result<Option<Detail>, Refusal> {
         if self.state.join_tokens.remove(id).is_some() {
-            self.say(EventKind::TokenRevoked, None, format!("join token {id} revoked"));
+            self.emit(EventKind::TokenRevoked, None, format!("join token {id} revoked"));
             return Ok(Some(Detail::None));
         }
+
         let Some(token) = self.state.tokens.get(id) else {
             return Err(Refusal::NoToken(id.clone()));
         };
-        let is_lasting_admin = |t: &Token| t.role == Role::Admin && t.project.is_none() && t.expires.is_none();
-        let admins = self.state.tokens.values().filter(|t| is_lasting_admin(t)).count();
-        if is_lasting_admin(token) && admins == 1 {
+
+        let admins = self.state.tokens.values().filter(|token| is_permanent_admin(token)).count();
+        if is_permanent_admin(token) && admins == 1 {
             return Err(Refusal::LastAdmin);
         }
+
         let name = shown_name(&token.name, id.as_str());
         self.state.tokens.remove(id);
-        self.say(EventKind::TokenRevoked, None, format!("token {id} of {name} revoked"));
+        self.emit(EventKind::TokenRevoked, None, format!("token {id} of {name} revoked"));
         Ok(Some(Detail::None))
     }
+}
+
+fn is_permanent_admin(token: &Token) -> bool {
+    token.role == Role::Admin && token.project.is_none() && token.expires.is_none()
 }

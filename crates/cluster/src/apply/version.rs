@@ -27,13 +27,13 @@ impl Change<'_> {
             return Ok(None);
         }
         raise(self.state, to, MIGRATIONS);
-        // An existing kind of event, because an older CLI cannot decode a list of events that has a new one.
-        self.say(EventKind::SettingsChanged, None, format!("cluster version raised from {from} to {to}"));
+        // This reuses an existing kind of event, because an older CLI cannot decode a list of events that has a new one.
+        self.emit(EventKind::SettingsChanged, None, format!("cluster version raised from {from} to {to}"));
         Ok(Some(Detail::None))
     }
 }
 
-/// For a state that only nodes of this build will use.
+/// Raises a state that only nodes of this build will use to the newest version.
 pub(super) fn raise_to_newest(state: &mut State) {
     raise(state, ClusterVersion::NEWEST, MIGRATIONS);
 }

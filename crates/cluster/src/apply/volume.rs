@@ -47,12 +47,15 @@ impl Change<'_> {
             VolumeUpdate::BeginMove { id, to, destinations } => self.begin_volume_move(id, to, destinations)?,
             VolumeUpdate::StopForMove { id } => self.stop_for_volume_move(id)?,
             VolumeUpdate::FinishMove { id } => self.finish_volume_move(id)?,
-            VolumeUpdate::AbortMove { id, why } => return Ok(self.abort_volume_move(id, &why).then_some(Detail::None)),
+            VolumeUpdate::AbortMove { id, why: reason } => {
+                return Ok(self.abort_volume_move(id, &reason).then_some(Detail::None));
+            }
             VolumeUpdate::ForgetMove { id } => {
                 let is_active = self.state.active_move().is_some();
                 return Ok(self.state.volume_move.take_if(|ended| ended.id == id && !is_active).map(|_| Detail::None));
             }
         }
+
         Ok(Some(Detail::None))
     }
 
@@ -69,6 +72,7 @@ impl Change<'_> {
         if self.state.volumes.get(volume).is_some_and(|record| record.has_copy(node, &location)) {
             return Ok(None);
         }
+
         let since = self.wall();
         if is_complete {
             if self.state.current_volume(volume).is_some_and(|record| !record.is_unused_seed()) {
@@ -94,14 +98,17 @@ impl Change<'_> {
             self.state.volumes.get_mut(volume).expect("it was just created").generation = UNUSED_SEED;
             self.state.update_homes();
             let text = format!("volume {volume} was created on {} from existing data", self.state.node_name(node));
-            self.say(EventKind::VolumeAdopted, None, text);
+            self.emit(EventKind::VolumeAdopted, None, text);
             return Ok(Some(Detail::None));
         }
+
         if !self.state.volumes.contains_key(volume) {
             self.state.put_volume(volume, (node, location.clone()), VolumeKind::Named, VolumeStatus::Absent, since);
         }
+
         let record = self.state.volumes.get_mut(volume).expect("it exists or was just created");
-        let (generation, reason) = (record.generation, RetainedReason::Incomplete);
+        let generation = record.generation;
+        let reason = RetainedReason::Incomplete;
         record.retained.push(RetainedCopy { node, location, generation, reason, since, expires: None, deleting: true });
         Ok(Some(Detail::None))
     }
@@ -116,14 +123,17 @@ impl Change<'_> {
         if !self.state.nodes.contains_key(&node) {
             return Err(Refusal::NoNode(node));
         }
-        let (mut users, mut abandoned) = (BTreeSet::new(), Vec::new());
+        let mut users = BTreeSet::new();
+        let mut abandoned = Vec::new();
         for (volume, copy) in &copies {
             let record = self.state.volumes.get(volume).ok_or_else(|| VolumeRefusal::NoVolume(volume.clone()))?;
             if record.generation != copy.generation || record.status == VolumeStatus::Deleting {
                 return Err(VolumeRefusal::Changed(volume.clone()).into());
             }
             for service in self.state.services_using(volume) {
-                for (replica, placement) in self.state.placements_of(&service).filter(|(_, p)| p.node != node) {
+                for (replica, placement) in
+                    self.state.placements_of(&service).filter(|(_, placement)| placement.node != node)
+                {
                     if self.state.nodes.get(&placement.node).is_some_and(|other| !other.dead) {
                         return Err(VolumeRefusal::InUse { volume: volume.clone(), service: service.clone() }.into());
                     }
@@ -159,10 +169,11 @@ impl Change<'_> {
             record.generation += 1;
             record.status = VolumeStatus::Ready;
             if from != node {
-                let (from, to) = (self.state.node_name(from), self.state.node_name(node));
+                let from = self.state.node_name(from);
+                let to = self.state.node_name(node);
                 let text =
                     format!("volume {volume} is now on {to} instead of {from}, as generation {}", generation + 1);
-                self.say(EventKind::VolumeMoved, None, text);
+                self.emit(EventKind::VolumeMoved, None, text);
             }
         }
         Ok(())

@@ -19,7 +19,7 @@ use super::put::CallerScope;
 use crate::view::View;
 
 /// `is_complete` says that `put` has all services of the project's files, so that an absent service may have been renamed.
-pub fn of_services(state: &State, put: &PutServices, reach: CallerScope, is_complete: bool) -> Vec<String> {
+pub fn of_services(state: &State, put: &PutServices, scope: CallerScope, is_complete: bool) -> Vec<String> {
     let mut warnings = Vec::new();
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
@@ -29,10 +29,12 @@ pub fn of_services(state: &State, put: &PutServices, reach: CallerScope, is_comp
         warnings
             .extend(new_volumes(state, &put.project, spec).filter_map(|volume| deleted_volume(state, &name, volume)));
     }
+
     // The names of other projects are not disclosed to a caller who is limited to one.
-    if reach == CallerScope::Cluster {
+    if scope == CallerScope::Cluster {
         warnings.extend(renamed_project(state, put));
     }
+
     warnings
 }
 
@@ -43,8 +45,8 @@ pub fn of_replicas(view: View<'_>, put: &PutServices) -> Vec<String> {
         let name = ServiceName::new(put.project.clone(), label.clone());
         let mut reported = Vec::new();
         for (id, placement) in view.state.placements_of(&name) {
-            if let Some(seen) = view.inventory.observed(placement.node) {
-                reported.extend(seen.volumes.paths_of(id));
+            if let Some(report) = view.inventory.observed(placement.node) {
+                reported.extend(report.volumes.paths_of(id));
             }
         }
         warnings.extend(unprotected_paths(&name, spec, &reported));
@@ -53,24 +55,26 @@ pub fn of_replicas(view: View<'_>, put: &PutServices) -> Vec<String> {
 }
 
 fn unprotected_paths(name: &ServiceName, spec: &Service, reported: &[(&String, &DataPath)]) -> Vec<String> {
-    let of_images = reported.iter().filter(|(path, found)| {
+    let image_paths = reported.iter().filter(|(path, data_path)| {
         let is_mounted = spec.volumes.iter().any(|volume| volume.path == **path);
-        matches!(found.location, Location::Docker(_)) && found.content == Content::Data && !is_mounted
+        matches!(data_path.location, Location::Docker(_)) && data_path.content == Content::Data && !is_mounted
     });
-    let of_images: BTreeSet<&String> =
-        of_images.map(|(path, _)| *path).filter(|path| !spec.declares_path(path)).collect();
-    let of_images = of_images.into_iter().map(|path| {
+    let image_paths: BTreeSet<&String> =
+        image_paths.map(|(path, _)| *path).filter(|path| !spec.declares_path(path)).collect();
+    let image_warnings = image_paths.into_iter().map(|path| {
         format!(
             "{name} has several replicas, so each new one starts with an empty {path}, and the replaced data is deleted \
              after 7 days; use one replica, or list the path in `ephemeral_paths`"
         )
     });
-    let of_hosts = writable(spec).filter(|volume| !spec.declares_path(&volume.path)).filter_map(|volume| {
+    let host_warnings = writable(spec).filter(|volume| !spec.declares_path(&volume.path)).filter_map(|volume| {
         let VolumeSource::Host(host) = &volume.source else { return None };
         // Before the first report, a socket or device can only be recognized by its name.
         let is_special = host.ends_with(".sock")
             || host.starts_with("/dev/")
-            || reported.iter().any(|(path, found)| **path == volume.path && found.content == Content::NotDirectory);
+            || reported
+                .iter()
+                .any(|(path, data_path)| **path == volume.path && data_path.content == Content::NotDirectory);
         (!is_special).then(|| {
             format!(
                 "{name} has several replicas, which write to {host} concurrently and see different files on each \
@@ -79,7 +83,7 @@ fn unprotected_paths(name: &ServiceName, spec: &Service, reported: &[(&String, &
             )
         })
     });
-    of_images.chain(of_hosts).collect()
+    image_warnings.chain(host_warnings).collect()
 }
 
 pub fn of_settings(old: &Settings, new: &Settings) -> Vec<String> {
@@ -98,8 +102,10 @@ pub fn of_settings(old: &Settings, new: &Settings) -> Vec<String> {
         }
         (None, _) => {}
     }
+
     let events = |settings: &Settings| settings.notify.iter().flat_map(|notify| notify.events.clone()).collect();
-    let (before, after): (BTreeSet<_>, BTreeSet<_>) = (events(old), events(new));
+    let before: BTreeSet<_> = events(old);
+    let after: BTreeSet<_> = events(new);
     if new.notify.is_empty() {
         let text = "turns off notifications: it has no [[notify]] table, and replaces all current settings";
         warn(!old.notify.is_empty(), text);
@@ -108,6 +114,7 @@ pub fn of_settings(old: &Settings, new: &Settings) -> Vec<String> {
         warn(!dropped.is_empty(), &format!("turns off notifications of {}", dropped.join(", ")));
         warn(new.notify.len() < old.notify.len(), "removes a notification receiver");
     }
+
     warnings
 }
 
@@ -129,15 +136,18 @@ fn renamed_service(state: &State, put: &PutServices, name: &ServiceName, spec: &
     let has_new_volume = new_volumes(state, &name.project, spec).next().is_some();
     let is_used = |label: &Label| put.services.values().any(|spec| spec.named_volumes().any(|used| used == label));
     let named = named_volumes(state).into_iter();
-    let named = named.filter(|it| has_new_volume && it.project == name.project && !is_used(&it.volume));
+    let named = named.filter(|volume| has_new_volume && volume.project == name.project && !is_used(&volume.volume));
+
     // The volumes of an image are unknown until it runs, so a service is recognized by its image.
     let is_same_image = |service: &Label| {
         let former = state.services.get(&ServiceName::new(name.project.clone(), service.clone()));
         former.is_none_or(|former| former.spec().source == spec.source)
     };
+
     let of_images = image_volumes(state, &name.project)
         .filter(|(_, service, _)| !put.services.contains_key(*service) && is_same_image(service));
-    let unused: Vec<String> = named.chain(of_images.map(|(it, ..)| it.clone())).map(|it| it.to_string()).collect();
+    let unused: Vec<String> =
+        named.chain(of_images.map(|(volume, ..)| volume.clone())).map(|volume| volume.to_string()).collect();
     (!unused.is_empty()).then(|| {
         format!(
             "{name} is new and starts empty, while no service in the files uses the data in {}; if you renamed a \
@@ -149,18 +159,23 @@ fn renamed_service(state: &State, put: &PutServices, name: &ServiceName, spec: &
 
 /// A new project with the volumes or stateful services of another. Its name defaults to that of its directory.
 fn renamed_project(state: &State, put: &PutServices) -> Option<String> {
-    let (project, named) = (&put.project, named_volumes(state));
+    let project = &put.project;
+    let named = named_volumes(state);
     if state.services.keys().any(|name| name.project == *project) {
         return None;
     }
+
     let fresh: BTreeSet<&Label> = put.services.values().flat_map(|spec| new_volumes(state, project, spec)).collect();
     let of_images = state.volumes.iter().filter(
         |(_, record)| matches!(&record.kind, VolumeKind::Image { service, .. } if put.services.contains_key(service)),
     );
-    let similar = named.iter().filter(|it| fresh.contains(&it.volume)).chain(of_images.map(|(it, _)| it));
-    let is_candidate = |it: &&VolumeName| it.project != *project && !state.previews.contains_key(&it.project);
+    let similar =
+        named.iter().filter(|volume| fresh.contains(&volume.volume)).chain(of_images.map(|(volume, _)| volume));
+    let is_candidate =
+        |volume: &&VolumeName| volume.project != *project && !state.previews.contains_key(&volume.project);
+
     // A project that was removed is the likelier original than one that still runs.
-    let is_running = |it: &&VolumeName| state.services.keys().any(|name| name.project == it.project);
+    let is_running = |volume: &&VolumeName| state.services.keys().any(|name| name.project == volume.project);
     let volume = similar.filter(is_candidate).min_by_key(is_running)?;
     let other = &volume.project;
     Some(format!(

@@ -20,11 +20,13 @@ impl Change<'_> {
             WebhookUpdate::Edit { id, settings } => self.edit_webhook(&id, *settings),
             WebhookUpdate::Remove { id } => {
                 let webhook = self.state.webhooks.hooks.remove(&id).ok_or(Refusal::NoWebhook(id.to_string()))?;
-                self.say(EventKind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
+                self.emit(EventKind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
                 Ok(Some(Detail::None))
             }
             WebhookUpdate::Take { id, delivery, mut push } => {
-                let (at, wall, version) = (self.at, self.wall(), self.state.version);
+                let at = self.at;
+                let wall = self.wall();
+                let version = self.state.version;
                 // A commit dated in the future would make all later commits appear older.
                 push.commit.at = push.commit.at.min(wall);
                 let awaits_image = version >= ClusterVersion::V2 && self.follows_tag(&id);
@@ -72,7 +74,7 @@ impl Change<'_> {
                 let since = self.at;
                 let progress = match &id {
                     Some(id) => &mut self.webhook(id)?.progress,
-                    None => self.polled().ok_or_else(|| Refusal::NoWebhook(POLLED.to_owned()))?,
+                    None => self.polled_progress().ok_or_else(|| Refusal::NoWebhook(POLLED.to_owned()))?,
                 };
                 progress.pending = Some(Pending { since, commit: None });
                 Ok(Some(Detail::None))
@@ -99,11 +101,11 @@ impl Change<'_> {
     }
 
     /// The progress is reset when `[gitops]` specifies a different repository or different files.
-    fn polled(&mut self) -> Option<&mut Progress> {
-        let named = Polled::from_settings(self.state.settings.gitops.as_ref()?)?;
+    fn polled_progress(&mut self) -> Option<&mut Progress> {
+        let configured = Polled::from_settings(self.state.settings.gitops.as_ref()?)?;
         let polled = &mut self.state.webhooks.polled;
-        if !polled.as_ref().is_some_and(|polled| polled.is_same(&named)) {
-            *polled = Some(named);
+        if !polled.as_ref().is_some_and(|polled| polled.is_same(&configured)) {
+            *polled = Some(configured);
         }
         polled.as_mut().map(|polled| &mut polled.progress)
     }
@@ -119,14 +121,16 @@ impl Change<'_> {
         if let Some(key) = self.state.data_keys.get_mut(&webhook.secret.key) {
             key.uses += 1;
         }
-        let (event, what) = match &webhook.target {
+
+        let (event, action) = match &webhook.target {
             WebhookTarget::Infra { .. } => ("push", "deploys its projects".to_owned()),
             WebhookTarget::Redeploy(service) => ("push", format!("redeploys {service}")),
             WebhookTarget::Previews { project, .. } => ("pull request", format!("creates a preview of {project}")),
         };
+
         let text =
-            format!("webhook {} created: a {event} to {} of {} {what}", webhook.name, webhook.branch, webhook.repo);
-        self.say(EventKind::WebhookCreated, None, text);
+            format!("webhook {} created: a {event} to {} of {} {action}", webhook.name, webhook.branch, webhook.repo);
+        self.emit(EventKind::WebhookCreated, None, text);
         self.state.webhooks.hooks.insert(id, webhook);
         Ok(Some(Detail::None))
     }
@@ -140,7 +144,7 @@ impl Change<'_> {
         progress.pull_requests.finish(number, since, failed);
         progress.schedule_pull_requests();
         progress.last = Some(handled);
-        self.say(if failed { EventKind::PushFailed } else { EventKind::Pushed }, None, text);
+        self.emit(if failed { EventKind::PushFailed } else { EventKind::Pushed }, None, text);
         Some(Detail::None)
     }
 
@@ -151,14 +155,16 @@ impl Change<'_> {
         if edited == *webhook {
             return Ok(None);
         }
-        // A new time restarts a push that is waiting for a credential that works.
+
+        // Updating `since` retries a pending push with the new credential.
         if let Some(pending) = edited.progress.pending.as_mut().filter(|_| edited.credential != webhook.credential) {
             pending.since = at;
         }
+
         let role = format!("{:?}", edited.role).to_lowercase();
         let text = format!("webhook {} changed: {} of {}, as {role}", edited.name, edited.branch, edited.repo);
         *webhook = edited;
-        self.say(EventKind::SettingsChanged, None, text);
+        self.emit(EventKind::SettingsChanged, None, text);
         Ok(Some(Detail::None))
     }
 
@@ -169,7 +175,8 @@ impl Change<'_> {
         handled: Handled,
     ) -> Result<Option<Detail>, Refusal> {
         let handled = Handled { at: self.wall(), ..handled };
-        let (text, version) = (handled.outcome.clone(), self.state.version);
+        let text = handled.outcome.clone();
+        let version = self.state.version;
         let kind = if handled.ending == PushOutcome::Failed { EventKind::PushFailed } else { EventKind::Pushed };
         let (progress, name): (&mut Progress, String) = match id {
             // It may have been removed meanwhile.
@@ -177,14 +184,16 @@ impl Change<'_> {
                 Some(webhook) => (&mut webhook.progress, webhook.name.clone()),
                 None => return Ok(None),
             },
-            None => match self.polled() {
+            None => match self.polled_progress() {
                 Some(progress) => (progress, POLLED.to_owned()),
                 None => return Ok(None),
             },
         };
+
         if progress.finish(since, handled, version) {
-            self.say(kind, None, format!("{name}: {text}"));
+            self.emit(kind, None, format!("{name}: {text}"));
         }
+
         Ok(Some(Detail::None))
     }
 }

@@ -1,23 +1,32 @@
 //! Deltas between desired states.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use orca_model::desired::DesiredPhase;
-use orca_model::id::Revision;
-use orca_model::route::Absence;
-use orca_model::secret::Opaque;
-use orca_model::spec::{Exposure, Transport};
+use ipnet::Ipv4Net;
+use orca_model::certificate::KeyName;
+use orca_model::desired::delta::DesiredStateDelta;
+use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, LogDestinations};
+use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::network::overlay::{CONTAINER_CIDR, Overlay, TunnelKind, TunnelPeer, WireguardKey};
+use orca_model::network::xdp::XdpMode;
+use orca_model::route::{Absence, Certificates, Exposed, RouteKey, Tables, Upstream};
+use orca_model::secret::{Opaque, Sealed};
+use orca_model::spec::{ExposedPort, Exposure, Transport};
+use orca_model::volume::scan::DesiredVolumes;
 use proptest::collection::btree_map;
 use proptest::prelude::*;
 
 use super::tests::record;
 use crate::desired::desired_replica;
 
-fn part(revision: u64) -> Arc<DesiredReplica> {
-    let (service, record) = ("app/web".parse().unwrap(), record(""));
-    let part =
+fn replica(revision: u64) -> Arc<DesiredReplica> {
+    let service = "app/web".parse().unwrap();
+    let record = record("");
+    let replica =
         desired_replica(&service, Revision(revision), DesiredPhase::Run, &record, &record, |_| None, BTreeMap::new());
-    Arc::new(part)
+    Arc::new(replica)
 }
 
 fn upstream(seconds: u64) -> Upstream {
@@ -61,7 +70,7 @@ fn desired() -> impl Strategy<Value = DesiredState> {
             number: DesiredStateVersion { term: 1, count },
             generation: Generation(generation),
             volumes: DesiredVolumes { rescan: [(ReplicaId(tables), Revision(1))].into(), copies: Vec::new() },
-            replicas: replicas.into_iter().map(|(id, at)| (ReplicaId(id.into()), part(at.into()))).collect(),
+            replicas: replicas.into_iter().map(|(id, index)| (ReplicaId(id.into()), replica(index.into()))).collect(),
             tables: Tables {
                 number: DesiredStateVersion { term: 1, count: tables },
                 generation: Generation(tables),
@@ -70,10 +79,10 @@ fn desired() -> impl Strategy<Value = DesiredState> {
                     .collect(),
                 services: services
                     .into_iter()
-                    .map(|(at, seconds)| (name(at), Arc::new(upstream(seconds.into()))))
+                    .map(|(index, seconds)| (name(index), Arc::new(upstream(seconds.into()))))
                     .collect(),
                 certificates: Certificates {
-                    chains: secrets.iter().map(|(at, value)| (format!("{at}.test"), value.to_string())).collect(),
+                    chains: secrets.iter().map(|(index, value)| (format!("{index}.test"), value.to_string())).collect(),
                     ..Certificates::default()
                 },
                 neighbours: (secrets.iter())
@@ -88,25 +97,26 @@ fn desired() -> impl Strategy<Value = DesiredState> {
                 }),
                 xdp: XdpMode::ALL[secrets.len() % 3],
                 exposed: (secrets.iter())
-                    .filter_map(|(at, value)| {
+                    .filter_map(|(index, value)| {
                         let exposure = Exposure {
                             to: u16::from(*value).try_into().ok()?,
                             from: [].into(),
                             proxy_protocol: false,
                             limits: Default::default(),
                         };
-                        let port = ExposedPort { number: u16::from(*at).try_into().ok()?, transport: Transport::Udp };
-                        Some((port, Exposed::new(name(*at), exposure)))
+                        let port =
+                            ExposedPort { number: u16::from(*index).try_into().ok()?, transport: Transport::Udp };
+                        Some((port, Exposed::new(name(*index), exposure)))
                     })
                     .collect(),
             },
             keys: (secrets.iter())
-                .map(|(at, value)| (KeyName::Host(format!("{at}.test")), Sealed(Opaque(vec![*value]))))
+                .map(|(index, value)| (KeyName::Host(format!("{index}.test")), Sealed(Opaque(vec![*value]))))
                 .collect(),
             forwarding: LogDestinations { node: format!("n{}", generation % 3), ..LogDestinations::default() },
-            allow_outbound: (0..generation % 3).map(|at| format!("10.{at}.0.0/16").parse().unwrap()).collect(),
+            allow_outbound: (0..generation % 3).map(|index| format!("10.{index}.0.0/16").parse().unwrap()).collect(),
             secrets: (secrets.into_iter())
-                .map(|(at, value)| (format!("S{at}").parse().unwrap(), Sealed(Opaque(vec![value]))))
+                .map(|(index, value)| (format!("S{index}").parse().unwrap(), Sealed(Opaque(vec![value]))))
                 .collect(),
         },
     )
@@ -114,7 +124,7 @@ fn desired() -> impl Strategy<Value = DesiredState> {
 
 proptest! {
     #[test]
-    fn a_desired_state_and_what_changed_after_it_are_the_next_desired_state(before in desired(), after in desired()) {
+    fn applying_a_delta_yields_the_next_desired_state(before in desired(), after in desired()) {
         let sent = serde_json::to_string(&DesiredStateDelta::between(&before, &after)).unwrap();
         let changes: DesiredStateDelta = serde_json::from_str(&sent).unwrap();
         let mut desired = before;
@@ -123,7 +133,7 @@ proptest! {
     }
 
     #[test]
-    fn changes_of_another_desired_state_change_nothing(before in desired(), after in desired(), other in desired()) {
+    fn a_delta_for_another_desired_state_changes_nothing(before in desired(), after in desired(), other in desired()) {
         prop_assume!(other.number != before.number);
         let mut desired = other.clone();
         prop_assert!(!DesiredStateDelta::between(&before, &after).apply_to(&mut desired));
@@ -132,26 +142,11 @@ proptest! {
 }
 
 #[test]
-fn one_replica_among_hundreds_is_told_in_a_few_hundred_bytes() {
-    let replicas = (1..=500).map(|id| (ReplicaId(id), part(1))).collect();
+fn the_delta_for_one_replica_among_hundreds_is_small() {
+    let replicas = (1..=500).map(|id| (ReplicaId(id), replica(1))).collect();
     let before = DesiredState { replicas, ..DesiredState::default() };
     let mut after = DesiredState { number: DesiredStateVersion { term: 1, count: 1 }, ..before.clone() };
-    after.replicas.insert(ReplicaId(501), part(2));
-    let told = serde_json::to_string(&DesiredStateDelta::between(&before, &after)).unwrap();
-    assert!(told.len() < 2_000, "{}", told.len());
+    after.replicas.insert(ReplicaId(501), replica(2));
+    let json = serde_json::to_string(&DesiredStateDelta::between(&before, &after)).unwrap();
+    assert!(json.len() < 2_000, "{}", json.len());
 }
-
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
-use ipnet::Ipv4Net;
-use orca_model::certificate::KeyName;
-use orca_model::desired::delta::DesiredStateDelta;
-use orca_model::desired::{DesiredReplica, DesiredState, LogDestinations};
-use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
-use orca_model::network::overlay::{CONTAINER_CIDR, Overlay, TunnelKind, TunnelPeer, WireguardKey};
-use orca_model::network::xdp::XdpMode;
-use orca_model::route::{Certificates, Exposed, RouteKey, Tables, Upstream};
-use orca_model::secret::Sealed;
-use orca_model::spec::ExposedPort;
-use orca_model::volume::scan::DesiredVolumes;

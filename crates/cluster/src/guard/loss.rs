@@ -34,6 +34,7 @@ pub fn losses(proposal: &Proposal<'_>) -> Vec<Hazard> {
             }
         }
     }
+
     hazards
 }
 
@@ -251,10 +252,10 @@ fn was_ever_ready(deployed: &Deployed) -> bool {
 }
 
 /// Ignores tags. The name of a built image depends on its service, so the builds are compared instead.
-fn has_same_image(one: &Service, other: &Service) -> bool {
-    match (&one.source, &other.source) {
-        _ if one.build.is_some() => one.build == other.build,
-        (Source::Image(one), Source::Image(other)) => repository(one) == repository(other),
+fn has_same_image(left: &Service, right: &Service) -> bool {
+    match (&left.source, &right.source) {
+        _ if left.build.is_some() => left.build == right.build,
+        (Source::Image(left), Source::Image(right)) => repository(left) == repository(right),
         (Source::Module(_), _) | (_, Source::Module(_)) => false,
     }
 }

@@ -41,8 +41,8 @@ fn is_declared_writer(proposal: &Proposal<'_>, name: &ServiceName, deployed: &De
         }
         // The two services shared the volume when the revision was deployed.
         Operation::Rollback { created } => {
-            let then = deployed.revisions.values().rev().find(|record| record.at <= created);
-            then.is_some_and(|record| record.spec.writes_to(mount))
+            let record_at_creation = deployed.revisions.values().rev().find(|record| record.at <= created);
+            record_at_creation.is_some_and(|record| record.spec.writes_to(mount))
         }
     }
 }

@@ -18,7 +18,7 @@ use orca_model::time::Timestamp;
 
 use super::json_bytes;
 use crate::desired::desired_replica;
-use crate::plan::certificate::wanted;
+use crate::plan::certificate;
 
 /// The size of each service as last measured. A measurement serializes the service several times, so a caller that checks
 /// many commands keeps this cache.
@@ -30,7 +30,7 @@ pub struct ServiceSizes(BTreeMap<ServiceName, Measurement>);
 struct Measurement {
     deployed: Arc<Deployed>,
     replicas: Replicas,
-    held: Vec<Route>,
+    held_routes: Vec<Route>,
     bytes: u64,
 }
 
@@ -45,25 +45,32 @@ pub(super) fn desired_state_bytes(state: &State, sizes: &mut ServiceSizes) -> u6
         };
         *counts.entry(placement.revision).or_default() += 1;
     }
-    let mut held: BTreeMap<&ServiceName, BTreeSet<&Route>> = BTreeMap::new();
+
+    let mut held_routes: BTreeMap<&ServiceName, BTreeSet<&Route>> = BTreeMap::new();
     for (route, holder) in &state.routes {
-        held.entry(holder).or_default().insert(&route.0);
+        held_routes.entry(holder).or_default().insert(&route.0);
     }
+
     sizes.0.retain(|name, _| state.services.contains_key(name));
     for name in state.services.keys() {
         let Some(deployed) = state.services.shared(name) else { continue };
-        let (replicas, held) = (replicas.remove(name).unwrap_or_default(), held.remove(name).unwrap_or_default());
+        let replicas = replicas.remove(name).unwrap_or_default();
+        let held_routes = held_routes.remove(name).unwrap_or_default();
         let is_current = sizes.0.get(name).is_some_and(|last| {
             Arc::ptr_eq(&last.deployed, deployed)
                 && last.replicas == replicas
-                && last.held.iter().eq(held.iter().copied())
+                && last.held_routes.iter().eq(held_routes.iter().copied())
         });
         if !is_current {
-            let routes = held.iter().copied().cloned().collect();
-            let bytes = service_bytes(name, deployed, replicas.clone(), held);
-            sizes.0.insert(name.clone(), Measurement { deployed: Arc::clone(deployed), replicas, held: routes, bytes });
+            let routes = held_routes.iter().copied().cloned().collect();
+            let bytes = service_bytes(name, deployed, replicas.clone(), held_routes);
+            sizes.0.insert(
+                name.clone(),
+                Measurement { deployed: Arc::clone(deployed), replicas, held_routes: routes, bytes },
+            );
         }
     }
+
     sizes.0.values().map(|last| last.bytes).sum::<u64>() + certificate_bytes(state) + overlay_bytes(state)
 }
 
@@ -84,7 +91,7 @@ const HOST_BYTES: u64 = (2 << 10) + CHALLENGE_BYTES_MAX as u64;
 /// Counts the hosts that have a certificate or need one.
 fn certificate_bytes(state: &State) -> u64 {
     let known = &state.certificates.hosts;
-    let new = wanted(state).into_iter().filter(|host| !known.contains_key(host)).count();
+    let new = certificate::wanted(state).into_iter().filter(|host| !known.contains_key(host)).count();
     (known.len() + new) as u64 * (CHAIN_BYTES_MAX as u64 + HOST_BYTES)
 }
 
@@ -101,7 +108,7 @@ struct Replicas {
 /// The maximum size of one service in a desired state: its table rows and all its current and future replicas. Replicas
 /// of the target and of the rollback revision are counted in full even if they do not exist, so that no rollout step,
 /// restart of a stopped service or automatic rollback exceeds the accepted size.
-fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, held: BTreeSet<&Route>) -> u64 {
+fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, held_routes: BTreeSet<&Route>) -> u64 {
     let target = deployed.target_record();
     let kept: Vec<&RevisionRecord> = [Some(target), deployed.settled_record()].into_iter().flatten().collect();
     let Replicas { mut serving, leaving } = replicas;
@@ -111,12 +118,14 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
         let once = record.spec.release.is_some() || record.spec.job.is_some();
         *count = (*count).max(u64::from(record.spec.replicas_max()) + u64::from(once));
     }
+
     let mut bytes = UNREADY_LIST_BYTES;
     for (template, count) in serving.iter().chain(&leaving) {
         bytes += count * replica_bytes(name, deployed, *template, &kept);
     }
+
     // Includes routes that the service serves only until another service is ready.
-    let routes: BTreeSet<_> = kept.iter().flat_map(|record| &record.spec.routes).chain(held).collect();
+    let routes: BTreeSet<_> = kept.iter().flat_map(|record| &record.spec.routes).chain(held_routes).collect();
     let routes = routes.into_iter().map(|route| json_bytes(&(RouteKey(route.clone()), name)));
     // The target's keys are listed too when a failed rollout returns to the settled revision.
     let rewrite = |template: &Revision| {
@@ -124,6 +133,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
         let all = kept.iter().filter_map(|record| Rewrite::between(spec, &record.spec));
         Some((*template, all.max_by_key(json_bytes)?))
     };
+
     let upstream = Upstream {
         backends: vec![],
         unready: vec![],
@@ -144,9 +154,10 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
             .spec
             .edge
             .secrets()
-            .filter_map(|secret| Some((secret.to_owned(), means(name, secret)?)))
+            .filter_map(|secret| Some((secret.to_owned(), longest_secret_name(name, secret)?)))
             .collect(),
     };
+
     let exposed = kept.iter().flat_map(|record| &record.spec.expose);
     let exposed = exposed.map(|(port, exposure)| json_bytes(&(port, Exposed::new(name.clone(), exposure.clone()))));
     let aliases = kept.iter().flat_map(|record| &record.spec.aliases);
@@ -155,36 +166,38 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
 }
 
 /// A global secret may later be overridden by a project secret, which has the longer name.
-fn means(service: &ServiceName, secret: &str) -> Option<SecretName> {
+fn longest_secret_name(service: &ServiceName, secret: &str) -> Option<SecretName> {
     SecretName::new(Some(service.project.clone()), secret).ok()
 }
 
 /// The maximum size of one replica of a template, including its table row.
 fn replica_bytes(name: &ServiceName, deployed: &Deployed, template: Revision, kept: &[&RevisionRecord]) -> u64 {
-    let Some(made_from) = deployed.revisions.get(&template) else { return 0 };
-    let means = |secret: &str| means(name, secret);
-    let desired_state_bytes = |newest: &RevisionRecord| {
+    let Some(template_record) = deployed.revisions.get(&template) else { return 0 };
+    let resolve_secret = |secret: &str| longest_secret_name(name, secret);
+    let bytes_with = |newest: &RevisionRecord| {
         let revision = Revision(u64::MAX);
         // One replica may have all the runs, including those of removed schedules.
-        let wanted = newest.spec.schedules.iter().map(|schedule| &schedule.cron);
-        let crons = wanted.chain(deployed.schedules.keys());
+        let declared = newest.spec.schedules.iter().map(|schedule| &schedule.cron);
+        let crons = declared.chain(deployed.schedules.keys());
         let runs = crons.map(|cron| (cron.clone(), Timestamp(u64::MAX))).collect();
-        let mut desired = desired_replica(name, revision, DesiredPhase::StopAndErase, made_from, newest, means, runs);
+        let mut desired =
+            desired_replica(name, revision, DesiredPhase::StopAndErase, template_record, newest, resolve_secret, runs);
         if let Workload::Container(container) = &mut desired.workload {
             // The first replica resolves the digest.
             container.digest = Some(format!("sha256:{}", "0".repeat(64)));
             container.pull = false;
-            let gpus = made_from.spec.resources.gpu.map_or(0, |request| request.count as usize);
+            let gpus = template_record.spec.resources.gpu.map_or(0, |request| request.count as usize);
             container.gpus = vec![GpuId("0".repeat(GpuId::LENGTH_MAX)); gpus];
         }
         json_bytes(&(ReplicaId(u64::MAX), desired))
     };
+
     // The applicable record changes during the rollout. A template that belongs to neither uses the newest record that
     // has it.
     let of_template = |record: &&RevisionRecord| record.template == template;
-    let desired = kept.iter().copied().filter(of_template).map(desired_state_bytes).max();
-    let desired = desired.or_else(|| deployed.revisions.values().rev().find(of_template).map(desired_state_bytes));
-    let desired = desired.unwrap_or_else(|| desired_state_bytes(made_from));
+    let desired = kept.iter().copied().filter(of_template).map(bytes_with).max();
+    let desired = desired.or_else(|| deployed.revisions.values().rev().find(of_template).map(bytes_with));
+    let desired = desired.unwrap_or_else(|| bytes_with(template_record));
     let address = SocketAddrV6::new(Ipv6Addr::from([0xff; 16]), u16::MAX, 0, u32::MAX);
     let backend = Backend {
         replica: ReplicaId(u64::MAX),
@@ -195,6 +208,7 @@ fn replica_bytes(name: &ServiceName, deployed: &Deployed, template: Revision, ke
         weight: u16::MAX,
         protocol: Protocol::H2c,
     };
+
     // In a map its number has quotes around it; in a list a comma follows.
     desired + json_bytes(&backend) + 4
 }

@@ -40,10 +40,12 @@ impl World {
             recorder: MetricRecorder::default(),
             now: START,
         };
+
         for name in ["one", "two"] {
             let node = NewNode::server(name, format!("{name}:6880"), SealingPublicKey(Opaque(Vec::new())));
             world.apply(Command::Admit(node));
         }
+
         world.apply(Command::PutServices(put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")));
         world
     }
@@ -60,7 +62,8 @@ impl World {
     fn serve(&mut self, node: NodeId, requests: u64, errors: u64, millis: u64) {
         let mut buckets = vec![0; HISTOGRAM_BUCKETS];
         buckets[bucket_of(Duration::from_millis(millis))] = requests;
-        let (statuses, latency) = ([0, requests - errors, 0, 0, errors], Histogram::from_counts(buckets));
+        let statuses = [0, requests - errors, 0, 0, errors];
+        let latency = Histogram::from_counts(buckets);
         let service: &mut ServiceTraffic = Arc::make_mut(self.traffic(node).services.entry(web()).or_default());
         let served = Counters { requests, statuses, latency, ..Counters::default() };
         service.revisions.entry(Revision(1)).or_default().add(&served);
@@ -74,13 +77,15 @@ impl World {
     fn step(&mut self, nodes: &[NodeId]) {
         self.now = MetricRecorder::next_sample(self.now);
         nodes.iter().for_each(|node| self.report(*node));
-        let (sent, recent) = (BTreeMap::new(), BTreeMap::new());
+        let sent = BTreeMap::new();
+        let recent = BTreeMap::new();
         let view = View { state: &self.state, inventory: &self.inventory, sent: &sent, recent: &recent, now: self.now };
         self.recorder.record(view);
     }
 
     fn query<T>(&self, query: impl FnOnce(&MetricRecorder, View<'_>) -> T) -> T {
-        let (sent, recent) = (BTreeMap::new(), BTreeMap::new());
+        let sent = BTreeMap::new();
+        let recent = BTreeMap::new();
         let view = View { state: &self.state, inventory: &self.inventory, sent: &sent, recent: &recent, now: self.now };
         query(&self.recorder, view)
     }
@@ -192,15 +197,18 @@ fn one_hour_is_kept_in_a_fixed_size_until_the_service_is_removed() {
     assert_eq!(world.query(|recorder, view| recorder.service(view, &web())), None);
 }
 
+fn marker_notes(world: &World) -> Vec<String> {
+    world.service().deploys.into_iter().map(|marker| marker.note).collect::<Vec<_>>()
+}
+
 #[test]
 fn the_revisions_of_the_last_hour_are_marked() {
     let mut world = World::new();
     world.now = START + PERIOD / 2;
     world.apply(Command::Scale { service: web(), replicas: 3 });
-    let notes = |world: &World| world.service().deploys.into_iter().map(|marker| marker.note).collect::<Vec<_>>();
-    assert_eq!(notes(&world), ["deploy", "scale to 3"]);
+    assert_eq!(marker_notes(&world), ["deploy", "scale to 3"]);
     world.now = START + PERIOD + STEP;
-    assert_eq!(notes(&world), ["scale to 3"]);
+    assert_eq!(marker_notes(&world), ["scale to 3"]);
     assert_eq!(world.query(|recorder, view| recorder.cluster(view)).deploys, world.service().deploys);
 }
 

@@ -51,10 +51,12 @@ impl Addresses {
                 }
             }
         }
+
         for node in state.nodes.values() {
             let host = node.address.rsplit_once(':').map_or(node.address.as_str(), |(host, _)| host);
             addresses.nodes.extend([host.to_lowercase(), node.name.to_lowercase()]);
         }
+
         addresses.nodes.extend(state.settings.domain.clone());
         addresses.nodes.extend(["host.docker.internal", "172.17.0.1"].map(str::to_owned));
         // In a container, these are the container itself.
@@ -64,16 +66,20 @@ impl Addresses {
 
     /// The text with the preview's addresses in place of the original's.
     pub fn rewrite(&self, text: &str) -> String {
-        let (mut rewritten, mut at) = (String::new(), 0);
-        while let Some(start) = text[at..].find(is_host_character).map(|offset| at + offset) {
+        let mut rewritten = String::new();
+        let mut position = 0;
+        while let Some(start) = text[position..].find(is_host_character).map(|offset| position + offset) {
             let end = text[start..].find(|c| !is_host_character(c)).map_or(text.len(), |offset| start + offset);
-            let (before, word, after) = (&text[..start], &text[start..end], &text[end..]);
-            rewritten.push_str(&text[at..start]);
+            let before = &text[..start];
+            let word = &text[start..end];
+            let after = &text[end..];
+            rewritten.push_str(&text[position..start]);
             let (replacement, consumed) = self.replace(before, word, after).unwrap_or((word, 0));
             rewritten.push_str(replacement);
-            at = end + consumed;
+            position = end + consumed;
         }
-        rewritten + &text[at..]
+
+        rewritten + &text[position..]
     }
 
     /// The replacement of a word, and the number of bytes after the word that it replaces too.
@@ -84,11 +90,13 @@ impl Addresses {
         if is_path || before.ends_with("${") {
             return None;
         }
+
         let digits = after.strip_prefix(':').and_then(|rest| rest.split(|c: char| !c.is_ascii_digit()).next());
         let exposed = digits.and_then(|digits| Some((self.ports.get(&digits.parse::<u16>().ok()?)?, digits.len() + 1)));
         if let Some((copy, consumed)) = exposed.filter(|_| self.nodes.contains(host)) {
             return Some((copy.as_str(), consumed));
         }
+
         let copy = self.hosts.get(host)?;
         // In a URL, a scheme or a password comes before the `@`.
         let has_colon = || before.rsplit(char::is_whitespace).next().is_some_and(|user| user.contains(':'));
@@ -122,6 +130,7 @@ impl Addresses {
                 spec.env.extend([(host_variable, host), (port_variable, port)]);
             }
         }
+
         for (variable, value) in &mut spec.env {
             let rewritten = self.rewrite(&value.to_string()).parse::<Template>().ok();
             if let Some(rewritten) = rewritten.filter(|rewritten| rewritten != value) {
@@ -129,16 +138,18 @@ impl Addresses {
                 changed.insert(variable.clone());
             }
         }
+
         let release = spec.release.iter_mut().flat_map(|release| &mut release.command);
         let commands = spec.command.iter_mut().chain(spec.container.entrypoint.iter_mut().flatten()).chain(release);
         let files = spec.container.files.iter_mut().map(|file| (file.path.clone(), &mut file.content));
-        for (place, text) in commands.map(|argument| ("its command".to_owned(), argument)).chain(files) {
+        for (location, text) in commands.map(|argument| ("its command".to_owned(), argument)).chain(files) {
             let rewritten = self.rewrite(text);
             if rewritten != *text {
                 *text = rewritten;
-                changed.insert(place);
+                changed.insert(location);
             }
         }
+
         changed
     }
 }
@@ -181,6 +192,7 @@ mod tests {
         ] {
             assert_eq!(addresses.rewrite(text), expected);
         }
+
         for text in ["db:5432", "db.shop2", "mydb.shop", "db.shop.example", "/etc/db.shop", "ops@shop.test", "x:5433"] {
             assert_eq!(addresses.rewrite(text), text);
         }
@@ -209,6 +221,7 @@ mod tests {
         ] {
             assert!(addresses.has_external_database(text), "{text}");
         }
+
         for text in ["db:5432", "0.0.0.0:6379", "u:5432@db", "host=db dbname=x", "host=a.test", "SMTP_HOST=a.test"] {
             assert!(!addresses.has_external_database(text), "{text}");
         }

@@ -36,15 +36,14 @@ pub fn groups(state: &State, from: &Label, services: &BTreeMap<Label, Service>) 
     let mut pending = BTreeSet::new();
     for (label, spec) in services {
         let original = ServiceName::new(from.clone(), label.clone());
-        let has_content = |record: &VolumeRecord| {
-            record.status != VolumeStatus::New && !matches!(record.kind, VolumeKind::Host { .. })
-        };
         let mounted = state.mounted_volumes(&original, spec).filter(|(_, record)| has_content(record));
         pending.extend(mounted.map(|(volume, _)| volume.clone()));
     }
+
     let mut groups = Vec::new();
     while let Some(first) = pending.pop_first() {
-        let (node, group) = (state.volumes[&first].node, state.volume_group([&first]));
+        let node = state.volumes[&first].node;
+        let group = state.volume_group([&first]);
         let others = group.volumes.into_iter().filter(|volume| pending.remove(volume));
         let mut volumes = BTreeMap::new();
         for volume in std::iter::once(first.clone()).chain(others) {
@@ -66,7 +65,13 @@ pub fn groups(state: &State, from: &Label, services: &BTreeMap<Label, Service>) 
         let services = group.services.iter().filter_map(|name| services.get(&name.service).cloned()).collect();
         groups.push(CopyGroup { node, volumes, services, pause });
     }
+
     Ok(groups)
+}
+
+/// A new volume has no data yet, and host directories are never copied.
+fn has_content(record: &VolumeRecord) -> bool {
+    record.status != VolumeStatus::New && !matches!(record.kind, VolumeKind::Host { .. })
 }
 
 #[cfg(test)]
@@ -82,6 +87,13 @@ mod tests {
         [[service]]\nname = \"cache\"\nimage = \"b\"\n\
         [[service]]\nname = \"omitted\"\nimage = \"c\"\nvolume = { name = \"other\", path = \"/o\" }\n";
 
+    fn copied_volumes(state: &State) -> Result<Vec<Vec<VolumeName>>, CopyError> {
+        let kept = state.services.iter().filter(|(name, _)| name.service.as_str() != "omitted");
+        let services = kept.map(|(name, deployed)| (name.service.clone(), Service::clone(deployed.spec())));
+        let groups = groups(state, &Label::new("shop").unwrap(), &services.collect())?;
+        Ok(groups.into_iter().map(|group| group.volumes.into_keys().collect()).collect())
+    }
+
     #[test]
     fn the_volumes_of_a_service_are_copied_together_and_missing_data_is_refused() {
         let mut state = State::default();
@@ -89,20 +101,16 @@ mod tests {
         let name = |volume: &str| -> VolumeName { format!("shop/{volume}").parse().unwrap() };
         let image = VolumeKind::Image { service: Label::new("cache").unwrap(), path: "/data".to_owned() };
         let named = ["data", "wal", "other"].map(|volume| (volume, VolumeKind::Named));
+
         for (volume, kind) in named.into_iter().chain([("cache-data", image)]) {
             let copy = (NodeId(1), Location::named(&name(volume)));
             state.put_volume(&name(volume), copy, kind, VolumeStatus::Ready, Timestamp(1));
         }
-        let copied = |state: &State| -> Result<Vec<Vec<VolumeName>>, CopyError> {
-            let kept = state.services.iter().filter(|(name, _)| name.service.as_str() != "omitted");
-            let services = kept.map(|(name, deployed)| (name.service.clone(), Service::clone(deployed.spec())));
-            let groups = groups(state, &Label::new("shop").unwrap(), &services.collect())?;
-            Ok(groups.into_iter().map(|group| group.volumes.into_keys().collect()).collect())
-        };
-        assert_eq!(copied(&state), Ok(vec![vec![name("cache-data")], vec![name("data"), name("wal")]]));
+        assert_eq!(copied_volumes(&state), Ok(vec![vec![name("cache-data")], vec![name("data"), name("wal")]]));
+
         state.volumes.get_mut(&name("wal")).unwrap().status = VolumeStatus::New;
-        assert_eq!(copied(&state), Ok(vec![vec![name("cache-data")], vec![name("data")]]));
+        assert_eq!(copied_volumes(&state), Ok(vec![vec![name("cache-data")], vec![name("data")]]));
         state.volumes.get_mut(&name("wal")).unwrap().status = VolumeStatus::Lost;
-        assert_eq!(copied(&state), Err(CopyError::NoData(name("wal"))));
+        assert_eq!(copied_volumes(&state), Err(CopyError::NoData(name("wal"))));
     }
 }

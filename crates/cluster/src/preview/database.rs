@@ -46,16 +46,18 @@ pub struct Connection {
 }
 
 pub fn connections(spec: &Service) -> Vec<Connection> {
-    let connection = |(variable, host): (&String, &Template)| -> Option<Connection> {
-        let prefix = host_prefix(variable)?;
-        let port_variable = format!("{prefix}PORT");
-        let port = spec.env.get(&port_variable).map(|port| format!(":{port}")).unwrap_or_default();
-        let related = spec.env.iter().filter(|(name, _)| name.starts_with(prefix));
-        let secrets = related.flat_map(|(_, value)| value.secrets()).map(str::to_owned).collect();
-        let address = format!("{host}{port}").parse().ok()?;
-        Some(Connection { host_variable: variable.clone(), port_variable, address, secrets })
-    };
-    spec.env.iter().filter_map(connection).collect()
+    spec.env.iter().filter_map(|(variable, host)| connection(spec, variable, host)).collect()
+}
+
+fn connection(spec: &Service, variable: &str, host: &Template) -> Option<Connection> {
+    let prefix = host_prefix(variable)?;
+    let port_variable = format!("{prefix}PORT");
+    let port = spec.env.get(&port_variable).map(|port| format!(":{port}")).unwrap_or_default();
+
+    let related = spec.env.iter().filter(|(name, _)| name.starts_with(prefix));
+    let secrets = related.flat_map(|(_, value)| value.secrets()).map(str::to_owned).collect();
+    let address = format!("{host}{port}").parse().ok()?;
+    Some(Connection { host_variable: variable.to_owned(), port_variable, address, secrets })
 }
 
 /// `PG` of `PGHOST`, and `APP_DB_` of `APP_DB_HOST`. Nothing if the variable is not the host of a database.
@@ -68,30 +70,34 @@ fn host_prefix(variable: &str) -> Option<&str> {
 /// The database hosts in a text, in lower case. The host of a local socket is empty.
 pub(super) fn hosts(text: &str) -> Vec<String> {
     let mut hosts = Vec::new();
-    for (at, separator) in text.match_indices("://") {
-        let scheme = text[..at].rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '+').next().unwrap_or_default();
+    for (offset, separator) in text.match_indices("://") {
+        let scheme = text[..offset].rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '+').next().unwrap_or_default();
         let scheme = scheme.split('+').next().unwrap_or_default().to_ascii_lowercase();
         if SCHEMES.contains(&scheme.as_str()) {
-            hosts.push(host(text[at + separator.len()..].split(char::is_whitespace).next().unwrap_or_default()));
+            hosts.push(host(text[offset + separator.len()..].split(char::is_whitespace).next().unwrap_or_default()));
         }
     }
-    for (at, _) in text.match_indices(':') {
-        let after = &text[at + 1..];
+
+    for (offset, _) in text.match_indices(':') {
+        let after = &text[offset + 1..];
         let port = after.split(|c: char| !c.is_ascii_alphanumeric() && c != '@').next().unwrap_or_default();
         if PORTS.contains(&port) {
-            hosts.push(last_word(&text[..at]).to_ascii_lowercase());
+            hosts.push(last_word(&text[..offset]).to_ascii_lowercase());
         }
     }
+
     let lower = text.to_ascii_lowercase();
     let is_connection_string = ["dbname=", "database=", "initial catalog="].iter().any(|key| lower.contains(*key));
-    for (at, _) in text.match_indices('=') {
-        let key = last_word(&text[..at]);
-        let is_host_key = ["host", "hostaddr", "server", "source"].iter().any(|it| key.eq_ignore_ascii_case(it));
+    for (offset, _) in text.match_indices('=') {
+        let key = last_word(&text[..offset]);
+        let is_host_key =
+            ["host", "hostaddr", "server", "source"].iter().any(|host_key| key.eq_ignore_ascii_case(host_key));
         if (is_connection_string && is_host_key) || host_prefix(key).is_some() {
-            let value = text[at + 1..].trim_start_matches(['"', '\'']).trim_start_matches("tcp:");
+            let value = text[offset + 1..].trim_start_matches(['"', '\'']).trim_start_matches("tcp:");
             hosts.push(host(value.split([' ', '\n', '\r', '\t', ';', '&']).next().unwrap_or_default()));
         }
     }
+
     hosts
 }
 

@@ -11,16 +11,8 @@ struct World {
 
 impl World {
     fn new() -> World {
-        let node = |(name, rank): (&str, Rank)| {
-            let (version, archive, binary) = ("2.0.0".to_owned(), "archive".to_owned(), "new".to_owned());
-            let installation =
-                Some(Installation { version, archive, binary, phase: InstallPhase::Staged, cause: None });
-            let (target, running) = ("x86_64-linux".to_owned(), "old".to_owned());
-            let update = Some(NodeUpdate { target, running, installation, replication_error: None });
-            NodeView { name: name.to_owned(), rank, problem: None, update }
-        };
         let nodes = [("a", Rank::Leader), ("b", Rank::Follower), ("c", Rank::Follower), ("d", Rank::Agent)];
-        World { update: Update::default(), nodes: nodes.map(node).into(), now: Duration::ZERO }
+        World { update: Update::default(), nodes: nodes.map(staged_node).into(), now: Duration::ZERO }
     }
 
     fn node(&mut self, name: &str) -> &mut NodeView {
@@ -62,12 +54,24 @@ impl World {
     }
 }
 
+fn staged_node((name, rank): (&str, Rank)) -> NodeView {
+    let version = "2.0.0".to_owned();
+    let archive = "archive".to_owned();
+    let binary = "new".to_owned();
+    let installation = Some(Installation { version, archive, binary, phase: InstallPhase::Staged, cause: None });
+    let target = "x86_64-linux".to_owned();
+    let running = "old".to_owned();
+    let update = Some(NodeUpdate { target, running, installation, replication_error: None });
+    NodeView { name: name.to_owned(), rank, problem: None, update }
+}
+
 #[test]
 fn agents_are_first_and_the_current_leader_is_last() {
     let mut world = World::new();
     world.updates("d");
     world.updates("b");
-    (world.node("a").rank, world.node("c").rank) = (Rank::Follower, Rank::Leader);
+    world.node("a").rank = Rank::Follower;
+    world.node("c").rank = Rank::Leader;
     world.updates("a");
     world.updates("c");
     assert_eq!(world.step(), Step::Complete);
@@ -78,7 +82,8 @@ fn a_leader_change_does_not_start_a_second_node_while_a_request_may_arrive() {
     let mut world = World::new();
     world.updates("d");
     assert_eq!(world.step(), Step::Install("b".to_owned()));
-    (world.node("a").rank, world.node("b").rank) = (Rank::Follower, Rank::Leader);
+    world.node("a").rank = Rank::Follower;
+    world.node("b").rank = Rank::Leader;
     assert_eq!(world.step(), Step::Install("b".to_owned()));
 }
 
@@ -116,9 +121,11 @@ fn an_unhealthy_node_rolls_back_first_and_the_others_follow_one_at_a_time() {
     world.updates("d");
     world.updates("b");
     assert_eq!(world.step(), Step::Install("c".to_owned()));
+
     world.set("c", InstallPhase::Trial, "new");
     world.node("c").problem = Some("it cannot reach Docker".to_owned());
     assert_eq!(world.after(TRIAL_MAX), Step::RollBack("c".to_owned()));
+
     world.set("c", InstallPhase::RolledBack, "old");
     assert_eq!(world.step(), Step::Wait);
     world.node("c").problem = None;
@@ -132,7 +139,8 @@ fn a_node_that_stays_unreachable_is_reported_and_the_others_roll_back() {
     let mut world = World::new();
     world.updates("d");
     assert_eq!(world.step(), Step::Install("b".to_owned()));
-    (world.node("b").update, world.node("b").problem) = (None, Some("it is down".to_owned()));
+    world.node("b").update = None;
+    world.node("b").problem = Some("it is down".to_owned());
     assert_eq!(world.after(NODE_MAX), Step::Wait);
     assert_eq!(world.after(NODE_MAX), Step::Wait);
     world.rolls_back("d");

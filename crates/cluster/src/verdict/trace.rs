@@ -73,11 +73,17 @@ fn newest(service: &ServiceStatus) -> Revision {
 /// The newest earlier revision from which this one differs at most in the number of replicas.
 pub fn rescale_of(deployed: &Deployed, revision: Revision) -> Option<Revision> {
     let record = deployed.revisions.get(&revision)?;
-    let is_same = |earlier: &RevisionRecord| {
-        let rescaled = || Service { replicas: record.spec.replicas, ..earlier.spec.clone() };
-        earlier.template == record.template && change(&rescaled(), &record.spec).is_nothing()
-    };
-    deployed.revisions.range(..revision).rev().find(|(_, earlier)| is_same(earlier)).map(|(earlier, _)| *earlier)
+    deployed
+        .revisions
+        .range(..revision)
+        .rev()
+        .find(|(_, earlier)| differs_only_in_replicas(earlier, record))
+        .map(|(earlier, _)| *earlier)
+}
+
+fn differs_only_in_replicas(earlier: &RevisionRecord, record: &RevisionRecord) -> bool {
+    let rescaled = || Service { replicas: record.spec.replicas, ..earlier.spec.clone() };
+    earlier.template == record.template && change(&rescaled(), &record.spec).is_nothing()
 }
 
 #[cfg(test)]

@@ -1,8 +1,12 @@
 //! Allocation of virtual addresses.
 
+use std::collections::BTreeSet;
+
 use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry};
 use orca_model::event::Actor;
+use orca_model::network::FIRST;
+use orca_model::state::State;
 use orca_model::time::Timestamp;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -16,8 +20,8 @@ fn deploy(state: &mut State, index: u64, names: &BTreeSet<u8>, addresses: bool) 
     state
         .apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command: Command::PutServices(put) });
     // A removed service is deleted once the leader has seen its replicas stop.
-    let gone = state.services.iter().filter(|(_, deployed)| deployed.removal.is_some());
-    for name in gone.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+    let removed = state.services.iter().filter(|(_, deployed)| deployed.removal.is_some());
+    for name in removed.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
         state.services.remove(&name);
     }
 }
@@ -34,11 +38,11 @@ proptest! {
             let before = indices(&state);
             deploy(&mut state, index, names, true);
             let after = indices(&state);
-            let given: BTreeSet<u32> = after.iter().filter_map(|(_, index)| *index).collect();
-            prop_assert_eq!(given.len(), names.len());
-            let most = deploys.iter().map(BTreeSet::len).max().unwrap_or_default();
+            let allocated: BTreeSet<u32> = after.iter().filter_map(|(_, index)| *index).collect();
+            prop_assert_eq!(allocated.len(), names.len());
+            let services_max = deploys.iter().map(BTreeSet::len).max().unwrap_or_default();
             // Services being removed keep their addresses until they are deleted.
-            prop_assert!(given.iter().all(|index| (FIRST..FIRST + 2 * most as u32).contains(index)), "{:?}", given);
+            prop_assert!(allocated.iter().all(|index| (FIRST..FIRST + 2 * services_max as u32).contains(index)), "{:?}", allocated);
             let is_kept = |(name, index): &(String, Option<u32>)| {
                 after.iter().find(|(other, _)| name == other).is_none_or(|(_, now)| now == index)
             };
@@ -48,16 +52,11 @@ proptest! {
 }
 
 #[test]
-fn entries_of_before_give_no_addresses_and_the_next_deploy_does() {
+fn older_entries_allocate_no_addresses_and_the_next_deploy_does() {
     let mut state = State::default();
     deploy(&mut state, 1, &[3, 2].into(), false);
     assert_eq!(indices(&state), [("s2".to_owned(), None), ("s3".to_owned(), None)]);
     deploy(&mut state, 2, &[1, 2, 3].into(), true);
-    let given: Vec<_> = indices(&state).into_iter().map(|(_, index)| index.unwrap()).collect();
-    assert_eq!(given, [FIRST, FIRST + 1, FIRST + 2]);
+    let allocated: Vec<_> = indices(&state).into_iter().map(|(_, index)| index.unwrap()).collect();
+    assert_eq!(allocated, [FIRST, FIRST + 1, FIRST + 2]);
 }
-
-use std::collections::BTreeSet;
-
-use orca_model::network::FIRST;
-use orca_model::state::State;

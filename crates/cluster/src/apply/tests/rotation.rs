@@ -1,8 +1,15 @@
 //! Rotation of data keys.
 
+use std::collections::BTreeMap;
+
 use orca_model::command::{Applied, Command, Entry, Refusal};
 use orca_model::event::{Actor, EventKind};
-use orca_model::secret::{Ciphertext, DATA_KEY_AGE_MAX, Opaque, SealedValue};
+use orca_model::secret::{
+    Ciphertext, DATA_KEY_AGE_MAX, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SecretName,
+};
+use orca_model::state::rotation::RotationStep;
+use orca_model::state::{SecretRecord, State};
+use orca_model::time::Timestamp;
 
 use crate::apply::Apply as _;
 
@@ -29,7 +36,7 @@ impl World {
         applied
     }
 
-    fn done(&mut self, command: Command) {
+    fn apply_ok(&mut self, command: Command) {
         let applied = self.apply(command);
         assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
     }
@@ -37,12 +44,12 @@ impl World {
     fn set(&mut self, name: &str, key: &DataKeyId, length: usize) {
         let name: SecretName = name.parse().unwrap();
         let version = self.state.secrets.get(&name).map_or(0, |record| record.version) + 1;
-        self.done(Command::SetSecret { name, version, value: sealed(key, version, length) });
+        self.apply_ok(Command::SetSecret { name, version, value: sealed(key, version, length) });
     }
 
     fn add_key(&mut self, scope: Scope) -> DataKeyId {
         let id = DataKeyId { scope, version: 1 };
-        self.done(Command::NewDataKey { key: data_key(id.clone()), rotates: false });
+        self.apply_ok(Command::NewDataKey { key: data_key(id.clone()), rotates: false });
         id
     }
 
@@ -68,7 +75,7 @@ impl World {
         let text = serde_json::to_string(&command).unwrap();
         assert!(text.len() < 2 * BYTES_MAX, "an entry of {} bytes", text.len());
         let ends = matches!(command, Command::FinishRotation { .. });
-        self.done(command);
+        self.apply_ok(command);
         ends
     }
 
@@ -98,13 +105,13 @@ fn world() -> (World, DataKeyId) {
     for at in 0..10 {
         world.set(&format!("S{at}"), &key, 60 << 10);
     }
-    let theirs = world.add_key(shop());
-    world.set("shop/A", &theirs, 100);
+    let project_key = world.add_key(shop());
+    world.set("shop/A", &project_key, 100);
     (world, key)
 }
 
 #[test]
-fn a_rotation_is_taken_up_again_wherever_it_was_broken_off() {
+fn a_rotation_resumes_after_an_interruption_at_any_step() {
     for steps in 0..6 {
         let (mut world, _) = world();
         let ended = (0..steps).any(|_| world.step());
@@ -118,37 +125,42 @@ fn a_rotation_is_taken_up_again_wherever_it_was_broken_off() {
         assert_eq!(world.versions(&Scope::Global), [2], "after {steps} steps");
         assert_eq!(world.versions(&shop()), [1]);
         let kinds: Vec<EventKind> = world.state.events.iter().map(|event| event.kind).collect();
-        let count = |wanted| kinds.iter().filter(|kind| **kind == wanted).count();
+        let count = |expected| kinds.iter().filter(|kind| **kind == expected).count();
         assert_eq!((count(EventKind::SecretsRotated), count(EventKind::DataKeyMade)), (1, 3), "{kinds:?}");
     }
 }
 
 #[test]
-fn what_is_set_during_a_rotation_keeps_its_value_and_the_old_key_stays_while_it_is_needed() {
+fn a_secret_set_during_a_rotation_keeps_its_value_and_its_key() {
     let (mut world, old) = world();
     world.step();
     let late = world.next();
+
     // This value was sealed with the old key before the rotation started. It supersedes the value being resealed.
     world.set("S0", &old, 50);
     world.set("NEW", &old, 50);
-    world.done(late);
+    world.apply_ok(late);
     let record = &world.state.secrets[&"S0".parse().unwrap()];
     assert_eq!((record.version, record.value.value.bytes.0.len()), (2, 50));
+
     let early = Command::FinishRotation { key: DataKeyId { scope: Scope::Global, version: 2 } };
     assert!(matches!(world.apply(early.clone()), Applied::Refused(Refusal::SecretMoved { .. })));
     while !world.step() {}
     assert_eq!(world.versions(&Scope::Global), [2]);
-    assert!(matches!(world.apply(early), Applied::Unchanged { .. }), "done twice is done once");
+    assert!(matches!(world.apply(early), Applied::Unchanged { .. }), "finishing is idempotent");
+
     // A value sealed by a deleted key is refused, because it would be unreadable.
-    let (name, value) = ("S1".parse().unwrap(), sealed(&old, 2, 1));
+    let name = "S1".parse().unwrap();
+    let value = sealed(&old, 2, 1);
     let applied = world.apply(Command::SetSecret { name, version: 2, value });
     assert!(matches!(applied, Applied::Refused(Refusal::NoDataKey(_))), "{applied:?}");
+
     world.step();
     assert_eq!(world.versions(&Scope::Global), [2, 3], "the next rotation makes a key of its own");
 }
 
 #[test]
-fn a_key_that_has_served_its_time_seals_nothing_more_and_carries_no_rotation() {
+fn an_expired_key_is_used_for_neither_sealing_nor_rotation() {
     let (mut world, key) = world();
     world.step();
     let later = Timestamp(1) + DATA_KEY_AGE_MAX;
@@ -160,25 +172,21 @@ fn a_key_that_has_served_its_time_seals_nothing_more_and_carries_no_rotation() {
 }
 
 #[test]
-fn a_rotation_is_open_from_its_key_to_its_end_and_told_once_for_each_scope() {
+fn an_open_rotation_is_listed_once_per_scope_until_it_finishes() {
     let (mut world, _) = world();
     let global = &Scope::Global;
     assert_eq!(world.state.open_rotations(), BTreeMap::new());
+
     world.step();
     assert_eq!(world.state.open_rotations(), [(global, 10)].into());
     world.step();
     assert_eq!(world.state.open_rotations(), [(global, 6)].into());
+
     // The rotation was interrupted, and restarted when its key was itself due for rotation.
     let id = DataKeyId { scope: Scope::Global, version: 3 };
-    world.done(Command::NewDataKey { key: data_key(id), rotates: true });
+    world.apply_ok(Command::NewDataKey { key: data_key(id), rotates: true });
     assert_eq!(world.state.open_rotations(), [(global, 10)].into());
+
     while !world.step() {}
     assert_eq!(world.state.open_rotations(), BTreeMap::new());
 }
-
-use std::collections::BTreeMap;
-
-use orca_model::secret::{DataKeyId, Scope, SealedDataKey, SecretName};
-use orca_model::state::rotation::RotationStep;
-use orca_model::state::{SecretRecord, State};
-use orca_model::time::Timestamp;

@@ -34,19 +34,19 @@ fn push(before: u32, after: u32) -> Push {
     Push { branch: Branch::default(), repo: None, before: Some(hex(before)), commit: commit(after), with }
 }
 
-fn redeploys() -> WebhookTarget {
+fn redeploy_target() -> WebhookTarget {
     WebhookTarget::Redeploy("shop/api".parse().unwrap())
 }
 
 fn webhook(target: WebhookTarget) -> Webhook {
-    let nothing = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+    let ciphertext = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
     let key = DataKeyId { scope: Scope::Cluster, version: 1 };
     Webhook {
         name: "infra".to_owned(),
         repo: "myorg/infra".parse().unwrap(),
         branch: Branch::default(),
         target,
-        secret: SealedValue { key, version: 1, value: nothing },
+        secret: SealedValue { key, version: 1, value: ciphertext },
         credential: None,
         role: Role::Deployer,
         project: None,
@@ -76,7 +76,7 @@ impl World {
 
     /// A webhook for a service with this image.
     fn with_image(image: &str, version: ClusterVersion) -> World {
-        let mut world = World::of(redeploys());
+        let mut world = World::of(redeploy_target());
         world.state.version = version;
         let text = format!("[[service]]\nname = \"api\"\nimage = \"{image}\"\n");
         assert!(matches!(world.run(1, Command::PutServices(put("shop", &text))), Applied::Done { .. }));
@@ -99,7 +99,7 @@ impl World {
         self.apply(at, WebhookUpdate::Finish { id: Some(self.id.clone()), since: Some(since), handled });
     }
 
-    fn take(&mut self, at: u64, delivery: &str, push: Push) -> bool {
+    fn receive_push(&mut self, at: u64, delivery: &str, push: Push) -> bool {
         let update = WebhookUpdate::Take { id: self.id.clone(), delivery: Some(delivery.to_owned()), push };
         matches!(self.apply(at, update), Applied::Done { .. })
     }
@@ -122,59 +122,64 @@ impl World {
     }
 }
 
+fn pending_since(world: &World) -> Option<Timestamp> {
+    world.webhook().progress.pending.as_ref().map(|pending| pending.since)
+}
+
 #[test]
 fn an_edit_keeps_a_pending_push_unless_the_source_changes() {
     let mut world = World::new();
     world.state.version = ClusterVersion::V2;
-    assert!(world.take(1, "d1", push(1, 2)));
+    assert!(world.receive_push(1, "d1", push(1, 2)));
     assert!(!world.edit(2, "main", None));
-    let since = |world: &World| world.webhook().progress.pending.as_ref().map(|pending| pending.since);
-    let before = since(&world);
+
+    let before = pending_since(&world);
     assert!(world.edit(3, "main", Some("GIT_TOKEN")));
-    assert!(since(&world) > before, "the push is retried with the new credential");
+    assert!(pending_since(&world) > before, "the push is retried with the new credential");
     assert!(world.edit(4, "release", None));
-    assert_eq!(since(&world), None);
+    assert_eq!(pending_since(&world), None);
+
     // The commit is new on this branch, but a recorded delivery is still a replay.
     let to_release = || Push { branch: "release".parse().unwrap(), ..push(1, 2) };
-    assert!(!world.take(5, "d1", to_release()));
-    assert!(!world.take(6, "d2", push(2, 3)));
-    assert!(world.take(7, "d3", to_release()));
+    assert!(!world.receive_push(5, "d1", to_release()));
+    assert!(!world.receive_push(6, "d2", push(2, 3)));
+    assert!(world.receive_push(7, "d3", to_release()));
 }
 
 #[test]
-fn a_push_is_taken_once_whatever_it_is_sent_as() {
+fn a_push_is_accepted_once_under_any_delivery_id() {
     let mut world = World::new();
-    assert!(world.take(MINUTE, "a", push(1, 4)));
+    assert!(world.receive_push(MINUTE, "a", push(1, 4)));
     assert_eq!(world.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(4)));
-    assert!(!world.take(MINUTE, "a", push(4, 5)), "the delivery was seen");
-    assert!(!world.take(MINUTE, "b", push(1, 4)), "the commit was taken, under another id");
-    assert!(!world.take(MINUTE, "c", push(1, 3)), "one that came with it");
-    assert!(!world.take(MINUTE, "d", push(0, 1)), "what was there before");
-    assert!(world.take(2 * MINUTE, "e", push(4, 5)));
+    assert!(!world.receive_push(MINUTE, "a", push(4, 5)), "the delivery was seen");
+    assert!(!world.receive_push(MINUTE, "b", push(1, 4)), "the commit was taken, under another id");
+    assert!(!world.receive_push(MINUTE, "c", push(1, 3)), "the commit was part of the first push");
+    assert!(!world.receive_push(MINUTE, "d", push(0, 1)), "the commit precedes the first push");
+    assert!(world.receive_push(2 * MINUTE, "e", push(4, 5)));
 }
 
 #[test]
 fn a_commit_is_accepted_again_until_a_new_image_is_deployed() {
     let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
-    assert!(world.take(MINUTE, "push", push(1, 2)));
-    assert!(!world.take(MINUTE, "push", push(1, 2)), "the delivery was seen");
+    assert!(world.receive_push(MINUTE, "push", push(1, 2)));
+    assert!(!world.receive_push(MINUTE, "push", push(1, 2)), "the delivery was seen");
     world.finish(2 * MINUTE, PushOutcome::Ignored);
-    assert!(world.take(3 * MINUTE, "lint", push(1, 2)));
+    assert!(world.receive_push(3 * MINUTE, "lint", push(1, 2)));
     world.finish(4 * MINUTE, PushOutcome::Failed);
-    assert!(world.take(5 * MINUTE, "build", push(1, 2)));
+    assert!(world.receive_push(5 * MINUTE, "build", push(1, 2)));
     world.finish(6 * MINUTE, PushOutcome::Done);
-    assert!(!world.take(7 * MINUTE, "replay", push(1, 2)));
+    assert!(!world.receive_push(7 * MINUTE, "replay", push(1, 2)));
 }
 
 #[test]
 fn the_image_of_the_previous_commit_does_not_complete_a_commit() {
     let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
-    assert!(world.take(MINUTE, "push 2", push(1, 2)));
+    assert!(world.receive_push(MINUTE, "push 2", push(1, 2)));
     world.finish(2 * MINUTE, PushOutcome::Ignored);
-    assert!(world.take(3 * MINUTE, "push 3", push(2, 3)));
+    assert!(world.receive_push(3 * MINUTE, "push 3", push(2, 3)));
     world.finish(4 * MINUTE, PushOutcome::Done);
-    assert!(!world.take(5 * MINUTE, "build 2", push(1, 2)));
-    assert!(world.take(6 * MINUTE, "build 3", push(2, 3)));
+    assert!(!world.receive_push(5 * MINUTE, "build 2", push(1, 2)));
+    assert!(world.receive_push(6 * MINUTE, "build 3", push(2, 3)));
 }
 
 #[test]
@@ -187,15 +192,19 @@ fn an_image_is_awaited_for_a_day_and_only_for_a_tag_from_version_2() {
         (pinned.as_str(), ClusterVersion::V2, 2, false),
     ] {
         let mut world = World::with_image(image, version);
-        assert!(world.take(MINUTE, "push", push(1, 2)));
-        assert_eq!(world.take(minutes * MINUTE, "build", push(1, 2)), is_accepted, "{image} {version} {minutes}");
+        assert!(world.receive_push(MINUTE, "push", push(1, 2)));
+        assert_eq!(
+            world.receive_push(minutes * MINUTE, "build", push(1, 2)),
+            is_accepted,
+            "{image} {version} {minutes}"
+        );
     }
 }
 
 #[test]
 fn a_published_image_is_accepted_once_and_keeps_the_pending_commit() {
     let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
-    assert!(world.take(MINUTE, "push", push(1, 2)));
+    assert!(world.receive_push(MINUTE, "push", push(1, 2)));
     let publish = WebhookUpdate::Publish { id: world.id.clone(), fingerprint: "a".to_owned() };
     assert!(matches!(world.apply(2 * MINUTE, publish.clone()), Applied::Done { .. }));
     assert!(matches!(world.apply(3 * MINUTE, publish), Applied::Unchanged { .. }));
@@ -213,6 +222,7 @@ fn an_image_is_new_only_if_no_earlier_revision_has_its_digest() {
         ("b", PullResult::New),
         ("a", PullResult::Unchanged),
     ];
+
     for (digest, expected) in digests {
         let deployed = world.state.services.get_mut(&service).unwrap();
         let revision = deployed.target;
@@ -224,6 +234,7 @@ fn an_image_is_new_only_if_no_earlier_revision_has_its_digest() {
         assert_eq!(pull_result(deployed, revision), expected, "{revision}");
         world.run(MINUTE, Command::Restart { service: service.clone(), pull: true });
     }
+
     let pinned = World::with_image(&format!("myorg/api@sha256:{}", "0".repeat(64)), ClusterVersion::V2);
     assert_eq!(pull_result(&pinned.state.services[&service], Revision(1)), PullResult::Immutable);
 }
@@ -232,26 +243,30 @@ fn an_image_is_new_only_if_no_earlier_revision_has_its_digest() {
 fn a_force_push_to_a_known_commit_is_accepted_once() {
     let mut world = World::new();
     world.state.version = ClusterVersion::V2;
-    assert!(world.take(MINUTE, "a", push(1, 2)));
-    assert!(world.take(2 * MINUTE, "b", push(2, 3)));
+    assert!(world.receive_push(MINUTE, "a", push(1, 2)));
+    assert!(world.receive_push(2 * MINUTE, "b", push(2, 3)));
     world.finish(3 * MINUTE, PushOutcome::Done);
     let reset = Push { with: Vec::new(), before: Some(hex(3)), ..push(0, 1) };
-    assert!(world.take(4 * MINUTE, "c", reset.clone()));
-    assert!(!world.take(5 * MINUTE, "d", reset));
-    assert!(!world.take(6 * MINUTE, "e", push(1, 2)), "a replay of the first push");
-    assert!(world.take(7 * MINUTE, "f", push(1, 3)), "the deployed commit is restored");
+    assert!(world.receive_push(4 * MINUTE, "c", reset.clone()));
+    assert!(!world.receive_push(5 * MINUTE, "d", reset));
+    assert!(!world.receive_push(6 * MINUTE, "e", push(1, 2)), "a replay of the first push");
+    assert!(world.receive_push(7 * MINUTE, "f", push(1, 3)), "the deployed commit is restored");
 }
 
 #[test]
 fn pushes_that_arrive_in_another_order_end_with_the_newest() {
-    let mut world = World::of(redeploys());
-    assert!(world.take(MINUTE, "c", push(12, 13)));
+    let mut world = World::of(redeploy_target());
+    assert!(world.receive_push(MINUTE, "c", push(12, 13)));
     for (delivery, before, after) in [("b", 11, 12), ("a", 10, 11), ("0", 1, 9)] {
-        assert!(!world.take(MINUTE, delivery, push(before, after)), "{after}");
+        assert!(!world.receive_push(MINUTE, delivery, push(before, after)), "{after}");
     }
     // An amended commit replaces the last one, and may have an older timestamp.
     let amended = Push { commit: Commit { at: Timestamp(1), ..commit(99) }, ..push(13, 99) };
-    assert!(world.take(MINUTE, "d", amended));
+    assert!(world.receive_push(MINUTE, "d", amended));
+}
+
+fn newest_commit(world: &World) -> String {
+    world.webhook().progress.newest.clone().unwrap().id
 }
 
 #[test]
@@ -259,88 +274,91 @@ fn finishing_an_earlier_commit_does_not_make_it_the_newest() {
     for time in [commit(3).at, Timestamp(MINUTE)] {
         let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
         let first = Push { commit: Commit { at: time, ..commit(2) }, ..push(1, 2) };
-        let newest = |world: &World| world.webhook().progress.newest.clone().unwrap().id;
-        assert!(world.take(MINUTE, "push 2", first.clone()));
-        assert!(world.take(2 * MINUTE, "push 3", push(2, 3)));
+        assert!(world.receive_push(MINUTE, "push 2", first.clone()));
+        assert!(world.receive_push(2 * MINUTE, "push 3", push(2, 3)));
         let commit = Some(first.commit.clone());
         let handled = Handled { at: Timestamp(0), commit, ending: PushOutcome::Failed, outcome: String::new() };
-        let (id, since) = (Some(world.id.clone()), Some(Timestamp(MINUTE)));
+        let id = Some(world.id.clone());
+        let since = Some(Timestamp(MINUTE));
         world.apply(3 * MINUTE, WebhookUpdate::Finish { id, since, handled });
-        assert_eq!(newest(&world), hex(3));
-        assert!(world.take(4 * MINUTE, "workflow 2", Push { before: None, with: Vec::new(), ..first }));
-        assert_eq!(newest(&world), hex(3));
+        assert_eq!(newest_commit(&world), hex(3));
+        assert!(world.receive_push(4 * MINUTE, "workflow 2", Push { before: None, with: Vec::new(), ..first }));
+        assert_eq!(newest_commit(&world), hex(3));
         world.finish(5 * MINUTE, PushOutcome::Done);
-        assert_eq!(newest(&world), hex(3));
+        assert_eq!(newest_commit(&world), hex(3));
     }
 }
 
 #[test]
 fn a_service_with_a_build_accepts_a_new_commit_with_an_older_time() {
     let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
-    assert!(world.take(MINUTE, "a", push(4, 5)));
+    assert!(world.receive_push(MINUTE, "a", push(4, 5)));
     let workflow = Push { before: None, with: Vec::new(), ..push(1, 2) };
-    assert!(!world.take(2 * MINUTE, "b", workflow.clone()));
+    assert!(!world.receive_push(2 * MINUTE, "b", workflow.clone()));
     let deployed = world.state.services.get_mut(&"shop/api".parse().unwrap()).unwrap();
     deployed.revisions.values_mut().for_each(|record| record.spec.build = Some(Box::default()));
-    assert!(world.take(3 * MINUTE, "c", workflow));
+    assert!(world.receive_push(3 * MINUTE, "c", workflow));
     assert!(world.webhook().progress.commits.contains(&hex(5)), "the build chooses between the two");
 }
 
 #[test]
 fn a_push_to_another_branch_or_repository_does_nothing() {
     let mut world = World::new();
-    assert!(!world.take(MINUTE, "a", Push { branch: "other".parse().unwrap(), ..push(1, 2) }));
-    assert!(!world.take(MINUTE, "b", Push { repo: Some("myorg/app".to_owned()), ..push(1, 2) }));
-    assert!(world.take(MINUTE, "c", push(1, 2)));
+    assert!(!world.receive_push(MINUTE, "a", Push { branch: "other".parse().unwrap(), ..push(1, 2) }));
+    assert!(!world.receive_push(MINUTE, "b", Push { repo: Some("myorg/app".to_owned()), ..push(1, 2) }));
+    assert!(world.receive_push(MINUTE, "c", push(1, 2)));
 }
 
 #[test]
-fn a_burst_is_taken_to_its_end_and_begun_ten_times_a_minute() {
+fn a_burst_keeps_its_last_push_and_starts_ten_syncs_a_minute() {
     let mut world = World::new();
-    let (mut begun, mut count) = (PushThrottle::default(), 0);
+    let mut throttle = PushThrottle::default();
+    let mut count = 0;
     for number in 0..100 {
         let now = MINUTE + u64::from(number) * 600;
-        assert!(world.take(now, &number.to_string(), push(number, number + 1)));
-        if begun.wait(Timestamp(now)).is_zero() {
-            begun.begin(Timestamp(now));
+        assert!(world.receive_push(now, &number.to_string(), push(number, number + 1)));
+        if throttle.wait(Timestamp(now)).is_zero() {
+            throttle.begin(Timestamp(now));
             count += 1;
         }
     }
     assert_eq!(world.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(100)));
     assert_eq!(count, RATE_MAX);
-    assert!(begun.wait(Timestamp(2 * MINUTE)).is_zero(), "the last one has its turn");
+    assert!(throttle.wait(Timestamp(2 * MINUTE)).is_zero(), "the last push can start");
 }
 
 #[test]
 fn a_clock_that_is_ahead_and_a_delivery_that_never_came_block_no_later_push() {
-    for target in [WebhookTarget::Infra { path: None }, redeploys()] {
+    for target in [WebhookTarget::Infra { path: None }, redeploy_target()] {
         let mut world = World::of(target);
-        let made = |number, at| Commit { at: Timestamp(at), ..commit(number) };
-        assert!(world.take(MINUTE, "a", Push { commit: made(2, 60 * MINUTE), ..push(1, 2) }));
-        assert!(world.take(3 * MINUTE, "c", Push { commit: made(4, 3 * MINUTE), ..push(3, 4) }));
+        let commit_at = |number, at| Commit { at: Timestamp(at), ..commit(number) };
+        assert!(world.receive_push(MINUTE, "a", Push { commit: commit_at(2, 60 * MINUTE), ..push(1, 2) }));
+        assert!(world.receive_push(3 * MINUTE, "c", Push { commit: commit_at(4, 3 * MINUTE), ..push(3, 4) }));
     }
 }
 
 #[test]
-fn a_push_whose_repository_cannot_be_read_stays_pending_and_that_is_told_once() {
+fn a_push_to_an_unreadable_repository_stays_pending_and_is_reported_once() {
     let mut world = World::new();
-    assert!(world.take(MINUTE, "a", push(1, 2)));
+    assert!(world.receive_push(MINUTE, "a", push(1, 2)));
     let outcome = "the host is away".to_owned();
     let handled = Handled { at: Timestamp(0), commit: None, ending: PushOutcome::Failed, outcome };
+
     for later in 1..4 {
         let id = Some(world.id.clone());
         world.apply(MINUTE + later, WebhookUpdate::Finish { id, since: None, handled: handled.clone() });
     }
     assert_eq!(world.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(2)));
+
     let kinds: Vec<EventKind> = world.state.events.iter().map(|event| event.kind).collect();
     assert_eq!(kinds, [EventKind::WebhookCreated, EventKind::PushFailed]);
 }
 
 #[test]
-fn what_is_remembered_is_bounded_and_older_commits_are_known_by_their_time() {
-    let mut world = World::of(redeploys());
+fn the_push_history_is_bounded_and_older_commits_are_recognized_by_time() {
+    let mut world = World::of(redeploy_target());
     for number in 0..2_000 {
-        assert!(world.take(u64::from(number) * MINUTE, &number.to_string(), push(number, number + 1)));
+        assert!(world.receive_push(u64::from(number) * MINUTE, &number.to_string(), push(number, number + 1)));
     }
     let progress = &world.webhook().progress;
     assert!(progress.deliveries.len() <= DELIVERIES_MAX && progress.commits.len() <= COMMITS_MAX);
@@ -350,30 +368,36 @@ fn what_is_remembered_is_bounded_and_older_commits_are_known_by_their_time() {
     );
 }
 
-#[test]
-fn a_push_that_comes_while_another_is_carried_out_stays_pending() {
-    let mut world = World::new();
-    assert!(world.take(MINUTE, "a", push(1, 2)));
-    assert!(world.take(MINUTE + 1, "b", push(2, 3)));
-    let finish = |since, number, ending| WebhookUpdate::Finish {
+fn finish_update(since: u64, number: u32, ending: PushOutcome) -> WebhookUpdate {
+    WebhookUpdate::Finish {
         id: Some("abcd2345".parse().unwrap()),
         since: Some(Timestamp(since)),
         handled: Handled { at: Timestamp(0), commit: Some(commit(number)), ending, outcome: "deployed".to_owned() },
-    };
-    world.apply(MINUTE + 2, finish(MINUTE, 2, PushOutcome::Done));
+    }
+}
+
+#[test]
+fn a_push_that_arrives_during_a_sync_stays_pending() {
+    let mut world = World::new();
+    assert!(world.receive_push(MINUTE, "a", push(1, 2)));
+    assert!(world.receive_push(MINUTE + 1, "b", push(2, 3)));
+
+    world.apply(MINUTE + 2, finish_update(MINUTE, 2, PushOutcome::Done));
     assert!(world.webhook().progress.pending.is_some());
-    world.apply(MINUTE + 3, finish(MINUTE + 1, 3, PushOutcome::Done));
+    world.apply(MINUTE + 3, finish_update(MINUTE + 1, 3, PushOutcome::Done));
     assert!(world.webhook().progress.pending.is_none());
     assert_eq!(world.webhook().progress.head, Some(hex(3)));
+
     // Rewinding a branch changes nothing, including the commit that the next push must follow.
-    world.apply(MINUTE + 4, finish(0, 1, PushOutcome::Ignored));
+    world.apply(MINUTE + 4, finish_update(0, 1, PushOutcome::Ignored));
     assert_eq!(world.webhook().progress.head, Some(hex(3)));
+
     let kinds: Vec<EventKind> = world.state.events.iter().map(|event| event.kind).collect();
     assert_eq!(kinds, [EventKind::WebhookCreated, EventKind::Pushed, EventKind::Pushed, EventKind::Pushed]);
 }
 
 #[test]
-fn only_what_follows_is_deployed_unless_a_person_asks() {
+fn only_descendant_commits_are_deployed_unless_a_user_requests_a_sync() {
     use Relation::{First, Follows, Precedes, Rewritten, Same};
     for relation in [First, Same, Follows, Precedes, Rewritten] {
         assert!(is_due(SyncTrigger::Person, relation, false).is_ok());
@@ -381,29 +405,48 @@ fn only_what_follows_is_deployed_unless_a_person_asks() {
         assert_eq!(is_due(SyncTrigger::Push, relation, true).is_ok(), is_new);
         assert_eq!(is_due(SyncTrigger::Poll, relation, false).is_ok(), is_new);
     }
-    assert!(is_due(SyncTrigger::Poll, Same, true).is_ok(), "what was missing may be there by now");
+    assert!(is_due(SyncTrigger::Poll, Same, true).is_ok(), "a missing prerequisite may exist by now");
+}
+
+fn services_file(names: &[&str]) -> String {
+    names.iter().map(|name| format!("[[service]]\nname = \"{name}\"\nimage = \"a\"\n")).collect()
+}
+
+fn project(names: &[&str]) -> Project {
+    let put = put("shop", &services_file(names));
+    Project { name: put.project, services: put.services }
 }
 
 #[test]
-fn nothing_is_removed_where_it_looks_like_a_mistake() {
-    let text = |names: &[&str]| -> String {
-        names.iter().map(|name| format!("[[service]]\nname = \"{name}\"\nimage = \"a\"\n")).collect()
-    };
+fn pruning_is_refused_when_it_is_probably_a_mistake() {
     let mut state = State::default();
-    let command = Command::PutServices(put("shop", &text(&["a", "b", "c", "d"])));
+    let command = Command::PutServices(put("shop", &services_file(&["a", "b", "c", "d"])));
     state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
-    let project = |names: &[&str]| {
-        let put = put("shop", &text(names));
-        Project { name: put.project, services: put.services }
-    };
     assert_eq!(may_prune(&state, &project(&["a", "b", "c", "d", "e"])), Ok(false));
     assert_eq!(may_prune(&state, &project(&["a", "b"])), Ok(true));
     assert!(may_prune(&state, &project(&["a"])).unwrap_err().contains("3 of 4 services of shop"));
+
     let none = Project { services: BTreeMap::new(), ..project(&["a"]) };
     assert!(may_prune(&state, &none).is_err());
     let stop = Command::Stop { service: "shop/d".parse().unwrap() };
     state.apply(2, Entry { at: Timestamp(2), actor: Actor::Orca, source: None, command: stop });
     assert!(may_prune(&state, &project(&["a", "b", "c"])).unwrap_err().contains("stopped manually"));
+}
+
+fn set_gitops(repo: &str, path: Option<&str>) -> Command {
+    let path = path.map(str::to_owned);
+    let gitops = GitOps { repo: Some(repo.parse().unwrap()), path, ..GitOps::default() };
+    Command::SetSettings(Box::new(Settings { gitops: Some(gitops), ..Settings::default() }))
+}
+
+fn finish_poll(number: u32) -> Command {
+    let outcome = "deployed".to_owned();
+    let handled = Handled { at: Timestamp(0), commit: Some(commit(number)), ending: PushOutcome::Done, outcome };
+    Command::Webhook(Box::new(WebhookUpdate::Finish { id: None, since: None, handled }))
+}
+
+fn polled_head(state: &State) -> Option<String> {
+    state.webhooks.polled.as_ref().unwrap().progress.head.clone()
 }
 
 #[test]
@@ -414,25 +457,15 @@ fn changing_the_polled_repository_or_directory_resets_the_progress() {
         at += 1;
         state.apply(at, Entry { at: Timestamp(at), actor: Actor::Orca, source: None, command })
     };
-    let follow = |repo: &str, path: Option<&str>| {
-        let path = path.map(str::to_owned);
-        let gitops = GitOps { repo: Some(repo.parse().unwrap()), path, ..GitOps::default() };
-        Command::SetSettings(Box::new(Settings { gitops: Some(gitops), ..Settings::default() }))
-    };
-    let finish = |number| {
-        let outcome = "deployed".to_owned();
-        let handled = Handled { at: Timestamp(0), commit: Some(commit(number)), ending: PushOutcome::Done, outcome };
-        Command::Webhook(Box::new(WebhookUpdate::Finish { id: None, since: None, handled }))
-    };
-    assert!(matches!(apply(&mut state, finish(1)), Applied::Unchanged { .. }), "nothing is polled");
-    apply(&mut state, follow("a/b", None));
-    apply(&mut state, finish(1));
-    let head = |state: &State| state.webhooks.polled.as_ref().unwrap().progress.head.clone();
+    assert!(matches!(apply(&mut state, finish_poll(1)), Applied::Unchanged { .. }), "nothing is polled");
+
+    apply(&mut state, set_gitops("a/b", None));
+    apply(&mut state, finish_poll(1));
     for (repo, path) in [("a/c", None), ("a/c", Some("prod"))] {
-        assert_eq!(head(&state), Some(hex(1)));
-        apply(&mut state, follow(repo, path));
+        assert_eq!(polled_head(&state), Some(hex(1)));
+        apply(&mut state, set_gitops(repo, path));
         apply(&mut state, Command::Webhook(Box::new(WebhookUpdate::Ask { id: None })));
-        assert_eq!(head(&state), None);
-        apply(&mut state, finish(1));
+        assert_eq!(polled_head(&state), None);
+        apply(&mut state, finish_poll(1));
     }
 }

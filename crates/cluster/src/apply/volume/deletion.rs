@@ -40,8 +40,8 @@ impl Change<'_> {
         for copy in &mut record.retained {
             copy.deleting |= copies.iter().any(|(node, location)| copy.node == *node && copy.location == *location);
         }
-        let what = if current.is_some() { "volume" } else { "retained copies of volume" };
-        self.say(EventKind::VolumeRemoved, None, format!("{what} {volume} removed: {}", deleted.join(", ")));
+        let subject = if current.is_some() { "volume" } else { "retained copies of volume" };
+        self.emit(EventKind::VolumeRemoved, None, format!("{subject} {volume} removed: {}", deleted.join(", ")));
         Ok(())
     }
 }

@@ -25,6 +25,7 @@ impl Change<'_> {
         if !self.state.nodes.contains_key(&to) {
             return Err(Refusal::NoNode(to));
         }
+
         for (volume, Destination { generation, location }) in &destinations {
             let record = self.state.volumes.get(volume).ok_or_else(|| VolumeRefusal::NoVolume(volume.clone()))?;
             let is_taken = record.retained.iter().any(|copy| copy.node == to && copy.location == *location);
@@ -33,7 +34,10 @@ impl Change<'_> {
                 return Err(VolumeRefusal::Changed(volume.clone()).into());
             }
         }
-        let (phase, stopped, interrupted_by) = (VolumeMovePhase::Copying, self.state.restarting_after_move(), None);
+
+        let phase = VolumeMovePhase::Copying;
+        let stopped = self.state.restarting_after_move();
+        let interrupted_by = None;
         self.state.volume_move = Some(VolumeMove { id, to, destinations, phase, stopped, interrupted_by });
         Ok(())
     }
@@ -55,6 +59,7 @@ impl Change<'_> {
         if let Some(service) = current.interrupted_by {
             return Err(VolumeRefusal::Interrupted(service).into());
         }
+
         let mut copies = BTreeMap::new();
         for (volume, Destination { generation, location }) in current.destinations {
             let is_placed = |service: &ServiceName| self.state.placements_of(service).next().is_some();
@@ -63,27 +68,37 @@ impl Change<'_> {
             }
             copies.insert(volume, NewCopy { generation, location, previous: None });
         }
+
         self.switch_volumes(current.to, copies, RetainedReason::Superseded, None)?;
         self.end_volume_move();
         Ok(())
     }
 
-    /// Whether there was such a move.
-    pub(super) fn abort_volume_move(&mut self, id: u64, why: &str) -> bool {
+    /// Aborts the move and marks its incomplete copies for deletion. Returns whether a move with this ID was active.
+    pub(super) fn abort_volume_move(&mut self, id: u64, cause: &str) -> bool {
         let Some(current) = self.state.active_move().filter(|current| current.id == id).cloned() else { return false };
-        let (node, since) = (current.to, self.wall());
+        let node = current.to;
+        let since = self.wall();
         for (volume, Destination { generation, location }) in current.destinations.clone() {
             let Some(record) = self.state.volumes.get_mut(&volume) else { continue };
             if (record.node, &record.location) != (node, &location) {
-                let (reason, expires, deleting) = (RetainedReason::Incomplete, None, true);
                 record.retained.retain(|copy| (copy.node, &copy.location) != (node, &location));
-                record.retained.push(RetainedCopy { node, location, generation, reason, since, expires, deleting });
+                record.retained.push(RetainedCopy {
+                    node,
+                    location,
+                    generation,
+                    reason: RetainedReason::Incomplete,
+                    since,
+                    expires: None,
+                    deleting: true,
+                });
             }
         }
+
         let volumes: Vec<String> = current.destinations.keys().map(ToString::to_string).collect();
-        let why: String = why.chars().take(WHY_LENGTH_MAX).collect();
-        let text = format!("cannot move {} to {}: {why}", volumes.join(", "), self.state.node_name(current.to));
-        self.say(EventKind::VolumeMoveFailed, None, text);
+        let cause: String = cause.chars().take(WHY_LENGTH_MAX).collect();
+        let text = format!("cannot move {} to {}: {cause}", volumes.join(", "), self.state.node_name(current.to));
+        self.emit(EventKind::VolumeMoveFailed, None, text);
         self.end_volume_move();
         true
     }
@@ -104,11 +119,12 @@ impl Change<'_> {
         for (volume, Destination { generation, .. }) in &current.destinations {
             let record = self.state.volumes.get(volume);
             let is_unchanged =
-                record.is_some_and(|it| it.generation == *generation && it.status == VolumeStatus::Ready);
+                record.is_some_and(|record| record.generation == *generation && record.status == VolumeStatus::Ready);
             if !is_unchanged {
                 return Err(VolumeRefusal::Changed(volume.clone()));
             }
         }
+
         let group = self.state.volume_group(current.destinations.keys());
         match group.volumes.iter().find(|volume| !current.destinations.contains_key(volume)) {
             Some(volume) => Err(VolumeRefusal::Added(volume.clone())),
@@ -116,7 +132,7 @@ impl Change<'_> {
         }
     }
 
-    /// A user starts or stops a service. During the final copy a start is refused, and a stop outlasts the move.
+    /// Starts or stops a service for a user. During the final copy a start is refused, and a stop outlasts the move.
     pub(in crate::apply) fn request_stopped(
         &mut self,
         service: &ServiceName,
@@ -130,7 +146,7 @@ impl Change<'_> {
         Ok(changed.or(current.is_some_and(|current| current.stopped.remove(service)).then_some(Detail::None)))
     }
 
-    /// A replica or a one-off command of this service was placed.
+    /// Records that a container of this service was placed during the final copy, which invalidates that copy.
     pub(in crate::apply) fn note_placement_during_move(&mut self, service: &ServiceName) {
         if self.is_in_final_copy(service)
             && let Some(current) = &mut self.state.volume_move

@@ -74,12 +74,12 @@ fn check(state: &State, volume: &VolumeName, to: &Label) -> Result<(), VolumeRef
     } else if state.volumes.contains_key(&renamed) {
         Some(format!("{renamed} exists; choose another name, or delete it first with `orca volume rm {renamed}`"))
     } else {
-        source_obstacle(state, volume, record)
+        source_refusal_reason(state, volume, record)
     };
     reason.map_or(Ok(()), |reason| Err(VolumeRefusal::CannotRename { volume: volume.clone(), reason }))
 }
 
-fn source_obstacle(state: &State, volume: &VolumeName, record: &VolumeRecord) -> Option<String> {
+fn source_refusal_reason(state: &State, volume: &VolumeName, record: &VolumeRecord) -> Option<String> {
     if record.status == VolumeStatus::Deleting {
         return Some("it is being deleted".to_owned());
     }

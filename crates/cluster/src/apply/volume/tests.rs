@@ -24,7 +24,7 @@ image = "report:1"
 volume = [{ name = "data", path = "/data", read_only = true }]
 "#;
 
-struct Moving {
+struct MoveFixture {
     state: State,
     from: NodeId,
     to: NodeId,
@@ -46,15 +46,18 @@ fn apply(state: &mut State, command: Command) -> Result<(), String> {
     }
 }
 
-impl Moving {
+impl MoveFixture {
     /// A move whose services are stopped for the final copy.
-    fn new() -> Moving {
+    fn new() -> MoveFixture {
         let mut state = State { version: ClusterVersion::V2, ..State::default() };
         for name in ["a", "b"] {
             apply(&mut state, Command::Admit(NewNode::server(name, "", SealingPublicKey(Opaque(vec![]))))).unwrap();
         }
+
         deploy(&mut state, "shop", FILE);
-        let (from, to, location) = (NodeId(1), NodeId(2), Location::named(&data()));
+        let from = NodeId(1);
+        let to = NodeId(2);
+        let location = Location::named(&data());
         let record = VolumeRecord {
             id: VolumeId(1),
             kind: VolumeKind::Named,
@@ -65,13 +68,14 @@ impl Moving {
             created: Timestamp(0),
             retained: Vec::new(),
         };
+
         state.volumes.insert(data(), record);
-        let mut moving = Moving { state, from, to };
+        let mut fixture = MoveFixture { state, from, to };
         let destinations = [(data(), Destination { generation: 1, location })].into();
-        moving.update(VolumeUpdate::BeginMove { id: 7, to, destinations }).unwrap();
-        moving.update(VolumeUpdate::StopForMove { id: 7 }).unwrap();
-        assert_eq!(moving.stopped(), [true, true]);
-        moving
+        fixture.update(VolumeUpdate::BeginMove { id: 7, to, destinations }).unwrap();
+        fixture.update(VolumeUpdate::StopForMove { id: 7 }).unwrap();
+        assert_eq!(fixture.stopped(), [true, true]);
+        fixture
     }
 
     fn update(&mut self, update: VolumeUpdate) -> Result<(), String> {
@@ -97,73 +101,74 @@ impl Moving {
 
 #[test]
 fn a_start_during_the_final_copy_is_refused_and_a_stop_outlasts_the_move() {
-    let mut moving = Moving::new();
-    assert!(apply(&mut moving.state, Command::Start { service: db() }).unwrap_err().contains("starts automatically"));
-    apply(&mut moving.state, Command::Stop { service: "shop/report".parse().unwrap() }).unwrap();
-    moving.update(VolumeUpdate::FinishMove { id: 7 }).unwrap();
-    assert_eq!(moving.stopped(), [false, true]);
+    let mut fixture = MoveFixture::new();
+    assert!(apply(&mut fixture.state, Command::Start { service: db() }).unwrap_err().contains("starts automatically"));
+    apply(&mut fixture.state, Command::Stop { service: "shop/report".parse().unwrap() }).unwrap();
+    fixture.update(VolumeUpdate::FinishMove { id: 7 }).unwrap();
+    assert_eq!(fixture.stopped(), [false, true]);
     // The leader may not have learned that the switch was committed.
-    moving.update(VolumeUpdate::AbortMove { id: 7, why: "timeout".to_owned() }).unwrap();
-    assert_eq!(moving.copies(), (moving.to, 2, (moving.from, RetainedReason::Superseded, false)));
+    fixture.update(VolumeUpdate::AbortMove { id: 7, why: "timeout".to_owned() }).unwrap();
+    assert_eq!(fixture.copies(), (fixture.to, 2, (fixture.from, RetainedReason::Superseded, false)));
 }
 
 #[test]
-fn a_container_that_came_and_went_during_the_final_copy_prevents_the_switch() {
-    let mut moving = Moving::new();
-    moving.step(Step::Place { service: db(), node: moving.from });
-    moving.step(Step::Forget { replica: orca_model::id::ReplicaId(moving.state.replicas_made) });
-    assert!(moving.update(VolumeUpdate::FinishMove { id: 7 }).unwrap_err().contains("during the final copy"));
+fn a_container_placed_during_the_final_copy_prevents_the_switch() {
+    let mut fixture = MoveFixture::new();
+    fixture.step(Step::Place { service: db(), node: fixture.from });
+    fixture.step(Step::Forget { replica: orca_model::id::ReplicaId(fixture.state.replicas_made) });
+    assert!(fixture.update(VolumeUpdate::FinishMove { id: 7 }).unwrap_err().contains("during the final copy"));
 }
 
 #[test]
 fn an_aborted_move_starts_the_services_on_the_old_copy_and_cannot_be_finished_later() {
-    let mut moving = Moving::new();
-    moving.update(VolumeUpdate::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
-    assert_eq!(moving.update(VolumeUpdate::FinishMove { id: 7 }), Err("the move was cancelled".to_owned()));
-    assert_eq!(moving.stopped(), [false, false]);
-    assert_eq!(moving.copies(), (moving.from, 1, (moving.to, RetainedReason::Incomplete, true)));
+    let mut fixture = MoveFixture::new();
+    fixture.update(VolumeUpdate::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
+    assert_eq!(fixture.update(VolumeUpdate::FinishMove { id: 7 }), Err("the move was cancelled".to_owned()));
+    assert_eq!(fixture.stopped(), [false, false]);
+    assert_eq!(fixture.copies(), (fixture.from, 1, (fixture.to, RetainedReason::Incomplete, true)));
+}
+
+fn delete(generation: u32, status: VolumeStatus) -> VolumeUpdate {
+    VolumeUpdate::Delete(Deletion {
+        volume: data(),
+        id: VolumeId(1),
+        generation,
+        current: Some(status),
+        copies: Vec::new(),
+    })
 }
 
 #[test]
 fn a_volume_in_use_is_removed_only_if_it_has_no_data_and_is_as_the_user_saw_it() {
-    let mut moving = Moving::new();
-    let delete = |generation, status| {
-        VolumeUpdate::Delete(Deletion {
-            volume: data(),
-            id: VolumeId(1),
-            generation,
-            current: Some(status),
-            copies: Vec::new(),
-        })
-    };
-    moving.update(VolumeUpdate::FinishMove { id: 7 }).unwrap();
-    assert!(moving.update(delete(2, VolumeStatus::Ready)).unwrap_err().contains("in use by shop/db"));
-    assert!(moving.update(delete(2, VolumeStatus::Missing)).unwrap_err().contains("in the meantime"));
-    moving.state.volumes.get_mut(&data()).unwrap().status = VolumeStatus::Missing;
-    assert!(moving.update(delete(1, VolumeStatus::Missing)).unwrap_err().contains("in the meantime"));
-    moving.update(delete(2, VolumeStatus::Missing)).unwrap();
-    assert_eq!(moving.state.volumes[&data()].status, VolumeStatus::Deleting);
-    assert_eq!(moving.copies().2, (moving.from, RetainedReason::Superseded, false), "it may be the only data left");
+    let mut fixture = MoveFixture::new();
+    fixture.update(VolumeUpdate::FinishMove { id: 7 }).unwrap();
+    assert!(fixture.update(delete(2, VolumeStatus::Ready)).unwrap_err().contains("in use by shop/db"));
+    assert!(fixture.update(delete(2, VolumeStatus::Missing)).unwrap_err().contains("in the meantime"));
+    fixture.state.volumes.get_mut(&data()).unwrap().status = VolumeStatus::Missing;
+    assert!(fixture.update(delete(1, VolumeStatus::Missing)).unwrap_err().contains("in the meantime"));
+    fixture.update(delete(2, VolumeStatus::Missing)).unwrap();
+    assert_eq!(fixture.state.volumes[&data()].status, VolumeStatus::Deleting);
+    assert_eq!(fixture.copies().2, (fixture.from, RetainedReason::Superseded, false), "it may be the only data left");
 }
 
 #[test]
 fn a_service_counts_as_restarting_until_it_has_a_new_replica_even_if_another_move_begins() {
-    let mut moving = Moving::new();
-    moving.step(Step::Place { service: db(), node: moving.from });
-    moving.step(Step::Drain { replica: orca_model::id::ReplicaId(moving.state.replicas_made) });
-    moving.update(VolumeUpdate::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
+    let mut fixture = MoveFixture::new();
+    fixture.step(Step::Place { service: db(), node: fixture.from });
+    fixture.step(Step::Drain { replica: orca_model::id::ReplicaId(fixture.state.replicas_made) });
+    fixture.update(VolumeUpdate::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
     let report: ServiceName = "shop/report".parse().unwrap();
-    moving.step(Step::Place { service: report.clone(), node: moving.from });
-    assert_eq!(moving.state.restarting_after_move(), BTreeSet::from([db()]), "its old replica is still stopping");
+    fixture.step(Step::Place { service: report.clone(), node: fixture.from });
+    assert_eq!(fixture.state.restarting_after_move(), BTreeSet::from([db()]), "its old replica is still stopping");
 
     let destinations = [(data(), Destination { generation: 1, location: Location::Docker("other".to_owned()) })].into();
-    moving.update(VolumeUpdate::BeginMove { id: 8, to: moving.to, destinations }).unwrap();
-    assert!(moving.state.is_stopped_for_move(&db()) && !moving.state.is_stopped_for_move(&report));
+    fixture.update(VolumeUpdate::BeginMove { id: 8, to: fixture.to, destinations }).unwrap();
+    assert!(fixture.state.is_stopped_for_move(&db()) && !fixture.state.is_stopped_for_move(&report));
 }
 
 #[test]
 fn a_hidden_image_volume_and_a_shared_host_directory_are_not_in_use() {
-    let mut moving = Moving::new();
+    let mut fixture = MoveFixture::new();
     let file = r#"
 [[service]]
 name = "web"
@@ -171,16 +176,18 @@ image = "web:1"
 shared_paths = ["/shared"]
 volume = [{ host = "/srv/shared", path = "/shared" }, { host = "/srv/own", path = "/own" }, { name = "new", path = "/hidden" }]
 "#;
-    deploy(&mut moving.state, "blog", file);
+    deploy(&mut fixture.state, "blog", file);
     let web: ServiceName = "blog/web".parse().unwrap();
-    let template = moving.state.volumes[&data()].clone();
+    let template = fixture.state.volumes[&data()].clone();
+
     for (path, host, is_used) in [
         ("/shared", Some("/srv/shared"), false),
         ("/own", Some("/srv/own"), true),
         ("/hidden", None, false),
         ("/visible", None, true),
     ] {
-        let (service, path) = (web.service.clone(), path.to_owned());
+        let service = web.service.clone();
+        let path = path.to_owned();
         let (volume, location, kind) = match host {
             Some(host) => {
                 (VolumeName::of_host(&web, host), Location::Host(host.to_owned()), VolumeKind::Host { service, path })
@@ -189,39 +196,48 @@ volume = [{ host = "/srv/shared", path = "/shared" }, { host = "/srv/own", path 
                 (VolumeName::of_image(&web, &path), Location::Docker(path.clone()), VolumeKind::Image { service, path })
             }
         };
-        moving.state.volumes.insert(volume.clone(), VolumeRecord { kind, location, ..template.clone() });
-        let moves_along = moving.state.volume_group([&volume]).services.contains(&web);
+        fixture.state.volumes.insert(volume.clone(), VolumeRecord { kind, location, ..template.clone() });
+        let moves_along = fixture.state.volume_group([&volume]).services.contains(&web);
         assert_eq!(moves_along, is_used || host.is_none(), "{volume}");
         let current = Some(VolumeStatus::Ready);
         let deletion = Deletion { volume: volume.clone(), id: template.id, generation: 1, current, copies: Vec::new() };
-        assert_eq!(moving.update(VolumeUpdate::Delete(deletion)).is_err(), is_used, "{volume}");
+        assert_eq!(fixture.update(VolumeUpdate::Delete(deletion)).is_err(), is_used, "{volume}");
     }
+}
+
+fn docker(name: &str) -> Location {
+    Location::Docker(name.to_owned())
+}
+
+fn seed(state: &mut State, name: &str, is_complete: bool) -> Result<(), String> {
+    let update = VolumeUpdate::Seed { volume: data(), node: NodeId(1), location: docker(name), is_complete };
+    apply(state, Command::Volume(update))
 }
 
 #[test]
 fn only_a_complete_seed_creates_a_volume_and_none_replaces_one_that_was_mounted() {
     let mut state = State { version: ClusterVersion::V2, ..State::default() };
     apply(&mut state, Command::Admit(NewNode::server("a", "", SealingPublicKey(Opaque(vec![]))))).unwrap();
-    let docker = |name: &str| Location::Docker(name.to_owned());
-    let seed = |state: &mut State, name: &str, is_complete| {
-        let update = VolumeUpdate::Seed { volume: data(), node: NodeId(1), location: docker(name), is_complete };
-        apply(state, Command::Volume(update))
-    };
     seed(&mut state, "partial", false).unwrap();
     assert!(state.current_volume(&data()).is_none());
+
     seed(&mut state, "outdated", true).unwrap();
     seed(&mut state, "failed", false).unwrap();
     assert_eq!(state.volumes[&data()].location, docker("outdated"));
+
     seed(&mut state, "whole", true).unwrap();
     // A server that has not learned the result of its first entry.
     seed(&mut state, "whole", false).unwrap();
     assert!(state.volumes[&data()].is_unused_seed());
+
     deploy(&mut state, "shop", FILE);
     seed(&mut state, "late", true).unwrap_err();
     assert!(state.services.remove(&db()) && state.services.remove(&"shop/report".parse().unwrap()));
+
     seed(&mut state, "after the removal of its services", true).unwrap_err();
     let record = &state.volumes[&data()];
     assert_eq!((&record.location, record.status), (&docker("whole"), VolumeStatus::Ready));
+
     let retained: Vec<_> = record.retained.iter().map(|copy| (copy.location.clone(), copy.deleting)).collect();
     assert_eq!(retained, ["partial", "failed", "outdated"].map(|name| (docker(name), true)));
 }

@@ -40,6 +40,7 @@ pub fn of_settings(settings: &Settings) -> Vec<String> {
         let reason = format!("{network} is link-local, multicast or unspecified, and is always refused");
         warnings.ignored(is_refused, "[policy] allow_outbound", &reason);
     }
+
     if let Some(gitops) = settings.gitops.as_ref().filter(|gitops| gitops.repo.is_none()) {
         for (key, is_set) in [
             ("[gitops] branch", gitops.branch.is_some()),
@@ -50,13 +51,19 @@ pub fn of_settings(settings: &Settings) -> Vec<String> {
             warnings.ignored(is_set, key, "it applies only to `repo`, which is not set");
         }
     }
+
     if let Some(backup) = &settings.backup {
         let is_unused = backup.region.is_some() && backup.repository.is_directory();
         warnings.ignored(is_unused, "[backup] region", "the repository is a directory");
         backup.schedule.iter().chain(&backup.drill).for_each(|schedule| warnings.schedule(schedule));
     }
-    let is_silent = settings.notify.iter().any(|notify| notify.events.is_empty());
-    warnings.ignored(is_silent, "[[notify]]", "its `events` list is empty; remove the key to get the default events");
+
+    let has_no_events = settings.notify.iter().any(|notify| notify.events.is_empty());
+    warnings.ignored(
+        has_no_events,
+        "[[notify]]",
+        "its `events` list is empty; remove the key to get the default events",
+    );
     warnings.0.into_iter().map(|text| format!("cluster.toml: {text}")).collect()
 }
 
@@ -72,6 +79,7 @@ fn of_service(spec: &Service, settings: &Settings) -> Vec<String> {
         Source::Image(image) => warnings.container(spec, image),
         Source::Module(_) => warnings.module(spec, settings),
     }
+
     let is_pinned = spec.placement.node.is_some() && spec.placement.spread.is_some();
     warnings.ignored(is_pinned, "placement.spread", "`placement.node` puts all replicas on one node");
     warnings.0
@@ -105,6 +113,7 @@ impl Warnings {
             self.ignored(deploy.max_surge != 1, "deploy.max_surge", reason);
             self.ignored(deploy.max_unavailable != 0, "deploy.max_unavailable", reason);
         }
+
         // A single replica may be replaced stop-first because of a volume in its image.
         let is_never_held = deploy.hold != Deploy::HOLD && !spec.is_swapped() && spec.replicas > 1;
         self.ignored(is_never_held, "deploy.hold_secs", "new replicas start before the old ones stop");
@@ -142,10 +151,12 @@ impl Warnings {
             let is_denied = edge.deny.iter().any(|denied| denied.contains(allowed));
             self.ignored(is_denied, "allow", &format!("`deny` contains {allowed} and takes precedence"));
         }
+
         for denied in edge.deny.iter().filter(|_| !edge.allow.is_empty()) {
             let overlaps = edge.allow.iter().any(|allowed| allowed.contains(denied) || denied.contains(allowed));
             self.ignored(!overlaps, "deny", &format!("{denied} is outside `allow`, and is refused already"));
         }
+
         for (index, redirect) in edge.redirects.iter().enumerate() {
             let (path, is_prefix) = match &redirect.from {
                 RedirectFrom::Host(_) => continue,
@@ -194,9 +205,11 @@ impl Warnings {
             self.ignored(!options.cap_add.is_empty(), "cap_add", reason);
             self.ignored(!options.cap_drop.is_empty(), "cap_drop", reason);
         }
+
         for name in options.cap_drop.intersection(&options.cap_add) {
             self.0.push(format!("{name} is in both `cap_add` and `cap_drop`, so one of the entries has no effect"));
         }
+
         let is_killed = matches!(options.stop_signal.as_deref(), Some("SIGKILL" | "KILL" | "9"));
         let is_unused = is_killed && spec.deploy.stop_grace != Deploy::STOP_GRACE && !spec.deploy.stop_grace.is_zero();
         self.ignored(is_unused, "deploy.stop_grace_secs", "`stop_signal` kills the process immediately");
@@ -209,12 +222,14 @@ impl Warnings {
         if spec.resources.cpu.is_some() {
             self.0.push("`resources.cpu` does not limit a module; it only reserves capacity on the node".to_owned());
         }
+
         let limits = &spec.limits;
         for ((key, size), (_, default)) in limits.host.sizes().into_iter().zip(HostLimits::DEFAULT.sizes()) {
             if size != default && size > limits.memory {
                 self.0.push(format!("`module.{key}` is larger than the instance's memory; raise `resources.memory`"));
             }
         }
+
         for entry in &limits.outbound {
             // The address of any other name is known only at the time of a request.
             let address = match entry.split_once(':').map_or(entry.as_str(), |(host, _)| host) {
@@ -291,6 +306,7 @@ mod tests {
         ] {
             assert_one(&warnings("", &format!("{web}{keys}\n{more}")), expected);
         }
+
         let pinned = format!("image = 'web@sha256:{}'\npull_policy = 'always'", "a".repeat(64));
         assert_one(&warnings("", &pinned), "`pull_policy`");
         let mut job = put("shop", "[[job]]\nname = 'a'\nimage = 'a'\nbackup.before = ['sync']\n");

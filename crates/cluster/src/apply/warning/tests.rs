@@ -24,15 +24,15 @@ fn running(volume: &str) -> State {
     state
 }
 
-fn warned(state: &State, project: &str, text: &str) -> String {
+fn warnings(state: &State, project: &str, text: &str) -> String {
     of_services(state, &put(project, text), CallerScope::Cluster, true).join("\n")
 }
 
 #[test]
 fn a_renamed_service_or_project_is_reported_with_the_place_of_the_data() {
     let state = running(&named("data"));
-    assert!(warned(&state, "shop", &service("pg", &named("pg"))).contains("uses the data in shop/data"));
-    assert!(warned(&state, "shop-2", &service("db", &named("data"))).contains("set `project = \"shop\"`"));
+    assert!(warnings(&state, "shop", &service("pg", &named("pg"))).contains("uses the data in shop/data"));
+    assert!(warnings(&state, "shop-2", &service("db", &named("data"))).contains("set `project = \"shop\"`"));
 }
 
 #[test]
@@ -48,10 +48,11 @@ fn data_in_an_image_volume_is_reported_when_its_service_or_project_is_renamed() 
         created: Timestamp(1),
         retained: Vec::new(),
     };
+
     state.volumes.insert("shop/db-data".parse().unwrap(), record);
-    assert_eq!(warned(&state, "shop", &service("db", "")), "");
+    assert_eq!(warnings(&state, "shop", &service("db", "")), "");
     for (project, text) in [("shop", service("pg", "")), ("new", service("db", ""))] {
-        assert!(warned(&state, project, &text).contains("shop/db-data"), "{project}: {text}");
+        assert!(warnings(&state, project, &text).contains("shop/db-data"), "{project}: {text}");
     }
 }
 
@@ -60,9 +61,10 @@ fn changes_that_keep_the_data_cause_no_warning() {
     let state = running(&named("data"));
     let db = service("db", &named("data"));
     for text in [db.clone(), service("pg", &named("data")), db.clone() + &service("cache", &named("cache"))] {
-        assert_eq!(warned(&state, "shop", &text), "", "{text}");
+        assert_eq!(warnings(&state, "shop", &text), "", "{text}");
     }
-    assert_eq!(warned(&state, "blog", &service("db", &named("posts"))), "");
+    assert_eq!(warnings(&state, "blog", &service("db", &named("posts"))), "");
+
     let picked = put("shop", &service("cache", &named("cache")));
     assert!(of_services(&state, &picked, CallerScope::Cluster, false).is_empty(), "the files may still have `db`");
     assert!(
@@ -71,18 +73,27 @@ fn changes_that_keep_the_data_cause_no_warning() {
     );
 }
 
+fn parse_settings(text: &str) -> Settings {
+    settings(&SourceFile { name: "cluster.toml".to_owned(), text: text.to_owned() }).unwrap()
+}
+
+fn notify_table(events: &str) -> String {
+    format!("[[notify]]\nwebhook = \"https://a.test\"\nevents = [{events}]\n")
+}
+
 #[test]
 fn settings_that_turn_off_backups_or_notifications_are_reported() {
-    let read = |text: &str| settings(&SourceFile { name: "cluster.toml".to_owned(), text: text.to_owned() }).unwrap();
-    let (backup, schedule) = ("[backup]\nrepository = \"/mnt/a\"\n", "schedule = \"0 3 * * *\"\n");
-    let notify = |events: &str| format!("[[notify]]\nwebhook = \"https://a.test\"\nevents = [{events}]\n");
-    let all = read(&format!("{backup}{schedule}{}", notify("\"node_dead\", \"backup_failed\"")));
-    assert!(of_settings(&all, &all).is_empty() && of_settings(&read(""), &all).is_empty());
+    let backup = "[backup]\nrepository = \"/mnt/a\"\n";
+    let schedule = "schedule = \"0 3 * * *\"\n";
+    let all = parse_settings(&format!("{backup}{schedule}{}", notify_table("\"node_dead\", \"backup_failed\"")));
+    assert!(of_settings(&all, &all).is_empty() && of_settings(&parse_settings(""), &all).is_empty());
     expect![[r#"
         cluster.toml turns off backups: it has no [backup] table, and replaces all current settings
         cluster.toml turns off notifications: it has no [[notify]] table, and replaces all current settings"#]]
-    .assert_eq(&of_settings(&all, &read("")).join("\n"));
-    let fewer = of_settings(&all, &read(&format!("{}{}", backup.replace("/a", "/b"), notify("\"node_dead\""))));
+    .assert_eq(&of_settings(&all, &parse_settings("")).join("\n"));
+
+    let fewer =
+        of_settings(&all, &parse_settings(&format!("{}{}", backup.replace("/a", "/b"), notify_table("\"node_dead\""))));
     expect![[r#"
         cluster.toml turns off scheduled backups: `schedule` is missing
         cluster.toml changes the backup repository: existing backups stay in /mnt/a
@@ -93,14 +104,16 @@ fn settings_that_turn_off_backups_or_notifications_are_reported() {
 #[test]
 fn several_replicas_with_undeclared_data_are_reported() {
     let found = |content| DataPath { location: Location::Docker("0123".to_owned()), content };
-    let (path, name) = ("/cache".to_owned(), "shop/db".parse().unwrap());
-    let warned = |volume: &str, more: &str, content| {
+    let path = "/cache".to_owned();
+    let name = "shop/db".parse().unwrap();
+    let warnings = |volume: &str, more: &str, content| {
         let put = put("shop", &format!("{}replicas = 2\n{more}", service("db", volume)));
         unprotected_paths(&name, put.services.values().next().unwrap(), &[(&path, &found(content))]).join("\n")
     };
+
     let host = "{ host = \"/opt/a\", path = \"/data\" }";
-    assert!(warned("", "", Content::Data).contains("an empty /cache"));
-    assert!(warned(host, "", Content::Empty).contains("list /data in `shared_paths`"));
-    assert_eq!(warned("{ host = \"/run/a.sock\", path = \"/a\" }", "", Content::Empty), "");
-    assert_eq!(warned(host, "shared_paths = [\"/data\"]\nephemeral_paths = [\"/cache\"]", Content::Data), "");
+    assert!(warnings("", "", Content::Data).contains("an empty /cache"));
+    assert!(warnings(host, "", Content::Empty).contains("list /data in `shared_paths`"));
+    assert_eq!(warnings("{ host = \"/run/a.sock\", path = \"/a\" }", "", Content::Empty), "");
+    assert_eq!(warnings(host, "shared_paths = [\"/data\"]\nephemeral_paths = [\"/cache\"]", Content::Data), "");
 }

@@ -1,0 +1,61 @@
+//! Finds the hosts that cannot get a trusted certificate after a deploy or a change of settings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_model::certificate::Untrusted;
+use orca_model::command::put::PutServices;
+use orca_model::id::ServiceName;
+use orca_model::spec::edge::Tls;
+use orca_model::spec::{Host, Service, Settings};
+use orca_model::state::{Deployed, State};
+
+use crate::plan::certificate;
+
+/// The wildcard hosts that this put adds and that no CA certifies yet. A wildcard that is already served stays
+/// available over HTTP, and its owner only gets a warning.
+pub(super) fn uncertified_wildcards(
+    state: &State,
+    put: &PutServices,
+    name: &ServiceName,
+    spec: &Service,
+) -> BTreeSet<Box<Host>> {
+    let settings = put.settings.as_deref().unwrap_or(&state.settings);
+    if settings.acme_email.is_none() || spec.edge.tls != Tls::Auto {
+        return BTreeSet::new();
+    }
+
+    let served = state.services.get(name).map(Deployed::spec);
+    let is_served = |host: &Host| served.is_some_and(|spec| spec.routes.iter().any(|route| route.host == *host));
+    let hosts = spec.routes.iter().map(|route| &route.host);
+    let wildcards = hosts.filter(|host| certificate::untrusted(settings, host) == Some(Untrusted::Wildcard));
+    wildcards.filter(|host| !is_served(host)).cloned().map(Box::new).collect()
+}
+
+/// The hosts whose certificate clients will not trust, with the reason. Covers the services that this put changes, or
+/// all services if a setting that affects them all changes.
+pub fn untrusted(state: &State, settings: Option<&Settings>, put: Option<&PutServices>) -> BTreeMap<String, Untrusted> {
+    let ca_settings = |settings: &Settings| {
+        (settings.acme_email.is_some(), settings.acme_directory().to_owned(), settings.acme.clone())
+    };
+    let affects_all = settings.is_some_and(|settings| ca_settings(settings) != ca_settings(&state.settings));
+    let settings = settings.unwrap_or(&state.settings);
+
+    let proposed = put.iter().flat_map(|put| {
+        put.services.iter().map(|(label, spec)| (ServiceName::new(put.project.clone(), label.clone()), spec))
+    });
+    let proposed: BTreeMap<ServiceName, &Service> = proposed.collect();
+    let existing = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
+    let existing: BTreeMap<&ServiceName, &Service> = existing.map(|(name, deployed)| (name, deployed.spec())).collect();
+    let untouched = existing.iter().filter(|(name, _)| !proposed.contains_key(**name)).map(|(_, spec)| *spec);
+
+    let custom_certificate_hosts = certificate::own_hosts(untouched.clone().chain(proposed.values().copied()));
+    let changed =
+        proposed.iter().filter(|(name, spec)| affects_all || existing.get(name) != Some(*spec)).map(|(_, spec)| *spec);
+    let affected = changed.chain(untouched.filter(|_| affects_all)).filter(|spec| spec.edge.tls == Tls::Auto);
+
+    let hosts = affected
+        .flat_map(|spec| &spec.routes)
+        .map(|route| &route.host)
+        .filter(|host| !custom_certificate_hosts.contains(host));
+    hosts.filter_map(|host| Some((host.to_string(), certificate::untrusted(settings, host)?))).collect()
+}

@@ -1,0 +1,140 @@
+//! Finds the conflicts between the services of a put and the cluster: routes, ports and hosts that are taken, and
+//! secrets, dependencies and certificates that are missing.
+
+use orca_model::command::Refusal;
+use orca_model::command::put::PutServices;
+use orca_model::id::ServiceName;
+use orca_model::spec::size;
+use orca_model::state::State;
+
+use super::CallerScope;
+use super::certificates::uncertified_wildcards;
+use crate::apply::host;
+
+/// The rule set used to check services for conflicts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rules {
+    /// The rules of the first version. A log entry must always be accepted or refused as it originally was.
+    First,
+    /// All rules of this version, checked before a proposal.
+    Current,
+}
+
+/// Returns all conflicts with the cluster, so that they can be reported together.
+pub(super) fn find_conflicts(rules: Rules, state: &State, put: &PutServices, scope: CallerScope) -> Vec<Refusal> {
+    let mut conflicts = Vec::new();
+    let mut missing = Vec::new();
+    // Computed once, because a scan per service would be slow with hundreds of services.
+    let claimed = state.claimed_routes();
+
+    for (label, spec) in &put.services {
+        let name = ServiceName::new(put.project.clone(), label.clone());
+        let secrets = match rules {
+            Rules::First => spec.secrets_at_first(),
+            Rules::Current => spec.secrets().into_iter().chain(spec.build_secrets()).collect(),
+        };
+        for secret in secrets {
+            if state.secret(&put.project, secret).is_none() {
+                missing.push((name.clone(), secret.to_owned()));
+            }
+        }
+
+        let secret_length =
+            |secret: &str| state.secret(&put.project, secret).map_or(0, |(_, record)| record.value.length());
+        if rules == Rules::Current
+            && let Some(too_long) = size::too_long(spec, secret_length)
+        {
+            conflicts.push(Refusal::TooLong { service: name.clone(), too_long });
+        }
+
+        for route in &spec.routes {
+            if let Some(owner) = claimed.owner(route, &name)
+                && !changes_or_removes(put, owner)
+            {
+                let service = name.clone();
+                let owner = owner.clone();
+                conflicts.push(Refusal::RouteTaken { service, route: route.clone(), owner });
+            }
+        }
+
+        for port in spec.expose.keys() {
+            if let Some(owner) = state.exposes(*port, &name)
+                && !changes_or_removes(put, owner)
+            {
+                conflicts.push(Refusal::PortTaken { service: name.clone(), port: *port, owner: owner.clone() });
+            }
+        }
+
+        if rules == Rules::Current {
+            let uncertified = uncertified_wildcards(state, put, &name, spec).into_iter();
+            conflicts.extend(uncertified.map(|host| Refusal::NoCertificate { service: name.clone(), host }));
+        }
+        if scope == CallerScope::Project
+            && let Err(taken) = host::check(state, &name, spec)
+        {
+            conflicts.push(taken);
+        }
+
+        for dependency in &spec.depends_on {
+            let dependency_name = ServiceName::new(put.project.clone(), dependency.clone());
+            if !put.services.contains_key(dependency) && (put.prune || !state.services.contains_key(&dependency_name)) {
+                conflicts.push(Refusal::NoDependency { service: name.clone(), needs: dependency.clone() });
+            }
+        }
+    }
+
+    if !missing.is_empty() {
+        conflicts.push(Refusal::SecretsMissing { missing });
+    }
+    conflicts
+}
+
+/// The individual conflicts, if a put was refused because of conflicts.
+pub fn conflicts_of(refusal: &Refusal) -> &[Refusal] {
+    match refusal {
+        Refusal::Several(all) => all,
+        Refusal::RouteTaken { .. }
+        | Refusal::PortTaken { .. }
+        | Refusal::HostTaken { .. }
+        | Refusal::HostOfCluster { .. }
+        | Refusal::HostForbidden { .. }
+        | Refusal::NoDependency { .. }
+        | Refusal::TooLong { .. }
+        | Refusal::NoCertificate { .. }
+        | Refusal::SecretsMissing { .. } => std::slice::from_ref(refusal),
+        Refusal::NoService(_)
+        | Refusal::NoRevision { .. }
+        | Refusal::NothingBefore(_)
+        | Refusal::NoSecret(_)
+        | Refusal::SecretInUse { .. }
+        | Refusal::NoToken(_)
+        | Refusal::NoNode(_)
+        | Refusal::NodeNameTaken { .. }
+        | Refusal::JoinTokenUsed { .. }
+        | Refusal::JoinTokenExpired
+        | Refusal::LastServer(_)
+        | Refusal::Moved { .. }
+        | Refusal::Busy { .. }
+        | Refusal::CannotScale { .. }
+        | Refusal::CannotRun { .. }
+        | Refusal::Removing(_)
+        | Refusal::NothingToPromote(_)
+        | Refusal::SecretMoved { .. }
+        | Refusal::NoDataKey(_)
+        | Refusal::DataKeyTaken(_)
+        | Refusal::NoOrder { .. }
+        | Refusal::Founded
+        | Refusal::TooMuch(_)
+        | Refusal::LastAdmin
+        | Refusal::NoWebhook(_)
+        | Refusal::WebhookTaken(_)
+        | Refusal::Volume(_)
+        | Refusal::TooManyWebhooks
+        | Refusal::Preview(_) => &[],
+    }
+}
+
+/// Whether this put changes or removes `owner`, which may then release its routes and ports.
+fn changes_or_removes(put: &PutServices, owner: &ServiceName) -> bool {
+    owner.project == put.project && (put.services.contains_key(&owner.service) || put.prune)
+}

@@ -1,0 +1,196 @@
+//! Maps each conflict to the key that causes it, so that the CLI can show its position in the file.
+
+use orca_model::command::{Refusal, WILDCARD_HINT};
+use orca_model::id::{Label, ServiceName};
+use orca_model::spec::check::{KeyPath, Kind, ValidationError};
+use orca_model::spec::edge::Tls;
+use orca_model::spec::size::TooLong;
+use orca_model::spec::template::{Template, argument_secrets};
+use orca_model::spec::{Allowance, Check, Exposure, Host, Project, Service, Volume, VolumeSource};
+
+/// Converts refusals to validation errors of their services, so that they can be located in the files.
+pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, ValidationError)> {
+    let mut errors = Vec::new();
+    let mut add_error = |service: &ServiceName, kind: Kind, at: KeyPath, message: String, hint: String| {
+        if service.project == project.name {
+            errors.push((
+                service.service.clone(),
+                ValidationError { kind, hint: Some(hint), ..ValidationError::new(at, message) },
+            ));
+        }
+    };
+
+    for refusal in refusals {
+        match refusal {
+            Refusal::RouteTaken { service, route, owner } => {
+                let at = KeyPath::of("routes").key(route.to_string());
+                let message = format!("`{route}` is already routed to `{owner}`");
+                add_error(service, Kind::Conflict, at, message, "give it another domain or path".to_owned());
+            }
+            Refusal::PortTaken { service, port, owner } => {
+                let at = KeyPath::of("expose").key(port.to_string());
+                let message = format!("`{port}` is already exposed by `{owner}`");
+                add_error(service, Kind::Conflict, at, message, Exposure::ELSEWHERE.to_owned());
+            }
+            Refusal::HostOfCluster { service, host } => {
+                let message = format!("`{host}` is the host name of this cluster's API");
+                let hint = "give it another domain, or deploy it with a token that is not limited to a project";
+                add_error(
+                    service,
+                    Kind::Conflict,
+                    KeyPath::of("domain").key(host.to_string()),
+                    message,
+                    hint.to_owned(),
+                );
+            }
+            Refusal::HostTaken { service, host, owner, held: claimed_host } => {
+                let (at, message) = match **host {
+                    Host::Any => (
+                        KeyPath::of("routes"),
+                        format!("without a domain it would take requests from `{owner}`, a service of another project"),
+                    ),
+                    Host::Exact(_) | Host::Wildcard(_) => (
+                        KeyPath::of("domain").key(host.to_string()),
+                        format!(
+                            "`{host}` belongs to `{owner}`, a service of another project, which has `{claimed_host}`"
+                        ),
+                    ),
+                };
+                let hint = "give it a domain of its own, or deploy it with a token that is not limited to a project";
+                add_error(service, Kind::Conflict, at, message, hint.to_owned());
+            }
+            Refusal::HostForbidden { service, wanted: allowance } => {
+                let Some(spec) = project.services.get(&service.service) else { continue };
+                let at = match allowance {
+                    Allowance::Privileged => KeyPath::of("privileged"),
+                    Allowance::Network => KeyPath::of("network"),
+                    Allowance::Capability(_) => KeyPath::of("cap_add"),
+                    Allowance::Device(_) => KeyPath::of("devices"),
+                    Allowance::DockerSocket => KeyPath::of("docker_socket"),
+                    Allowance::Sysctl(_) => KeyPath::of("sysctls"),
+                    Allowance::Below(path) => {
+                        let mounts_path =
+                            |volume: &Volume| matches!(&volume.source, VolumeSource::Host(host) if host == path);
+                        let index = spec.volumes.iter().position(mounts_path).unwrap_or_default();
+                        KeyPath::of("volume").index(index).key("host")
+                    }
+                };
+                let message =
+                    format!("`{}` needs {}, which this cluster does not allow", service.service, allowance.in_words());
+                add_error(service, Kind::Value, at, message, allow(allowance));
+            }
+            Refusal::NoDependency { service, needs } => {
+                let at = KeyPath::of("depends_on").key(needs.to_string());
+                let message = format!("there is no service `{needs}` in this project");
+                add_error(service, Kind::Value, at, message, "add it, or correct `depends_on`".to_owned());
+            }
+            Refusal::NoCertificate { service, host } => {
+                let at = KeyPath::of("domain").key(host.to_string());
+                let message = format!("cannot get a certificate for `{host}`: a wildcard requires a DNS provider");
+                add_error(service, Kind::Value, at, message, WILDCARD_HINT.to_owned());
+            }
+            Refusal::TooLong { service, too_long } => {
+                add_error(service, Kind::Value, too_long.place(), too_long.to_string(), TooLong::HINT.to_owned());
+            }
+            Refusal::SecretsMissing { missing } => {
+                for (service, secret) in missing {
+                    let Some(spec) = project.services.get(&service.service) else { continue };
+                    let message = format!("`{}` needs secret {secret}, which is not set", service.service);
+                    let hint = format!("orca secrets set {secret} --project {}", service.project);
+                    add_error(service, Kind::Missing, secret_key_path(spec, secret), message, hint);
+                }
+            }
+            Refusal::NoService(_)
+            | Refusal::NoRevision { .. }
+            | Refusal::NothingBefore(_)
+            | Refusal::NoSecret(_)
+            | Refusal::SecretInUse { .. }
+            | Refusal::NoToken(_)
+            | Refusal::NoNode(_)
+            | Refusal::NodeNameTaken { .. }
+            | Refusal::JoinTokenUsed { .. }
+            | Refusal::JoinTokenExpired
+            | Refusal::LastServer(_)
+            | Refusal::Moved { .. }
+            | Refusal::Busy { .. }
+            | Refusal::CannotScale { .. }
+            | Refusal::CannotRun { .. }
+            | Refusal::Removing(_)
+            | Refusal::NothingToPromote(_)
+            | Refusal::SecretMoved { .. }
+            | Refusal::NoDataKey(_)
+            | Refusal::DataKeyTaken(_)
+            | Refusal::NoOrder { .. }
+            | Refusal::Founded
+            | Refusal::TooMuch(_)
+            | Refusal::Preview(_)
+            | Refusal::LastAdmin
+            | Refusal::NoWebhook(_)
+            | Refusal::WebhookTaken(_)
+            | Refusal::Volume(_)
+            | Refusal::TooManyWebhooks
+            | Refusal::Several(_) => {}
+        }
+    }
+
+    errors
+}
+
+/// Describes how to grant this allowance.
+pub fn allow(allowance: &Allowance) -> String {
+    format!(
+        "ask an administrator to add \"{allowance}\" to the list `allow_host` under [policy] in cluster.toml and to \
+         deploy it"
+    )
+}
+
+/// Where a service first refers to a secret.
+fn secret_key_path(spec: &Service, secret: &str) -> KeyPath {
+    let variable = spec.env.iter().find(|(_, value)| value.secrets().any(|name| name == secret));
+    if let Some((variable, _)) = variable {
+        return KeyPath::of("env").key(variable.clone());
+    }
+
+    let argument_uses_secret = |argument: &String| argument_secrets(argument).any(|name| name == secret);
+    if let Some(index) = spec.command.iter().position(argument_uses_secret) {
+        return KeyPath::of("command").index(index);
+    }
+
+    for (table, probe) in [("liveness", &spec.liveness), ("readiness", &spec.readiness)] {
+        let Some(probe) = probe else { continue };
+        if let Check::Exec(command) = &probe.check
+            && let Some(index) = command.iter().position(argument_uses_secret)
+        {
+            return KeyPath::of(table).key("exec").index(index);
+        }
+        let header = probe.http.headers.iter().find(|(_, value)| value.secrets().any(|name| name == secret));
+        if let Some((header, _)) = header {
+            return KeyPath::of(table).key("headers").key(header.clone());
+        }
+    }
+
+    let template_uses_secret = |template: &Template| template.secrets().any(|name| name == secret);
+    if let Tls::Own { certificate, key } = &spec.edge.tls {
+        for (key_path, template) in [("tls.cert", certificate), ("tls.key", key)] {
+            if template_uses_secret(template) {
+                return KeyPath::of(key_path);
+            }
+        }
+    }
+
+    if let Some(index) = spec.edge.basic_auth.iter().position(template_uses_secret) {
+        return KeyPath::of("basic_auth").index(index);
+    }
+    if let Some(build) = &spec.build {
+        if let Some((id, _)) = build.secrets.iter().find(|(_, name)| *name == secret) {
+            return KeyPath::of("build.secrets").key(id.clone());
+        }
+        if build.credential() == Some(secret) {
+            return KeyPath::of("build.credential");
+        }
+    }
+
+    let is_username =
+        spec.registry.as_ref().is_some_and(|registry| registry.username.secrets().any(|name| name == secret));
+    KeyPath::of(if is_username { "registry.username" } else { "registry.password" })
+}

@@ -1,0 +1,177 @@
+//! Applies a put: creates, updates and removes the services exactly as its preview describes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
+use orca_model::command::{Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::id::{NodeId, Revision, ServiceName};
+use orca_model::spec::{Service, Source};
+use orca_model::state::{Deployed, Removal, RevisionRecord};
+use orca_model::version::ClusterVersion;
+
+use super::conflict::Rules;
+use super::{CallerScope, preview_with_rules};
+use crate::apply::Change;
+
+impl Change<'_> {
+    pub(in crate::apply) fn put_services(&mut self, put: PutServices) -> Result<Option<Detail>, Refusal> {
+        // The caller's scope was already checked against this state, because such a put is bound to its generation.
+        let outcome = preview_with_rules(Rules::First, self.state, &put, CallerScope::Cluster)?;
+        if !outcome.changes_anything() {
+            return Ok(None);
+        }
+
+        let PutServices {
+            project,
+            mut services,
+            settings,
+            prune: _,
+            replace: _,
+            if_generation: _,
+            recalls: _,
+            images: _,
+            built,
+            resolved,
+            addresses,
+        } = put;
+        let build_nodes = |spec: &Service| match &spec.source {
+            Source::Image(image) => built.get(image).cloned().unwrap_or_default(),
+            Source::Module(_) => BTreeSet::new(),
+        };
+
+        let resolved_image = |spec: &Service| match &spec.source {
+            Source::Image(image) => resolved.get(image).cloned(),
+            Source::Module(_) => None,
+        };
+
+        if let Some(settings) = settings {
+            self.set_settings(*settings)?;
+        }
+
+        for (name, service_outcome) in &outcome.services {
+            match service_outcome {
+                ServiceOutcome::Unchanged { .. } => {}
+                ServiceOutcome::Removed => {
+                    self.remove(name, Removal { volumes: false, hands_over: true })?;
+                }
+                ServiceOutcome::Created { revision, .. } => {
+                    let spec = services.remove(&name.service).expect("previewed from this map");
+                    let built_on = build_nodes(&spec);
+                    let image = resolved_image(&spec);
+                    self.create(name, *revision, spec, built_on);
+                    self.set_image(name, image);
+                    self.emit(EventKind::Deployed, Some(name), format!("created as {revision}"));
+                }
+                ServiceOutcome::Changed { revision, replaces, differences, .. } => {
+                    let spec = services.remove(&name.service).expect("previewed from this map");
+                    let built_on = build_nodes(&spec);
+                    let image = resolved_image(&spec);
+                    self.update(name, *revision, *replaces, spec, built_on);
+                    self.set_image(name, image.filter(|_| *replaces));
+                    self.emit(EventKind::Deployed, Some(name), format!("{revision}: {}", differences.join(", ")));
+                }
+            }
+        }
+
+        if self.state.version >= ClusterVersion::V2 {
+            self.order_dependants(&outcome);
+        }
+        if addresses {
+            self.state.allocate_addresses();
+        }
+
+        debug_assert!(outcome.services.keys().all(|name| name.project == project));
+        Ok(Some(Detail::Put(outcome)))
+    }
+
+    /// Records the dependencies whose rollouts each new template waits for. See
+    /// [`dependencies`](orca_model::state::dependencies).
+    fn order_dependants(&mut self, outcome: &PutOutcome) {
+        for (name, service_outcome) in &outcome.services {
+            if !matches!(
+                service_outcome,
+                ServiceOutcome::Created { .. } | ServiceOutcome::Changed { replaces: true, .. }
+            ) {
+                continue;
+            }
+            let awaits = self.state.updated_dependencies(name, |other| outcome.services.contains_key(other));
+            let deployed = self.state.services.get_mut(name).expect("it was just deployed");
+            deployed.revisions.get_mut(&deployed.target).expect("the target is kept").awaits = awaits;
+        }
+    }
+
+    fn create(&mut self, name: &ServiceName, revision: Revision, spec: Service, built_on: BTreeSet<NodeId>) {
+        let unreleased = spec.release.is_some();
+        let record = RevisionRecord {
+            spec,
+            template: revision,
+            digest: None,
+            local: None,
+            built_on,
+            pull: false,
+            at: self.wall(),
+            by: self.actor.clone(),
+            note: "deploy".to_owned(),
+            unreleased,
+            scaled: false,
+            promoted: false,
+            awaits: BTreeMap::new(),
+        };
+
+        let deployed = Deployed {
+            revisions: [(revision, record)].into(),
+            target: revision,
+            settled: None,
+            rollout: None,
+            stopped: false,
+            removal: None,
+            receipts: Default::default(),
+            home: None,
+            address_index: None,
+            schedules: BTreeMap::new(),
+            attempts: Default::default(),
+            down: false,
+            maintenance: false,
+            autoscaled: None,
+        };
+
+        self.state.services.insert(name.clone(), deployed);
+        self.begin(name, revision);
+    }
+
+    fn update(
+        &mut self,
+        name: &ServiceName,
+        revision: Revision,
+        replaces: bool,
+        spec: Service,
+        built_on: BTreeSet<NodeId>,
+    ) {
+        let at = self.wall();
+        let deployed = self.state.services.get_mut(name).expect("previewed from this state");
+        deployed.removal = None;
+        let previous = deployed.target_record();
+        let unreleased = replaces && spec.release.is_some();
+
+        // A local image stays available by its content ID even if no node has it under its name any more.
+        let local = previous.local.clone().filter(|_| previous.spec.source == spec.source);
+        let record = RevisionRecord {
+            spec,
+            template: if replaces { revision } else { previous.template },
+            digest: if replaces { None } else { previous.digest.clone() },
+            local,
+            built_on,
+            pull: !replaces && previous.pull,
+            at,
+            by: self.actor.clone(),
+            note: "deploy".to_owned(),
+            unreleased,
+            scaled: false,
+            promoted: false,
+            awaits: if replaces || deployed.is_proven() { BTreeMap::new() } else { previous.awaits.clone() },
+        };
+
+        self.add_revision(name, record);
+    }
+}

@@ -1,0 +1,352 @@
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_config::toml::{SourceFile, project};
+use orca_model::certificate::Untrusted;
+use orca_model::command::{Applied, Detail, Entry};
+use orca_model::event::Actor;
+use orca_model::id::NodeId;
+use orca_model::spec::check::Kind;
+use orca_model::spec::image::LocalImage;
+use orca_model::spec::{Allowance, Project, Settings};
+use orca_model::time::Timestamp;
+
+use super::*;
+use crate::apply::Apply as _;
+
+/// A put of the named project with these services, which overrides any active rollout.
+pub(crate) fn put(name: &str, text: &str) -> PutServices {
+    let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
+    let Project { name, services } = project(&file, &name.parse().unwrap()).unwrap();
+    PutServices {
+        project: name,
+        services,
+        prune: false,
+        replace: true,
+        if_generation: None,
+        settings: None,
+        recalls: true,
+        addresses: true,
+        images: BTreeMap::new(),
+        built: BTreeMap::new(),
+        resolved: BTreeMap::new(),
+    }
+}
+
+#[test]
+fn all_conflicts_are_reported_together() {
+    let mut state = State::default();
+    let hello = put("hello", "[[service]]\nname = \"web\"\nmodule = \"./web.wasm\"\n");
+    let command = Command::PutServices(hello.clone());
+    state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+    let api =
+        "[[service]]\nname = \"api\"\nimage = \"a\"\nport = 1\nroutes = [\"/*\"]\nenv = { A = \"${secrets.A}\" }\n";
+    let refusal = preview(&state, &put("shop", api), CallerScope::Cluster).unwrap_err();
+    assert_eq!(
+        refusal.to_string(),
+        "/* is already routed to hello/web; give shop/api another domain or path; \
+         shop/api needs secret A, which is not set: `orca secrets set A --project shop`"
+    );
+
+    let again = preview(&state, &hello, CallerScope::Cluster).unwrap().services.into_values().next();
+    let unproven = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: true, proven: false };
+    assert_eq!(again, Some(unproven));
+}
+
+#[test]
+fn missing_secrets_of_commands_and_probes_are_reported() {
+    let state = State::default();
+    let text = "[[service]]\nname = \"api\"\nimage = \"a\"\nport = 1\ncommand = [\"run\", \"${HOME}\", \"${secrets.A}\"]\n\
+        liveness.exec = [\"check\", \"${secrets.B}\"]\nreadiness = { path = \"/\", headers = { X = \"${secrets.C}\" } }\n";
+    let request = put("shop", text);
+    let refusal = preview(&state, &request, CallerScope::Cluster).unwrap_err();
+    let project = Project { name: request.project.clone(), services: request.services.clone() };
+    let faults = faults(&project, conflicts_of(&refusal));
+    let locations: Vec<String> = faults.iter().map(|(_, error)| error.to_string()).collect();
+    assert_eq!(
+        locations,
+        [
+            "command[2]: `api` needs secret A, which is not set",
+            "liveness.exec[1]: `api` needs secret B, which is not set",
+            "readiness.headers.X: `api` needs secret C, which is not set",
+        ]
+    );
+
+    // A log entry that the first version accepted must always be accepted.
+    let entry = Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command: Command::PutServices(request) };
+    assert!(matches!(State::default().apply(1, entry), Applied::Done { .. }));
+}
+
+#[test]
+fn missing_tls_and_basic_auth_secrets_are_reported_at_their_keys() {
+    let text = "[[service]]\nname = \"api\"\nimage = \"a\"\nport = 1\ndomain = \"a.example.com\"\n\
+                tls = { cert = \"${secrets.CERT}\", key = \"${secrets.KEY}\" }\nbasic_auth = [\"ann:${secrets.ANN}\"]\n";
+    let request = put("shop", text);
+    let refusal = preview(&State::default(), &request, CallerScope::Cluster).unwrap_err();
+    let project = Project { name: request.project, services: request.services };
+    let locations: Vec<String> =
+        faults(&project, conflicts_of(&refusal)).iter().map(|(_, error)| error.at.to_string()).collect();
+    assert_eq!(locations, ["basic_auth[0]", "tls.cert", "tls.key"]);
+}
+
+/// A state with this project deployed, and with or without agreement to the CA's terms.
+fn state_with(email: Option<&str>, project: &str, text: &str) -> State {
+    let mut state = State::default();
+    state.settings.acme_email = email.map(str::to_owned);
+    if !text.is_empty() {
+        let command = Command::PutServices(put(project, text));
+        state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+    }
+    state
+}
+
+fn web(keys: &str) -> String {
+    format!("[[service]]\nname = \"web\"\nimage = \"a\"\nport = 1\n{keys}\n")
+}
+
+fn untrusted_hosts(state: &State, keys: &str) -> Vec<(String, Untrusted)> {
+    let outcome = preview(state, &put("shop", &web(keys)), CallerScope::Cluster).unwrap();
+    outcome.untrusted.into_iter().collect::<Vec<_>>()
+}
+
+#[test]
+fn untrusted_hosts_are_reported_when_their_service_changes() {
+    use Untrusted::{NoEmail, NotPublic, Wildcard};
+    let only = |host: &str, reason| vec![(host.to_owned(), reason)];
+    let without_email = state_with(None, "shop", "");
+    let with_email = state_with(Some("ops@example.com"), "shop", "");
+    let public = "domain = \"shop.example.com\"";
+    assert_eq!(untrusted_hosts(&without_email, public), only("shop.example.com", NoEmail));
+    assert_eq!(untrusted_hosts(&with_email, public), []);
+    assert_eq!(untrusted_hosts(&without_email, "domain = \"*.example.com\""), only("*.example.com", Wildcard));
+    // No certificate is expected for such hosts until ordering is enabled.
+    assert_eq!(untrusted_hosts(&without_email, "domain = \"shop.test\""), []);
+    assert_eq!(untrusted_hosts(&with_email, "domain = \"shop.test\""), only("shop.test", NotPublic));
+    for keys in ["domain = \"shop.localhost\"", "routes = [\"/*\"]", "domain = \"a.example.com\"\ntls = \"off\""] {
+        assert_eq!(untrusted_hosts(&without_email, keys), [], "{keys}");
+        assert_eq!(untrusted_hosts(&with_email, keys), [], "{keys}");
+    }
+    assert_eq!(
+        untrusted_hosts(&state_with(None, "shop", &web(public)), public),
+        [],
+        "an unchanged service is not reported"
+    );
+
+    // A settings change affects every service.
+    let state = state_with(None, "blog", &web("domain = \"*.example.com\""));
+    let settings = Settings { acme_email: Some("ops@example.com".to_owned()), ..Settings::default() };
+    assert_eq!(
+        untrusted(&state, Some(&settings), None).into_iter().collect::<Vec<_>>(),
+        only("*.example.com", Wildcard)
+    );
+    assert_eq!(untrusted(&state, Some(&Settings::default()), None), BTreeMap::new());
+}
+
+#[test]
+fn a_new_wildcard_without_a_certificate_is_refused_and_one_that_is_served_stays() {
+    let wildcard = web("domains = [\"example.com\", \"*.example.com\"]");
+    let with_email = state_with(Some("ops@example.com"), "shop", "");
+    let request = put("shop", &wildcard);
+    let refusal = preview(&with_email, &request, CallerScope::Cluster).unwrap_err();
+    let project = Project { name: request.project.clone(), services: request.services.clone() };
+    let (_, error) = faults(&project, conflicts_of(&refusal)).remove(0);
+    assert_eq!((error.at.to_string().as_str(), error.kind), ("domain.*.example.com", Kind::Value));
+
+    // The wildcard was deployed before certificates were ordered, and works over HTTP.
+    let served = state_with(Some("ops@example.com"), "shop", &wildcard);
+    let other = put("shop", &wildcard.replace("port = 1", "port = 2"));
+    let outcome = preview(&served, &other, CallerScope::Cluster).unwrap();
+    assert_eq!(outcome.untrusted, BTreeMap::from([("*.example.com".to_owned(), Untrusted::Wildcard)]));
+}
+
+fn first_error(state: &State, text: &str) -> Option<String> {
+    let request = put("shop", &format!("[[service]]\nname = \"api\"\nimage = \"a\"\n{text}"));
+    let refusal = preview(state, &request, CallerScope::Cluster).err()?;
+    let project = Project { name: request.project.clone(), services: request.services };
+    Some(faults(&project, conflicts_of(&refusal)).remove(0).1.to_string())
+}
+
+#[test]
+fn a_value_that_its_secrets_make_too_long_is_refused_at_its_key() {
+    let mut state = State::default();
+    let key = orca_model::secret::DataKeyId { scope: orca_model::secret::Scope::Global, version: 1 };
+    let value = orca_model::secret::Ciphertext {
+        nonce: orca_model::secret::Opaque(vec![]),
+        bytes: orca_model::secret::Opaque(vec![0; 64 * 1024 + 16]),
+    };
+
+    let value = orca_model::secret::SealedValue { key, version: 1, value };
+    assert_eq!(value.length(), 64 * 1024);
+    let record =
+        orca_model::state::SecretRecord { version: 1, value, at: Timestamp(1), by: Actor::Orca, last_replica: None };
+    state.secrets.insert("LONG".parse().unwrap(), record);
+    assert_eq!(first_error(&state, "env.A = \"${secrets.LONG}\"\n"), None);
+    assert_eq!(
+        first_error(&state, "env.A = \"${secrets.LONG}${secrets.LONG}\"\n").as_deref(),
+        Some(
+            "env.A: the variable `A` has 131074 bytes, including its name and substituted secrets; Linux accepts at \
+             most 131071 for one variable"
+        )
+    );
+    assert_eq!(first_error(&state, "secrets_as = \"files\"\nenv.A = \"${secrets.LONG}${secrets.LONG}\"\n"), None);
+    assert!(
+        first_error(&state, "command = [\"a\", \"${secrets.LONG}${secrets.LONG}\"]\n")
+            .unwrap()
+            .starts_with("command[1]: ")
+    );
+}
+
+#[test]
+fn settings_and_services_are_applied_atomically() {
+    let settings = Settings { allow_host: [Allowance::from("/srv".to_owned())].into(), ..Settings::default() };
+    let with_settings = |text: &str| PutServices { settings: Some(Box::new(settings.clone())), ..put("shop", text) };
+    let mut state = State::default();
+    let mut apply = |index, put: PutServices| {
+        let command = Command::PutServices(put);
+        let applied = state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+        (applied, state.clone())
+    };
+    let missing_secret = "[[service]]\nname = \"api\"\nimage = \"a\"\nenv = { A = \"${secrets.A}\" }\n";
+    let (applied, after) = apply(1, with_settings(missing_secret));
+    assert!(matches!(applied, Applied::Refused(Refusal::SecretsMissing { .. })), "{applied:?}");
+    assert_eq!(after.settings, Settings::default());
+
+    let web = "[[service]]\nname = \"web\"\nmodule = \"./web.wasm\"\n";
+    let (done, after) = apply(2, with_settings(web));
+    let Applied::Done { detail: Detail::Put(outcome), .. } = done else { panic!("{done:?}") };
+    assert_eq!((outcome.settings, outcome.services.len()), (vec!["allow_host /srv added".to_owned()], 1));
+    assert_eq!(after.settings, settings);
+    let events: Vec<&str> = after.events.iter().map(|event| event.text.as_str()).collect();
+    assert_eq!(events, ["cluster settings changed: allow_host /srv added", "created as v1"]);
+
+    let (again, _) = apply(3, with_settings(web));
+    assert!(matches!(again, Applied::Unchanged { .. }), "{again:?}");
+    // A file without settings leaves them unchanged.
+    let (_, after) = apply(4, put("shop", "[[service]]\nname = \"web\"\nmodule = \"./other.wasm\"\n"));
+    assert_eq!(after.settings, settings);
+}
+
+fn services(names: &[&str]) -> String {
+    names.iter().map(|name| format!("[[service]]\nname = \"{name}\"\nimage = \"a\"\n")).collect::<String>()
+}
+
+#[test]
+fn unlisted_services_are_pruned_or_reported() {
+    let mut state = State::default();
+    let mut apply = |put: PutServices| {
+        let entry = Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command: Command::PutServices(put) };
+        state.apply(1, entry);
+        state.clone()
+    };
+    apply(put("blog", &services(&["web"])));
+    let state = apply(put("shop", &services(&["api", "old", "older"])));
+    let kept = put("shop", &services(&["api"]));
+    let pruned = PutServices { prune: true, ..kept.clone() };
+    let names: BTreeSet<ServiceName> = ["shop/old", "shop/older"].map(|name| name.parse().unwrap()).into();
+
+    let outcome = preview(&state, &kept, CallerScope::Cluster).unwrap();
+    assert_eq!((&outcome.unlisted, outcome.services.len(), outcome.changes_anything()), (&names, 1, false));
+    assert!(outcome.of_picked().unlisted.is_empty());
+    let outcome = preview(&state, &pruned, CallerScope::Cluster).unwrap();
+    assert!(outcome.unlisted.is_empty());
+    assert!(names.iter().all(|name| outcome.services[name] == ServiceOutcome::Removed));
+    // A service that is already being removed counts as neither.
+    let state = apply(pruned);
+    assert!(preview(&state, &kept, CallerScope::Cluster).unwrap().unlisted.is_empty());
+}
+
+fn apply_put(state: &mut State, put: PutServices) -> Applied {
+    let entry = Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command: Command::PutServices(put) };
+    state.apply(1, entry)
+}
+
+fn first_outcome(state: &State, put: &PutServices) -> ServiceOutcome {
+    preview(state, put, CallerScope::Cluster).unwrap().services.into_values().next().unwrap()
+}
+
+#[test]
+fn a_tag_that_resolves_to_another_image_is_a_change() {
+    let old = format!("sha256:{}", "1".repeat(64));
+    let new = format!("sha256:{}", "2".repeat(64));
+    let text = "[[service]]\nname = \"web\"\nimage = \"web:latest\"\n";
+    let name: ServiceName = "shop/web".parse().unwrap();
+    let mut state = State::default();
+    assert!(put("shop", text).images_that_may_have_moved(&state).is_empty(), "the service is not deployed yet");
+    apply_put(&mut state, put("shop", text));
+    let unchanged = put("shop", text);
+    assert!(unchanged.images_that_may_have_moved(&state).is_empty(), "the digest is not known yet");
+    let digest = Some(old.clone());
+    state.services.get_mut(&name).unwrap().revisions.get_mut(&Revision(1)).unwrap().digest = digest;
+    assert_eq!(unchanged.images_that_may_have_moved(&state), ["web:latest"].into());
+    let other_tag = put("shop", &text.replace("latest", "2"));
+    assert!(other_tag.images_that_may_have_moved(&state).is_empty(), "a different tag is a change in any case");
+
+    let local = |id: &str, digests: &[&str]| {
+        let digests = digests.iter().map(|digest| (*digest).to_owned()).collect();
+        let image = LocalImage { id: id.to_owned(), digests, ..LocalImage::default() };
+        let images = BTreeMap::from([("web:latest".to_owned(), image)]);
+        PutServices { images: BTreeMap::from([(NodeId(1), images)]), ..put("shop", text) }
+    };
+    for mut same in [local(&old, &[]), local(&new, &[&old]), put("shop", text)] {
+        assert!(matches!(first_outcome(&state, &same), ServiceOutcome::Unchanged { .. }));
+        same.forget_images_that_stayed(&state);
+        assert!(same.images.is_empty());
+    }
+    let mut moved = local(&new, &[]);
+    let reported = moved.images.clone();
+    moved.forget_images_that_stayed(&state);
+    assert_eq!(moved.images, reported);
+    let expected = ServiceOutcome::Changed {
+        from: Revision(1),
+        revision: Revision(2),
+        replaces: true,
+        differences: vec!["image changed: sha256:111111111111 -> sha256:222222222222".to_owned()],
+        stopped: false,
+        gap_ms: None,
+        pinned: false,
+    };
+    assert_eq!(first_outcome(&state, &moved), expected);
+    apply_put(&mut state, moved);
+    let deployed = &state.services[&name];
+    assert_eq!((deployed.target, deployed.template()), (Revision(2), Revision(2)));
+    assert_eq!(deployed.target_record().digest, None, "the first replica resolves the digest");
+    assert_eq!(deployed.revisions[&Revision(1)].digest, Some(old), "a rollback returns to the old digest");
+}
+
+fn mounting(path: &str) -> String {
+    format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\n[[service.volume]]\nhost = \"{path}\"\npath = \"/m\"\n")
+}
+
+fn settings_allowing(paths: &[&str]) -> Settings {
+    let allow_host = paths.iter().map(|path| Allowance::from((*path).to_owned())).collect();
+    Settings { allow_host, ..Settings::default() }
+}
+
+#[test]
+fn forbidden_host_access_is_refused_unless_the_service_is_unchanged() {
+    let mut state = State { settings: settings_allowing(&["/srv"]), ..State::default() };
+    crate::apply::service::tests::deploy(&mut state, "shop", &mounting("/srv/a"));
+    let refusals = |put: &PutServices| forbidden(&state, put).iter().map(ToString::to_string).collect::<Vec<_>>();
+    assert!(refusals(&put("blog", &mounting("/srv/b"))).is_empty());
+    let opt = put("blog", &mounting("/opt"));
+    assert_eq!(refusals(&opt), ["blog/web needs the host's /opt, which this cluster does not allow"]);
+    assert!(refusals(&PutServices { settings: Some(Box::new(settings_allowing(&["/opt"]))), ..opt }).is_empty());
+
+    // Another project's cluster.toml revokes an allowance of shop/web. shop itself can still be deployed unchanged.
+    let narrower =
+        PutServices { settings: Some(Box::new(settings_allowing(&["/opt"]))), ..put("blog", &mounting("/opt")) };
+    let outcome = preview(&state, &narrower, CallerScope::Cluster).unwrap();
+    let revoked = BTreeMap::from([(crate::apply::service::tests::web(), BTreeSet::from(["/srv/a".to_owned().into()]))]);
+    assert_eq!(outcome.taken_away, revoked);
+    assert_eq!(taken_away(&state, &settings_allowing(&[]), None), revoked);
+    assert!(taken_away(&state, &settings_allowing(&["/srv/a"]), None).is_empty());
+    let unchanged =
+        PutServices { settings: Some(Box::new(settings_allowing(&[]))), ..put("shop", &mounting("/srv/a")) };
+    assert!(forbidden(&state, &unchanged).is_empty());
+    assert_eq!(preview(&state, &unchanged, CallerScope::Cluster).unwrap().taken_away, revoked);
+    // A service that stops using the allowance is not affected.
+    let without = PutServices {
+        settings: Some(Box::new(settings_allowing(&[]))),
+        ..put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")
+    };
+    assert!(preview(&state, &without, CallerScope::Cluster).unwrap().taken_away.is_empty());
+}

@@ -1,0 +1,118 @@
+//! Turns the exits and recoveries that nodes report into events. Each is announced once, even across a change of leader.
+
+use std::time::Duration;
+
+use orca_model::command::Announcement;
+use orca_model::event;
+use orca_model::event::{Event, EventKind};
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::{CRASH_LOOP_AFTER, Phase, ReplicaReport};
+use orca_model::state::PlacementState;
+use orca_model::time::Timestamp;
+
+use super::Leader;
+
+/// The number of recent events searched for those of an applied proposal. It exceeds the number that users cause in the
+/// meantime.
+pub(super) const EVENTS_SEARCHED: usize = 200;
+/// The limit on announcements per proposal, so that the search finds them all. The rest wait for later proposals.
+const ANNOUNCEMENTS_MAX: usize = EVENTS_SEARCHED / 2;
+/// After this many restarts, a replica's exits are announced only once a minute.
+const EXITS_ANNOUNCED: u32 = 10;
+
+/// The last announced state of a replica.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Announced {
+    exit: Option<Timestamp>,
+    is_crash_looping: bool,
+}
+
+impl Leader {
+    /// Whether this announcement is among the newest events.
+    pub(super) fn is_in_history(&self, announcement: &Announcement) -> bool {
+        let newest = self.state.events.iter().rev().take(EVENTS_SEARCHED);
+        newest.into_iter().any(|event| {
+            let Announcement { kind, service, replica, text } = announcement;
+            event.kind == *kind && event.service == *service && event.replica == *replica && event.text == *text
+        })
+    }
+
+    /// The state of a replica as announced by an earlier leader.
+    fn announced_by_predecessor(&self, replica: ReplicaId) -> Announced {
+        let events = &self.state.events;
+        let last_exit =
+            events.iter().rev().find(|event| event.kind == EventKind::ReplicaExited && event.replica == Some(replica));
+        // Anything older was announced and has since left the history. Events use the wall clock, and exits use the
+        // steady clock.
+        let steady = |event: &Event| self.inventory.clock().when(event.at);
+        let exit = last_exit.map(|event| steady(event)).or_else(|| event::complete_since(events));
+        Announced { exit, is_crash_looping: false }
+    }
+
+    /// Replica changes that have not been announced yet, up to the limit for one proposal.
+    pub(super) fn announcements(&mut self, now: Timestamp) -> Vec<Announcement> {
+        let mut announcements = Vec::new();
+        let mut announced = std::mem::take(&mut self.announced);
+        announced.retain(|replica, _| self.state.placements.contains_key(replica));
+        for (id, placement) in &self.state.placements {
+            // A replica can produce two announcements.
+            if announcements.len() + 2 > ANNOUNCEMENTS_MAX {
+                break;
+            }
+            // The outcome of an attempt has its own event.
+            if matches!(placement.state, PlacementState::Once { .. }) {
+                continue;
+            }
+            let Some(report) = self.inventory.replica(placement.node, *id) else { continue };
+            let last = announced.entry(*id).or_insert_with(|| self.announced_by_predecessor(*id));
+            announce(*id, report, last, now, &mut announcements);
+        }
+
+        self.announced = announced;
+        announcements
+    }
+}
+
+fn announce(
+    id: ReplicaId,
+    report: &ReplicaReport,
+    last: &mut Announced,
+    now: Timestamp,
+    announcements: &mut Vec<Announcement>,
+) {
+    let mut emit = |kind, text| {
+        let service = Some(report.service.clone());
+        announcements.push(Announcement { kind, service, replica: Some(id), text });
+    };
+
+    if let Some(exit) = &report.last_exit
+        && last.exit.is_none_or(|at| exit.at > at)
+        && report.phase != Phase::Stopping
+        && report.phase != Phase::Gone
+    {
+        let restarts_often = report.restarts > EXITS_ANNOUNCED;
+        let was_announced_recently = last.exit.is_some_and(|at| now.since(at) < Duration::from_secs(60));
+        if !(restarts_often && was_announced_recently) {
+            last.exit = Some(exit.at);
+            let cause =
+                if exit.out_of_memory { ", out of memory".to_owned() } else { format!(" with code {}", exit.code) };
+            let crash_loop = match report.failures {
+                failures if failures >= CRASH_LOOP_AFTER => format!(", crash-looping ({failures} times)"),
+                _ => String::new(),
+            };
+            emit(
+                EventKind::ReplicaExited,
+                format!("{id} exited{cause} after {:.1} s{crash_loop}", exit.after_ms as f64 / 1000.0),
+            );
+        }
+    }
+
+    let is_crash_looping =
+        report.phase != Phase::Ready && report.trouble.is_some() && report.failures >= CRASH_LOOP_AFTER;
+    if last.is_crash_looping && report.phase == Phase::Ready {
+        last.is_crash_looping = false;
+        emit(EventKind::ReplicaRecovered, format!("{id} is ready again"));
+    }
+
+    last.is_crash_looping |= is_crash_looping;
+}
