@@ -24,7 +24,7 @@ use super::rate_limit::{Limiter, Quota};
 const WAITING_MAX: usize = 256;
 /// Maximum cached logins. Beyond this, all are verified again.
 const KNOWN_MAX: usize = 4096;
-/// Checks that each client may cause.
+/// Limits the password verifications that each client may cause.
 const CHECKS: RateLimit = RateLimit { requests_per_second: 1, burst: 20 };
 
 /// Limits the waiting requests per client: enough for a page with its images, but not the whole queue.
@@ -39,8 +39,8 @@ pub struct Logins {
     limiter: Arc<Limiter>,
     key: hmac::Key,
     known: Mutex<HashSet<[u8; 32]>>,
-    places: Semaphore,
-    turn: Arc<Semaphore>,
+    queue_slots: Semaphore,
+    verifier: Arc<Semaphore>,
 }
 
 /// Why authentication failed.
@@ -57,24 +57,28 @@ pub enum AuthError {
 impl Users {
     /// Parses `name:hash` lines. Invalid lines grant no access and do not affect the others. Also returns their number.
     pub fn new(lines: impl Iterator<Item = impl AsRef<str>>) -> (Users, usize) {
-        let (mut users, mut wrong) = (BTreeMap::new(), 0);
+        let mut users = BTreeMap::new();
+        let mut invalid = 0;
+
         for line in lines {
             match line.as_ref().trim().split_once(':') {
                 Some((name, hash)) if password_hash(hash).is_ok() => {
                     drop(users.insert(name.to_owned(), Arc::from(hash)))
                 }
-                _ => wrong += 1,
+                _ => invalid += 1,
             }
         }
-        (Users(users), wrong)
+
+        (Users(users), invalid)
     }
 }
 
 impl Logins {
     pub fn new(limiter: Arc<Limiter>) -> Logins {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>());
-        let (places, turn) = (Semaphore::new(WAITING_MAX), Arc::new(Semaphore::new(1)));
-        Logins { limiter, key, known: Mutex::default(), places, turn }
+        let queue_slots = Semaphore::new(WAITING_MAX);
+        let verifier = Arc::new(Semaphore::new(1));
+        Logins { limiter, key, known: Mutex::default(), queue_slots, verifier }
     }
 
     /// Whether a client may pass with the `Authorization` that it sent.
@@ -88,30 +92,35 @@ impl Logins {
         let user = users.0.get(name.as_str());
         // The timing must not reveal whether the user exists.
         let hash = Arc::clone(user.or_else(|| users.0.values().next()).ok_or(AuthError::Unknown)?);
-        let login = self.login(&hash, &password);
-        if user.is_some() && self.knows(&login) {
+        let login = self.cache_key(&hash, &password);
+        if user.is_some() && self.is_cached(&login) {
             return Ok(());
         }
+
         let waits = self.limiter.key("login queue", client);
         self.limiter.admit(Quota::new(&WAITS), waits, Instant::now()).map_err(AuthError::Guessing)?;
-        let _place = self.places.try_acquire().map_err(|_| AuthError::Busy)?;
-        let turn = Arc::clone(&self.turn).acquire_owned().await.map_err(|_| AuthError::Busy)?;
+        let _slot = self.queue_slots.try_acquire().map_err(|_| AuthError::Busy)?;
+        let permit = Arc::clone(&self.verifier).acquire_owned().await.map_err(|_| AuthError::Busy)?;
         // An earlier request in the queue may have had the same credentials.
-        if user.is_some() && self.knows(&login) {
+        if user.is_some() && self.is_cached(&login) {
             return Ok(());
         }
+
         let key = self.limiter.key("login", client);
         self.limiter.admit(Quota::new(&CHECKS), key, Instant::now()).map_err(AuthError::Guessing)?;
-        let (is_user, logins) = (user.is_some(), Arc::clone(self));
+
+        let is_user = user.is_some();
+        let logins = Arc::clone(self);
         let checked = tokio::task::spawn_blocking(move || {
-            let is_right = is_right(&password, &hash) && is_user;
-            if is_right {
-                logins.remember(login);
+            let is_valid = verify_password(&password, &hash) && is_user;
+            if is_valid {
+                logins.cache_login(login);
             }
             // Held until here even if the client has disconnected.
-            drop(turn);
-            is_right
+            drop(permit);
+            is_valid
         });
+
         match checked.await {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => Err(AuthError::Unknown),
@@ -119,7 +128,7 @@ impl Logins {
     }
 
     /// The cache key of a login. It changes with the hash in the service file.
-    fn login(&self, hash: &str, password: &[u8]) -> [u8; 32] {
+    fn cache_key(&self, hash: &str, password: &[u8]) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.key);
         context.update(hash.as_bytes());
         context.update(b"\0");
@@ -127,11 +136,11 @@ impl Logins {
         context.sign().as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 
-    fn knows(&self, login: &[u8; 32]) -> bool {
+    fn is_cached(&self, login: &[u8; 32]) -> bool {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).contains(login)
     }
 
-    fn remember(&self, login: [u8; 32]) {
+    fn cache_login(&self, login: [u8; 32]) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= KNOWN_MAX {
             known.clear();
@@ -150,7 +159,7 @@ pub(super) fn credentials(field: &HeaderValue) -> Option<(String, Zeroizing<Vec<
     Some((name, Zeroizing::new(decoded[colon + 1..].to_vec())))
 }
 
-fn is_right(password: &[u8], hash: &str) -> bool {
+fn verify_password(password: &[u8], hash: &str) -> bool {
     match hash.starts_with("$argon2") {
         true => Argon2::default().verify_password(password, hash).is_ok(),
         false => bcrypt::verify(password, hash).unwrap_or(false),
@@ -185,8 +194,8 @@ mod tests {
         let line = |(name, password): &(&str, &str)| {
             format!("{name}:{}", bcrypt::hash_with_salt(password, 4, [7; 16]).unwrap())
         };
-        let (users, wrong) = Users::new(passwords.iter().map(line));
-        assert_eq!(wrong, 0);
+        let (users, invalid) = Users::new(passwords.iter().map(line));
+        assert_eq!(invalid, 0);
         users
     }
 
@@ -195,8 +204,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_right_password_of_the_right_name_passes() {
-        let (logins, users) = (logins(), users(&[("ann", "one:two"), ("bob", "three")]));
+    async fn only_a_matching_name_and_password_pass() {
+        let logins = logins();
+        let users = users(&[("ann", "one:two"), ("bob", "three")]);
         let check = async |name, password| logins.check(&users, Some(&field(name, password)), CLIENT).await;
         // The second attempt uses the cache.
         for _ in 0..2 {
@@ -205,6 +215,7 @@ mod tests {
             assert_eq!(check("bob", "one:two").await, Err(AuthError::Unknown));
             assert_eq!(check("eve", "one:two").await, Err(AuthError::Unknown));
         }
+
         assert_eq!(logins.check(&users, None, CLIENT).await, Err(AuthError::Unknown));
         let bearer = HeaderValue::from_static("Bearer YW5uOm9uZTp0d28=");
         assert_eq!(logins.check(&users, Some(&bearer), CLIENT).await, Err(AuthError::Unknown));
@@ -219,6 +230,7 @@ mod tests {
             bcrypt::hash_with_salt("secret", 4, [1; 16]).unwrap().format_for_version(bcrypt::Version::TwoY),
             argon2,
         ];
+
         for hash in hashes {
             let (users, _) = Users::new([format!("ann:{hash}")].iter());
             assert_eq!(logins().check(&users, Some(&field("ann", "secret")), CLIENT).await, Ok(()), "{hash}");
@@ -227,22 +239,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_requests_at_once_with_the_same_login_cost_one_check() {
-        let (logins, users) = (logins(), Arc::new(users(&[("ann", "secret")])));
+    async fn concurrent_requests_with_the_same_login_cost_one_verification() {
+        let logins = logins();
+        let users = Arc::new(users(&[("ann", "secret")]));
         let check = |_| {
-            let (logins, users) = (Arc::clone(&logins), Arc::clone(&users));
+            let logins = Arc::clone(&logins);
+            let users = Arc::clone(&users);
             tokio::spawn(async move { logins.check(&users, Some(&field("ann", "secret")), CLIENT).await })
         };
+
         // Exceeds the verification limit of one client.
-        let all: Vec<_> = (0..100).map(check).collect();
-        for checked in all {
+        let tasks: Vec<_> = (0..100).map(check).collect();
+
+        for checked in tasks {
             assert_eq!(checked.await.unwrap(), Ok(()));
         }
     }
 
     #[tokio::test]
-    async fn whoever_guesses_is_told_to_wait_and_does_not_lock_out_others() {
-        let (logins, users) = (logins(), users(&[("ann", "secret")]));
+    async fn a_guessing_client_is_rate_limited_without_locking_out_others() {
+        let logins = logins();
+        let users = users(&[("ann", "secret")]);
         let mut denied = Vec::new();
         for guess in 0..40 {
             denied.extend(logins.check(&users, Some(&field("ann", &guess.to_string())), CLIENT).await.err());

@@ -25,7 +25,7 @@ use crate::proxy::protocol::body::BodyError;
 
 /// Maximum concurrent encoders on the node.
 const ENCODERS_MAX: usize = 64;
-/// Below this a response takes as many packets either way.
+/// A smaller response needs the same number of packets with or without compression.
 const BYTES_MIN: u64 = 1 << 10;
 /// Low levels: the next ones save a few per cent more, for twice the CPU.
 const GZIP_LEVEL: u32 = 3;
@@ -37,7 +37,7 @@ const BROTLI_BUFFER_BYTES: usize = 4 << 10;
 /// Smaller output is buffered while more input is arriving.
 const PIECE_BYTES_MIN: usize = 8 << 10;
 
-/// In the order in which we prefer them where the client does not care. Brotli is the last: at a level that makes pages
+/// The codings, in the order that applies if the client has no preference. Brotli is last: at a level that makes pages
 /// smaller than gzip does, it takes ten times the CPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Coding {
@@ -52,17 +52,17 @@ pub struct Encoders(Arc<Semaphore>);
 
 /// One response's encoder.
 pub struct Encoder {
-    form: Option<Form>,
+    codec: Option<Codec>,
     /// The encoder holds unflushed data.
-    is_behind: bool,
+    has_unflushed: bool,
     /// Sent after the last data.
     trailers: Option<HeaderMap>,
     /// The error to return once all preceding data has been sent.
     broken: Option<BodyError>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-enum Form {
+enum Codec {
     Zstd(zstd::stream::write::Encoder<'static, Vec<u8>>),
     Brotli(Box<CompressorWriter<Vec<u8>>>),
     Gzip(GzEncoder<Vec<u8>>),
@@ -82,20 +82,21 @@ impl Coding {
     /// The client's preferred supported coding; `None` if it prefers no compression.
     pub fn accepted(request: &HeaderMap) -> Option<Coding> {
         let fields = request.get_all(header::ACCEPT_ENCODING).iter().filter_map(|field| field.to_str().ok());
-        let weighed: Vec<(&str, u16)> = fields.flat_map(|field| field.split(',')).filter_map(weighed).collect();
+        let weighted: Vec<(&str, u16)> = fields.flat_map(|field| field.split(',')).filter_map(parse_weighted).collect();
         let weight =
-            |name: &str| weighed.iter().find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, weight)| *weight);
-        let of_others = weight("*");
-        let of = |coding: &Coding| weight(coding.name()).or(of_others).unwrap_or(0);
+            |name: &str| weighted.iter().find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, weight)| *weight);
+        let wildcard_weight = weight("*");
+        let weight_of = |coding: &Coding| weight(coding.name()).or(wildcard_weight).unwrap_or(0);
         // The first coding wins a tie.
-        let best = Coding::ALL.into_iter().rev().max_by_key(of)?;
-        let is_liked = of(&best) > 0 && weight("identity").is_none_or(|identity| of(&best) >= identity);
-        is_liked.then_some(best)
+        let best = Coding::ALL.into_iter().rev().max_by_key(weight_of)?;
+        let is_preferred =
+            weight_of(&best) > 0 && weight("identity").is_none_or(|identity| weight_of(&best) >= identity);
+        is_preferred.then_some(best)
     }
 }
 
 /// A coding and its weight in thousandths.
-fn weighed(item: &str) -> Option<(&str, u16)> {
+fn parse_weighted(item: &str) -> Option<(&str, u16)> {
     let mut parts = item.split(';').map(str::trim);
     let name = parts.next().filter(|name| !name.is_empty())?;
     let weight = parts.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
@@ -103,21 +104,24 @@ fn weighed(item: &str) -> Option<(&str, u16)> {
     Some((name, (weight.clamp(0.0, 1.0) * 1000.0) as u16))
 }
 
-/// Whether a response may be encoded and gets smaller by it. `length` is its body's, if that is known.
-pub fn is_worth_it(status: StatusCode, headers: &HeaderMap, length: Option<u64>) -> bool {
+/// Whether a response may be encoded and would become smaller. `length` is the body's length, if it is known.
+pub fn should_compress(status: StatusCode, headers: &HeaderMap, length: Option<u64>) -> bool {
     let is_whole = status.is_success() && !matches!(status.as_u16(), 204..=206);
     let is_error_page = status.is_client_error() || status.is_server_error();
     // The last three headers are digests of the unmodified bytes.
-    let as_it_is =
+    let must_not_change =
         [&header::CONTENT_ENCODING, &header::CONTENT_RANGE].into_iter().any(|name| headers.contains_key(name))
             || ["content-md5", "digest", "content-digest"].into_iter().any(|name| headers.contains_key(name));
-    let may_change =
-        |field: &HeaderValue| !field.to_str().is_ok_and(|text| text.to_ascii_lowercase().contains("no-transform"));
+
     (is_whole || is_error_page)
         && length.is_none_or(|length| length >= BYTES_MIN)
-        && !as_it_is
+        && !must_not_change
         && headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).is_some_and(is_text)
-        && headers.get_all(header::CACHE_CONTROL).iter().all(may_change)
+        && headers.get_all(header::CACHE_CONTROL).iter().all(allows_transformation)
+}
+
+fn allows_transformation(cache_control: &HeaderValue) -> bool {
+    !cache_control.to_str().is_ok_and(|text| text.to_ascii_lowercase().contains("no-transform"))
 }
 
 /// Whether a response without the complete body describes a representation that may be compressed. It needs the same
@@ -128,7 +132,7 @@ pub fn describes_compressible(status: StatusCode, headers: &HeaderMap, is_head: 
         // A 304 usually omits the media type.
         StatusCode::NOT_MODIFIED => has_text.unwrap_or(true),
         StatusCode::PARTIAL_CONTENT => has_text.unwrap_or(false),
-        _ => is_head && is_worth_it(status, headers, None),
+        _ => is_head && should_compress(status, headers, None),
     }
 }
 
@@ -190,21 +194,22 @@ impl Encoders {
 
     /// Returns `None` if too many encoders are active.
     pub fn begin(&self, coding: Coding) -> Option<Encoder> {
-        let place = Arc::clone(&self.0).try_acquire_owned().ok()?;
-        let form = match coding {
+        let permit = Arc::clone(&self.0).try_acquire_owned().ok()?;
+        let codec = match coding {
             Coding::Zstd => {
                 let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL).ok()?;
                 encoder.set_parameter(CParameter::WindowLog(WINDOW_BITS)).ok()?;
-                Form::Zstd(encoder)
+                Codec::Zstd(encoder)
             }
             Coding::Brotli => {
                 let window = WINDOW_BITS as i32;
                 let params = BrotliEncoderParams { quality: BROTLI_LEVEL, lgwin: window, ..Default::default() };
-                Form::Brotli(Box::new(CompressorWriter::with_params(Vec::new(), BROTLI_BUFFER_BYTES, &params)))
+                Codec::Brotli(Box::new(CompressorWriter::with_params(Vec::new(), BROTLI_BUFFER_BYTES, &params)))
             }
-            Coding::Gzip => Form::Gzip(GzEncoder::new(Vec::new(), Compression::new(GZIP_LEVEL))),
+            Coding::Gzip => Codec::Gzip(GzEncoder::new(Vec::new(), Compression::new(GZIP_LEVEL))),
         };
-        Some(Encoder { form: Some(form), is_behind: false, trailers: None, broken: None, _place: place })
+
+        Some(Encoder { codec: Some(codec), has_unflushed: false, trailers: None, broken: None, _permit: permit })
     }
 }
 
@@ -225,9 +230,11 @@ impl Encoder {
             if let Some(error) = self.broken.take() {
                 return Poll::Ready(Some(Err(error)));
             }
-            if self.form.is_none() {
+
+            if self.codec.is_none() {
                 return Poll::Ready(self.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))));
             }
+
             let encoded = match next(context) {
                 Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
                     Ok(data) => self.write(&data),
@@ -241,9 +248,10 @@ impl Encoder {
                     self.broken = Some(error);
                     self.flush()
                 }
-                Poll::Pending if self.is_behind => self.flush(),
+                Poll::Pending if self.has_unflushed => self.flush(),
                 Poll::Pending => return Poll::Pending,
             };
+
             match encoded {
                 Ok(encoded) if encoded.is_empty() => {}
                 Ok(encoded) => return Poll::Ready(Some(Ok(Frame::data(encoded.into())))),
@@ -254,55 +262,55 @@ impl Encoder {
 
     /// Whether the body is complete.
     pub fn is_at_end(&self) -> bool {
-        self.form.is_none() && self.trailers.is_none()
+        self.codec.is_none() && self.trailers.is_none()
     }
 
     fn write(&mut self, data: &[u8]) -> io::Result<Vec<u8>> {
-        self.is_behind = true;
-        match &mut self.form {
-            Some(Form::Zstd(encoder)) => encoder.write_all(data)?,
-            Some(Form::Brotli(encoder)) => encoder.write_all(data)?,
-            Some(Form::Gzip(encoder)) => encoder.write_all(data)?,
+        self.has_unflushed = true;
+        match &mut self.codec {
+            Some(Codec::Zstd(encoder)) => encoder.write_all(data)?,
+            Some(Codec::Brotli(encoder)) => encoder.write_all(data)?,
+            Some(Codec::Gzip(encoder)) => encoder.write_all(data)?,
             None => {}
         }
         Ok(self.take(PIECE_BYTES_MIN))
     }
 
     fn flush(&mut self) -> io::Result<Vec<u8>> {
-        self.is_behind = false;
-        match &mut self.form {
-            Some(Form::Zstd(encoder)) => encoder.flush()?,
-            Some(Form::Brotli(encoder)) => encoder.flush()?,
-            Some(Form::Gzip(encoder)) => encoder.flush()?,
+        self.has_unflushed = false;
+        match &mut self.codec {
+            Some(Codec::Zstd(encoder)) => encoder.flush()?,
+            Some(Codec::Brotli(encoder)) => encoder.flush()?,
+            Some(Codec::Gzip(encoder)) => encoder.flush()?,
             None => {}
         }
         Ok(self.take(0))
     }
 
     fn finish(&mut self) -> io::Result<Vec<u8>> {
-        match self.form.take() {
-            Some(Form::Zstd(encoder)) => encoder.finish(),
-            Some(Form::Brotli(encoder)) => encoder.finish(),
-            Some(Form::Gzip(encoder)) => encoder.finish(),
+        match self.codec.take() {
+            Some(Codec::Zstd(encoder)) => encoder.finish(),
+            Some(Codec::Brotli(encoder)) => encoder.finish(),
+            Some(Codec::Gzip(encoder)) => encoder.finish(),
             None => Ok(Vec::new()),
         }
     }
 
-    /// Takes the encoded output if it has at least `least` bytes.
-    fn take(&mut self, least: usize) -> Vec<u8> {
-        let encoded = match &mut self.form {
-            Some(Form::Zstd(encoder)) => encoder.get_mut(),
-            Some(Form::Brotli(encoder)) => encoder.get_mut(),
-            Some(Form::Gzip(encoder)) => encoder.get_mut(),
+    /// Takes the encoded output if it has at least `bytes_min` bytes.
+    fn take(&mut self, bytes_min: usize) -> Vec<u8> {
+        let encoded = match &mut self.codec {
+            Some(Codec::Zstd(encoder)) => encoder.get_mut(),
+            Some(Codec::Brotli(encoder)) => encoder.get_mut(),
+            Some(Codec::Gzip(encoder)) => encoder.get_mut(),
             None => return Vec::new(),
         };
-        if encoded.len() < least { Vec::new() } else { std::mem::take(encoded) }
+        if encoded.len() < bytes_min { Vec::new() } else { std::mem::take(encoded) }
     }
 }
 
 impl fmt::Debug for Encoder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Encoder").field("is_behind", &self.is_behind).finish_non_exhaustive()
+        f.debug_struct("Encoder").field("is_behind", &self.has_unflushed).finish_non_exhaustive()
     }
 }
 
@@ -324,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_chooses_and_we_do_where_it_does_not_care() {
+    fn the_clients_preference_selects_the_coding_and_the_proxy_breaks_ties() {
         use Coding::*;
         for (accepted, expected) in [
             ("gzip, deflate, br, zstd", Some(Zstd)),
@@ -345,14 +353,16 @@ mod tests {
         ] {
             assert_eq!(Coding::accepted(&headers(&[("accept-encoding", accepted)])), expected, "{accepted}");
         }
+
         assert_eq!(Coding::accepted(&HeaderMap::new()), None);
     }
 
     #[test]
-    fn only_what_gets_smaller_and_may_change_is_encoded() {
+    fn only_compressible_and_transformable_responses_are_encoded() {
         let is_worth = |status: u16, fields: &[(&'static str, &'static str)], length| {
-            is_worth_it(StatusCode::from_u16(status).unwrap(), &headers(fields), length)
+            should_compress(StatusCode::from_u16(status).unwrap(), &headers(fields), length)
         };
+
         for kind in [
             "text/html; charset=utf-8",
             "TEXT/CSS",
@@ -364,6 +374,7 @@ mod tests {
         ] {
             assert!(is_worth(200, &[("content-type", kind)], None), "{kind}");
         }
+
         for kind in [
             "text/event-stream",
             "image/png",
@@ -375,9 +386,11 @@ mod tests {
         ] {
             assert!(!is_worth(200, &[("content-type", kind)], None), "{kind}");
         }
+
         let text = ("content-type", "text/html");
         assert!(is_worth(404, &[text], Some(1024)) && !is_worth(200, &[text], Some(1023)));
         assert!(!is_worth(206, &[text], None) && !is_worth(304, &[text], None) && !is_worth(200, &[], None));
+
         for field in [
             ("content-encoding", "br"),
             ("content-range", "bytes 0-1/2"),
@@ -389,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn the_header_says_what_was_done() {
+    fn an_encoded_response_has_updated_headers() {
         let mut all =
             headers(&[("etag", "\"1\""), ("content-length", "5"), ("accept-ranges", "bytes"), ("vary", "cookie")]);
         mark_varying(&mut all);
@@ -421,29 +434,33 @@ mod tests {
     fn run(coding: Coding, pieces: &[Option<Vec<u8>>]) -> Vec<u8> {
         let mut encoder = Encoders::new().begin(coding).unwrap();
         let mut left: VecDeque<_> = pieces.iter().collect();
-        let (mut said, mut encoded) = (Vec::new(), Vec::new());
+        let mut input = Vec::new();
+        let mut encoded = Vec::new();
         let mut context = Context::from_waker(Waker::noop());
+
         loop {
             let polled = encoder.poll_frame(&mut context, |_| match left.front() {
                 None => Poll::Ready(None),
                 Some(Some(data)) => {
-                    said.extend_from_slice(data);
+                    input.extend_from_slice(data);
                     left.pop_front();
                     Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(data)))))
                 }
                 Some(None) => Poll::Pending,
             });
+
             match polled {
                 Poll::Ready(Some(frame)) => encoded.extend(frame.unwrap().into_data().unwrap()),
                 Poll::Ready(None) => break,
                 Poll::Pending => {
-                    assert_eq!(decode(coding, &encoded), said, "all is there when the replica pauses");
+                    assert_eq!(decode(coding, &encoded), input, "all is there when the replica pauses");
                     left.pop_front();
                 }
             }
         }
+
         assert!(encoder.is_at_end());
-        assert_eq!(decode(coding, &encoded), said);
+        assert_eq!(decode(coding, &encoded), input);
         encoded
     }
 
@@ -457,23 +474,25 @@ mod tests {
     }
 
     #[test]
-    fn trailers_come_behind_the_last_of_the_data() {
+    fn trailers_follow_the_last_data() {
         let mut encoder = Encoders::new().begin(Coding::Gzip).unwrap();
         let trailers = headers(&[("x-sum", "1")]);
         let mut frames = vec![Frame::trailers(trailers.clone()), Frame::data(Bytes::from_static(b"data"))];
         let mut context = Context::from_waker(Waker::noop());
         let mut next = || encoder.poll_frame(&mut context, |_| Poll::Ready(frames.pop().map(Ok)));
         let mut all = Vec::new();
+
         while let Poll::Ready(Some(frame)) = next() {
             all.push(frame.unwrap());
         }
+
         assert_eq!(all.pop().unwrap().into_trailers().unwrap(), trailers);
         let data: Vec<u8> = all.into_iter().flat_map(|frame| frame.into_data().unwrap()).collect();
         assert_eq!(decode(Coding::Gzip, &data), b"data");
     }
 
     #[test]
-    fn what_came_before_a_break_is_not_lost() {
+    fn data_received_before_an_error_is_delivered() {
         let mut encoder = Encoders::new().begin(Coding::Gzip).unwrap();
         let broken = || BodyError::Replica(io::ErrorKind::UnexpectedEof.into());
         let mut frames = vec![Err(broken()), Ok(Frame::data(Bytes::from_static(b"data")))];
@@ -485,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_work_at_once_and_no_more() {
+    fn concurrent_encoders_are_limited() {
         let encoders = Encoders::new();
         let mut all: Vec<_> = (0..ENCODERS_MAX).map(|_| encoders.begin(Coding::Gzip).unwrap()).collect();
         assert!(encoders.begin(Coding::Gzip).is_none());
@@ -496,7 +515,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
-        fn every_body_comes_out_as_it_went_in(
+        fn every_body_decodes_to_its_input(
             pieces in proptest::collection::vec(proptest::option::weighted(0.7, proptest::collection::vec(any::<u8>(), 0..3000)), 0..8),
         ) {
             for coding in Coding::ALL {

@@ -237,7 +237,7 @@ impl Refusal {
             }
             Refusal::Refusing => format!("{service} is not accepting connections; try again soon"),
             Refusal::Broken => format!("{service} closed the connection before it responded"),
-            Refusal::Fault(fault) => format!("{service} sent a response that cannot be forwarded: {fault}"),
+            Refusal::Fault(defect) => format!("{service} sent a response that cannot be forwarded: {defect}"),
             Refusal::Late(limit) => {
                 format!("{service} did not start to respond within {} s (`response_timeout_secs`)", limit.as_secs_f64())
             }
@@ -263,7 +263,7 @@ impl Refusal {
     fn add_fields(&self, headers: &mut HeaderMap, service: Option<&ServiceName>) {
         match self {
             Refusal::Login => {
-                // Services of one host have logins of their own.
+                // Each service has its own realm, because services on one host have separate logins.
                 let realm = service.map(ToString::to_string).unwrap_or_default();
                 if let Ok(challenge) = HeaderValue::try_from(format!("Basic realm=\"{realm}\", charset=\"UTF-8\"")) {
                     headers.insert(header::WWW_AUTHENTICATE, challenge);
@@ -281,15 +281,15 @@ impl Refusal {
                 }
             }
             Refusal::Maintenance => drop(headers.insert(header::RETRY_AFTER, HeaderValue::from_static("60"))),
-            _ if self.is_momentary() => drop(headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"))),
+            _ if self.is_transient() => drop(headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"))),
             _ => {}
         }
     }
 
-    /// Whether trying again soon is a good idea.
-    fn is_momentary(&self) -> bool {
-        let is_lasting = matches!(self, Refusal::Absent(absence) if !absence.may_end_soon());
-        self.status() == StatusCode::SERVICE_UNAVAILABLE && !is_lasting
+    /// Whether a prompt retry may succeed.
+    fn is_transient(&self) -> bool {
+        let is_permanent = matches!(self, Refusal::Absent(absence) if !absence.may_end_soon());
+        self.status() == StatusCode::SERVICE_UNAVAILABLE && !is_permanent
     }
 }
 
@@ -308,17 +308,18 @@ pub struct PageFormat {
 }
 
 /// The page for a refusal.
-pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, asked: &PageFormat) -> Response<Body> {
+pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, format: &PageFormat) -> Response<Body> {
     let status = refusal.status();
     let title = status.canonical_reason().unwrap_or("error");
     let message = refusal.message(service);
-    if let Some(call) = &asked.call {
+    if let Some(call) = &format.call {
         let mut response = call.failed(Code::of(status), &message);
         response.headers_mut().insert(X_REQUEST_ID.clone(), id.clone());
         return response;
     }
+
     let id_text = id.to_str().unwrap_or_default();
-    let accept = asked.accept.as_ref().and_then(|accept| accept.to_str().ok()).unwrap_or_default();
+    let accept = format.accept.as_ref().and_then(|accept| accept.to_str().ok()).unwrap_or_default();
     let (kind, text) = if accept.contains("text/html") {
         let html = format!(
             "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>{code} {title}</title>\n\
@@ -341,6 +342,7 @@ pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, 
         let code = status.as_u16();
         ("text/plain; charset=utf-8", format!("{code} {title}: {message}\nrequest {id_text}\n"))
     };
+
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -349,7 +351,7 @@ pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, 
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(X_REQUEST_ID.clone(), id.clone());
     refusal.add_fields(headers, service);
-    if asked.method != Method::HEAD {
+    if format.method != Method::HEAD {
         *response.body_mut() = Body::whole(text);
     }
     response
@@ -362,6 +364,7 @@ pub fn customize(pages: &BTreeMap<String, String>, refusal: &Refusal, method: &M
     if !page.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
         return;
     }
+
     let id = page.headers().get(&X_REQUEST_ID).and_then(|id| id.to_str().ok()).unwrap_or_default();
     let html = html.replace("{{request_id}}", id);
     page.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(html.len()));
@@ -372,15 +375,15 @@ pub fn customize(pages: &BTreeMap<String, String>, refusal: &Refusal, method: &M
 
 /// The serialized response to input that is not a valid request.
 pub fn violation(violation: Violation) -> Vec<u8> {
-    bare(violation.status(), &violation.to_string())
+    plain_response(violation.status(), &violation.to_string())
 }
 
 /// The serialized response to a request head that timed out.
 pub fn timed_out() -> Vec<u8> {
-    bare(StatusCode::REQUEST_TIMEOUT, "the request header did not arrive within the timeout")
+    plain_response(StatusCode::REQUEST_TIMEOUT, "the request header did not arrive within the timeout")
 }
 
-fn bare(status: StatusCode, message: &str) -> Vec<u8> {
+fn plain_response(status: StatusCode, message: &str) -> Vec<u8> {
     let title = status.canonical_reason().unwrap_or("error");
     let code = status.as_u16();
     let text = format!("{code} {title}: {message}\n");
@@ -397,13 +400,13 @@ mod tests {
     use super::*;
 
     fn kind(accept: Option<&'static str>) -> String {
-        let asked = PageFormat { accept: accept.map(HeaderValue::from_static), method: Method::GET, call: None };
-        let page = page(&Refusal::Broken, None, &HeaderValue::from_static("7"), &asked);
+        let format = PageFormat { accept: accept.map(HeaderValue::from_static), method: Method::GET, call: None };
+        let page = page(&Refusal::Broken, None, &HeaderValue::from_static("7"), &format);
         page.headers()[header::CONTENT_TYPE].to_str().expect("text").to_owned()
     }
 
     #[test]
-    fn each_reader_gets_its_form() {
+    fn the_accept_header_selects_the_page_format() {
         assert_eq!(kind(None), "text/plain; charset=utf-8");
         assert_eq!(kind(Some("*/*")), "text/plain; charset=utf-8");
         assert_eq!(kind(Some("text/html,application/xhtml+xml,*/*;q=0.8")), "text/html; charset=utf-8");

@@ -29,8 +29,8 @@ impl FieldRules {
         let set: Vec<_> = rules.set.iter().filter_map(field).collect();
         let mut remove: Vec<_> = rules.remove.iter().filter_map(name).collect();
         // A replica may treat both spellings as the same header.
-        let twins: Vec<_> = remove.iter().chain(set.iter().map(|(name, _)| name)).filter_map(folded).collect();
-        remove.extend(twins);
+        let aliases: Vec<_> = remove.iter().chain(set.iter().map(|(name, _)| name)).filter_map(folded).collect();
+        remove.extend(aliases);
         FieldRules { remove, set, add: rules.add.iter().filter_map(field).collect() }
     }
 
@@ -47,18 +47,18 @@ impl FieldRules {
     /// Applies the rules to a request. Other spellings of headers with a rule are removed, so that a client cannot
     /// bypass the rule with them.
     pub fn apply_to_request(&self, headers: &mut HeaderMap) {
-        self.strip(headers, |name| folded(name).is_some_and(|name| self.rules(&name)));
+        self.strip(headers, |name| folded(name).is_some_and(|name| self.has_rule(&name)));
         self.apply(headers);
     }
 
     /// Whether [`apply_to_request`](FieldRules::apply_to_request) can change fields of this name.
     pub fn affects(&self, name: &HeaderName) -> bool {
-        self.names().any(|ruled| ruled == name) || folded(name).is_some_and(|name| self.rules(&name))
+        self.names().any(|ruled| ruled == name) || folded(name).is_some_and(|name| self.has_rule(&name))
     }
 
     /// Removes request trailers that have a rule, because many servers merge trailers into the headers.
     pub fn apply_to_trailers(&self, trailers: &mut HeaderMap) {
-        self.strip(trailers, |name| self.rules(folded(name).as_ref().unwrap_or(name)));
+        self.strip(trailers, |name| self.has_rule(folded(name).as_ref().unwrap_or(name)));
     }
 
     /// Adds a service's response headers, such as CORS headers, to a page that the proxy generated. The page's own
@@ -76,15 +76,15 @@ impl FieldRules {
         }
     }
 
-    fn strip(&self, headers: &mut HeaderMap, is_unfit: impl Fn(&HeaderName) -> bool) {
-        let unfit: Vec<HeaderName> = headers.keys().filter(|name| is_unfit(name)).cloned().collect();
-        for name in unfit {
+    fn strip(&self, headers: &mut HeaderMap, should_remove: impl Fn(&HeaderName) -> bool) {
+        let removed: Vec<HeaderName> = headers.keys().filter(|name| should_remove(name)).cloned().collect();
+        for name in removed {
             headers.remove(name);
         }
     }
 
     /// Whether there is a rule for a [`folded`] name.
-    fn rules(&self, name: &HeaderName) -> bool {
+    fn has_rule(&self, name: &HeaderName) -> bool {
         self.names().any(|ruled| ruled == name || folded(ruled).as_ref() == Some(name))
     }
 
@@ -95,12 +95,16 @@ impl FieldRules {
 
 /// Removes these headers and their spellings with other punctuation, which a replica may treat as the same header.
 pub fn remove_all_spellings(headers: &mut HeaderMap, names: &[HeaderName]) {
-    let canonical = |name: &HeaderName| folded(name).unwrap_or_else(|| name.clone());
     let is_listed = |name: &&HeaderName| names.iter().any(|listed| canonical(listed) == canonical(name));
     let found: Vec<HeaderName> = headers.keys().filter(is_listed).cloned().collect();
     for name in found {
         headers.remove(name);
     }
+}
+
+/// A name with all punctuation replaced by hyphens.
+fn canonical(name: &HeaderName) -> HeaderName {
+    folded(name).unwrap_or_else(|| name.clone())
 }
 
 #[cfg(test)]
@@ -133,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_taken_out_set_and_added_where_there_is_none() {
+    fn fields_are_removed_set_and_added_if_absent() {
         let rules = rules(
             &["server", "x-old"],
             &[("x-team", "a"), ("x-old", "new")],
@@ -161,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_does_not_get_past_a_rule_by_another_way_to_write_a_name() {
+    fn another_spelling_of_a_name_does_not_bypass_a_rule() {
         let rules = rules(&["x-admin"], &[("x-user", "nobody"), ("x_role", "none")], &[("x-plan", "free")]);
         let mut all =
             headers(&[("x_admin", "1"), ("x_user", "root"), ("x-role", "root"), ("x_plan", "all"), ("x_other", "1")]);
@@ -174,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_message_needs_is_left_alone() {
+    fn framing_and_proxy_headers_cannot_be_changed() {
         let needed = [
             "connection",
             "keep-alive",
@@ -196,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_ours_keeps_what_it_says() {
+    fn an_error_page_keeps_its_own_headers() {
         let rules =
             rules(&["cache-control"], &[("content-type", "x"), ("access-control-allow-origin", "*")], &[("x-a", "1")]);
         let mut page = headers(&[("content-type", "text/plain"), ("cache-control", "no-store")]);

@@ -25,7 +25,7 @@ pub enum TlsRequirement {
     /// `tls = "off"`: it is not served by TLS.
     Never,
     /// Served over TLS as soon as clients trust its certificate.
-    Wanted,
+    Preferred,
     /// Served only over TLS, because its requests are confidential.
     Always,
 }
@@ -46,7 +46,7 @@ pub struct Arrival {
 pub enum HttpsDecision {
     Pass,
     /// Passes the request and adds HSTS to the response.
-    PassAndTell,
+    PassWithHsts,
     Redirect,
     /// 421: the request used the wrong transport.
     Misdirected,
@@ -56,31 +56,33 @@ impl HttpsPolicy {
     pub fn of(edge: &Edge) -> HttpsPolicy {
         let tls = match edge.tls {
             Tls::Off => TlsRequirement::Never,
-            Tls::Auto | Tls::Own { .. } => TlsRequirement::Wanted,
+            Tls::Auto | Tls::Own { .. } => TlsRequirement::Preferred,
         };
-        HttpsPolicy { tls, hsts: edge.hsts.map(strict) }
+        HttpsPolicy { tls, hsts: edge.hsts.map(hsts_value) }
     }
 
-    pub fn judge(&self, arrival: Arrival) -> HttpsDecision {
+    pub fn decide(&self, arrival: Arrival) -> HttpsDecision {
         let Arrival { is_secure, is_secure_elsewhere, is_certified, has_port } = arrival;
         match self.tls {
             TlsRequirement::Never if is_secure => HttpsDecision::Misdirected,
             TlsRequirement::Never => HttpsDecision::Pass,
             // Behind a trusted proxy, clients see that proxy's certificate.
-            TlsRequirement::Wanted | TlsRequirement::Always
+            TlsRequirement::Preferred | TlsRequirement::Always
                 if ((is_secure && is_certified) || is_secure_elsewhere) && self.hsts.is_some() =>
             {
-                HttpsDecision::PassAndTell
+                HttpsDecision::PassWithHsts
             }
-            TlsRequirement::Wanted | TlsRequirement::Always if is_secure || is_secure_elsewhere => HttpsDecision::Pass,
-            TlsRequirement::Wanted | TlsRequirement::Always if is_certified && has_port => HttpsDecision::Redirect,
-            TlsRequirement::Wanted => HttpsDecision::Pass,
+            TlsRequirement::Preferred | TlsRequirement::Always if is_secure || is_secure_elsewhere => {
+                HttpsDecision::Pass
+            }
+            TlsRequirement::Preferred | TlsRequirement::Always if is_certified && has_port => HttpsDecision::Redirect,
+            TlsRequirement::Preferred => HttpsDecision::Pass,
             TlsRequirement::Always => HttpsDecision::Misdirected,
         }
     }
 }
 
-fn strict(time: Duration) -> HeaderValue {
+fn hsts_value(time: Duration) -> HeaderValue {
     HeaderValue::try_from(format!("max-age={}", time.as_secs())).expect("a number is visible ASCII")
 }
 
@@ -111,40 +113,41 @@ pub fn redirect(url: &str) -> Option<Response<Body>> {
 mod tests {
     use super::*;
 
-    const OPEN: Arrival = Arrival { is_secure: false, is_secure_elsewhere: false, is_certified: true, has_port: true };
+    const PLAIN_HTTP: Arrival =
+        Arrival { is_secure: false, is_secure_elsewhere: false, is_certified: true, has_port: true };
 
-    fn judge(edge: &Edge, arrival: Arrival) -> HttpsDecision {
-        HttpsPolicy::of(edge).judge(arrival)
+    fn decide(edge: &Edge, arrival: Arrival) -> HttpsDecision {
+        HttpsPolicy::of(edge).decide(arrival)
     }
 
     #[test]
     fn only_hosts_that_clients_trust_are_moved_to_https() {
         let auto = Edge::default();
-        assert_eq!(judge(&auto, OPEN), HttpsDecision::Redirect);
-        assert_eq!(judge(&auto, Arrival { is_certified: false, ..OPEN }), HttpsDecision::Pass);
-        assert_eq!(judge(&auto, Arrival { has_port: false, ..OPEN }), HttpsDecision::Pass);
-        assert_eq!(judge(&auto, Arrival { is_secure_elsewhere: true, ..OPEN }), HttpsDecision::Pass);
+        assert_eq!(decide(&auto, PLAIN_HTTP), HttpsDecision::Redirect);
+        assert_eq!(decide(&auto, Arrival { is_certified: false, ..PLAIN_HTTP }), HttpsDecision::Pass);
+        assert_eq!(decide(&auto, Arrival { has_port: false, ..PLAIN_HTTP }), HttpsDecision::Pass);
+        assert_eq!(decide(&auto, Arrival { is_secure_elsewhere: true, ..PLAIN_HTTP }), HttpsDecision::Pass);
         let off = Edge { tls: Tls::Off, ..Edge::default() };
-        assert_eq!(judge(&off, OPEN), HttpsDecision::Pass);
-        assert_eq!(judge(&off, Arrival { is_secure: true, ..OPEN }), HttpsDecision::Misdirected);
+        assert_eq!(decide(&off, PLAIN_HTTP), HttpsDecision::Pass);
+        assert_eq!(decide(&off, Arrival { is_secure: true, ..PLAIN_HTTP }), HttpsDecision::Misdirected);
     }
 
     #[test]
     fn hsts_needs_a_trusted_certificate_or_a_trusted_proxy() {
         let edge = Edge { hsts: Some(Duration::from_secs(60)), ..Edge::default() };
-        let secure = Arrival { is_secure: true, ..OPEN };
-        assert_eq!(judge(&edge, secure), HttpsDecision::PassAndTell);
-        assert_eq!(judge(&edge, Arrival { is_certified: false, ..secure }), HttpsDecision::Pass);
-        assert_eq!(judge(&edge, Arrival { is_secure_elsewhere: true, ..OPEN }), HttpsDecision::PassAndTell);
+        let secure = Arrival { is_secure: true, ..PLAIN_HTTP };
+        assert_eq!(decide(&edge, secure), HttpsDecision::PassWithHsts);
+        assert_eq!(decide(&edge, Arrival { is_certified: false, ..secure }), HttpsDecision::Pass);
+        assert_eq!(decide(&edge, Arrival { is_secure_elsewhere: true, ..PLAIN_HTTP }), HttpsDecision::PassWithHsts);
         assert_eq!(HttpsPolicy::of(&edge).hsts.unwrap(), "max-age=60");
     }
 
     #[test]
-    fn what_may_not_be_read_on_the_way_is_not_taken_in_the_open() {
+    fn a_confidential_service_is_never_served_without_tls() {
         let api = HttpsPolicy { tls: TlsRequirement::Always, hsts: None };
-        assert_eq!(api.judge(OPEN), HttpsDecision::Redirect);
-        assert_eq!(api.judge(Arrival { is_certified: false, ..OPEN }), HttpsDecision::Misdirected);
-        assert_eq!(api.judge(Arrival { is_certified: false, is_secure: true, ..OPEN }), HttpsDecision::Pass);
+        assert_eq!(api.decide(PLAIN_HTTP), HttpsDecision::Redirect);
+        assert_eq!(api.decide(Arrival { is_certified: false, ..PLAIN_HTTP }), HttpsDecision::Misdirected);
+        assert_eq!(api.decide(Arrival { is_certified: false, is_secure: true, ..PLAIN_HTTP }), HttpsDecision::Pass);
     }
 
     #[test]

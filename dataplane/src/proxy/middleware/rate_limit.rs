@@ -36,7 +36,7 @@ const TRIES_MAX: usize = 16;
 pub struct Limiter {
     buckets: Box<[Bucket]>,
     hasher: RandomState,
-    began: Instant,
+    started: Instant,
     /// The half period to which the entries belong.
     half_round: AtomicU64,
 }
@@ -66,44 +66,48 @@ impl Limiter {
     pub fn new() -> Limiter {
         let bucket = || Bucket(Default::default());
         let buckets = std::iter::repeat_with(bucket).take(BUCKETS).collect();
-        Limiter { buckets, hasher: RandomState::new(), began: Instant::now(), half_round: AtomicU64::new(0) }
+        Limiter { buckets, hasher: RandomState::new(), started: Instant::now(), half_round: AtomicU64::new(0) }
     }
 
-    /// The key of a client's allowance; `of` identifies the limited resource.
-    pub fn key(&self, of: impl Hash, client: IpAddr) -> u64 {
-        self.hasher.hash_one((of, network(client)))
+    /// The key of a client's allowance; `resource` identifies the limited resource.
+    pub fn key(&self, resource: impl Hash, client: IpAddr) -> u64 {
+        self.hasher.hash_one((resource, network(client)))
     }
 
     /// Charges one request to an allowance, or returns the delay until one is available.
     pub fn admit(&self, quota: Quota, key: u64, at: Instant) -> Result<(), Duration> {
-        let since = at.saturating_duration_since(self.began);
+        let since = at.saturating_duration_since(self.started);
         self.admit_at(quota, key, u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
     }
 
     fn admit_at(&self, quota: Quota, key: u64, now: u64) -> Result<(), Duration> {
-        self.enter(now >> (TIME_BITS - 1), now);
+        self.start_period(now >> (TIME_BITS - 1), now);
         let Bucket(entries) = &self.buckets[key as usize % BUCKETS];
         let tag = key >> TIME_BITS;
+
         for _ in 0..TRIES_MAX {
             let mut ahead = 0;
             let mut least = (u64::MAX, &entries[0], 0);
-            for place in entries {
-                let entry = place.load(Relaxed);
+
+            for slot in entries {
+                let entry = slot.load(Relaxed);
                 let ahead_here = ahead_of(now, entry);
                 if entry >> TIME_BITS == tag {
-                    (ahead, least) = (ahead_here, (ahead_here, place, entry));
+                    (ahead, least) = (ahead_here, (ahead_here, slot, entry));
                     break;
                 }
                 if ahead_here < least.0 {
-                    least = (ahead_here, place, entry);
+                    least = (ahead_here, slot, entry);
                 }
             }
+
             if ahead > quota.ahead_max {
                 return Err(Duration::from_micros(ahead - quota.ahead_max));
             }
-            let (_, place, before) = least;
+
+            let (_, slot, before) = least;
             let after = tag << TIME_BITS | (now + ahead + quota.interval) & TIME_MASK;
-            if place.compare_exchange_weak(before, after, Relaxed, Relaxed).is_ok() {
+            if slot.compare_exchange_weak(before, after, Relaxed, Relaxed).is_ok() {
                 break;
             }
         }
@@ -112,7 +116,7 @@ impl Limiter {
 
     /// Clears all entries every six days, before their times become ambiguous. Each client may then get one extra
     /// burst.
-    fn enter(&self, half_round: u64, now: u64) {
+    fn start_period(&self, half_round: u64, now: u64) {
         if half_round > self.half_round.load(Relaxed) && half_round > self.half_round.fetch_max(half_round, Relaxed) {
             for entry in self.buckets.iter().flat_map(|Bucket(entries)| entries) {
                 entry.store(now & TIME_MASK, Relaxed);
@@ -165,9 +169,10 @@ mod tests {
     }
 
     #[test]
-    fn after_a_pause_a_burst_and_then_so_many_a_second() {
+    fn a_client_gets_a_burst_and_then_the_sustained_rate() {
         let limiter = Limiter::new();
-        let (quota, key) = (quota(100, 20), limiter.key(1, address(1)));
+        let quota = quota(100, 20);
+        let key = limiter.key(1, address(1));
         let admitted = |from: u64, to: u64| (from..to).filter(|now| limiter.admit_at(quota, key, *now).is_ok()).count();
         assert_eq!(admitted(0, 100), 20);
         assert_eq!(limiter.admit_at(quota, key, 100), Err(Duration::from_micros(9_900)));
@@ -176,13 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn a_million_quiet_clients_are_not_limited_for_the_loud_ones() {
+    fn heavy_clients_do_not_cause_other_clients_to_be_limited() {
         let limiter = Limiter::new();
         let quota = quota(1, 1);
         // Fills the table with clients that are at their limit for the next second.
-        for loud in 0..131_072 {
-            let _ = limiter.admit_at(quota, limiter.key(1, address(loud)), 0);
+        for heavy in 0..131_072 {
+            let _ = limiter.admit_at(quota, limiter.key(1, address(heavy)), 0);
         }
+
         let is_refused = |client: &u32| {
             // Lookup only: admitting these clients would add entries and make them the heavy ones.
             let key = limiter.key(1, address(*client));
@@ -191,48 +197,50 @@ mod tests {
                 entries.iter().map(|entry| entry.load(Relaxed)).find(|entry| entry >> TIME_BITS == key >> TIME_BITS);
             found.is_some_and(|entry| ahead_of(1, entry) > quota.ahead_max)
         };
+
         let refused = (1_000_000..2_000_000).filter(is_refused).count();
         // The expected count is 0.5; more than eight occur once in 10^8 runs.
         assert!(refused <= 8, "{refused}");
     }
 
     #[test]
-    fn whoever_is_at_the_limit_stays_there_while_a_million_others_come_once() {
+    fn a_limited_client_stays_limited_while_a_million_others_arrive() {
         let limiter = Limiter::new();
         let quota = quota(10, 50);
-        let loud = limiter.key(1, address(0));
-        while limiter.admit_at(quota, loud, 0).is_ok() {}
+        let heavy = limiter.key(1, address(0));
+        while limiter.admit_at(quota, heavy, 0).is_ok() {}
         for other in 1..1_000_000 {
             let _ = limiter.admit_at(quota, limiter.key(1, address(other)), 0);
         }
-        assert!(limiter.admit_at(quota, loud, 1).is_err());
+        assert!(limiter.admit_at(quota, heavy, 1).is_err());
     }
 
     #[test]
-    fn networks_of_ipv6_are_one_client_and_services_are_apart() {
+    fn an_ipv6_prefix_is_one_client_and_services_are_independent() {
         let limiter = Limiter::new();
-        let key = |of: u64, address: &str| limiter.key(of, address.parse().unwrap());
+        let key = |resource: u64, address: &str| limiter.key(resource, address.parse().unwrap());
         assert_eq!(key(1, "2001:db8:1:2::1"), key(1, "2001:db8:1:2:3:4:5:6"));
         assert_ne!(key(1, "2001:db8:1:2::1"), key(1, "2001:db8:1:3::1"));
         assert_ne!(key(1, "10.0.0.1"), key(2, "10.0.0.1"));
     }
 
     #[test]
-    fn the_clock_goes_round_without_limiting_anybody() {
+    fn clock_wraparound_limits_no_client() {
         let quota = quota(1, 1);
         for pause in [HALF_ROUND - 2, HALF_ROUND, HALF_ROUND + 1, TIME_MASK, TIME_MASK + 1, 3 * HALF_ROUND] {
             let limiter = Limiter::new();
             let key = limiter.key(1, address(1));
-            for turn in 0..10 {
-                assert_eq!(limiter.admit_at(quota, key, 5 + turn * pause), Ok(()), "{turn} of {pause}");
+            for round in 0..10 {
+                assert_eq!(limiter.admit_at(quota, key, 5 + round * pause), Ok(()), "{round} of {pause}");
             }
         }
     }
 
     #[test]
-    fn workers_that_count_at_once_admit_no_more_together() {
+    fn concurrent_workers_share_one_allowance() {
         let limiter = Limiter::new();
-        let (quota, key) = (quota(1, 1000), limiter.key(1, address(1)));
+        let quota = quota(1, 1000);
+        let key = limiter.key(1, address(1));
         let count = || (0..2000).filter(|_| limiter.admit_at(quota, key, 0).is_ok()).count();
         let total: usize = std::thread::scope(|scope| {
             let counting: Vec<_> = (0..4).map(|_| scope.spawn(count)).collect();
@@ -244,7 +252,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_agrees_with_a_table_that_forgets_nobody(
+        fn the_limiter_agrees_with_an_unbounded_table(
             rate in 1_u32..1000, burst in 1_u32..50,
             requests in proptest::collection::vec((0_u32..20, 0_u64..20_000), 1..400),
         ) {
@@ -252,6 +260,7 @@ mod tests {
             let quota = quota(rate, burst);
             let mut times: HashMap<u32, u64> = HashMap::new();
             let mut now = 0;
+
             for (client, pause) in requests {
                 now += pause;
                 let time = times.entry(client).or_default();

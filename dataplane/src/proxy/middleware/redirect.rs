@@ -37,15 +37,7 @@ pub struct RedirectResponse {
 
 impl Redirects {
     pub fn new(redirects: &[edge::Redirect]) -> Redirects {
-        let redirect = |redirect: &edge::Redirect| Redirect {
-            from: redirect.from.clone(),
-            to: To::new(&redirect.to),
-            status: StatusCode::from_u16(redirect.status)
-                .ok()
-                .filter(StatusCode::is_redirection)
-                .unwrap_or(StatusCode::PERMANENT_REDIRECT),
-        };
-        Redirects(redirects.iter().map(redirect).collect())
+        Redirects(redirects.iter().map(Redirect::new).collect())
     }
 
     /// `path` is a [resolved](orca_model::network::path::resolve) one, and `query` has its `?`.
@@ -65,6 +57,19 @@ impl Redirects {
     }
 }
 
+impl Redirect {
+    fn new(redirect: &edge::Redirect) -> Redirect {
+        Redirect {
+            from: redirect.from.clone(),
+            to: To::new(&redirect.to),
+            status: StatusCode::from_u16(redirect.status)
+                .ok()
+                .filter(StatusCode::is_redirection)
+                .unwrap_or(StatusCode::PERMANENT_REDIRECT),
+        }
+    }
+}
+
 impl To {
     fn new(to: &str) -> To {
         let authority = to.find("://").map(|scheme| scheme + 3);
@@ -76,19 +81,21 @@ impl To {
     }
 
     fn location(&self, path: &[u8], rest: &[u8], query: &[u8]) -> Vec<u8> {
-        let (base, behind) = match self {
+        let (base, suffix) = match self {
             To::Fixed(to) => (to, &b""[..]),
             To::Below(base) => (base, rest),
             To::Host(base) => (base, path),
         };
+
         let mut location = base.clone().into_bytes();
         if base.is_empty() {
             location.push(b'/');
-            let slashes = behind.iter().take_while(|byte| **byte == b'/').count();
-            push_escaped(&mut location, &behind[slashes..]);
+            let slashes = suffix.iter().take_while(|byte| **byte == b'/').count();
+            push_escaped(&mut location, &suffix[slashes..]);
         } else {
-            push_escaped(&mut location, behind);
+            push_escaped(&mut location, suffix);
         }
+
         // A configured query or fragment takes precedence over the request's query.
         if !base.contains(['?', '#']) {
             push_escaped(&mut location, query);
@@ -122,17 +129,18 @@ mod tests {
     use super::*;
 
     /// `from` uses the configuration syntax.
-    fn redirects(all: &[(&str, &str)]) -> Redirects {
-        let one = |&(from, to): &(&str, &str)| {
-            let from = match (from.starts_with('/'), from.strip_suffix("/*")) {
-                (false, _) => RedirectFrom::Host(from.to_owned()),
-                (true, Some("")) => RedirectFrom::Prefix("/".to_owned()),
-                (true, Some(prefix)) => RedirectFrom::Prefix(prefix.to_owned()),
-                (true, None) => RedirectFrom::Path(from.to_owned()),
-            };
-            edge::Redirect { from, to: to.to_owned(), status: 301 }
+    fn parse_redirect(from: &str, to: &str) -> edge::Redirect {
+        let from = match (from.starts_with('/'), from.strip_suffix("/*")) {
+            (false, _) => RedirectFrom::Host(from.to_owned()),
+            (true, Some("")) => RedirectFrom::Prefix("/".to_owned()),
+            (true, Some(prefix)) => RedirectFrom::Prefix(prefix.to_owned()),
+            (true, None) => RedirectFrom::Path(from.to_owned()),
         };
-        Redirects::new(&all.iter().map(one).collect::<Vec<_>>())
+        edge::Redirect { from, to: to.to_owned(), status: 301 }
+    }
+
+    fn redirects(all: &[(&str, &str)]) -> Redirects {
+        Redirects::new(&all.iter().map(|(from, to)| parse_redirect(from, to)).collect::<Vec<_>>())
     }
 
     fn location(from: &str, to: &str, path: &str) -> Option<String> {
@@ -142,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_for_is_kept_where_the_target_leaves_room_for_it() {
+    fn the_path_and_query_are_kept_where_the_target_allows() {
         for (from, to, path, expected) in [
             ("www.a.test", "https://a.test", "/x/y?z=1", Some("https://a.test/x/y?z=1")),
             ("www.a.test", "https://a.test", "/", Some("https://a.test/")),
@@ -166,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_that_matches_counts() {
+    fn the_first_matching_rule_applies() {
         let all = redirects(&[("/a/b", "/1"), ("/a/*", "/2"), ("/*", "/3")]);
         let to = |path: &str| all.find(None, path.as_bytes(), b"").unwrap().location;
         assert_eq!([to("/a/b"), to("/a/c"), to("/c")], ["/1", "/2", "/3"]);
@@ -174,7 +182,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_path_leads_to_a_strange_host(
+        fn no_path_redirects_to_another_host(
             parts in proptest::collection::vec(
                 proptest::sample::select(vec!["/", "//", "evil.test", "@", ":", "%2f", "%09", "\\", "%5c", "..", ";", "a", "\u{e9}"]), 0..8),
             to in proptest::sample::select(vec!["/*", "/new/*", "https://a.test", "https://a.test/*", "https://a.test*"]),

@@ -77,6 +77,7 @@ impl Head {
         if was_rewritten {
             self.revert();
         }
+
         let Some(rewrite) = rewrite else { return was_rewritten };
         let affected = self.headers.iter().filter(|(name, _)| rewrite.affects(name));
         let fields = affected.map(|(name, value)| (name.clone(), value.clone())).collect();
@@ -91,10 +92,13 @@ impl Head {
         if let Some((uri, raw)) = target {
             (self.uri, self.raw) = (uri, raw);
         }
+
         let affected: Vec<HeaderName> = self.headers.keys().filter(|name| rewrite.affects(name)).cloned().collect();
+
         for name in affected {
             self.headers.remove(name);
         }
+
         for (name, value) in fields {
             self.headers.append(name, value);
         }
@@ -111,12 +115,14 @@ impl Head {
         } else {
             (with_path(&self.uri, rest.to_vec()), None)
         };
+
         // A trusted proxy may have removed a prefix before.
         let before = self.headers.get(&X_FORWARDED_PREFIX).map_or(&b""[..], HeaderValue::as_bytes);
         let all = [before.strip_suffix(b"/").unwrap_or(before), prefix.as_bytes()].concat();
         if let Ok(all) = HeaderValue::from_maybe_shared(all) {
             self.headers.insert(&X_FORWARDED_PREFIX, all);
         }
+
         Some((std::mem::replace(&mut self.uri, uri), std::mem::replace(&mut self.raw, raw)))
     }
 }
@@ -132,6 +138,7 @@ pub fn with_prefix(location: &HeaderValue, prefix: &str, host: &[u8]) -> Option<
         }
         None => location.starts_with(b"/").then_some(location)?,
     };
+
     let origin = &location[..location.len() - path.len()];
     HeaderValue::from_bytes(&[origin, prefix.as_bytes(), path].concat()).ok()
 }
@@ -156,9 +163,11 @@ mod tests {
         let rules = HeaderRules { remove, set: field("x-team"), add: field("x-plan") };
         let first = Rewrite::new(Some("/api"), &rules).map(Rc::new);
         let second = Rewrite::new(None, &HeaderRules { set: field("x-other"), ..HeaderRules::default() }).map(Rc::new);
+
         for (raw, stripped) in [(None, &b"/%22?q=1"[..]), (Some(&b"/api/\"?q=1"[..]), &b"/\"?q=1"[..])] {
             for next in [None, first.as_ref(), second.as_ref()] {
-                let (mut retried, mut fresh) = (head(raw), head(raw));
+                let mut retried = head(raw);
+                let mut fresh = head(raw);
                 assert!(retried.rewrite(first.as_ref()));
                 assert_eq!(retried.target(), stripped);
                 assert_eq!(retried.headers["x-forwarded-prefix"], "/x/api");

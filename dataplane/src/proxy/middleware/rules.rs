@@ -27,7 +27,7 @@ use super::headers::{FieldRules, remove_all_spellings};
 use super::rate_limit::{Limiter, Quota};
 use super::redirect::{RedirectResponse, Redirects};
 use super::rewrite::{Rewrite, with_prefix};
-use super::sticky::{Affinity, Sessions, is_for_everybody};
+use super::sticky::{Affinity, Sessions, is_publicly_cacheable};
 use crate::config::DecryptedSecrets;
 use crate::proxy::protocol::body::{Body, BodyRules};
 
@@ -103,12 +103,12 @@ impl RuleCompiler {
     }
 
     /// The rules of all services that have any.
-    pub fn read(&self, tables: &Tables, opened: &DecryptedSecrets) -> HashMap<ServiceName, Arc<Rules>> {
+    pub fn read(&self, tables: &Tables, decrypted: &DecryptedSecrets) -> HashMap<ServiceName, Arc<Rules>> {
         let with_rules = tables.services.iter().filter(|(_, upstream)| has_rules(upstream));
-        with_rules.map(|(name, upstream)| (name.clone(), Arc::new(self.rules(name, upstream, opened)))).collect()
+        with_rules.map(|(name, upstream)| (name.clone(), Arc::new(self.rules(name, upstream, decrypted)))).collect()
     }
 
-    fn rules(&self, name: &ServiceName, upstream: &Upstream, opened: &DecryptedSecrets) -> Rules {
+    fn rules(&self, name: &ServiceName, upstream: &Upstream, decrypted: &DecryptedSecrets) -> Rules {
         let Edge {
             redirects,
             strip_prefix,
@@ -132,7 +132,8 @@ impl RuleCompiler {
             service: name.clone(),
             policy: policy(limit),
         };
-        let sticky = match (sticky, opened.keys.get(&KeyName::Edge)) {
+
+        let sticky = match (sticky, decrypted.keys.get(&KeyName::Edge)) {
             (edge::Sticky::Off, _) => None,
             (edge::Sticky::SourceIp, _) => Some(Sticky::Address),
             (edge::Sticky::Cookie, Some(key)) => {
@@ -144,15 +145,17 @@ impl RuleCompiler {
                 None
             }
         };
+
         let of_revision = |(revision, keys): (&Revision, &route::Rewrite)| {
             (*revision, Rewrite::new(keys.strip_prefix.as_deref(), &keys.headers))
         };
+
         Rules {
             redirects: Redirects::new(redirects),
             deny: Networks::new(deny.iter().copied()),
             allow: (!allow.is_empty()).then(|| Networks::new(allow.iter().copied())),
             limit: rate_limit.as_ref().map(limit),
-            login: (!basic_auth.is_empty()).then(|| (users(name, upstream, opened), Arc::clone(&self.logins))),
+            login: (!basic_auth.is_empty()).then(|| (users(name, upstream, decrypted), Arc::clone(&self.logins))),
             forward_auth: forward_auth.as_deref().map(|auth| ForwardAuth::new(name, auth)),
             allows_preflight: *allow_preflight,
             rewrites_location: *rewrite_location,
@@ -174,12 +177,12 @@ fn has_rules(upstream: &Upstream) -> bool {
 }
 
 /// The users who may log in. Unreadable entries grant no access.
-fn users(name: &ServiceName, upstream: &Upstream, opened: &DecryptedSecrets) -> Users {
-    let secret = |secret: &str| opened.secrets.get(upstream.secrets.get(secret)?).map(|value| (**value).clone());
+fn users(name: &ServiceName, upstream: &Upstream, decrypted: &DecryptedSecrets) -> Users {
+    let secret = |secret: &str| decrypted.secrets.get(upstream.secrets.get(secret)?).map(|value| (**value).clone());
     let lines = upstream.edge.basic_auth.iter().map(|line| line.resolve(secret).unwrap_or_default());
-    let (users, wrong) = Users::new(lines);
-    if wrong > 0 {
-        tracing::error!(service = %name, wrong, "ignoring `basic_auth` entries that are not in `name:hash` format or whose secrets are missing");
+    let (users, invalid) = Users::new(lines);
+    if invalid > 0 {
+        tracing::error!(service = %name, wrong = invalid, "ignoring `basic_auth` entries that are not in `name:hash` format or whose secrets are missing");
     }
     users
 }
@@ -213,7 +216,7 @@ impl Rules {
         limiter.admit(*quota, limiter.key(service, client), arrived).map_err(limited)
     }
 
-    pub fn asks_for_login(&self) -> bool {
+    pub fn requires_login(&self) -> bool {
         self.login.is_some()
     }
 
@@ -240,11 +243,13 @@ impl Rules {
         if is_exempt {
             return Ok(None);
         }
+
         logins.check(users, authorization.as_ref(), client).await.map_err(|denied| match denied {
             AuthError::Unknown => Refusal::Login,
             AuthError::Guessing(after) => Refusal::Limited { after, policy: None },
             AuthError::Busy => Refusal::LoginBusy,
         })?;
+
         Ok(authorization.as_ref().and_then(credentials).and_then(|(name, _)| HeaderValue::try_from(name).ok()))
     }
 
@@ -262,8 +267,8 @@ impl Rules {
         }
     }
 
-    /// Whether the service takes a body of this length.
-    pub fn takes(&self, length: Option<u64>) -> Result<(), Refusal> {
+    /// Rejects a declared body length that exceeds the service's limit.
+    pub fn check_body_size(&self, length: Option<u64>) -> Result<(), Refusal> {
         match self.body_max {
             Some(max) if length.is_some_and(|length| length > max) => Err(Refusal::TooLarge(max)),
             _ => Ok(()),
@@ -276,7 +281,7 @@ impl Rules {
     }
 
     /// Extracts the request properties on which the response depends.
-    pub fn asker(&self, client: IpAddr, is_head: bool, is_secure: bool, headers: &HeaderMap) -> ClientInfo {
+    pub fn client_info(&self, client: IpAddr, is_head: bool, is_secure: bool, headers: &HeaderMap) -> ClientInfo {
         let mut cookies = HeaderMap::new();
         if let Some(Sticky::Cookie(_)) = &self.sticky {
             for cookie in headers.get_all(header::COOKIE) {
@@ -289,11 +294,11 @@ impl Rules {
     }
 
     /// The preferred replica for a request.
-    pub fn wish(&self, asker: &ClientInfo) -> Affinity {
+    pub fn affinity(&self, client_info: &ClientInfo) -> Affinity {
         match &self.sticky {
             None => Affinity::Any,
-            Some(Sticky::Cookie(sessions)) => sessions.wish(&asker.cookies),
-            Some(Sticky::Address) => Affinity::of_address(asker.client),
+            Some(Sticky::Cookie(sessions)) => sessions.affinity(&client_info.cookies),
+            Some(Sticky::Address) => Affinity::of_address(client_info.client),
         }
     }
 
@@ -314,12 +319,12 @@ impl Rules {
     }
 
     /// Sets the session cookie, unless the client's cookie already identifies this replica.
-    pub fn keep_session(&self, asker: &ClientInfo, replica: ReplicaId, headers: &mut HeaderMap) {
+    pub fn keep_session(&self, client_info: &ClientInfo, replica: ReplicaId, headers: &mut HeaderMap) {
         let Some(Sticky::Cookie(sessions)) = &self.sticky else { return };
-        if sessions.wish(&asker.cookies) == Affinity::Replica(replica) || is_for_everybody(headers) {
+        if sessions.affinity(&client_info.cookies) == Affinity::Replica(replica) || is_publicly_cacheable(headers) {
             return;
         }
-        if let Some(cookie) = sessions.cookie(replica, &asker.cookies, asker.is_secure) {
+        if let Some(cookie) = sessions.cookie(replica, &client_info.cookies, client_info.is_secure) {
             headers.append(header::SET_COOKIE, cookie);
         }
     }
@@ -327,17 +332,17 @@ impl Rules {
     /// Returns the encoder for a response and updates its headers; `None` if it is sent unencoded.
     pub fn encoder(
         &self,
-        asker: &ClientInfo,
+        client_info: &ClientInfo,
         status: http::StatusCode,
         headers: &mut HeaderMap,
         length: Option<u64>,
     ) -> Option<Encoder> {
-        if self.encoders.is_some() && compress::describes_compressible(status, headers, asker.is_head) {
+        if self.encoders.is_some() && compress::describes_compressible(status, headers, client_info.is_head) {
             compress::mark_varying(headers);
         }
-        let encoders = self.encoders.as_ref().filter(|_| compress::is_worth_it(status, headers, length))?;
+        let encoders = self.encoders.as_ref().filter(|_| compress::should_compress(status, headers, length))?;
         compress::mark_varying(headers);
-        let coding = asker.coding.filter(|_| !asker.is_head)?;
+        let coding = client_info.coding.filter(|_| !client_info.is_head)?;
         let encoder = encoders.begin(coding)?;
         compress::mark_encoded(headers, coding);
         Some(encoder)
@@ -389,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_policy_is_what_a_client_may_count_on() {
+    fn the_reported_policy_reflects_the_rate_and_burst() {
         for (requests_per_second, burst, expected) in
             [(100, 200, "q=200;w=2"), (100, 5, "q=100;w=1"), (1, 30, "q=30;w=30"), (3, 10, "q=12;w=4")]
         {
@@ -406,7 +411,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn networks_that_overlap_are_found_as_one_by_one(all in proptest::collection::vec(network(), 0..10), low in 0_u32..64) {
+        fn merged_networks_match_the_same_addresses_as_the_originals(all in proptest::collection::vec(network(), 0..10), low in 0_u32..64) {
             let networks = Networks::new(all.iter().copied());
             for address in [IpAddr::V4((0x0a00_0000 | low).into()), IpAddr::V6(u128::from(low).into())] {
                 prop_assert_eq!(networks.contain(address), all.iter().any(|network| network.contains(&address)), "{}", address);

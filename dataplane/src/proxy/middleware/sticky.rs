@@ -54,12 +54,11 @@ impl Affinity {
 }
 
 impl Sessions {
-    /// `key` is the cluster's own, the same on every node.
+    /// `key` is the cluster's signing key, which is the same on every node.
     pub fn new(key: &[u8], service: &ServiceName, replicas: impl Iterator<Item = ReplicaId>) -> Sessions {
-        let sign = |key: &[u8], text: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text);
-        let of_service = sign(key, format!("sticky {service}").as_bytes());
+        let service_key = sign(key, format!("sticky {service}").as_bytes());
         let code = |text: &[u8], length: usize| {
-            let mut code = URL_SAFE_NO_PAD.encode(sign(of_service.as_ref(), text));
+            let mut code = URL_SAFE_NO_PAD.encode(sign(service_key.as_ref(), text));
             code.truncate(length);
             code
         };
@@ -68,64 +67,75 @@ impl Sessions {
     }
 
     /// The affinity of a request's session.
-    pub fn wish(&self, request: &HeaderMap) -> Affinity {
-        let mut wish = Affinity::NewSession;
+    pub fn affinity(&self, request: &HeaderMap) -> Affinity {
+        let mut affinity = Affinity::NewSession;
         for part in parts(request) {
             let Some(replica) = part.strip_prefix(self.service.as_bytes()) else { continue };
             match self.replicas.iter().find(|(_, code)| code.as_bytes() == replica) {
                 Some((id, _)) => return Affinity::Replica(*id),
-                None => wish = Affinity::Newest,
+                None => affinity = Affinity::Newest,
             }
         }
-        wish
+        affinity
     }
 
     /// The cookie that binds a client's session to this replica; `request` has the previous cookie.
     pub fn cookie(&self, replica: ReplicaId, request: &HeaderMap, is_secure: bool) -> Option<HeaderValue> {
         let (_, code) = self.replicas.iter().find(|(id, _)| *id == replica)?;
         let mut others: Vec<&[u8]> = Vec::new();
+
         for part in parts(request).filter(|part| !part.starts_with(self.service.as_bytes())) {
             if !others.contains(&part) {
                 others.push(part);
             }
         }
+
         let kept = others.len().saturating_sub(PARTS_MAX - 1);
         let mut cookie = [NAME, &others[kept..].concat(), self.service.as_bytes(), code.as_bytes()].concat();
         cookie.extend_from_slice(b"; Path=/; HttpOnly; SameSite=Lax");
         if is_secure {
             cookie.extend_from_slice(b"; Secure");
         }
+
         HeaderValue::from_maybe_shared(cookie).ok()
     }
+}
+
+fn sign(key: &[u8], text: &[u8]) -> hmac::Tag {
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text)
 }
 
 /// The parts of the affinity cookies. Only well-formed parts are returned, because they may be sent back.
 fn parts(request: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let cookies = request.get_all(header::COOKIE).iter().flat_map(|field| field.as_bytes().split(|byte| *byte == b';'));
-    let ours = cookies.filter_map(|cookie| cookie.trim_ascii().strip_prefix(NAME));
-    let is_code = |part: &&[u8]| part.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
-    ours.flat_map(|value| value.chunks_exact(PART_LENGTH)).filter(is_code)
+    let values = cookies.filter_map(|cookie| cookie.trim_ascii().strip_prefix(NAME));
+    values.flat_map(|value| value.chunks_exact(PART_LENGTH)).filter(|part| is_base64url(part))
+}
+
+fn is_base64url(part: &[u8]) -> bool {
+    part.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
 /// Whether a shared cache may store a response, which would give all its clients the same session.
-pub fn is_for_everybody(response: &HeaderMap) -> bool {
+pub fn is_publicly_cacheable(response: &HeaderMap) -> bool {
     let fields = response.get_all(header::CACHE_CONTROL).iter().filter_map(|field| field.to_str().ok());
     let mut words = fields.flat_map(|field| field.split(',')).map(str::trim);
     words.any(|word| word.eq_ignore_ascii_case("public") || word.to_ascii_lowercase().starts_with("s-maxage"))
 }
 
 /// The rendezvous score of a replica for a client. The highest wins, with a probability proportional to the weight.
-pub fn lot(client: u64, replica: ReplicaId, weight: u16) -> f64 {
-    // Two rounds of SplitMix64. The same on every node: a client may come to any of them.
-    let mix = |value: u64| {
-        let value = value.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let value = (value ^ (value >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let value = (value ^ (value >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        value ^ (value >> 31)
-    };
-    // Above 0 and below 1, with the 52 bits that fit.
+pub fn rendezvous_score(client: u64, replica: ReplicaId, weight: u16) -> f64 {
+    // The share is strictly between 0 and 1, and uses the 52 bits that fit in an `f64`.
     let share = ((mix(mix(client) ^ replica.0) >> 12) as f64 + 0.5) / (1_u64 << 52) as f64;
     -f64::from(weight.max(1)) / share.ln()
+}
+
+/// One round of SplitMix64. It has no seed, because a client may connect to any node and all nodes must agree.
+fn mix(value: u64) -> u64 {
+    let value = value.wrapping_add(0x9E37_79B9_7F4A_7C15);
+    let value = (value ^ (value >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    let value = (value ^ (value >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    value ^ (value >> 31)
 }
 
 #[cfg(test)]
@@ -156,14 +166,14 @@ mod tests {
         let old = sessions("shop/web", &[1, 2, 3]);
         let cookie = old.cookie(ReplicaId(2), &request(&["a=b"]), false).unwrap();
         let request = request(&["a=b; x", &format!("theme=dark;  {} ; b=c", returned(&cookie))]);
-        assert_eq!(old.wish(&request), Affinity::Replica(ReplicaId(2)));
-        assert_eq!(sessions("shop/web", &[3, 2, 4]).wish(&request), Affinity::Replica(ReplicaId(2)));
-        assert_eq!(sessions("shop/web", &[3, 4]).wish(&request), Affinity::Newest);
-        assert_eq!(sessions("shop/api", &[1, 2, 3]).wish(&request), Affinity::NewSession);
+        assert_eq!(old.affinity(&request), Affinity::Replica(ReplicaId(2)));
+        assert_eq!(sessions("shop/web", &[3, 2, 4]).affinity(&request), Affinity::Replica(ReplicaId(2)));
+        assert_eq!(sessions("shop/web", &[3, 4]).affinity(&request), Affinity::Newest);
+        assert_eq!(sessions("shop/api", &[1, 2, 3]).affinity(&request), Affinity::NewSession);
     }
 
     #[test]
-    fn the_cookie_is_as_it_was_said() {
+    fn the_cookie_has_the_documented_format() {
         let sessions = sessions("shop/web", &[7]);
         let attributes = |is_secure| {
             let cookie = sessions.cookie(ReplicaId(7), &HeaderMap::new(), is_secure).unwrap();
@@ -182,29 +192,31 @@ mod tests {
         for (index, service) in all.iter().enumerate() {
             cookie = returned(&service.cookie(ReplicaId(index as u64 % 2 + 1), &request(&[&cookie]), false).unwrap());
         }
-        let wishes: Vec<Affinity> = all.iter().map(|service| service.wish(&request(&[&cookie]))).collect();
+        let affinities: Vec<Affinity> = all.iter().map(|service| service.affinity(&request(&[&cookie]))).collect();
         let expected =
             |index: u64| if index < 2 { Affinity::NewSession } else { Affinity::Replica(ReplicaId(index % 2 + 1)) };
-        assert_eq!(wishes, (0..all.len() as u64).map(expected).collect::<Vec<_>>());
+        assert_eq!(affinities, (0..all.len() as u64).map(expected).collect::<Vec<_>>());
     }
 
     #[test]
-    fn what_many_may_get_carries_no_session() {
-        let is_for_everybody = |value: &'static str| {
-            is_for_everybody(&HeaderMap::from_iter([(header::CACHE_CONTROL, HeaderValue::from_static(value))]))
+    fn a_publicly_cacheable_response_is_recognized() {
+        let is_publicly_cacheable = |value: &'static str| {
+            is_publicly_cacheable(&HeaderMap::from_iter([(header::CACHE_CONTROL, HeaderValue::from_static(value))]))
         };
-        assert!(is_for_everybody("Public, max-age=60") && is_for_everybody("max-age=0, s-maxage=60"));
-        assert!(!is_for_everybody("max-age=60") && !is_for_everybody("private"));
+        assert!(is_publicly_cacheable("Public, max-age=60") && is_publicly_cacheable("max-age=0, s-maxage=60"));
+        assert!(!is_publicly_cacheable("max-age=60") && !is_publicly_cacheable("private"));
     }
 
     #[test]
-    fn lots_fall_by_weight_and_only_the_winners_clients_move_when_it_goes() {
+    fn scores_follow_weights_and_only_a_removed_replicas_clients_move() {
         let winner = |client: u64, replicas: &[(u64, u16)]| {
-            let lot = |&(id, weight): &(u64, u16)| lot(client, ReplicaId(id), weight);
-            replicas.iter().max_by(|a, b| lot(a).total_cmp(&lot(b))).unwrap().0
+            let rendezvous_score = |&(id, weight): &(u64, u16)| rendezvous_score(client, ReplicaId(id), weight);
+            replicas.iter().max_by(|a, b| rendezvous_score(a).total_cmp(&rendezvous_score(b))).unwrap().0
         };
+
         let all = [(1, 40), (2, 40), (3, 20)];
         let mut won: BTreeMap<u64, u32> = BTreeMap::new();
+
         for client in 0..20_000 {
             let first = winner(client, &all);
             *won.entry(first).or_default() += 1;
@@ -212,16 +224,17 @@ mod tests {
                 assert_eq!(winner(client, &[all[0], all[2]]), first);
             }
         }
+
         assert!((7_700..8_300).contains(&won[&1]) && (3_700..4_300).contains(&won[&3]), "{won:?}");
     }
 
     proptest! {
         #[test]
-        fn nothing_of_a_request_gets_into_the_cookie_but_parts_of_cookies(text in "[ -~\u{80}-\u{ff}]{0,80}") {
+        fn only_well_formed_parts_are_copied_into_the_cookie(text in "[ -~\u{80}-\u{ff}]{0,80}") {
             let sessions = sessions("shop/web", &[1]);
             let Ok(value) = HeaderValue::from_str(&format!("orca_route={text}")) else { return Ok(()) };
             let request = HeaderMap::from_iter([(header::COOKIE, value)]);
-            prop_assert!(!matches!(sessions.wish(&request), Affinity::Replica(_)));
+            prop_assert!(!matches!(sessions.affinity(&request), Affinity::Replica(_)));
             let cookie = sessions.cookie(ReplicaId(1), &request, false).unwrap();
             let cookie = cookie.to_str().unwrap();
             let (value, _) = cookie.strip_prefix("orca_route=").unwrap().split_once("; Path=/; HttpOnly").unwrap();

@@ -51,10 +51,10 @@ pub enum ClientBody {
 
 /// The body of a request or a response, as a stream.
 #[derive(Debug, Default)]
-pub struct Body(Form);
+pub struct Body(Kind);
 
 #[derive(Debug, Default)]
-enum Form {
+enum Kind {
     #[default]
     Empty,
     Whole(Bytes),
@@ -62,25 +62,25 @@ enum Form {
     /// A client's body, whose trailers are filtered like its headers. The flag is true for a trusted proxy.
     Client(ClientBody, bool),
     /// A client's body with a service's rules applied.
-    Ruled(Box<Ruled>),
+    WithRules(Box<WithRules>),
     Stream(UnsyncBoxBody<Bytes, BodyError>),
     /// A client's body that records when it is waiting for the client.
-    Followed(Box<Body>, Arc<ActivityTracker>),
+    Tracked(Box<Body>, Arc<ActivityTracker>),
 }
 
 #[derive(Debug)]
-struct Ruled {
+struct WithRules {
     body: ClientBody,
     is_trusted: bool,
     rules: Arc<dyn BodyRules>,
     /// The number of bytes still allowed.
-    left: u64,
+    remaining: u64,
 }
 
-impl Ruled {
+impl WithRules {
     fn check(&mut self, mut frame: Frame<Bytes>) -> Result<Frame<Bytes>, BodyError> {
         if let Some(data) = frame.data_ref() {
-            self.left = self.left.checked_sub(data.len() as u64).ok_or(BodyError::TooLarge)?;
+            self.remaining = self.remaining.checked_sub(data.len() as u64).ok_or(BodyError::TooLarge)?;
         } else if let Some(trailers) = frame.trailers_mut() {
             strip_trailers(trailers, self.is_trusted);
             self.rules.filter_trailers(trailers);
@@ -91,32 +91,36 @@ impl Ruled {
 
 impl Body {
     pub fn empty() -> Body {
-        Body(Form::Empty)
+        Body(Kind::Empty)
     }
 
     pub fn whole(bytes: impl Into<Bytes>) -> Body {
         let bytes = bytes.into();
-        Body(if bytes.is_empty() { Form::Empty } else { Form::Whole(bytes) })
+        Body(if bytes.is_empty() { Kind::Empty } else { Kind::Whole(bytes) })
     }
 
     pub(crate) fn of_client(body: ClientBody, is_trusted: bool) -> Body {
-        Body(Form::Client(body, is_trusted))
+        Body(Kind::Client(body, is_trusted))
     }
 
-    pub(crate) fn of_client_under(rules: Arc<impl BodyRules + 'static>, body: ClientBody, is_trusted: bool) -> Body {
-        let left = rules.bytes_max().unwrap_or(u64::MAX);
-        Body(Form::Ruled(Box::new(Ruled { body, is_trusted, rules, left })))
+    pub(crate) fn of_client_with_rules(
+        rules: Arc<impl BodyRules + 'static>,
+        body: ClientBody,
+        is_trusted: bool,
+    ) -> Body {
+        let remaining = rules.bytes_max().unwrap_or(u64::MAX);
+        Body(Kind::WithRules(Box::new(WithRules { body, is_trusted, rules, remaining })))
     }
 
-    pub(crate) fn followed(self, tracker: Arc<ActivityTracker>) -> Body {
-        Body(Form::Followed(Box::new(self), tracker))
+    pub(crate) fn tracked(self, tracker: Arc<ActivityTracker>) -> Body {
+        Body(Kind::Tracked(Box::new(self), tracker))
     }
 
     pub fn stream<B>(body: B) -> Body
     where
         B: http_body::Body<Data = Bytes, Error = BodyError> + Send + 'static,
     {
-        Body(Form::Stream(body.boxed_unsync()))
+        Body(Kind::Stream(body.boxed_unsync()))
     }
 }
 
@@ -128,7 +132,7 @@ impl From<Incoming> for Body {
 
 impl From<ClientBody> for Body {
     fn from(body: ClientBody) -> Body {
-        Body(Form::Wire(body))
+        Body(Kind::Wire(body))
     }
 }
 
@@ -176,14 +180,14 @@ impl http_body::Body for Body {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match &mut self.0 {
-            Form::Empty => Poll::Ready(None),
-            Form::Whole(bytes) => {
+            Kind::Empty => Poll::Ready(None),
+            Kind::Whole(bytes) => {
                 let bytes = std::mem::take(bytes);
-                self.0 = Form::Empty;
+                self.0 = Kind::Empty;
                 Poll::Ready(Some(Ok(Frame::data(bytes))))
             }
-            Form::Wire(body) => Pin::new(body).poll_frame(context),
-            Form::Client(body, is_trusted) => {
+            Kind::Wire(body) => Pin::new(body).poll_frame(context),
+            Kind::Client(body, is_trusted) => {
                 let frame = ready!(Pin::new(body).poll_frame(context));
                 Poll::Ready(frame.map(|frame| {
                     let mut frame = frame?;
@@ -193,14 +197,14 @@ impl http_body::Body for Body {
                     Ok(frame)
                 }))
             }
-            Form::Ruled(ruled) => {
-                let frame = ready!(Pin::new(&mut ruled.body).poll_frame(context));
-                Poll::Ready(frame.map(|frame| ruled.check(frame?)))
+            Kind::WithRules(with_rules) => {
+                let frame = ready!(Pin::new(&mut with_rules.body).poll_frame(context));
+                Poll::Ready(frame.map(|frame| with_rules.check(frame?)))
             }
-            Form::Stream(body) => Pin::new(body).poll_frame(context),
-            Form::Followed(body, tracker) => {
+            Kind::Stream(body) => Pin::new(body).poll_frame(context),
+            Kind::Tracked(body, tracker) => {
                 let polled = Pin::new(&mut **body).poll_frame(context);
-                tracker.sent_more(polled.is_ready());
+                tracker.record_upload_progress(polled.is_ready());
                 polled
             }
         }
@@ -208,23 +212,23 @@ impl http_body::Body for Body {
 
     fn is_end_stream(&self) -> bool {
         match &self.0 {
-            Form::Empty => true,
-            Form::Whole(_) => false,
-            Form::Wire(body) | Form::Client(body, _) => body.is_end_stream(),
-            Form::Ruled(ruled) => ruled.body.is_end_stream(),
-            Form::Stream(body) => body.is_end_stream(),
-            Form::Followed(body, _) => body.is_end_stream(),
+            Kind::Empty => true,
+            Kind::Whole(_) => false,
+            Kind::Wire(body) | Kind::Client(body, _) => body.is_end_stream(),
+            Kind::WithRules(with_rules) => with_rules.body.is_end_stream(),
+            Kind::Stream(body) => body.is_end_stream(),
+            Kind::Tracked(body, _) => body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
-            Form::Empty => SizeHint::with_exact(0),
-            Form::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Form::Wire(body) | Form::Client(body, _) => body.size_hint(),
-            Form::Ruled(ruled) => ruled.body.size_hint(),
-            Form::Stream(body) => body.size_hint(),
-            Form::Followed(body, _) => body.size_hint(),
+            Kind::Empty => SizeHint::with_exact(0),
+            Kind::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Kind::Wire(body) | Kind::Client(body, _) => body.size_hint(),
+            Kind::WithRules(with_rules) => with_rules.body.size_hint(),
+            Kind::Stream(body) => body.size_hint(),
+            Kind::Tracked(body, _) => body.size_hint(),
         }
     }
 }

@@ -11,13 +11,13 @@ use std::ops::Range;
 const CHUNK_LINE_BYTES_MAX: usize = 256;
 
 /// Maximum bytes of a request line that are kept to report a rejection.
-const TOLD_BYTES_MAX: usize = 256;
+const REPORTED_BYTES_MAX: usize = 256;
 
 /// Validates the bytes that a client sends on one connection.
 #[derive(Debug)]
 pub struct Framing {
-    bounds: HeadLimits,
-    place: FramingState,
+    limits: HeadLimits,
+    state: FramingState,
     /// An incomplete line.
     partial: Vec<u8>,
     head: Head,
@@ -27,7 +27,7 @@ pub struct Framing {
     body_of: u64,
     /// The beginning of the last request line.
     line: Vec<u8>,
-    odd: RawTarget,
+    raw_targets: RawTarget,
     /// Nothing is read until it is known whether the following bytes are HTTP.
     is_paused: bool,
 }
@@ -45,16 +45,16 @@ pub struct RawTarget {
 }
 
 /// The placeholder for a target byte that hyper rejects.
-const STAND_IN: u8 = b'!';
+const PLACEHOLDER: u8 = b'!';
 
 /// Whether hyper rejects this byte in a target, always or in some contexts.
-fn is_odd(byte: u8) -> bool {
+fn is_rejected_by_hyper(byte: u8) -> bool {
     matches!(byte, b'"' | b'<' | b'>' | b'`' | 0x80..)
 }
 
 /// Replaces the bytes that hyper rejects with placeholders.
-pub fn put_stand_ins(line: &mut [u8]) {
-    line.iter_mut().filter(|byte| is_odd(**byte)).for_each(|byte| *byte = STAND_IN);
+pub fn insert_placeholders(line: &mut [u8]) {
+    line.iter_mut().filter(|byte| is_rejected_by_hyper(**byte)).for_each(|byte| *byte = PLACEHOLDER);
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -161,16 +161,16 @@ struct Head {
 }
 
 impl Framing {
-    pub fn new(bounds: HeadLimits) -> Framing {
+    pub fn new(limits: HeadLimits) -> Framing {
         Framing {
-            bounds,
-            place: FramingState::Head,
+            limits,
+            state: FramingState::Head,
             partial: Vec::new(),
             head: Head::default(),
             heads: 0,
             body_of: 0,
             line: Vec::new(),
-            odd: RawTarget::default(),
+            raw_targets: RawTarget::default(),
             is_paused: false,
         }
     }
@@ -182,7 +182,7 @@ impl Framing {
 
     /// The parts of the last input that must not reach hyper unchanged.
     pub fn odd(&mut self) -> &mut RawTarget {
-        &mut self.odd
+        &mut self.raw_targets
     }
 
     /// The beginning of the last request line.
@@ -191,19 +191,19 @@ impl Framing {
     }
 
     /// Releases the buffers that only the last request needed.
-    pub fn rest(&mut self) {
+    pub fn release_buffers(&mut self) {
         self.partial = Vec::new();
         self.line = Vec::new();
-        self.odd = RawTarget::default();
+        self.raw_targets = RawTarget::default();
     }
 
     /// Whether a head is partially received.
     pub fn is_in_head(&self) -> bool {
-        self.place == FramingState::Head && self.head.bytes > 0
+        self.state == FramingState::Head && self.head.bytes > 0
     }
 
     pub fn is_in_body(&self) -> bool {
-        self.place != FramingState::Head
+        self.state != FramingState::Head
     }
 
     /// Whether an upgrade request is pending. The following bytes are HTTP only if the upgrade is declined.
@@ -220,30 +220,34 @@ impl Framing {
     /// violation, the connection is unusable.
     pub fn feed(&mut self, mut bytes: &[u8]) -> Result<usize, Violation> {
         let fed = bytes.len();
-        self.odd.fed = fed;
+        self.raw_targets.fed = fed;
+
         while !bytes.is_empty() && !self.is_paused {
-            if self.place != FramingState::Head {
+            if self.state != FramingState::Head {
                 self.body_of = self.heads;
             }
-            match self.place {
-                FramingState::Sized(left) => {
-                    let left = skip(&mut bytes, left);
-                    self.place = if left == 0 { FramingState::Head } else { FramingState::Sized(left) };
+
+            match self.state {
+                FramingState::Sized(remaining) => {
+                    let remaining = skip(&mut bytes, remaining);
+                    self.state = if remaining == 0 { FramingState::Head } else { FramingState::Sized(remaining) };
                 }
-                FramingState::ChunkData(left) => {
-                    let left = skip(&mut bytes, left);
-                    self.place = if left == 0 { FramingState::ChunkEnd } else { FramingState::ChunkData(left) };
+                FramingState::ChunkData(remaining) => {
+                    let remaining = skip(&mut bytes, remaining);
+                    self.state =
+                        if remaining == 0 { FramingState::ChunkEnd } else { FramingState::ChunkData(remaining) };
                 }
                 FramingState::Head | FramingState::ChunkSize | FramingState::ChunkEnd | FramingState::Trailers => {
-                    self.line(&mut bytes)?
+                    self.read_line(&mut bytes)?
                 }
             }
         }
+
         Ok(fed - bytes.len())
     }
 
     /// Takes bytes to the end of a line, or all of them if it does not end here.
-    fn line(&mut self, bytes: &mut &[u8]) -> Result<(), Violation> {
+    fn read_line(&mut self, bytes: &mut &[u8]) -> Result<(), Violation> {
         let rest = *bytes;
         // A CR at the end of the previous input is checked against the first byte of this one.
         let resumed = self.partial.last() == Some(&b'\r');
@@ -255,26 +259,29 @@ impl Framing {
             Some(_) => return Err(Violation::LineEnd),
             None => rest.len(),
         };
+
         let Some(&ending) = rest.get(line_feed) else {
-            self.count(rest.len())?;
-            self.note_odd(rest, rest.len());
+            self.count_bytes(rest.len())?;
+            self.record_raw_range(rest, rest.len());
             self.partial.extend_from_slice(rest);
             *bytes = &[];
-            return self.begun();
+            return self.check_partial_line();
         };
+
         if ending != b'\n' {
             return Err(Violation::LineEnd);
         }
-        let (taken, left) = rest.split_at(line_feed + 1);
-        *bytes = left;
-        self.count(taken.len())?;
-        self.note_odd(taken, rest.len());
+
+        let (taken, remaining) = rest.split_at(line_feed + 1);
+        *bytes = remaining;
+        self.count_bytes(taken.len())?;
+        self.record_raw_range(taken, rest.len());
         if self.partial.is_empty() {
-            self.ended(&taken[..taken.len() - 2])
+            self.process_line(&taken[..taken.len() - 2])
         } else {
             let mut whole = std::mem::take(&mut self.partial);
             whole.extend_from_slice(taken);
-            let result = self.ended(&whole[..whole.len() - 2]);
+            let result = self.process_line(&whole[..whole.len() - 2]);
             // The capacity is kept for the next split line.
             whole.clear();
             self.partial = whole;
@@ -282,22 +289,25 @@ impl Framing {
         }
     }
 
-    /// Records a part of a request line with bytes that hyper rejects; `left` is the input that remained before it.
-    fn note_odd(&mut self, piece: &[u8], left: usize) {
-        if self.place == FramingState::Head && self.head.lines == 0 && piece.iter().any(|byte| is_odd(*byte)) {
-            let start = self.odd.fed - left;
-            self.odd.places.push(start..start + piece.len());
+    /// Records a part of a request line with bytes that hyper rejects; `remaining` is the input that remained before it.
+    fn record_raw_range(&mut self, piece: &[u8], remaining: usize) {
+        if self.state == FramingState::Head
+            && self.head.lines == 0
+            && piece.iter().any(|byte| is_rejected_by_hyper(*byte))
+        {
+            let start = self.raw_targets.fed - remaining;
+            self.raw_targets.places.push(start..start + piece.len());
         }
     }
 
     /// Bounds a head, the trailers, or the line of a chunk's size.
-    fn count(&mut self, bytes: usize) -> Result<(), Violation> {
+    fn count_bytes(&mut self, bytes: usize) -> Result<(), Violation> {
         self.head.bytes += bytes;
-        match self.place {
+        match self.state {
             FramingState::ChunkSize | FramingState::ChunkEnd if self.head.bytes > CHUNK_LINE_BYTES_MAX => {
                 Err(Violation::Chunk)
             }
-            FramingState::Head | FramingState::Trailers if self.head.bytes > self.bounds.head_bytes_max => {
+            FramingState::Head | FramingState::Trailers if self.head.bytes > self.limits.head_bytes_max => {
                 Err(Violation::HeadTooLarge)
             }
             _ => Ok(()),
@@ -306,19 +316,22 @@ impl Framing {
 
     /// Checks whether an incomplete line of a head can still become valid. hyper does not wait for the line end either,
     /// and its rejections have no error page or log entry. A TLS client sends no line at all.
-    fn begun(&mut self) -> Result<(), Violation> {
+    fn check_partial_line(&mut self) -> Result<(), Violation> {
         // Only LF can follow a CR.
         let (line, has_ended) = match self.partial.strip_suffix(b"\r") {
             Some(line) => (line, true),
             None => (self.partial.as_slice(), false),
         };
-        match self.place {
+
+        match self.state {
             FramingState::Head if line.is_empty() => Ok(()),
-            FramingState::Head if self.head.lines == 0 => request_line_begun(line, has_ended).inspect_err(|_| {
-                self.line.clear();
-                self.line.extend_from_slice(&line[..line.len().min(TOLD_BYTES_MAX)]);
-            }),
-            FramingState::Head => field_begun(line, has_ended),
+            FramingState::Head if self.head.lines == 0 => {
+                validate_partial_request_line(line, has_ended).inspect_err(|_| {
+                    self.line.clear();
+                    self.line.extend_from_slice(&line[..line.len().min(REPORTED_BYTES_MAX)]);
+                })
+            }
+            FramingState::Head => validate_field(line, has_ended),
             FramingState::Sized(_)
             | FramingState::ChunkData(_)
             | FramingState::ChunkSize
@@ -327,9 +340,9 @@ impl Framing {
         }
     }
 
-    /// A whole line, without its CR LF.
-    fn ended(&mut self, line: &[u8]) -> Result<(), Violation> {
-        match self.place {
+    /// Processes a complete line, given without its CR LF.
+    fn process_line(&mut self, line: &[u8]) -> Result<(), Violation> {
+        match self.state {
             FramingState::Head if line.is_empty() && self.head.lines == 0 => {
                 // An empty line before a request is allowed and means nothing.
                 self.head.bytes = 0;
@@ -337,19 +350,19 @@ impl Framing {
             FramingState::Head if line.is_empty() => {
                 let head = std::mem::take(&mut self.head);
                 self.heads += 1;
-                self.place = match (head.chunked, head.length) {
+                self.state = match (head.chunked, head.length) {
                     (true, Some(_)) => return Err(Violation::LengthAndEncoding),
                     (true, None) if head.is_http_10 => return Err(Violation::EncodingTooEarly),
                     (true, None) => FramingState::ChunkSize,
                     (false, Some(0) | None) => FramingState::Head,
                     (false, Some(length)) => FramingState::Sized(length),
                 };
-                self.is_paused = head.upgrades && !head.is_http_10 && self.place == FramingState::Head;
+                self.is_paused = head.upgrades && !head.is_http_10 && self.state == FramingState::Head;
             }
             FramingState::Head => self.head_line(line)?,
             FramingState::ChunkSize => {
                 self.head = Head::default();
-                self.place = match chunk_size(line)? {
+                self.state = match chunk_size(line)? {
                     0 => FramingState::Trailers,
                     size => FramingState::ChunkData(size),
                 };
@@ -359,13 +372,13 @@ impl Framing {
                     return Err(Violation::Chunk);
                 }
                 self.head = Head::default();
-                self.place = FramingState::ChunkSize;
+                self.state = FramingState::ChunkSize;
             }
             FramingState::Trailers if line.is_empty() => {
                 self.head = Head::default();
-                self.place = FramingState::Head;
+                self.state = FramingState::Head;
             }
-            FramingState::Trailers => self.field(line)?,
+            FramingState::Trailers => self.check_field(line)?,
             FramingState::Sized(_) | FramingState::ChunkData(_) => unreachable!("a body has no lines"),
         }
         Ok(())
@@ -374,9 +387,10 @@ impl Framing {
     fn head_line(&mut self, line: &[u8]) -> Result<(), Violation> {
         if self.head.lines == 0 {
             self.head.lines = 1;
-            return self.request(line);
+            return self.check_request_line(line);
         }
-        self.field(line)?;
+
+        self.check_field(line)?;
         match line[0] | 0x20 {
             b'c' => {
                 if let Some(value) = value_of(line, b"content-length") {
@@ -401,46 +415,51 @@ impl Framing {
     }
 
     /// Validates a request line completely, because hyper's own error responses have no explanation and are not logged.
-    fn request(&mut self, line: &[u8]) -> Result<(), Violation> {
+    fn check_request_line(&mut self, line: &[u8]) -> Result<(), Violation> {
         self.line.clear();
-        self.line.extend_from_slice(&line[..line.len().min(TOLD_BYTES_MAX)]);
+        self.line.extend_from_slice(&line[..line.len().min(REPORTED_BYTES_MAX)]);
+
         let method = line.iter().take_while(|byte| is_token(**byte)).count();
         let (target, version) = match (line.get(method), line.iter().rposition(|byte| *byte == b' ')) {
             (Some(b' '), Some(end)) if method > 0 && end > method + 1 => (&line[method + 1..end], &line[end + 1..]),
             _ => return Err(Violation::RequestLine),
         };
+
         if target.iter().fold(false, |found, byte| found | (*byte <= b' ' || *byte == 0x7f)) {
             return Err(Violation::RequestLine);
         }
+
         match version {
             b"HTTP/1.1" => {}
             b"HTTP/1.0" => self.head.is_http_10 = true,
             other if other.starts_with(b"HTTP/") => return Err(Violation::Version),
             _ => return Err(Violation::RequestLine),
         }
-        let is_odd = target.iter().fold(false, |found, byte| found | is_odd(*byte));
+
+        let has_raw_bytes = target.iter().fold(false, |found, byte| found | is_rejected_by_hyper(*byte));
         if target[0] != b'/' {
-            let mut shown = target.to_vec();
-            put_stand_ins(&mut shown);
-            http::Uri::try_from(shown.as_slice()).map_err(|_| Violation::Target)?;
+            let mut sanitized = target.to_vec();
+            insert_placeholders(&mut sanitized);
+            http::Uri::try_from(sanitized.as_slice()).map_err(|_| Violation::Target)?;
         }
-        if is_odd {
-            self.odd.targets.push((self.heads + 1, target.to_vec()));
+
+        if has_raw_bytes {
+            self.raw_targets.targets.push((self.heads + 1, target.to_vec()));
         }
         Ok(())
     }
 
-    fn field(&mut self, line: &[u8]) -> Result<(), Violation> {
+    fn check_field(&mut self, line: &[u8]) -> Result<(), Violation> {
         self.head.lines += 1;
-        if self.head.lines > self.bounds.fields_max + 1 {
+        if self.head.lines > self.limits.fields_max + 1 {
             return Err(Violation::TooManyFields);
         }
-        field_begun(line, true)
+        validate_field(line, true)
     }
 }
 
 /// Validates a partially received header line.
-fn field_begun(line: &[u8], has_ended: bool) -> Result<(), Violation> {
+fn validate_field(line: &[u8], has_ended: bool) -> Result<(), Violation> {
     if matches!(line[0], b' ' | b'\t') {
         return Err(Violation::Folded);
     }
@@ -454,20 +473,23 @@ fn field_begun(line: &[u8], has_ended: bool) -> Result<(), Violation> {
 }
 
 /// Validates a partially received request line.
-fn request_line_begun(line: &[u8], has_ended: bool) -> Result<(), Violation> {
+fn validate_partial_request_line(line: &[u8], has_ended: bool) -> Result<(), Violation> {
     let method = line.iter().take_while(|byte| is_token(**byte)).count();
     let unfinished = if has_ended { Err(Violation::RequestLine) } else { Ok(()) };
     let Some(after) = line.get(method + 1..) else {
         return if method > 0 && method == line.len() { unfinished } else { Err(Violation::RequestLine) };
     };
+
     let (target, version) = match memchr::memchr(b' ', after) {
         Some(end) => (&after[..end], Some(&after[end + 1..])),
         None => (after, None),
     };
+
     let is_broken = target.iter().fold(false, |found, byte| found | (*byte < b' ' || *byte == 0x7f));
     if method == 0 || line[method] != b' ' || is_broken || target.is_empty() && version.is_some() {
         return Err(Violation::RequestLine);
     }
+
     match version {
         None => unfinished,
         Some(version) => {
@@ -485,19 +507,23 @@ fn request_line_begun(line: &[u8], has_ended: bool) -> Result<(), Violation> {
 fn has_control(bytes: &[u8]) -> bool {
     const ONES: u64 = u64::MAX / 255;
     const HIGH: u64 = ONES * 0x80;
-    let is_control = |byte: &u8| (*byte < b' ' && *byte != b'\t') || *byte == 0x7f;
     let Some(last) = bytes.last_chunk::<8>() else { return bytes.iter().any(is_control) };
     // Checks eight bytes at a time; the last eight overlap the previous ones. Bytes below a space borrow from their
     // highest bit, and 0x7f bytes are zero after the XOR.
-    let found = |eight: &[u8; 8]| {
+    let control_bits = |eight: &[u8; 8]| {
         let word = u64::from_le_bytes(*eight);
         let deleted = word ^ (ONES * 0x7f);
         (word.wrapping_sub(ONES * 0x20) & !word & HIGH) | (deleted.wrapping_sub(ONES) & !deleted & HIGH)
     };
+
     let (chunks, _) = bytes.as_chunks::<8>();
-    let found = chunks.iter().fold(found(last), |all, eight| all | found(eight));
-    // A tab, most likely.
+    let found = chunks.iter().fold(control_bits(last), |all, eight| all | control_bits(eight));
+    // The match is most likely a tab, which is allowed, so the bytes are checked individually.
     found != 0 && bytes.iter().any(is_control)
+}
+
+fn is_control(byte: &u8) -> bool {
+    (*byte < b' ' && *byte != b'\t') || *byte == 0x7f
 }
 
 /// Whether a byte may be in a method or in the name of a field (RFC 9110, section 5.6.2).
@@ -505,24 +531,28 @@ fn is_token(byte: u8) -> bool {
     static TOKEN: [bool; 256] = {
         let mut table = [false; 256];
         let mut byte = 0;
+
         while byte < 256 {
             table[byte] = (byte as u8).is_ascii_alphanumeric();
             byte += 1;
         }
+
         let mut marks: &[u8] = b"!#$%&'*+-.^_`|~";
+
         while let [mark, rest @ ..] = marks {
             table[*mark as usize] = true;
             marks = rest;
         }
         table
     };
+
     TOKEN[usize::from(byte)]
 }
 
-fn skip(bytes: &mut &[u8], left: u64) -> u64 {
-    let here = usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len());
-    *bytes = &bytes[here..];
-    left - here as u64
+fn skip(bytes: &mut &[u8], remaining: u64) -> u64 {
+    let count = usize::try_from(remaining).unwrap_or(usize::MAX).min(bytes.len());
+    *bytes = &bytes[count..];
+    remaining - count as u64
 }
 
 /// The value of a field if it has this name, given in lower case. A name followed by a space does not match: hyper
@@ -557,10 +587,10 @@ mod tests {
 
     use super::*;
 
-    const BOUNDS: HeadLimits = HeadLimits { head_bytes_max: 256, fields_max: 4 };
+    const LIMITS: HeadLimits = HeadLimits { head_bytes_max: 256, fields_max: 4 };
 
     fn feed(text: &str) -> Result<Framing, Violation> {
-        let mut framing = Framing::new(BOUNDS);
+        let mut framing = Framing::new(LIMITS);
         framing.feed(text.as_bytes()).map(|_| framing)
     }
 
@@ -578,9 +608,10 @@ mod tests {
     }
 
     #[test]
-    fn what_can_be_read_in_two_ways_is_refused() {
+    fn ambiguous_framing_is_rejected() {
         use Violation::*;
         let head = "POST / HTTP/1.1\r\nHost: a\r\n";
+
         for (rest, expected) in [
             ("Content-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n", LengthAndEncoding),
             ("Transfer-Encoding: chunked\r\nContent-Length: 3\r\n\r\n", LengthAndEncoding),
@@ -610,12 +641,13 @@ mod tests {
         ] {
             assert_eq!(feed(&format!("{head}{rest}")).err(), Some(expected), "{rest:?}");
         }
+
         assert_eq!(feed(&format!("GET /{} HTTP/1.1\r\n", "a".repeat(256))).err(), Some(HeadTooLarge));
         assert_eq!(feed(&"a".repeat(257)).err(), Some(HeadTooLarge));
     }
 
     #[test]
-    fn a_head_that_the_library_would_refuse_is_refused_here() {
+    fn a_head_that_hyper_would_reject_is_rejected_first() {
         use Violation::*;
         for (head, expected) in [
             ("GET  / HTTP/1.1\r\n", RequestLine),
@@ -644,6 +676,7 @@ mod tests {
         ] {
             assert_eq!(feed(head).err(), Some(expected), "{head:?}");
         }
+
         for head in ["GET foo HTTP/1.1\r\n", "OPTIONS * HTTP/1.1\r\n", "GET http://a/\"x\" HTTP/1.0\r\nA:\t\u{e4}\r\n"]
         {
             assert!(feed(head).is_ok(), "{head}");
@@ -651,9 +684,9 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_cannot_become_one_is_refused_before_it_ends() {
+    fn an_invalid_partial_line_is_rejected_before_it_ends() {
         use Violation::*;
-        for (begun, expected) in [
+        for (partial, expected) in [
             ("\u{16}\u{3}\u{1}\u{2}\0\u{1}", RequestLine),
             ("GET\r", RequestLine),
             ("GET /\0", RequestLine),
@@ -665,11 +698,13 @@ mod tests {
             ("GET / HTTP/1.1\r\nA: \0", FieldValue),
             ("GET / HTTP/1.1\r\n A", Folded),
         ] {
-            assert_eq!(feed(begun).err(), Some(expected), "{begun:?}");
+            assert_eq!(feed(partial).err(), Some(expected), "{partial:?}");
         }
-        for begun in ["\r", "G", "GET ", "GET /", "GET / HTTP/1.", "GET / HTTP/1.0\r", "GET / HTTP/1.1\r\nA", "\r\nGET"]
+
+        for partial in
+            ["\r", "G", "GET ", "GET /", "GET / HTTP/1.", "GET / HTTP/1.0\r", "GET / HTTP/1.1\r\nA", "\r\nGET"]
         {
-            assert!(feed(begun).is_ok(), "{begun:?}");
+            assert!(feed(partial).is_ok(), "{partial:?}");
         }
     }
 
@@ -677,43 +712,46 @@ mod tests {
     fn a_target_that_should_have_been_escaped_is_kept_as_it_is() {
         let text = b"GET /a HTTP/1.1\r\n\r\nGET /\"<\xff>`{|}^?\"b\" HTTP/1.1\r\nA: \"\r\n\r\n";
         for size in 1..text.len() {
-            let mut framing = Framing::new(BOUNDS);
-            let (mut shown, mut targets) = (Vec::new(), Vec::new());
+            let mut framing = Framing::new(LIMITS);
+            let mut sanitized = Vec::new();
+            let mut targets = Vec::new();
+
             for piece in text.chunks(size) {
                 framing.feed(piece).expect("fine");
                 let mut piece = piece.to_vec();
-                for place in framing.odd().places.drain(..) {
-                    put_stand_ins(&mut piece[place]);
+                for range in framing.odd().places.drain(..) {
+                    insert_placeholders(&mut piece[range]);
                 }
                 targets.append(&mut framing.odd().targets);
-                shown.extend(piece);
+                sanitized.extend(piece);
             }
+
             let expected = "GET /a HTTP/1.1\r\n\r\nGET /!!!!!{|}^?!b! HTTP/1.1\r\nA: \"\r\n\r\n";
-            assert_eq!(String::from_utf8_lossy(&shown), expected, "in pieces of {size}");
+            assert_eq!(String::from_utf8_lossy(&sanitized), expected, "in pieces of {size}");
             assert_eq!(targets, [(2, b"/\"<\xff>`{|}^?\"b\"".to_vec())]);
             assert_eq!(framing.arrived(), (2, 0));
         }
     }
 
     #[test]
-    fn a_body_that_looks_like_a_request_is_a_body() {
+    fn a_body_that_resembles_a_request_is_not_parsed() {
         let framing =
             feed("POST / HTTP/1.1\r\nContent-Length: 20\r\n\r\nGET / HTTP/1.1\nX\n\n\n\nGET /").expect("fine");
         assert!(framing.is_in_head());
     }
 
     #[test]
-    fn it_knows_where_it_is() {
-        let place = |text: &str| feed(text).map(|f| (f.is_in_head(), f.is_in_body())).expect("fine");
-        assert_eq!(place(""), (false, false));
-        assert_eq!(place("\r\n"), (false, false));
-        assert_eq!(place("G"), (true, false));
-        assert_eq!(place("GET / HTTP/1.1\r\n\r\n"), (false, false));
-        assert_eq!(place("GET / HTTP/1.1\r\nContent-Length: 2\r\n\r\na"), (false, true));
-        assert_eq!(place("GET / HTTP/1.1\r\nContent-Length: 2\r\n\r\nab"), (false, false));
+    fn the_state_shows_whether_a_head_or_a_body_is_in_progress() {
+        let state = |text: &str| feed(text).map(|f| (f.is_in_head(), f.is_in_body())).expect("fine");
+        assert_eq!(state(""), (false, false));
+        assert_eq!(state("\r\n"), (false, false));
+        assert_eq!(state("G"), (true, false));
+        assert_eq!(state("GET / HTTP/1.1\r\n\r\n"), (false, false));
+        assert_eq!(state("GET / HTTP/1.1\r\nContent-Length: 2\r\n\r\na"), (false, true));
+        assert_eq!(state("GET / HTTP/1.1\r\nContent-Length: 2\r\n\r\nab"), (false, false));
         let chunks = "GET / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2;x=y\r\nab\r\n0\r\nT: x\r\n";
-        assert_eq!(place(chunks), (false, true));
-        assert_eq!(place(&format!("{chunks}\r\n")), (false, false));
+        assert_eq!(state(chunks), (false, true));
+        assert_eq!(state(&format!("{chunks}\r\n")), (false, false));
     }
 
     fn request() -> impl Strategy<Value = Vec<u8>> {
@@ -722,6 +760,7 @@ mod tests {
             [format!("POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", body.len()).into_bytes(), body]
                 .concat()
         });
+
         let chunked = proptest::collection::vec(body, 0..4).prop_map(|chunks| {
             let mut all = b"POST /x HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();
             for chunk in chunks.iter().filter(|chunk| !chunk.is_empty()) {
@@ -732,15 +771,16 @@ mod tests {
             all.extend_from_slice(b"0\r\nT: 1\r\n\r\n");
             all
         });
+
         prop_oneof![Just(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".to_vec()), sized, chunked]
     }
 
     proptest! {
         #[test]
-        fn requests_end_at_their_ends_however_the_network_cuts_them(
+        fn request_boundaries_are_found_however_the_input_is_split(
             requests in proptest::collection::vec(request(), 1..6), size in 1_usize..60,
         ) {
-            let mut framing = Framing::new(BOUNDS);
+            let mut framing = Framing::new(LIMITS);
             for piece in requests.concat().chunks(size) {
                 prop_assert_eq!(framing.feed(piece), Ok(piece.len()));
             }
@@ -748,7 +788,7 @@ mod tests {
         }
 
         #[test]
-        fn the_library_takes_what_passes(
+        fn hyper_accepts_all_validated_input(
             line in proptest::collection::vec(proptest::sample::select(vec![
                 "GET", " ", " ", "/", "/a", "\"", "<", "\u{e4}", "\u{1}", "?", "#", "http://", "a", ":", "*", "%", "\\", "[", "@",
                 " HTTP/1.1", " HTTP/1.1", " HTTP/1.0",
@@ -757,40 +797,41 @@ mod tests {
         ) {
             let text = format!("{}\r\nHost: a\r\n{}\r\n\r\n", line.concat(), field.concat());
             for cut in 0..text.len() {
-                let mut framing = Framing::new(BOUNDS);
-                let mut shown = text.as_bytes()[..cut].to_vec();
-                if framing.feed(&shown).is_err() {
+                let mut framing = Framing::new(LIMITS);
+                let mut sanitized = text.as_bytes()[..cut].to_vec();
+                if framing.feed(&sanitized).is_err() {
                     break;
                 }
-                for place in framing.odd().places.drain(..) {
-                    put_stand_ins(&mut shown[place]);
+                for range in framing.odd().places.drain(..) {
+                    insert_placeholders(&mut sanitized[range]);
                 }
                 let mut fields = [httparse::EMPTY_HEADER; 4];
-                prop_assert!(httparse::Request::new(&mut fields).parse(&shown).is_ok(), "{:?}", &text[..cut]);
+                prop_assert!(httparse::Request::new(&mut fields).parse(&sanitized).is_ok(), "{:?}", &text[..cut]);
             }
-            let mut framing = Framing::new(BOUNDS);
+
+            let mut framing = Framing::new(LIMITS);
             if framing.feed(text.as_bytes()).is_ok() && framing.arrived().0 == 1 {
-                let mut shown = text.into_bytes();
-                for place in framing.odd().places.drain(..) {
-                    put_stand_ins(&mut shown[place]);
+                let mut sanitized = text.into_bytes();
+                for range in framing.odd().places.drain(..) {
+                    insert_placeholders(&mut sanitized[range]);
                 }
                 let mut fields = [httparse::EMPTY_HEADER; 4];
                 let mut request = httparse::Request::new(&mut fields);
-                prop_assert!(request.parse(&shown).is_ok_and(|parsed| parsed.is_complete()));
+                prop_assert!(request.parse(&sanitized).is_ok_and(|parsed| parsed.is_complete()));
                 prop_assert!(http::Uri::try_from(request.path.unwrap_or_default()).is_ok());
                 prop_assert!(http::Method::from_bytes(request.method.unwrap_or_default().as_bytes()).is_ok());
             }
         }
 
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
             let head = b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n";
-            let _ = Framing::new(BOUNDS).feed(&bytes);
-            let _ = Framing::new(BOUNDS).feed(&[head.as_slice(), &bytes].concat());
+            let _ = Framing::new(LIMITS).feed(&bytes);
+            let _ = Framing::new(LIMITS).feed(&[head.as_slice(), &bytes].concat());
         }
 
         #[test]
-        fn how_bytes_are_cut_changes_no_verdict(
+        fn splitting_the_input_does_not_change_the_result(
             bytes in proptest::collection::vec(prop_oneof![
                 Just(b"GET / HTTP/1.1\r\n".to_vec()), Just(b"\r".to_vec()), Just(b"\n".to_vec()),
                 Just(b"\r\n".to_vec()), Just(b"Content-Length: 3\r\n".to_vec()), Just(b" ".to_vec()), Just(b"Upgrade: x\r\n".to_vec()),
@@ -799,8 +840,8 @@ mod tests {
             size in 1_usize..8,
         ) {
             let bytes = bytes.concat();
-            let mut whole = Framing::new(BOUNDS);
-            let mut cut = Framing::new(BOUNDS);
+            let mut whole = Framing::new(LIMITS);
+            let mut cut = Framing::new(LIMITS);
             let at_once = whole.feed(&bytes).map(drop);
             let in_pieces = bytes.chunks(size).try_for_each(|piece| cut.feed(piece).map(drop));
             // Which of several violations is seen first may differ.

@@ -106,6 +106,7 @@ fn timeout(value: &[u8]) -> Option<Duration> {
     if digits.is_empty() || digits.len() > TIMEOUT_DIGITS_MAX || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
+
     let count: u64 = str::from_utf8(digits).ok()?.parse().ok()?;
     Some(match unit {
         b'H' => Duration::from_secs(count * 3600),
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_out_is_read_in_any_unit() {
+    fn a_timeout_is_parsed_in_every_unit() {
         let read =
             |text| call(&[("content-type", "application/grpc"), ("grpc-timeout", text)]).expect("it is a call").timeout;
         assert_eq!(read("2H"), Some(Duration::from_secs(7200)));
@@ -161,6 +162,7 @@ mod tests {
         assert_eq!(read("99999999m"), Some(Duration::from_millis(99_999_999)));
         assert_eq!(read("5u"), Some(Duration::from_micros(5)));
         assert_eq!(read("7n"), Some(Duration::from_nanos(7)));
+
         for text in ["", "S", "1", "1s", "-1S", "+1S", "123456789S", "1 S"] {
             assert_eq!(read(text), None, "{text:?}");
         }
@@ -172,9 +174,9 @@ mod tests {
         let response = call.failed(Code::of(StatusCode::SERVICE_UNAVAILABLE), "100 %, für shop/web\n");
         assert_eq!(response.status(), StatusCode::OK);
         assert!(http_body::Body::is_end_stream(response.body()));
-        let said = |name: &str| response.headers()[name].to_str().expect("ASCII").to_owned();
-        assert_eq!(said("content-type"), "application/grpc+proto");
-        assert_eq!(said("grpc-status"), "14");
-        assert_eq!(said("grpc-message"), "100 %25, f%C3%BCr shop/web%0A");
+        let header_value = |name: &str| response.headers()[name].to_str().expect("ASCII").to_owned();
+        assert_eq!(header_value("content-type"), "application/grpc+proto");
+        assert_eq!(header_value("grpc-status"), "14");
+        assert_eq!(header_value("grpc-message"), "100 %25, f%C3%BCr shop/web%0A");
     }
 }

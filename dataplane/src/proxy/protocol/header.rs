@@ -20,7 +20,7 @@ pub static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 struct Found(u16);
 
 /// Headers that are never forwarded, regardless of the sender.
-static NOT_PASSED: [HeaderName; 8] = [
+static HOP_BY_HOP: [HeaderName; 8] = [
     header::CONNECTION,
     header::TE,
     header::UPGRADE,
@@ -31,10 +31,10 @@ static NOT_PASSED: [HeaderName; 8] = [
     HeaderName::from_static("http2-settings"),
 ];
 
-/// Headers about the client that only a trusted proxy may set, besides those with a prefix in [`CLAIMS_BEGIN`].
+/// Headers about the client that only a trusted proxy may set, besides those with a prefix in [`CLAIM_PREFIXES`].
 const CLAIMS: [&str; 6] =
     ["forwarded", "x-real-ip", "x-client-ip", "x-cluster-client-ip", "true-client-ip", "cf-connecting-ip"];
-const CLAIMS_BEGIN: [&str; 2] = ["x-forwarded-", "x-original-"];
+const CLAIM_PREFIXES: [&str; 2] = ["x-forwarded-", "x-original-"];
 
 impl Found {
     const CONNECTION: Found = Found(1);
@@ -43,7 +43,7 @@ impl Found {
     /// A field whose name is suspect: see [`is_suspect`].
     const SUSPECT: Found = Found(1 << 15);
 
-    /// In the order of [`NOT_PASSED`].
+    /// In the order of [`HOP_BY_HOP`].
     fn of(headers: &HeaderMap) -> Found {
         Found(headers.keys().fold(0, |found, name| found | Found::name(name.as_str()).0))
     }
@@ -78,7 +78,7 @@ impl Found {
     fn remove(self, headers: &mut HeaderMap) {
         let mut left = self.0 & !Found::SUSPECT.0;
         while left != 0 {
-            headers.remove(&NOT_PASSED[left.trailing_zeros() as usize]);
+            headers.remove(&HOP_BY_HOP[left.trailing_zeros() as usize]);
             left &= left - 1;
         }
     }
@@ -115,7 +115,7 @@ pub fn folded(name: &HeaderName) -> Option<HeaderName> {
 
 fn is_claim(folded: &str) -> bool {
     match folded.as_bytes() {
-        [b'x', b'-', b'f' | b'o', ..] => CLAIMS_BEGIN.iter().any(|start| folded.starts_with(start)),
+        [b'x', b'-', b'f' | b'o', ..] => CLAIM_PREFIXES.iter().any(|start| folded.starts_with(start)),
         [b'f' | b'x' | b't' | b'c', ..] => CLAIMS.contains(&folded),
         _ => false,
     }
@@ -123,7 +123,7 @@ fn is_claim(folded: &str) -> bool {
 
 /// Whether a header is reserved for the proxy or is hop-by-hop. A replica might confuse another spelling with it.
 fn is_reserved(folded: &HeaderName) -> bool {
-    *folded == X_REQUEST_ID || *folded == header::CONTENT_LENGTH || NOT_PASSED.contains(folded)
+    *folded == X_REQUEST_ID || *folded == header::CONTENT_LENGTH || HOP_BY_HOP.contains(folded)
 }
 
 /// Whether a field frames a message or is about one hop. No rule of a service's file changes it.
@@ -131,7 +131,7 @@ pub fn is_of_hop(name: &HeaderName) -> bool {
     let folded = folded(name);
     let name = folded.as_ref().unwrap_or(name);
     let framing = [&header::HOST, &header::CONTENT_LENGTH, &header::TRAILER, &header::EXPECT];
-    framing.contains(&name) || NOT_PASSED.contains(name)
+    framing.contains(&name) || HOP_BY_HOP.contains(name)
 }
 
 /// Whether the proxy sets this request header itself.
@@ -143,31 +143,36 @@ pub fn is_ours(name: &HeaderName) -> bool {
 
 /// Removes headers that a client may not set, and headers that a replica could confuse with others in the request.
 fn strip_suspect(headers: &mut HeaderMap, is_trusted: bool) {
-    let mut unfit: Vec<HeaderName> = Vec::new();
+    let mut removed: Vec<HeaderName> = Vec::new();
     // The folded names of headers with other separators, each with its first original name.
     let mut seen: Vec<(HeaderName, &HeaderName)> = Vec::new();
+
     for name in headers.keys().filter(|name| is_suspect(name.as_str())) {
         let Some(folded) = folded(name) else {
             if !is_trusted && is_claim(name.as_str()) {
-                unfit.push(name.clone());
+                removed.push(name.clone());
             }
             continue;
         };
-        let twin = seen.iter().find(|(other, _)| *other == folded).map(|(_, first)| (*first).clone());
+
+        let collision = seen.iter().find(|(other, _)| *other == folded).map(|(_, first)| (*first).clone());
         let is_taken =
             headers.contains_key(&folded) || is_reserved(&folded) || (is_claim(folded.as_str()) && !is_trusted);
-        if is_taken || twin.is_some() {
-            unfit.push(name.clone());
+        if is_taken || collision.is_some() {
+            removed.push(name.clone());
         }
+
         // Both colliding names are removed.
-        unfit.extend(twin);
+        removed.extend(collision);
         // The proxy sets these headers regardless of the received values.
         if [&X_FORWARDED_FOR, &X_FORWARDED_PROTO, &X_FORWARDED_HOST].contains(&&folded) {
-            unfit.push(name.clone());
+            removed.push(name.clone());
         }
+
         seen.push((folded, name));
     }
-    for name in unfit {
+
+    for name in removed {
         headers.remove(name);
     }
 }
@@ -176,8 +181,8 @@ fn strip_suspect(headers: &mut HeaderMap, is_trusted: bool) {
 /// servers merge trailers into the headers.
 pub fn strip_trailers(trailers: &mut HeaderMap, is_trusted: bool) {
     strip_suspect(trailers, is_trusted);
-    let unfit: Vec<HeaderName> = trailers.keys().filter(|name| !may_be_trailer(name)).cloned().collect();
-    for name in unfit {
+    let removed: Vec<HeaderName> = trailers.keys().filter(|name| !may_be_trailer(name)).cloned().collect();
+    for name in removed {
         trailers.remove(name);
     }
 }
@@ -191,6 +196,7 @@ pub fn strip_request(headers: &mut HeaderMap, is_trusted: bool) -> Hop {
     {
         hop.trailers = has_token(te, "trailers");
     }
+
     if found.has(Found::UPGRADE) && headers.get_all(header::CONNECTION).iter().any(|v| has_token(v, "upgrade")) {
         // An upgrade to cleartext HTTP/2 would let further requests bypass the proxy's checks on this connection.
         let mut protocols = headers.get_all(header::UPGRADE).iter();
@@ -199,7 +205,8 @@ pub fn strip_request(headers: &mut HeaderMap, is_trusted: bool) -> Hop {
             _ => None,
         };
     }
-    take_out(headers, found);
+
+    remove_hop_headers(headers, found);
     if found.has(Found::SUSPECT) {
         strip_suspect(headers, is_trusted);
     }
@@ -209,10 +216,10 @@ pub fn strip_request(headers: &mut HeaderMap, is_trusted: bool) -> Hop {
 /// Removes the hop-by-hop headers of a message, including those that `Connection` lists.
 pub fn strip(headers: &mut HeaderMap) {
     let found = Found::of(headers);
-    take_out(headers, found);
+    remove_hop_headers(headers, found);
 }
 
-fn take_out(headers: &mut HeaderMap, found: Found) {
+fn remove_hop_headers(headers: &mut HeaderMap, found: Found) {
     if found.has(Found::CONNECTION) {
         let listed: Vec<HeaderName> = headers
             .get_all(header::CONNECTION)
@@ -230,13 +237,14 @@ fn take_out(headers: &mut HeaderMap, found: Found) {
             headers.remove(name);
         }
     }
+
     found.remove(headers);
 }
 
 /// Whether a field is allowed as a trailer (RFC 9110, section 6.5.1). Fields needed before the body are not.
 pub fn may_be_trailer(name: &HeaderName) -> bool {
     let is_needed_before = [&header::HOST, &header::CONTENT_LENGTH, &header::TRAILER, &X_REQUEST_ID].contains(&name);
-    !is_needed_before && !NOT_PASSED.contains(name)
+    !is_needed_before && !HOP_BY_HOP.contains(name)
 }
 
 fn has_token(value: &HeaderValue, token: &str) -> bool {
@@ -263,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_one_hop_and_listed_ones_end_here() {
+    fn hop_by_hop_and_listed_fields_are_removed() {
         let mut all = headers(&[
             ("connection", "close, X-Private ,content-length, host"),
             ("x-private", "1"),
@@ -285,22 +293,22 @@ mod tests {
     #[test]
     fn every_claim_is_known_by_its_first_bytes() {
         assert!(CLAIMS.iter().all(|name| is_claim(name)));
-        assert!(CLAIMS_BEGIN.iter().all(|start| is_claim(start) && is_claim(&format!("{start}anything"))));
+        assert!(CLAIM_PREFIXES.iter().all(|start| is_claim(start) && is_claim(&format!("{start}anything"))));
         assert!(
             !["x-f", "x-forwarded", "x-original", "x-client", "true", "accept", "f", "x"].into_iter().any(is_claim)
         );
     }
 
     #[test]
-    fn each_field_that_is_not_passed_is_found_at_its_place() {
-        for (index, name) in NOT_PASSED.iter().enumerate() {
+    fn each_hop_by_hop_field_has_the_bit_of_its_index() {
+        for (index, name) in HOP_BY_HOP.iter().enumerate() {
             assert_eq!(Found::of(&headers(&[(name.as_str(), "x")])), Found(1 << index), "{name}");
         }
         assert_eq!(Found::of(&headers(&[("accept", "x"), ("connectiom", "x")])), Found(0));
     }
 
     #[test]
-    fn what_a_client_says_about_itself_is_dropped_however_it_is_written() {
+    fn client_claims_are_removed_in_every_spelling() {
         let claims = [
             "Forwarded",
             "X-Forwarded-For",
@@ -326,6 +334,7 @@ mod tests {
             "Transfer_Encoding",
             "Proxy_Connection",
         ];
+
         for name in claims {
             for strip in [
                 |all: &mut HeaderMap| drop(strip_request(all, false)),
@@ -336,6 +345,7 @@ mod tests {
                 assert_eq!(names(&all), BTreeSet::from(["accept", "x_api_key"]), "{name}");
             }
         }
+
         for name in
             ["X-Forward", "X-Forwarded", "X-Origin", "X-Realm", "X-Client", "True-Client", "Origin", "X-Requested-With"]
         {
@@ -343,6 +353,7 @@ mod tests {
             strip_request(&mut all, false);
             assert_eq!(all.len(), 1, "{name}");
         }
+
         for name in ["X-Forwarded-Prefix", "Forwarded", "X-Real-IP", "CF-Connecting-IP", "X_Original_Host"] {
             let mut all = headers(&[(name, "1")]);
             strip_request(&mut all, true);
@@ -351,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_fields_that_a_replica_could_take_for_one_the_one_with_underscores_goes() {
+    fn of_two_colliding_names_the_one_with_underscores_is_removed() {
         for (fields, expected) in [
             (&["x-api-key", "x_api_key"][..], &["x-api-key"][..]),
             (&["x-api-key", "x_api-key", "x-api_key"], &["x-api-key"]),
@@ -384,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upgrade_to_http2_is_not_passed_on() {
+    fn an_upgrade_to_http2_is_not_forwarded() {
         let mut websocket = headers(&[("connection", "keep-alive, Upgrade"), ("upgrade", "websocket")]);
         assert!(strip_request(&mut websocket, false).upgrade.is_some());
         let mut h2c =
@@ -401,7 +412,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_connection_lists_ends_here_however_it_is_written(
+        fn fields_listed_in_connection_are_removed_in_every_spelling(
             fields in proptest::collection::vec(token(), 0..8),
             lists in proptest::collection::vec(proptest::collection::vec((token(), "[ \t]{0,2}"), 0..5), 0..3),
         ) {
@@ -411,10 +422,12 @@ mod tests {
             for name in fields.iter().filter(|field| *field != "close" && !has_other_separator(field)).filter_map(|field| field.parse::<HeaderName>().ok()) {
                 all.append(name, HeaderValue::from_static("trailers, websocket"));
             }
+
             for list in &lists {
                 let list: Vec<String> = list.iter().map(|(token, space)| format!("{space}{token}{space}")).collect();
                 all.append(header::CONNECTION, list.join(",").parse().expect("visible ASCII, spaces and tabs"));
             }
+
             let before = all.clone();
             strip_request(&mut all, false);
             let listed: Vec<String> = before.get_all(header::CONNECTION).iter()
@@ -423,7 +436,7 @@ mod tests {
                 .collect();
             for name in before.keys() {
                 let is_needed = *name == header::HOST || *name == header::CONTENT_LENGTH;
-                let ends_here = NOT_PASSED.contains(name) || is_claim(name.as_str()) || listed.iter().any(|token| token == name.as_str());
+                let ends_here = HOP_BY_HOP.contains(name) || is_claim(name.as_str()) || listed.iter().any(|token| token == name.as_str());
                 prop_assert_eq!(all.contains_key(name), is_needed || !ends_here, "{} in {:?}", name, before);
             }
         }

@@ -44,27 +44,28 @@ impl Frames {
 
     pub fn read(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && !self.is_over() {
-            let passed = self.pass(bytes);
-            bytes = &bytes[passed..];
+            let consumed = self.consume(bytes);
+            bytes = &bytes[consumed..];
         }
     }
 
     /// Reads to the end of the current frame, and returns how many of these bytes belong to it.
     pub fn read_rest(&mut self, bytes: &[u8]) -> usize {
-        let mut passed = 0;
-        while passed < bytes.len() && !self.is_between() {
-            passed += self.pass(&bytes[passed..]);
+        let mut consumed = 0;
+        while consumed < bytes.len() && !self.is_between() {
+            consumed += self.consume(&bytes[consumed..]);
         }
-        passed
+        consumed
     }
 
     /// Reads one header byte or the available payload. Returns the number of bytes consumed.
-    fn pass(&mut self, bytes: &[u8]) -> usize {
+    fn consume(&mut self, bytes: &[u8]) -> usize {
         if self.payload > 0 {
-            let passed = usize::try_from(self.payload).unwrap_or(usize::MAX).min(bytes.len());
-            self.payload -= passed as u64;
-            return passed;
+            let consumed = usize::try_from(self.payload).unwrap_or(usize::MAX).min(bytes.len());
+            self.payload -= consumed as u64;
+            return consumed;
         }
+
         self.head[self.filled] = bytes[0];
         self.filled += 1;
         if self.filled >= 2 && self.filled == self.head_length() {
@@ -86,13 +87,16 @@ impl Frames {
     }
 
     fn payload_length(&self) -> u64 {
-        let extended = |bytes: &[u8]| bytes.iter().fold(0, |length, byte| length << 8 | u64::from(*byte));
         match self.head[1] & 0x7f {
-            126 => extended(&self.head[2..4]),
-            127 => extended(&self.head[2..10]),
+            126 => read_big_endian(&self.head[2..4]),
+            127 => read_big_endian(&self.head[2..10]),
             short => u64::from(short),
         }
     }
+}
+
+fn read_big_endian(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0, |length, byte| length << 8 | u64::from(*byte))
 }
 
 /// The Close frame that prompts a client to reconnect.
@@ -130,6 +134,7 @@ mod tests {
                 frame.extend((length as u64).to_be_bytes());
             }
         }
+
         frame.extend([1, 2, 3, 4]);
         // The payload looks like Close frames to a parser that loses the frame boundary.
         frame.resize(frame.len() + length, 0x88);
@@ -138,7 +143,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_close_is_seen_when_it_comes_and_never_before(
+        fn a_close_frame_is_detected_only_when_it_arrives(
             frames in prop::collection::vec((prop::sample::select(vec![0_u8, 1, 2, 9, 10]), 0_usize..70_000), 0..6),
             piece in 1_usize..5_000,
         ) {
@@ -154,7 +159,7 @@ mod tests {
         }
 
         #[test]
-        fn the_end_of_the_frame_under_way_is_found(
+        fn the_end_of_the_current_frame_is_found(
             frames in prop::collection::vec((prop::sample::select(vec![0_u8, 1, 2, 9, 10]), 0_usize..70_000), 1..4),
             cut in any::<prop::sample::Index>(),
         ) {
@@ -170,7 +175,7 @@ mod tests {
         }
 
         #[test]
-        fn our_own_close_frames_are_such(mask in any::<[u8; 4]>()) {
+        fn generated_close_frames_are_well_formed(mask in any::<[u8; 4]>()) {
             for frame in [close_to_client(), close_to_replica(mask).to_vec()] {
                 let mut tracker = Frames::default();
                 tracker.read(&frame);
@@ -179,7 +184,7 @@ mod tests {
         }
 
         #[test]
-        fn nonsense_is_read_without_harm(bytes in prop::collection::vec(any::<u8>(), 0..2_000), piece in 1_usize..64) {
+        fn arbitrary_input_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..2_000), piece in 1_usize..64) {
             let mut tracker = Frames::default();
             bytes.chunks(piece).for_each(|bytes| tracker.read(bytes));
         }

@@ -42,7 +42,9 @@ impl<R: ReplicaHandle, D> BackendEntry<R, D> {
     pub fn new(upstream: &Upstream, backend: &route::Backend, replica: R, data: D) -> Self {
         // A node serves its modules to other nodes over HTTP/1.1.
         let protocol = if upstream.module { Protocol::Http1 } else { backend.protocol };
-        let (revision, target, weight) = (backend.revision, Target::of(backend), backend.weight);
+        let revision = backend.revision;
+        let target = Target::of(backend);
+        let weight = backend.weight;
         BackendEntry { replica, revision, target, protocol, weight, data }
     }
 

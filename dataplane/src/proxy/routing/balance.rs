@@ -4,7 +4,7 @@
 //! During a canary the revision is drawn first, by weight alone, so that load and locality do not change its share.
 //!
 //! A replica that fails several times in a row is ejected for a time that doubles; when all are ejected none is,
-//! since then the fault is more likely ours, and trying beats refusing.
+//! because the cause is then more likely local, and an attempt is better than a refusal.
 
 use std::io;
 use std::time::Duration;
@@ -18,8 +18,8 @@ const EJECTION_MAX: Duration = Duration::from_secs(30);
 
 /// With [`Locality::Preferred`], a local replica is chosen while its load is at most this factor times the load of a
 /// remote one, plus this margin.
-const NEAR_LOAD_FACTOR: u64 = 3;
-const NEAR_LOAD_MORE: u64 = 8;
+const LOCAL_LOAD_FACTOR: u64 = 3;
+const LOCAL_LOAD_MARGIN: u64 = 8;
 
 /// The properties of a replica that affect load balancing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,14 +55,18 @@ where
     let all = (0..count).map(|index| (index, candidate(index)));
     let some_available = all.clone().any(|(_, c)| c.available);
     let usable = all.clone().filter(|(_, c)| c.available || !some_available);
+
     let first = draw(usable.clone(), random[0])?;
     // Outside a canary all weights are 1.
     let is_canary = all.clone().any(|(_, c)| c.weight > 1);
     let peers = usable.filter(|(_, c)| !is_canary || c.revision == first.1.revision);
+
     let (index, _) = match locality {
-        Locality::Ignored => better(first, peers, random[1], |c| c.load),
+        Locality::Ignored => best_of_draws(first, peers, random[1], |c| c.load),
         // Locality does not decide between revisions, or a rollout could not verify a new replica on another node.
-        Locality::BreaksTie => better(first, peers, random[1], |c| (c.load, c.revision != first.1.revision, c.is_far)),
+        Locality::BreaksTie => {
+            best_of_draws(first, peers, random[1], |c| (c.load, c.revision != first.1.revision, c.is_far))
+        }
         Locality::Preferred => local_first(peers, random)?,
     };
     Some(index)
@@ -70,7 +74,7 @@ where
 
 /// Draws a second candidate, and a third if both are busy, all different. Returns the one with the lowest cost; the
 /// earliest wins a tie.
-fn better<Cost: Ord>(
+fn best_of_draws<Cost: Ord>(
     first: (usize, Candidate),
     peers: impl Iterator<Item = (usize, Candidate)> + Clone,
     random: u32,
@@ -96,14 +100,16 @@ fn local_first(
     let random = random.map(|number| number.wrapping_mul(0x9E37_79B9));
     let best = |is_far: bool| {
         let side = peers.clone().filter(move |(_, c)| c.is_far == is_far);
-        Some(better(draw(side.clone(), random[0])?, side, random[1], |c| c.load))
+        Some(best_of_draws(draw(side.clone(), random[0])?, side, random[1], |c| c.load))
     };
+
     match (best(false), best(true)) {
-        (Some(near), Some(far)) => {
-            let is_enough = u64::from(near.1.load) <= NEAR_LOAD_FACTOR * u64::from(far.1.load) + NEAR_LOAD_MORE;
-            Some(if is_enough { near } else { far })
+        (Some(local), Some(remote)) => {
+            let prefers_local =
+                u64::from(local.1.load) <= LOCAL_LOAD_FACTOR * u64::from(remote.1.load) + LOCAL_LOAD_MARGIN;
+            Some(if prefers_local { local } else { remote })
         }
-        (near, far) => near.or(far),
+        (local, remote) => local.or(remote),
     }
 }
 
@@ -139,10 +145,12 @@ impl Health {
         if !self.is_available(now) {
             return false;
         }
+
         self.failures += 1;
         if self.failures < FAILURES_TO_EJECT {
             return false;
         }
+
         let factor = 1_u32 << self.ejections.min(5);
         let span = EJECTION_MIN.saturating_mul(factor).min(EJECTION_MAX);
         self.ejected_until = now + u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
@@ -215,11 +223,11 @@ mod tests {
 
     #[test]
     fn connections_stay_on_this_node_until_its_replicas_have_much_more_load() {
-        let local = |near, far| shares(Locality::Preferred, [near, far])[0];
-        assert_eq!(local(Candidate { load: 8, ..NEAR }, FAR), 10_000);
-        assert_eq!(local(Candidate { load: 9, ..NEAR }, FAR), 0);
-        assert_eq!(local(Candidate { load: 38, ..NEAR }, Candidate { load: 10, ..FAR }), 10_000);
-        assert_eq!(local(Candidate { available: false, ..NEAR }, FAR), 0);
+        let local_share = |local, remote| shares(Locality::Preferred, [local, remote])[0];
+        assert_eq!(local_share(Candidate { load: 8, ..NEAR }, FAR), 10_000);
+        assert_eq!(local_share(Candidate { load: 9, ..NEAR }, FAR), 0);
+        assert_eq!(local_share(Candidate { load: 38, ..NEAR }, Candidate { load: 10, ..FAR }), 10_000);
+        assert_eq!(local_share(Candidate { available: false, ..NEAR }, FAR), 0);
     }
 
     #[test]
@@ -250,7 +258,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_ejected_one_is_chosen_only_when_all_are(all in candidates(), random in any::<[u32; 2]>()) {
+        fn an_ejected_replica_is_chosen_only_when_all_are_ejected(all in candidates(), random in any::<[u32; 2]>()) {
             for locality in LOCALITIES {
                 let chosen = choose(all.len(), |index| all[index], locality, random).expect("there are candidates");
                 prop_assert!(all[chosen].available || all.iter().all(|c| !c.available));
@@ -271,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_the_less_loaded_is_taken() {
+    fn the_less_loaded_of_two_replicas_is_chosen() {
         let loads = [9, 3];
         let candidate = |index: usize| Candidate { load: loads[index], ..NEAR };
         for random in [[0, 0], [0, u32::MAX], [u32::MAX, 0]] {
@@ -280,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_to_choose_from_is_none() {
+    fn no_replica_is_chosen_from_an_empty_list() {
         assert_eq!(choose(0, |_| unreachable!(), Locality::BreaksTie, [0, 0]), None);
     }
 

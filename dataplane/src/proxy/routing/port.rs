@@ -23,6 +23,7 @@ impl Scope {
         let of_others = upstream.rewrites.values().filter_map(|rewrite| rewrite.port_routes.as_ref()).flatten();
         let routes: Vec<&PortRoute> = upstream.edge.port_routes.iter().chain(of_others).collect();
         let mut scopes = BTreeSet::new();
+
         for outer in &routes {
             // Each entry is within itself.
             let within = routes.iter().filter(|inner| {
@@ -31,6 +32,7 @@ impl Scope {
             });
             scopes.extend(within.map(|inner| Scope { domain: outer.domain.clone(), path: inner.path.clone() }));
         }
+
         let mut scopes: Vec<Scope> = scopes.into_iter().collect();
         scopes.sort_by_key(|scope| (scope.domain.is_none(), Reverse(scope.path.len())));
         scopes
@@ -43,7 +45,8 @@ impl Scope {
     /// The entry that applies to replicas of this revision; `None` for the service's own port.
     pub fn route<'a>(&self, upstream: &'a Upstream, revision: Revision) -> Option<&'a PortRoute> {
         let own = upstream.rewrites.get(&revision).and_then(|rewrite| rewrite.port_routes.as_ref());
-        let (host, path) = (self.domain.as_deref(), self.path.as_bytes());
+        let host = self.domain.as_deref();
+        let path = self.path.as_bytes();
         let mut routes = own.unwrap_or(&upstream.edge.port_routes).iter();
         routes.find(|route| is_match(route.domain.as_deref(), &route.path, host, path))
     }

@@ -48,7 +48,9 @@ impl<T> Routes<T> {
                 .map_or(Cow::Borrowed(&*route.path), |path| String::from_utf8_lossy(&path).into_owned().into());
             paths.0.push((path.into(), target));
         }
+
         let hosts = all.exact.values_mut().chain(all.wildcard.values_mut());
+
         for paths in hosts.chain(std::iter::once(&mut all.any)) {
             paths.0.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
         }
@@ -66,6 +68,7 @@ impl<T> Routes<T> {
         if let Some(paths) = self.exact.get(host) {
             return paths;
         }
+
         if !self.wildcard.is_empty() {
             let mut rest = host;
             while let Some((_, parent)) = rest.split_once('.') {
@@ -102,8 +105,10 @@ pub fn host_name(authority: &str) -> Option<Cow<'_, str>> {
             None => authority,
         }
     };
+
     let name = name.strip_suffix('.').unwrap_or(name);
     let mut upper = false;
+
     for byte in name.bytes() {
         match byte {
             b'A'..=b'Z' => upper = true,
@@ -111,6 +116,7 @@ pub fn host_name(authority: &str) -> Option<Cow<'_, str>> {
             _ => return None,
         }
     }
+
     match name {
         "" => None,
         _ if upper => Some(Cow::Owned(name.to_ascii_lowercase())),
@@ -145,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_particular_host_then_the_longest_path_wins() {
+    fn the_most_specific_host_then_the_longest_path_wins() {
         let keys = routes(&["a.example.com/", "a.example.com/api", "*.example.com/", "*.eu.example.com/", "*/", "*/x"]);
         let check = |host, path, expected: &str| assert_eq!(find(&keys, host, path).as_deref(), Some(expected));
         check("a.example.com", "/", "a.example.com/");
@@ -165,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_host_name_is_none() {
+    fn invalid_host_names_are_rejected() {
         for bad in ["", ".", "a b", "a/b", "a:b", "[::1", "[::1]x", "a@b", "a\0b", "ä"] {
             assert_eq!(host_name(bad), None, "{bad}");
         }
@@ -181,26 +187,30 @@ mod tests {
     }
 
     /// Reference implementation without an index: compares every matching route.
-    fn by_the_rule<'a>(keys: &'a [RouteKey], host: &str, path: &str) -> Option<&'a RouteKey> {
-        let rank = |key: &RouteKey| match &key.0.host {
-            Host::Exact(name) if name == host => Some((2, 0)),
-            Host::Wildcard(name) if host.ends_with(&format!(".{name}")) => Some((1, name.len())),
-            Host::Any => Some((0, 0)),
-            Host::Exact(_) | Host::Wildcard(_) => None,
-        };
-        let claimed = keys.iter().filter_map(rank).max()?;
-        let of_host = keys.iter().filter(|key| rank(key) == Some(claimed));
+    fn find_by_scan<'a>(keys: &'a [RouteKey], host: &str, path: &str) -> Option<&'a RouteKey> {
+        let claimed = keys.iter().filter_map(|key| rank(key, host)).max()?;
+        let of_host = keys.iter().filter(|key| rank(key, host) == Some(claimed));
         let is_prefix = |key: &&RouteKey| {
-            let wanted: Vec<&str> = key.0.path.split('/').filter(|part| !part.is_empty()).collect();
-            let given: Vec<&str> = path.split('/').skip(1).collect();
-            given.starts_with(&wanted)
+            let prefix_segments: Vec<&str> = key.0.path.split('/').filter(|part| !part.is_empty()).collect();
+            let path_segments: Vec<&str> = path.split('/').skip(1).collect();
+            path_segments.starts_with(&prefix_segments)
         };
         of_host.filter(is_prefix).max_by_key(|key| key.0.path.len())
     }
 
+    /// How specifically a route matches a host. A higher rank wins.
+    fn rank(key: &RouteKey, host: &str) -> Option<(u8, usize)> {
+        match &key.0.host {
+            Host::Exact(name) if name == host => Some((2, 0)),
+            Host::Wildcard(name) if host.ends_with(&format!(".{name}")) => Some((1, name.len())),
+            Host::Any => Some((0, 0)),
+            Host::Exact(_) | Host::Wildcard(_) => None,
+        }
+    }
+
     proptest! {
         #[test]
-        fn looking_up_agrees_with_comparing_all(
+        fn the_index_agrees_with_a_linear_scan(
             keys in proptest::collection::btree_set((hosts(), segments()), 0..12),
             host in "[ab](\\.[ab]){0,3}",
             path in segments(),
@@ -208,7 +218,7 @@ mod tests {
             let keys: Vec<RouteKey> =
                 keys.into_iter().map(|(host, path)| RouteKey(Route { host, path })).collect();
             let routes = Routes::new(keys.iter().map(|key| (key, key)));
-            prop_assert_eq!(routes.find(Some(&host), path.as_bytes()).map(|(_, key)| *key), by_the_rule(&keys, &host, &path));
+            prop_assert_eq!(routes.find(Some(&host), path.as_bytes()).map(|(_, key)| *key), find_by_scan(&keys, &host, &path));
         }
 
         #[test]

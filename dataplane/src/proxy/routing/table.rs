@@ -26,7 +26,7 @@ use super::route::Routes;
 use crate::proxy::middleware::https::{HttpsPolicy, TlsRequirement};
 use crate::proxy::middleware::rewrite::Rewrite;
 use crate::proxy::middleware::rules::Rules;
-use crate::proxy::middleware::sticky::{Affinity, lot};
+use crate::proxy::middleware::sticky::{Affinity, rendezvous_score};
 use crate::proxy::protocol::body::Body;
 use crate::proxy::telemetry::metrics;
 use crate::proxy::telemetry::metrics::{MetricsRegistry, ReplicaTraffic, TrafficKind};
@@ -126,14 +126,14 @@ pub struct Replica {
     pub shared: H2Pool,
     pub health: Cell<Health>,
     pub flight: Arc<ReplicaTraffic>,
-    leaving: Cell<Option<Leaving>>,
+    drain: Cell<Option<Drain>>,
     /// Notified when the drain starts or its time is shortened.
-    left: Notify,
+    drain_changed: Notify,
 }
 
 /// A replica's drain: when it was first seen, and the time allowed for closing its WebSockets.
 #[derive(Debug, Clone, Copy)]
-struct Leaving {
+struct Drain {
     since: Instant,
     within: Duration,
 }
@@ -166,6 +166,7 @@ impl Table {
         let mut services = HashMap::with_capacity(tables.services.len());
         let before: Vec<_> = replicas.0.values().map(|replica| (Rc::clone(replica), replica.target.take())).collect();
         let ingress = tables.ingress.clone().unwrap_or_default();
+
         for (name, upstream) in &tables.services {
             let rules = rules.get(name);
             if let Some(service) = self.services.get(name)
@@ -180,7 +181,8 @@ impl Table {
                 services.insert(name.clone(), Rc::clone(service));
                 continue;
             }
-            let mut at_port = |scope: Option<Scope>| {
+
+            let mut build_service = |scope: Option<Scope>| {
                 let mut backends = Vec::with_capacity(upstream.backends.len());
                 for backend in &upstream.backends {
                     let target = Target::of(backend);
@@ -189,6 +191,7 @@ impl Table {
                     if target.is_portless() || (port.is_some() && target == Target::Module) {
                         continue;
                     }
+
                     let replica = replicas.replica(backend.replica, port, registry);
                     replica.target.set(Some(target));
                     let rewrite = rules.and_then(|rules| rules.rewrite(backend.revision)).cloned().map(Rc::new);
@@ -197,6 +200,7 @@ impl Table {
                     backend.protocol = route.map_or(backend.protocol, |route| route.protocol);
                     backends.push(backend);
                 }
+
                 Service {
                     name: name.clone(),
                     backends,
@@ -216,18 +220,23 @@ impl Table {
                     source: Some(Arc::clone(upstream)),
                 }
             };
-            let mut service = at_port(None);
+
+            let mut service = build_service(None);
+
             for scope in Scope::all(upstream) {
-                service.port_routes.push(Rc::new(at_port(Some(scope))));
+                service.port_routes.push(Rc::new(build_service(Some(scope))));
             }
+
             services.insert(name.clone(), Rc::new(service));
         }
+
         for (replica, target) in before {
             // The replica has left the tables, or its path has changed. Its node counts open connections during a drain.
             if replica.target.get() != target {
                 replica.disconnect();
             }
         }
+
         let resolved = tables.routes.iter().filter_map(|(key, name)| {
             let Some(service) = services.get(name) else {
                 tracing::error!(route = %key.0, service = %name, "a route refers to a service that is not in the routing tables");
@@ -235,6 +244,7 @@ impl Table {
             };
             Some((key, Rc::clone(service)))
         });
+
         let (keys, destinations): (Vec<&RouteKey>, Vec<Rc<Service>>) = resolved.unzip();
         let routes = if self.routes.keys.iter().eq(keys.iter().copied()) {
             Rc::clone(&self.routes)
@@ -242,15 +252,20 @@ impl Table {
             let positions = Routes::new(keys.iter().copied().zip(0_usize..));
             Rc::new(RouteIndex { keys: keys.into_iter().cloned().collect(), positions })
         };
-        let said = &tables.certificates;
+
+        let certificate_info = &tables.certificates;
         let challenge = |challenge: &Challenge| (challenge.token.clone(), challenge.authorization.clone());
-        let api = said.api_host.clone().zip(api).map(|(host, api)| Api { host, service: Rc::new(api_service(api)) });
+        let api = certificate_info
+            .api_host
+            .clone()
+            .zip(api)
+            .map(|(host, api)| Api { host, service: Rc::new(api_service(api)) });
         Table {
             routes,
             destinations,
             services,
             certificates,
-            challenges: said.challenges.values().map(challenge).collect(),
+            challenges: certificate_info.challenges.values().map(challenge).collect(),
             api,
             ingress,
         }
@@ -288,10 +303,12 @@ impl Table {
         if self.ingress.settings.health_path.as_ref()?.as_bytes() != path {
             return None;
         }
+
         let (status, text) = match self.ingress.is_draining || is_stopping {
             true => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
             false => (StatusCode::OK, "ok\n"),
         };
+
         let mut response = Response::new(if is_head { Body::empty() } else { Body::whole(text.to_owned()) });
         *response.status_mut() = status;
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -299,7 +316,7 @@ impl Table {
     }
 
     /// The response to an ACME challenge for host ownership.
-    pub fn proof(&self, path: &[u8]) -> Option<&str> {
+    pub fn acme_response(&self, path: &[u8]) -> Option<&str> {
         if self.challenges.is_empty() {
             return None;
         }
@@ -310,7 +327,9 @@ impl Table {
 
 /// The HTTP API as a service. It has separate counters, because the cluster does not treat it as a service.
 fn api_service(replica: &Rc<Replica>) -> Service {
-    let (revision, weight, protocol) = (Revision(0), 1, Protocol::Http1);
+    let revision = Revision(0);
+    let weight = 1;
+    let protocol = Protocol::Http1;
     let data = BackendData { rewrite: None, cell: Arc::default() };
     let target = replica.target.get().unwrap_or(Target::Module);
     let label = |text: &str| Label::new(text).expect("a word is a label");
@@ -351,10 +370,10 @@ impl Service {
 
     /// Selects the replica for the next request. A replica in `avoid` is selected only if there is no other, regardless
     /// of affinity.
-    pub fn choose(&self, now: u64, random: [u32; 2], avoid: &[ReplicaId], wish: Affinity) -> Option<&Backend> {
+    pub fn choose(&self, now: u64, random: [u32; 2], avoid: &[ReplicaId], affinity: Affinity) -> Option<&Backend> {
         let available = || self.backends.iter().filter(|backend| backend.is_available(now, avoid));
         let mut newest = None;
-        match wish {
+        match affinity {
             Affinity::Any | Affinity::NewSession => {}
             Affinity::Replica(id) => {
                 if let Some(backend) = available().find(|backend| backend.replica.id == id) {
@@ -365,26 +384,38 @@ impl Service {
             Affinity::Newest if self.backends.iter().any(|backend| backend.weight > 1) => {}
             Affinity::Newest => newest = available().map(|backend| backend.revision).max(),
             Affinity::Client(client) => {
-                let lot = |backend: &&Backend| lot(client, backend.replica.id, backend.weight);
-                if let Some(backend) = available().max_by(|a, b| lot(a).total_cmp(&lot(b))) {
+                let rendezvous_score =
+                    |backend: &&Backend| rendezvous_score(client, backend.replica.id, backend.weight);
+                if let Some(backend) = available().max_by(|a, b| rendezvous_score(a).total_cmp(&rendezvous_score(b))) {
                     return Some(backend);
                 }
             }
         }
+
         let candidate = |index: usize| {
             let backend: &Backend = &self.backends[index];
-            let is_wished = newest.is_none_or(|newest| backend.revision == newest);
-            backend.candidate(TrafficKind::Request, backend.is_available(now, avoid) && is_wished)
+            let is_preferred = newest.is_none_or(|newest| backend.revision == newest);
+            backend.candidate(TrafficKind::Request, backend.is_available(now, avoid) && is_preferred)
         };
-        let locality = if wish == Affinity::Any { Locality::BreaksTie } else { Locality::Ignored };
+
+        let locality = if affinity == Affinity::Any { Locality::BreaksTie } else { Locality::Ignored };
         choose(self.backends.len(), candidate, locality, random).map(|index| &self.backends[index])
     }
 }
 
 impl Replica {
     fn new(id: ReplicaId, port: Option<u16>, flight: Arc<ReplicaTraffic>) -> Replica {
-        let (target, pool, shared, health, leaving, left) = Default::default();
-        Replica { id, target, port, pool, shared, health, flight, leaving, left }
+        Replica {
+            id,
+            target: Cell::default(),
+            port,
+            pool: RefCell::default(),
+            shared: H2Pool::default(),
+            health: Cell::default(),
+            flight,
+            drain: Cell::default(),
+            drain_changed: Notify::default(),
+        }
     }
 
     /// The cluster's HTTP API, which is not in any table.
@@ -399,30 +430,31 @@ impl Replica {
         self.health.replace(Health::default()) != Health::default()
     }
 
-    fn leave(&self, within: Duration) {
-        let before = self.leaving.get();
+    fn start_drain(&self, within: Duration) {
+        let before = self.drain.get();
         if before.is_some_and(|before| before.within <= within) {
             return;
         }
         let since = before.map_or_else(Instant::now, |before| before.since);
-        self.leaving.set(Some(Leaving { since, within }));
+        self.drain.set(Some(Drain { since, within }));
         // Otherwise pooled connections would stay open for as long as any WebSocket does.
         self.disconnect();
-        self.left.notify_waiters();
+        self.drain_changed.notify_waiters();
     }
 
     /// Completes when one of the draining replica's WebSockets should be closed, at fraction `share` of the drain time.
     /// Returns the deadline for closing that WebSocket.
-    pub async fn left(&self, share: f64) -> Instant {
+    pub async fn wait_for_drain(&self, share: f64) -> Instant {
         loop {
             // Register before the check, so that no notification is missed.
-            let told = self.left.notified();
-            let Some(Leaving { since, within }) = self.leaving.get() else {
-                told.await;
+            let notified = self.drain_changed.notified();
+            let Some(Drain { since, within }) = self.drain.get() else {
+                notified.await;
                 continue;
             };
+
             tokio::select! {
-                () = told => {}
+                () = notified => {}
                 () = tokio::time::sleep_until(since + within.mul_f64(share)) => {
                     let grace = if within.is_zero() { CLOSE_TIME_MIN } else { CLOSE_TIME_MAX };
                     return Instant::now().max(since + within) + grace;
@@ -475,12 +507,12 @@ impl Replicas {
     }
 
     /// Notifies the replicas that are draining according to `tables`.
-    pub fn see_off(&self, tables: &Tables) {
-        let leaving: HashMap<&ReplicaId, &Duration> =
+    pub fn notify_draining(&self, tables: &Tables) {
+        let drain: HashMap<&ReplicaId, &Duration> =
             tables.services.values().flat_map(|upstream| &upstream.leaving).collect();
         for replica in self.0.values() {
-            if let Some(within) = leaving.get(&replica.id).copied() {
-                replica.leave(*within);
+            if let Some(within) = drain.get(&replica.id).copied() {
+                replica.start_drain(*within);
             }
         }
     }
@@ -524,6 +556,7 @@ mod tests {
                 weight: 1,
                 protocol: Protocol::Http1,
             });
+
             tables.services.insert(name(service), Arc::new(upstream));
             tables.routes.insert(key(&format!("{service}.test")), name(service));
         }
@@ -532,7 +565,9 @@ mod tests {
 
     /// The worker's tables before and after a change.
     fn update(change: impl FnOnce(&mut Tables)) -> (Table, Table) {
-        let (mut replicas, registry, rules) = (Replicas::default(), MetricsRegistry::default(), HashMap::new());
+        let mut replicas = Replicas::default();
+        let registry = MetricsRegistry::default();
+        let rules = HashMap::new();
         let before = Table::default().next(&tables(), &rules, None, None, &mut replicas, &registry);
         let mut changed = tables();
         change(&mut changed);

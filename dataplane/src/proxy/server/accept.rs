@@ -62,16 +62,21 @@ pub struct WorkerListeners {
 }
 
 /// The main function of a worker's thread.
-pub async fn run(parts: WorkerConfig, entrance: WorkerListeners, mut orders: mpsc::UnboundedReceiver<WorkerCommand>) {
-    let worker = Rc::new(Worker::new(parts));
-    let WorkerListeners { mut listeners, chooser, limit } = entrance;
+pub async fn run(
+    config: WorkerConfig,
+    worker_listeners: WorkerListeners,
+    mut commands: mpsc::UnboundedReceiver<WorkerCommand>,
+) {
+    let worker = Rc::new(Worker::new(config));
+    let WorkerListeners { mut listeners, chooser: request_source, limit } = worker_listeners;
+
     let mut accepting = Vec::with_capacity(listeners.len());
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (grace, mut waiting) = loop {
         tokio::select! {
             biased;
-            order = orders.recv() => match order {
+            command = commands.recv() => match command {
                 Some(WorkerCommand::Apply { tables, certificates, rules, done }) => {
                     worker.apply(&tables, certificates, &rules);
                     // Accept only once there are tables: waiting is better than a 404.
@@ -105,35 +110,41 @@ pub async fn run(parts: WorkerConfig, entrance: WorkerListeners, mut orders: mps
             }
         }
     };
+
     worker.enter(Phase::Closing);
     ticks.reset();
+
     for task in accepting {
         // The task exits because the phase has changed. The runtime has already reported any panic.
         let _ = task.await;
     }
-    drop(chooser);
+
+    drop(request_source);
+
     let deadline = sleep(grace);
     tokio::pin!(deadline);
+
     while worker.has_open() {
         tokio::select! {
             biased;
             () = &mut deadline, if !worker.is_cut() => worker.enter(Phase::Cut),
             () = worker.closed_one() => {}
-            Some(order) = orders.recv() => match order {
+            Some(command) = commands.recv() => match command {
                 WorkerCommand::Apply { tables, certificates, rules, .. } => worker.apply(&tables, certificates, &rules),
                 WorkerCommand::Adopt { .. } | WorkerCommand::EndKeepAlive { .. } => {}
                 WorkerCommand::Shutdown { grace, done } => {
-                    let sooner = deadline.deadline().min(sleep(grace).deadline());
-                    deadline.as_mut().reset(sooner);
+                    let earliest = deadline.deadline().min(sleep(grace).deadline());
+                    deadline.as_mut().reset(earliest);
                     waiting.push(done);
                 }
             },
             _ = ticks.tick() => worker.tick(),
         }
     }
+
     worker.disconnect();
     // Done first, so that the counters are final when the caller is notified of the exit.
-    orders.close();
+    commands.close();
     drop(waiting);
 }
 
@@ -154,8 +165,10 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
     if let Err(error) = SockRef::from(&listener).set_tcp_nodelay(true) {
         tracing::warn!(%error, "failed to set TCP_NODELAY on a listening socket; responses may be delayed");
     }
+
     // Connections that waited for a restart arrived over a longer time, and would exceed the limit all at once.
     admit_queued(&worker, &listener, scheme);
+
     let port = listener.local_addr().ok().map(|address| address.port());
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
@@ -164,18 +177,20 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
             return;
         }
     };
+
     while worker.is_accepting() {
         let accepted = tokio::select! {
             biased;
             () = worker.closing() => break,
             accepted = listener.accept() => accepted,
         };
+
         match accepted {
             Ok((stream, peer)) => match limit.admits(port, peer.ip()) {
                 true => admit(&worker, stream, peer, scheme),
                 false => reject(stream),
             },
-            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection; the process may need more file \
                                         descriptors");
@@ -183,6 +198,7 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
             }
         }
     }
+
     // Serve connections that have completed the TCP handshake; closing the listener would reset them.
     if let Ok(listener) = listener.into_std() {
         admit_queued(&worker, &listener, scheme);
@@ -218,7 +234,8 @@ fn admit(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Schem
 fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
     worker.resume();
     let Some(permit) = worker.admit(peer) else { return reject(stream) };
-    let guards = (worker.open(), worker.book.chooser());
+
+    let guards = (worker.open(), worker.metrics.chooser());
     let time_max = worker.table().ingress.settings.header_timeout.unwrap_or(worker.limits.head_time_max);
     let worker = Rc::clone(worker);
     spawn_local(async move {
@@ -227,16 +244,18 @@ fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, s
             () = worker.cut() => return,
             client = proxy_protocol::read_client(&mut stream, time_max) => client,
         };
+
         drop(permit);
         match client {
             Ok(client) => admit_client(&worker, stream, client.unwrap_or(peer), scheme),
             Err(error) => {
                 if error.kind() == io::ErrorKind::InvalidData {
-                    worker.book.refused("bad_proxy_header");
+                    worker.metrics.refused("bad_proxy_header");
                 }
                 tracing::debug!(%peer, %error, "failed to read a PROXY header");
             }
         }
+
         drop(guards);
     });
 }
@@ -261,15 +280,16 @@ fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, callee: Box<ServiceNa
 }
 
 fn spawn(connection: Connection, stream: TcpStream, scheme: Scheme) {
-    let (open, chooser) = (connection.worker.open(), connection.worker.book.chooser());
+    let open = connection.worker.open();
+    let request_source = connection.worker.metrics.chooser();
     let connection = Box::new(connection);
     spawn_local(async move {
-        serve::serve(connection, stream, scheme, chooser).await;
+        serve::serve(connection, stream, scheme, request_source).await;
         drop(open);
     });
 }
 
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted)
 }

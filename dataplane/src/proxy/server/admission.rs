@@ -131,6 +131,7 @@ impl Admission {
             listed_since: AtomicU64::new(BUSY),
             is_evicted: AtomicBool::new(false),
         };
+
         drop(registry);
 
         Ok(Permit { admission: Arc::clone(self), slot: Arc::new(slot), streams: Cell::new(0) })
@@ -257,6 +258,7 @@ impl Drop for Permit {
         } else {
             slots += 1;
         }
+
         self.admission.release(&self.slot.source, slots);
     }
 }

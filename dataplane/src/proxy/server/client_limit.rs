@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn each_client_has_one_allowance_for_each_port() {
-        let (limiter, now) = (ClientLimiter::default(), Instant::now());
+        let limiter = ClientLimiter::default();
+        let now = Instant::now();
         let clients = ["192.0.2.1", "::ffff:192.0.2.1", "::ffff:192.0.2.2", "2001:db8::1", "2001:db8::2"];
         assert_eq!(clients.map(|client| admitted(&limiter, 80, client, RATE, now)), [10, 0, 10, 10, 0]);
         assert_eq!(admitted(&limiter, 443, "192.0.2.1", RATE, now), 10);

@@ -33,13 +33,13 @@ pub struct Connection {
     /// The service that the client has called by name. Such requests bypass routes and rules.
     pub callee: Option<Box<ServiceName>>,
     /// When it was accepted, by the worker's clock.
-    accepted: u64,
+    accepted_at: u64,
     /// It was accepted while the worker was closing, and has not sent its first request.
-    is_owed_a_request: Cell<bool>,
+    awaits_first_request: Cell<bool>,
     /// Requests in progress.
     requests: Cell<u32>,
     /// Requests in progress that have no response yet.
-    unanswered: Cell<u32>,
+    awaiting_response: Cell<u32>,
     /// Held by an upgraded connection as well, for as long as it lasts.
     pub permit: Permit,
 }
@@ -53,11 +53,11 @@ impl Connection {
             is_trusted: worker.trusts(peer),
             security: Security::None,
             callee: None,
-            accepted: worker.now(),
-            is_owed_a_request: Cell::new(worker.is_closing()),
+            accepted_at: worker.now(),
+            awaits_first_request: Cell::new(worker.is_closing()),
             worker,
             requests: Cell::new(0),
-            unanswered: Cell::new(0),
+            awaiting_response: Cell::new(0),
             permit,
         }
     }
@@ -71,28 +71,28 @@ impl Connection {
 
     /// Whether the client is asked to send no further request.
     pub fn is_closing(&self) -> bool {
-        self.worker.is_closing() && (!self.is_owed_a_request.get() || self.is_closing_idle())
+        self.worker.is_closing() && (!self.awaits_first_request.get() || self.is_closing_idle())
     }
 
     /// Whether the connection should be closed now if it is idle.
     pub fn is_closing_idle(&self) -> bool {
-        self.worker.is_closing_idle(self.accepted)
+        self.worker.is_closing_idle(self.accepted_at)
     }
 
     /// Records the start of a request.
-    pub fn begin(&self) {
+    pub fn start_request(&self) {
         self.permit.set_busy();
-        self.is_owed_a_request.set(false);
+        self.awaits_first_request.set(false);
         self.requests.set(self.requests.get() + 1);
-        self.unanswered.set(self.unanswered.get() + 1);
+        self.awaiting_response.set(self.awaiting_response.get() + 1);
     }
 
     /// Records that a request has a response or will get none.
-    pub fn answered(&self) {
-        self.unanswered.set(self.unanswered.get() - 1);
+    pub fn record_response(&self) {
+        self.awaiting_response.set(self.awaiting_response.get() - 1);
     }
 
-    pub fn end(&self) {
+    pub fn finish_request(&self) {
         self.requests.set(self.requests.get() - 1);
         self.permit.remove_stream();
     }
@@ -103,8 +103,8 @@ impl Connection {
     }
 
     /// Whether a request has no response and may still be sent to a replica.
-    pub fn is_asking(&self) -> bool {
-        self.unanswered.get() > 0
+    pub fn awaits_response(&self) -> bool {
+        self.awaiting_response.get() > 0
     }
 }
 

@@ -45,47 +45,55 @@ pub enum PendingUpgrade {
 #[derive(Debug)]
 pub struct RequestChannel {
     pub connection: Rc<Connection>,
-    pub pulse: Arc<ActivityTracker>,
+    pub activity: Arc<ActivityTracker>,
     /// For large bodies, if the client's socket supports the bypass.
     pub bypass: Option<Arc<Bypass>>,
-    wire: ChannelKind,
+    kind: ChannelKind,
     /// The unsent remainder of the request whose response has started.
-    rest: RefCell<Option<PendingUpload>>,
+    pending_upload: RefCell<Option<PendingUpload>>,
     /// Receives the socket when hyper finishes after an upgrade request, even if the upgrade was refused.
     upgrade: RefCell<Option<PendingUpgrade>>,
     /// The proxy is closing the channel, so requests in progress count as aborted by the proxy, not by the client.
-    pub is_ended_by_us: Cell<bool>,
+    pub is_aborted_by_proxy: Cell<bool>,
     /// Its last request has a response, or will get none.
-    is_answered: Cell<bool>,
+    has_response: Cell<bool>,
 }
 
 impl RequestChannel {
     pub fn new(
         connection: Rc<Connection>,
-        pulse: Arc<ActivityTracker>,
+        activity: Arc<ActivityTracker>,
         bypass: Option<Arc<Bypass>>,
-        wire: ChannelKind,
+        kind: ChannelKind,
     ) -> RequestChannel {
-        let (rest, upgrade, is_ended_by_us, is_answered) = Default::default();
-        RequestChannel { connection, pulse, bypass, wire, rest, upgrade, is_ended_by_us, is_answered }
+        RequestChannel {
+            connection,
+            activity,
+            bypass,
+            kind,
+            pending_upload: RefCell::default(),
+            upgrade: RefCell::default(),
+            is_aborted_by_proxy: Cell::default(),
+            has_response: Cell::default(),
+        }
     }
 
-    fn aside(&self) -> Option<&Arc<SideChannel>> {
-        match &self.wire {
-            ChannelKind::Http1(aside) => Some(aside),
+    fn side_channel(&self) -> Option<&Arc<SideChannel>> {
+        match &self.kind {
+            ChannelKind::Http1(side_channel) => Some(side_channel),
             ChannelKind::Http2(..) => None,
         }
     }
 
-    pub fn is_answered(&self) -> bool {
-        self.is_answered.get()
+    pub fn has_response(&self) -> bool {
+        self.has_response.get()
     }
 
     /// Continues uploading a request whose response has started. The client's task calls this on every wake-up, because
     /// the response may be waiting for the client, and the client for the replica.
-    pub fn poll_rest(&self, context: &mut Context<'_>) {
-        if let Some(rest) = &*self.rest.borrow() {
-            rest.poll(context);
+    pub fn poll_upload(&self, context: &mut Context<'_>) {
+        if let Some(pending_upload) = &*self.pending_upload.borrow() {
+            pending_upload.poll(context);
         }
     }
 
@@ -98,156 +106,157 @@ impl RequestChannel {
     }
 
     /// Whether the responses to all started requests have been sent completely.
-    pub fn is_through(&self) -> bool {
-        !self.connection.is_busy() && !self.pulse.is_blocked()
+    pub fn is_fully_sent(&self) -> bool {
+        !self.connection.is_busy() && !self.activity.is_blocked()
     }
 }
 
 /// One request, from its head to the end of its response. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct RequestContext {
-    carrier: Rc<RequestChannel>,
+    channel: Rc<RequestChannel>,
     /// The request's sequence number on its channel.
     number: u64,
 }
 
 impl RequestContext {
-    /// Starts a request. Call [answered](RequestContext::answered) and [end](RequestContext::end) once each.
-    pub fn begin(carrier: Rc<RequestChannel>) -> RequestContext {
-        let number = carrier.aside().map_or(1, |aside| aside.begin());
-        carrier.connection.begin();
-        carrier.pulse.busy.store(true, Ordering::Relaxed);
-        RequestContext { carrier, number }
+    /// Starts a request. Call [`RequestContext::record_response`] and [`RequestContext::end`] once each.
+    pub fn begin(channel: Rc<RequestChannel>) -> RequestContext {
+        let number = channel.side_channel().map_or(1, |side_channel| side_channel.start_request());
+        channel.connection.start_request();
+        channel.activity.busy.store(true, Ordering::Relaxed);
+        RequestContext { channel, number }
     }
 
     pub fn connection(&self) -> &Connection {
-        &self.carrier.connection
+        &self.channel.connection
     }
 
     pub fn worker(&self) -> &Rc<Worker> {
-        &self.carrier.connection.worker
+        &self.channel.connection.worker
     }
 
     /// The original request target, if hyper was given a different one.
     pub fn target(&self) -> Option<Vec<u8>> {
-        self.carrier.aside()?.target(self.number)
+        self.channel.side_channel()?.target(self.number)
     }
 
     /// The channel for interim responses and the request's number. `None` if they cannot be sent.
-    pub fn aside(&self) -> Option<(&SideChannel, u64)> {
-        Some((self.carrier.aside()?, self.number))
+    pub fn side_channel(&self) -> Option<(&SideChannel, u64)> {
+        Some((self.channel.side_channel()?, self.number))
     }
 
     pub fn bypass(&self) -> Option<&Arc<Bypass>> {
-        self.carrier.bypass.as_ref()
+        self.channel.bypass.as_ref()
     }
 
     /// Stores the handle that receives the socket after an upgrade request. An HTTP/2 stream already has one.
     pub fn keep_upgrade(&self, request: &mut Request<ClientBody>) {
-        if let ChannelKind::Http1(_) = self.carrier.wire {
-            self.carrier.set_upgrade(PendingUpgrade::Http1(hyper::upgrade::on(request)));
+        if let ChannelKind::Http1(_) = self.channel.kind {
+            self.channel.set_upgrade(PendingUpgrade::Http1(hyper::upgrade::on(request)));
         }
     }
 
     /// Takes the stored upgrade handle.
     pub fn take_upgrade(&self) -> Option<PendingUpgrade> {
-        self.carrier.take_upgrade()
+        self.channel.take_upgrade()
     }
 
     /// Sets whether the client waits for the replica before sending its announced body.
-    pub fn expect(&self, expecting: bool) {
-        self.carrier.pulse.expect(expecting);
+    pub fn set_expecting(&self, expecting: bool) {
+        self.channel.activity.set_expecting(expecting);
     }
 
     /// Sets whether client and replica may both stay idle indefinitely.
-    pub fn converse(&self, conversing: bool) {
-        self.carrier.pulse.converse(conversing);
+    pub fn allow_idle(&self, is_idle_allowed: bool) {
+        self.channel.activity.allow_idle(is_idle_allowed);
     }
 
     /// Whether the client has stopped sending. It may have disconnected or may still be reading.
     pub fn is_half_closed(&self) -> bool {
-        self.carrier.pulse.is_half_closed()
+        self.channel.activity.is_half_closed()
     }
 
     /// Awaits a replica's response. Returns `None` if `time_max` passes after the last progress of the request body.
     /// The worker's tick ensures that this is polled then.
-    pub async fn in_time<F: Future>(&self, time_max: Duration, response: F) -> Option<F::Output> {
-        let pulse = &self.carrier.pulse;
+    pub async fn await_response<F: Future>(&self, time_max: Duration, response: F) -> Option<F::Output> {
+        let activity = &self.channel.activity;
         let mut response = pin!(response);
-        pulse.wait(time_max);
-        let in_time = poll_fn(|context| match response.as_mut().poll(context) {
+        activity.start_response_timer(time_max);
+        let output = poll_fn(|context| match response.as_mut().poll(context) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
-            Poll::Pending if pulse.is_late() => Poll::Ready(None),
+            Poll::Pending if activity.is_late() => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         })
         .await;
-        pulse.wait_is_over();
-        in_time
+
+        activity.stop_response_timer();
+        output
     }
 
     /// Records the part of the request that is still unsent when the response starts.
-    pub fn goes_on(&self, rest: Option<PendingUpload>) {
-        self.carrier.rest.replace(rest);
+    pub fn set_pending_upload(&self, pending_upload: Option<PendingUpload>) {
+        self.channel.pending_upload.replace(pending_upload);
     }
 
     /// Releases the request once its response has finished.
-    pub fn let_go(&self) {
-        self.carrier.rest.take();
+    pub fn release_upload(&self) {
+        self.channel.pending_upload.take();
     }
 
     /// Discards pending interim responses, because the final response is ready.
-    pub fn overtaken(&self) {
-        if let Some(aside) = self.carrier.aside() {
-            aside.overtaken();
+    pub fn discard_interim(&self) {
+        if let Some(side_channel) = self.channel.side_channel() {
+            side_channel.discard_interim();
         }
     }
 
     /// Records that the request has a response or will get none, so it is not sent to another replica.
-    pub fn answered(&self) {
-        self.carrier.is_answered.set(true);
-        self.carrier.connection.answered();
+    pub fn record_response(&self) {
+        self.channel.has_response.set(true);
+        self.channel.connection.record_response();
     }
 
     /// Records that subsequent bytes are no longer HTTP.
-    pub fn upgraded(&self) {
-        self.carrier.pulse.upgraded();
+    pub fn set_upgraded(&self) {
+        self.channel.activity.set_upgraded();
     }
 
     /// Marks the end of the output so far. The task is woken when the mark is [past](RequestContext::is_past).
     pub fn mark(&self) -> OutputMark {
-        match &self.carrier.wire {
-            ChannelKind::Http1(aside) => aside.mark(),
-            ChannelKind::Http2(outflow, waker) => outflow.mark(waker.clone()),
+        match &self.channel.kind {
+            ChannelKind::Http1(side_channel) => side_channel.mark(),
+            ChannelKind::Http2(output, waker) => output.mark(waker.clone()),
         }
     }
 
     pub fn is_past(&self, mark: OutputMark) -> bool {
-        match &self.carrier.wire {
-            ChannelKind::Http1(aside) => aside.is_past(mark),
-            ChannelKind::Http2(outflow, _) => outflow.is_past(mark),
+        match &self.channel.kind {
+            ChannelKind::Http1(side_channel) => side_channel.is_past(mark),
+            ChannelKind::Http2(output, _) => output.is_past(mark),
         }
     }
 
     /// Wraps the request body to track which side is being waited for, unless that is tracked elsewhere.
-    pub fn follow(&self, body: Body) -> Body {
-        match &self.carrier.wire {
-            ChannelKind::Http2(..) if !body.is_end_stream() => body.followed(Arc::clone(&self.carrier.pulse)),
+    pub fn track_upload(&self, body: Body) -> Body {
+        match &self.channel.kind {
+            ChannelKind::Http2(..) if !body.is_end_stream() => body.tracked(Arc::clone(&self.channel.activity)),
             ChannelKind::Http1(_) | ChannelKind::Http2(..) => body,
         }
     }
 
     /// Whether the proxy aborted the request, if it ended early.
-    pub fn is_ended_by_us(&self) -> bool {
-        self.carrier.is_ended_by_us.get() || self.worker().is_cut()
+    pub fn is_aborted_by_proxy(&self) -> bool {
+        self.channel.is_aborted_by_proxy.get() || self.worker().is_cut()
     }
 
     /// Finishes the request. Subsequent bytes are HTTP unless `is_upgraded`.
     pub fn end(&self, is_upgraded: bool) {
-        let RequestChannel { connection, pulse, .. } = &*self.carrier;
-        if let (Some(aside), false) = (self.carrier.aside(), is_upgraded) {
-            aside.ended(self.number);
+        let RequestChannel { connection, activity, .. } = &*self.channel;
+        if !is_upgraded && let Some(side_channel) = self.channel.side_channel() {
+            side_channel.finish_request(self.number);
         }
-        connection.end();
-        pulse.busy.store(connection.is_busy(), Ordering::Relaxed);
+        connection.finish_request();
+        activity.busy.store(connection.is_busy(), Ordering::Relaxed);
     }
 }

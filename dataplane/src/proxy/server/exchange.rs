@@ -37,15 +37,15 @@ use crate::proxy::upstream::h2;
 
 #[derive(Debug)]
 pub struct Exchange {
-    pub turn: RequestContext,
+    pub request_context: RequestContext,
     active: Active,
-    began: Instant,
+    started: Instant,
     status: Option<StatusCode>,
     /// The status to count if the actual status does not show the failure.
     counts_as: Option<StatusCode>,
     /// The counters of the last attempt's revision, or those for unserved requests. `None` without a route.
     cell: Option<Arc<metrics::Cell>>,
-    boarded: Option<InFlightGuard>,
+    in_flight: Option<InFlightGuard>,
     /// The replica of the last attempt.
     replica: Option<ReplicaId>,
     end: End,
@@ -54,13 +54,13 @@ pub struct Exchange {
     /// The reason why the proxy itself responds.
     refused: Option<&'static str>,
     target: Option<Vec<u8>>,
-    line: Option<Box<LogEntry>>,
+    log_entry: Option<Box<LogEntry>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     /// The default: an unexplained abort is attributed to the client.
-    Left,
+    ClientLeft,
     Done,
     Cut,
     /// A WebSocket of a draining replica, whose client was asked to reconnect.
@@ -68,11 +68,11 @@ enum End {
 }
 
 impl Exchange {
-    pub fn begin(turn: RequestContext, request: &Request<ClientBody>) -> Exchange {
-        let target = turn.target();
-        let client = turn.connection();
-        let line = client.worker.log.is_some().then(|| {
-            let told = if client.is_trusted { spoken_for(client, request.headers()) } else { None };
+    pub fn begin(request_context: RequestContext, request: &Request<ClientBody>) -> Exchange {
+        let target = request_context.target();
+        let client = request_context.connection();
+        let log_entry = client.worker.log.is_some().then(|| {
+            let forwarded_address = if client.is_trusted { forwarded_client(client, request.headers()) } else { None };
             let path = match &target {
                 Some(target) => {
                     let path = target.split(|byte| *byte == b'?').next().unwrap_or_default();
@@ -80,35 +80,41 @@ impl Exchange {
                 }
                 None => request.uri().path().to_owned(),
             };
-            let line = LogEntry::begun(
+
+            let log_entry = LogEntry::new(
                 now(),
-                told.unwrap_or(client.peer),
+                forwarded_address.unwrap_or(client.peer),
                 request.version(),
                 request.method().to_string(),
                 path,
             );
-            Box::new(LogEntry { via: told.map(|_| client.peer), tls: client.secured().cloned(), ..line })
+            Box::new(LogEntry {
+                via: forwarded_address.map(|_| client.peer),
+                tls: client.secured().cloned(),
+                ..log_entry
+            })
         });
+
         Exchange {
-            active: client.worker.book.activity.begin(Stage::Request),
-            turn,
-            began: Instant::now(),
+            active: client.worker.metrics.activity.begin(Stage::Request),
+            request_context,
+            started: Instant::now(),
             status: None,
             counts_as: None,
             cell: None,
-            boarded: None,
+            in_flight: None,
             replica: None,
-            end: End::Left,
+            end: End::ClientLeft,
             latency: None,
             bytes: 0,
             refused: None,
             target,
-            line,
+            log_entry,
         }
     }
 
     pub fn arrived(&self) -> Instant {
-        self.began
+        self.started
     }
 
     /// The original request target, if it could not be passed to hyper.
@@ -116,50 +122,50 @@ impl Exchange {
         self.target.take()
     }
 
-    pub fn named(&mut self, id: &str, host: Option<&str>) {
-        if let Some(line) = &mut self.line {
-            id.clone_into(&mut line.id);
-            line.host = host.map(str::to_owned);
+    pub fn record_identity(&mut self, id: &str, host: Option<&str>) {
+        if let Some(log_entry) = &mut self.log_entry {
+            id.clone_into(&mut log_entry.id);
+            log_entry.host = host.map(str::to_owned);
         }
     }
 
     /// Records the request's service, before a replica is selected.
-    pub fn routed(&mut self, service: &Service) {
+    pub fn record_route(&mut self, service: &Service) {
         self.cell = Some(Arc::clone(&service.unserved));
-        self.boarded = None;
-        if let Some(line) = &mut self.line {
-            line.service = Some(service.name.clone());
-            line.revision = None;
-            line.replica = None;
-            line.node = None;
+        self.in_flight = None;
+        if let Some(log_entry) = &mut self.log_entry {
+            log_entry.service = Some(service.name.clone());
+            log_entry.revision = None;
+            log_entry.replica = None;
+            log_entry.node = None;
         }
     }
 
     /// Records an attempt at this replica. Called without yielding, so that the table cannot change between selection
     /// and counting.
-    pub fn attempted(&mut self, backend: &Backend) {
+    pub fn record_attempt(&mut self, backend: &Backend) {
         self.cell = Some(Arc::clone(&backend.data.cell));
-        self.boarded = Some(backend.replica.flight.board(TrafficKind::Request));
+        self.in_flight = Some(backend.replica.flight.board(TrafficKind::Request));
         self.replica = Some(backend.replica.id);
-        if let Some(line) = &mut self.line {
-            line.revision = Some(backend.revision);
-            line.replica = Some(backend.replica.id);
-            line.node = backend.target.node();
+        if let Some(log_entry) = &mut self.log_entry {
+            log_entry.revision = Some(backend.revision);
+            log_entry.replica = Some(backend.replica.id);
+            log_entry.node = backend.target.node();
         }
     }
 
-    pub fn retried(&mut self) {
-        if let Some(line) = &mut self.line {
-            line.retries += 1;
+    pub fn record_retry(&mut self) {
+        if let Some(log_entry) = &mut self.log_entry {
+            log_entry.retries += 1;
         }
     }
 
     /// Records the response. The request is not sent to another replica.
-    pub fn answered(&mut self, status: StatusCode) {
-        self.turn.overtaken();
+    pub fn record_response(&mut self, status: StatusCode) {
+        self.request_context.discard_interim();
         self.active.responds();
         if self.status.replace(status).is_none() {
-            self.turn.answered();
+            self.request_context.record_response();
         }
     }
 
@@ -169,38 +175,38 @@ impl Exchange {
     }
 
     /// Records that the proxy rejected the request.
-    pub fn refused(&mut self, reason: &'static str, rejection: Rejection) {
+    pub fn record_refusal(&mut self, reason: &'static str, rejection: Rejection) {
         self.refused = Some(reason);
         if let Some(cell) = &self.cell {
             cell.reject(rejection);
         }
-        if let Some(line) = &mut self.line {
-            line.reason = Some(reason);
+        if let Some(log_entry) = &mut self.log_entry {
+            log_entry.reason = Some(reason);
         }
     }
 
     /// Records that the proxy itself responded to a valid request.
-    pub fn diverted(&mut self, reason: &'static str) {
-        if let Some(line) = &mut self.line {
-            line.reason = Some(reason);
+    pub fn record_local_response(&mut self, reason: &'static str) {
+        if let Some(log_entry) = &mut self.log_entry {
+            log_entry.reason = Some(reason);
         }
     }
 
     /// Records that the last replica's response was not forwarded, or only in part.
-    pub fn fault(&mut self, fault: ResponseDefect) {
+    pub fn record_defect(&mut self, defect: ResponseDefect) {
         if let Some(cell) = &self.cell {
-            cell.fault(fault);
+            cell.fault(defect);
         }
-        if let Some(boarded) = &self.boarded {
-            boarded.fault(fault, now());
+        if let Some(in_flight) = &self.in_flight {
+            in_flight.fault(defect, now());
         }
     }
 
     /// Records an accepted upgrade. Time after this point is not request latency.
-    pub fn upgraded(&mut self) {
-        self.latency = Some(self.began.elapsed());
-        if let Some(boarded) = &mut self.boarded {
-            boarded.upgrade();
+    pub fn record_upgrade(&mut self) {
+        self.latency = Some(self.started.elapsed());
+        if let Some(in_flight) = &mut self.in_flight {
+            in_flight.upgrade();
         }
     }
 
@@ -211,10 +217,10 @@ impl Exchange {
 
     /// Whether the replica no longer receives new requests.
     pub fn is_draining(&self) -> bool {
-        self.replica.is_some_and(|replica| !self.turn.worker().routes_to(replica))
+        self.replica.is_some_and(|replica| !self.request_context.worker().routes_to(replica))
     }
 
-    pub fn moved(&mut self, bytes: u64) {
+    pub fn record_bytes(&mut self, bytes: u64) {
         self.bytes += bytes;
     }
 
@@ -228,14 +234,14 @@ impl Exchange {
     }
 
     /// Records that the client was asked to reconnect and was given the reason.
-    pub fn moved_on(mut self) {
+    pub fn finish_as_moved(mut self) {
         self.end = End::Moved;
     }
 
     /// Records that the replica aborted the response while the received part is still being sent.
-    fn broken_off(&mut self, error: &BodyError) {
+    fn record_interruption(&mut self, error: &BodyError) {
         self.end = End::Cut;
-        let fault = match error {
+        let defect = match error {
             BodyError::Replica(error) if error.kind() == io::ErrorKind::InvalidData => ResponseDefect::Chunk,
             BodyError::Replica(_)
             | BodyError::Broken(_)
@@ -243,55 +249,64 @@ impl Exchange {
             | BodyError::Module(_)
             | BodyError::TooLarge => ResponseDefect::BodyCut,
         };
-        self.fault(fault);
-        if let Some(line) = &mut self.line {
-            line.reason = Some("response_broke_off");
+
+        self.record_defect(defect);
+        if let Some(log_entry) = &mut self.log_entry {
+            log_entry.reason = Some("response_broke_off");
         }
     }
 }
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        if self.end == End::Left && self.turn.is_ended_by_us() {
+        if self.end == End::ClientLeft && self.request_context.is_aborted_by_proxy() {
             self.end = End::Cut;
         }
-        let latency = self.latency.unwrap_or_else(|| self.began.elapsed());
-        if let (None, Some(reason)) = (&self.cell, self.refused) {
-            self.turn.worker().book.refused(reason);
+
+        let latency = self.latency.unwrap_or_else(|| self.started.elapsed());
+        if self.cell.is_none()
+            && let Some(reason) = self.refused
+        {
+            self.request_context.worker().metrics.refused(reason);
         }
+
         if let Some(cell) = &self.cell {
-            let (cut, moved) = (self.end == End::Cut, self.end == End::Moved);
+            let cut = self.end == End::Cut;
+            let moved = self.end == End::Moved;
             let status = self.status.and(self.counts_as).or(self.status);
             cell.count(FinishedRequest { status, cut, moved, latency });
         }
+
         if self.status.is_none() {
-            self.turn.answered();
+            self.request_context.record_response();
         }
-        self.turn.end(self.status == Some(StatusCode::SWITCHING_PROTOCOLS));
-        if let (Some(mut line), Some(log)) = (self.line.take(), &self.turn.worker().log) {
-            line.status = self.status.map(|status| status.as_u16());
-            line.bytes = self.bytes;
-            line.micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-            line.end = match self.end {
-                End::Left => "left",
+
+        self.request_context.end(self.status == Some(StatusCode::SWITCHING_PROTOCOLS));
+        if let Some(mut log_entry) = self.log_entry.take()
+            && let Some(log) = &self.request_context.worker().log
+        {
+            log_entry.status = self.status.map(|status| status.as_u16());
+            log_entry.bytes = self.bytes;
+            log_entry.micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
+            log_entry.end = match self.end {
+                End::ClientLeft => "left",
                 End::Done => "done",
                 End::Cut => "cut",
                 End::Moved => "moved",
             };
-            log.write(line);
+            log.write(log_entry);
         }
     }
 }
 
 /// The client address that a trusted proxy reports: the last one that is not itself a trusted proxy, because earlier
 /// ones can be forged. If all are trusted, the first.
-pub fn spoken_for(client: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
+pub fn forwarded_client(client: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
     let mut farthest = None;
     let fields = headers.get_all(&X_FORWARDED_FOR).iter().rev();
+
     for text in fields.flat_map(|field| field.as_bytes().rsplit(|byte| *byte == b',')) {
-        // Some proxies add the port.
-        let parsed = |text: &str| text.parse().ok().or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()));
-        let Some(address) = str::from_utf8(text).ok().and_then(|text| parsed(text.trim())) else {
+        let Some(address) = str::from_utf8(text).ok().and_then(|text| parse_address(text.trim())) else {
             break;
         };
         let address = address.to_canonical();
@@ -301,6 +316,11 @@ pub fn spoken_for(client: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
         }
     }
     farthest
+}
+
+/// Parses an address with an optional port, which some proxies add.
+fn parse_address(text: &str) -> Option<IpAddr> {
+    text.parse().ok().or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
 }
 
 /// A response body that is being sent to the client. Its end finishes the exchange and returns the replica's connection
@@ -326,7 +346,7 @@ struct Call {
 #[derive(Debug)]
 pub enum Content {
     /// A generated page or a module's response.
-    Ours(Body),
+    Local(Body),
     Relayed(Box<Incoming>, Rc<Replica>),
     /// From a connection that other requests use too.
     Shared(Box<h2::Incoming>),
@@ -338,7 +358,7 @@ impl Content {
     pub fn encoded(self, encoder: Encoder) -> Content {
         let mut content = self;
         if let Content::Relayed(body, _) = &mut content {
-            body.pass_through_us();
+            body.disable_splice();
         }
         Content::Encoded(Box::new(encoder), Box::new(content))
     }
@@ -346,7 +366,7 @@ impl Content {
     /// How many bytes there are, if that is known.
     pub fn length(&self) -> Option<u64> {
         match self {
-            Content::Ours(body) => body.size_hint().exact(),
+            Content::Local(body) => body.size_hint().exact(),
             Content::Relayed(body, _) => body.size_hint().exact(),
             Content::Shared(body) => body.size_hint().exact(),
             Content::Encoded(..) => None,
@@ -354,22 +374,24 @@ impl Content {
     }
 
     /// The unsent remainder of the request.
-    fn rest(&self) -> Option<PendingUpload> {
+    fn pending_upload(&self) -> Option<PendingUpload> {
         match self {
-            Content::Ours(_) | Content::Shared(_) => None,
-            Content::Relayed(body, _) => body.rest(),
-            Content::Encoded(_, content) => content.rest(),
+            Content::Local(_) | Content::Shared(_) => None,
+            Content::Relayed(body, _) => body.pending_upload(),
+            Content::Encoded(_, content) => content.pending_upload(),
         }
     }
 
     /// Returns the replica's connection to the pool.
     fn end(self, now: u64) {
         match self {
-            Content::Ours(_) | Content::Shared(_) => {}
+            Content::Local(_) | Content::Shared(_) => {}
             Content::Relayed(body, replica) => {
                 // An idle connection to a replica that has left the tables would delay its drain.
-                if let Some(link) = body.into_link().filter(|link| replica.target.get() == Some(link.target)) {
-                    replica.pool.borrow_mut().put(link, now);
+                if let Some(connection) =
+                    body.into_connection().filter(|connection| replica.target.get() == Some(connection.target))
+                {
+                    replica.pool.borrow_mut().put(connection, now);
                 }
             }
             Content::Encoded(_, content) => content.end(now),
@@ -378,7 +400,7 @@ impl Content {
 
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self {
-            Content::Ours(body) => Pin::new(body).poll_frame(context),
+            Content::Local(body) => Pin::new(body).poll_frame(context),
             Content::Relayed(body, _) => Pin::new(&mut **body).poll_frame(context),
             Content::Shared(body) => Pin::new(&mut **body).poll_frame(context),
             Content::Encoded(encoder, content) => encoder.poll_frame(context, |context| content.poll_frame(context)),
@@ -388,13 +410,13 @@ impl Content {
 
 impl CountedBody {
     pub fn new(content: Content, exchange: Exchange) -> CountedBody {
-        exchange.turn.goes_on(content.rest());
+        exchange.request_context.set_pending_upload(content.pending_upload());
         CountedBody { content, exchange: Some(exchange), broken: None, call: None }
     }
 
     /// For a response whose exchange continues elsewhere.
     pub fn uncounted() -> CountedBody {
-        CountedBody { content: Content::Ours(Body::empty()), exchange: None, broken: None, call: None }
+        CountedBody { content: Content::Local(Body::empty()), exchange: None, broken: None, call: None }
     }
 
     /// Creates the response body of a gRPC call.
@@ -412,12 +434,17 @@ impl CountedBody {
         message: &str,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         // HTTP/1.1 allows no unannounced trailers. There, as for non-gRPC requests, only the abort signals the failure.
-        if self.exchange.take_if(|exchange| self.call.is_some() && exchange.turn.aside().is_none()).is_some() {
+        if self
+            .exchange
+            .take_if(|exchange| self.call.is_some() && exchange.request_context.side_channel().is_none())
+            .is_some()
+        {
             // This releases the replica's side of the exchange.
-            self.content = Content::Ours(Body::empty());
+            self.content = Content::Local(Body::empty());
             return Poll::Ready(Some(Ok(Frame::trailers(grpc::trailers(code, message)))));
         }
-        self.broken = self.exchange.as_ref().map(|exchange| (error, exchange.turn.mark()));
+
+        self.broken = self.exchange.as_ref().map(|exchange| (error, exchange.request_context.mark()));
         Poll::Pending
     }
 
@@ -428,8 +455,9 @@ impl CountedBody {
 
     fn done(&mut self) {
         let Some(exchange) = self.exchange.take() else { return };
-        exchange.turn.let_go();
-        std::mem::replace(&mut self.content, Content::Ours(Body::empty())).end(exchange.turn.worker().now());
+        exchange.request_context.release_upload();
+        std::mem::replace(&mut self.content, Content::Local(Body::empty()))
+            .end(exchange.request_context.worker().now());
         exchange.done();
     }
 }
@@ -442,8 +470,10 @@ impl http_body::Body for CountedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        if let (Some((_, mark)), Some(exchange)) = (&self.broken, &self.exchange) {
-            return match exchange.turn.is_past(*mark) {
+        if let Some((_, mark)) = &self.broken
+            && let Some(exchange) = &self.exchange
+        {
+            return match exchange.request_context.is_past(*mark) {
                 true => {
                     drop(self.exchange.take());
                     Poll::Ready(self.broken.take().map(|(error, _)| Err(error)))
@@ -451,12 +481,13 @@ impl http_body::Body for CountedBody {
                 false => Poll::Pending,
             };
         }
+
         let polled = self.content.poll_frame(context);
         let polled = match polled {
             Poll::Ready(Some(Err(error))) if self.exchange.is_some() => {
                 tracing::debug!(%error, "a response was interrupted");
-                let exchange = self.exchange.as_mut().expect("it was there a moment ago");
-                exchange.broken_off(&error);
+                let exchange = self.exchange.as_mut().expect("the match guard checked for an exchange");
+                exchange.record_interruption(&error);
                 return self.end_early(error, Code::Unavailable, "the response was interrupted");
             }
             Poll::Pending if self.is_overdue(context) => {
@@ -469,17 +500,24 @@ impl http_body::Body for CountedBody {
             }
             polled => polled,
         };
+
         match &polled {
             Poll::Pending | Poll::Ready(Some(Err(_))) => {}
             Poll::Ready(None) => self.done(),
             Poll::Ready(Some(Ok(frame))) => {
-                if let (Some(data), Some(exchange)) = (frame.data_ref(), &mut self.exchange) {
-                    exchange.moved(data.remaining() as u64);
+                if let Some(data) = frame.data_ref()
+                    && let Some(exchange) = &mut self.exchange
+                {
+                    exchange.record_bytes(data.remaining() as u64);
                 }
+
                 let failure = frame.trailers_ref().filter(|_| self.call.is_some()).and_then(grpc::failure);
-                if let (Some(status), Some(exchange)) = (failure, &mut self.exchange) {
+                if let Some(status) = failure
+                    && let Some(exchange) = &mut self.exchange
+                {
                     exchange.counts_as(status);
                 }
+
                 if self.is_end_stream() {
                     self.done();
                 }
@@ -490,7 +528,7 @@ impl http_body::Body for CountedBody {
 
     fn is_end_stream(&self) -> bool {
         match &self.content {
-            Content::Ours(body) => body.is_end_stream(),
+            Content::Local(body) => body.is_end_stream(),
             Content::Relayed(body, _) => body.is_end_stream(),
             Content::Shared(body) => body.is_end_stream(),
             Content::Encoded(encoder, _) => encoder.is_at_end(),
@@ -499,7 +537,7 @@ impl http_body::Body for CountedBody {
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
-            Content::Ours(body) => body.size_hint(),
+            Content::Local(body) => body.size_hint(),
             Content::Relayed(body, _) => body.size_hint(),
             Content::Shared(body) => body.size_hint(),
             Content::Encoded(..) => SizeHint::default(),
@@ -510,7 +548,7 @@ impl http_body::Body for CountedBody {
 impl Drop for CountedBody {
     fn drop(&mut self) {
         if let Some(exchange) = &self.exchange {
-            exchange.turn.let_go();
+            exchange.request_context.release_upload();
         }
         // hyper does not poll a body that reports end of stream.
         if self.broken.is_none() && self.is_end_stream() {

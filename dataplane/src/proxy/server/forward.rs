@@ -34,12 +34,12 @@ use crate::proxy::upstream::stream::Stream;
 
 /// A request that is being forwarded.
 struct ProxyRequest<'a> {
-    turn: &'a RequestContext,
+    request_context: &'a RequestContext,
     exchange: &'a mut Exchange,
     service: Option<Rc<Service>>,
     id: &'a HeaderValue,
     /// The client is withholding a body that was never requested, so its connection cannot be reused.
-    is_unasked: bool,
+    is_body_withheld: bool,
     hold: Hold<'a>,
     /// The HSTS header, which restricts the client to HTTPS.
     hsts: Option<HeaderValue>,
@@ -53,95 +53,110 @@ enum ProxyResponse {
         headers: HeaderMap,
         replica: Rc<Replica>,
         end: End<Stream>,
-        ours: PendingUpgrade,
+        client_upgrade: PendingUpgrade,
     },
 }
 
 impl ProxyResponse {
-    fn ours(response: Response<Body>) -> ProxyResponse {
-        ProxyResponse::Response(response.map(Content::Ours))
+    /// Wraps a response that the proxy generated.
+    fn local(response: Response<Body>) -> ProxyResponse {
+        ProxyResponse::Response(response.map(Content::Local))
     }
 }
 
 /// Serves one client request.
-pub async fn serve(turn: RequestContext, request: Request<ClientBody>) -> Response<CountedBody> {
-    let mut exchange = Exchange::begin(turn.clone(), &request);
+pub async fn serve(request_context: RequestContext, request: Request<ClientBody>) -> Response<CountedBody> {
+    let mut exchange = Exchange::begin(request_context.clone(), &request);
     let headers = request.headers();
-    let (accept, method) = (headers.get(header::ACCEPT).cloned(), request.method().clone());
-    let asked = PageFormat { accept, method, call: Call::of(headers) };
-    let mut deadline = asked.call.as_ref().and_then(|call| call.timeout).map(|timeout| {
+    let accept = headers.get(header::ACCEPT).cloned();
+    let method = request.method().clone();
+    let page_format = PageFormat { accept, method, call: Call::of(headers) };
+    let mut deadline = page_format.call.as_ref().and_then(|call| call.timeout).map(|timeout| {
         // Boxed, because the timer is large and other requests have none.
         Box::pin(tokio::time::sleep_until(Instant::from(exchange.arrived()) + timeout))
     });
-    turn.converse(false);
-    let id = request_id(turn.worker().random());
-    let hold = Hold::new(&turn, exchange.arrived().into());
-    let mut way = ProxyRequest {
-        turn: &turn,
+
+    request_context.allow_idle(false);
+
+    let id = request_id(request_context.worker().random());
+    let hold = Hold::new(&request_context, exchange.arrived().into());
+    let mut proxy_request = ProxyRequest {
+        request_context: &request_context,
         exchange: &mut exchange,
         service: None,
         id: &id,
-        is_unasked: false,
+        is_body_withheld: false,
         hold,
         hsts: None,
     };
-    let passed = {
-        let mut going = pin!(way.go(request));
+
+    let result = {
+        let mut routing = pin!(proxy_request.route_request(request));
         // Dropping the future cancels any pending operation.
-        poll_fn(|context| match (going.as_mut().poll(context), &mut deadline) {
+        poll_fn(|context| match (routing.as_mut().poll(context), &mut deadline) {
             (Poll::Pending, Some(deadline)) => deadline.as_mut().poll(context).map(|()| Err(Refusal::Deadline)),
             (polled, _) => polled,
         })
         .await
     };
-    match passed {
+
+    match result {
         Ok(ProxyResponse::Response(mut response)) => {
-            if let Some(hsts) = way.hsts.take() {
+            if let Some(hsts) = proxy_request.hsts.take() {
                 response.headers_mut().insert(header::STRICT_TRANSPORT_SECURITY, hsts);
             }
-            exchange.answered(response.status());
-            if asked.call.is_none() {
+
+            exchange.record_response(response.status());
+            if page_format.call.is_none() {
                 return response.map(|content| CountedBody::new(content, exchange));
             }
+
             if let Some(status) = grpc::failure(response.headers()) {
                 exchange.counts_as(status);
             }
+
             response.map(|content| CountedBody::of_call(content, exchange, deadline))
         }
-        Ok(ProxyResponse::Upgrade { headers, replica, end, ours }) => {
+        Ok(ProxyResponse::Upgrade { headers, replica, end, client_upgrade }) => {
             let mut response = Response::new(CountedBody::uncounted());
             *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
             *response.headers_mut() = headers;
-            exchange.answered(response.status());
-            exchange.upgraded();
-            turn.upgraded();
+            exchange.record_response(response.status());
+            exchange.record_upgrade();
+            request_context.set_upgraded();
+
             let protocol = response.headers().get(header::UPGRADE);
             let is_websocket = protocol.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(b"websocket"));
             let websocket_of = is_websocket.then_some(replica);
-            tokio::task::spawn_local(upgrade::run(ours, end, websocket_of, exchange));
+            tokio::task::spawn_local(upgrade::run(client_upgrade, end, websocket_of, exchange));
             response
         }
         Err(refusal) => {
-            let service = way.service.take();
+            let service = proxy_request.service.take();
             let name = service.as_ref().map(|service| &service.name);
             tracing::debug!(?refusal, service = name.map(tracing::field::display), "a request could not be served");
-            let mut page = page(&refusal, name, &id, &asked);
-            if way.is_unasked {
+
+            let mut page = page(&refusal, name, &id, &page_format);
+            if proxy_request.is_body_withheld {
                 page.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
+
             if let Some(rules) = service.as_ref().and_then(|service| service.rules.as_ref()) {
-                rules.apply_to_page(&refusal, &asked.method, &mut page);
+                rules.apply_to_page(&refusal, &page_format.method, &mut page);
             }
+
             if refusal.is_by_rule() {
-                turn.worker().book.refused(refusal.reason());
+                request_context.worker().metrics.refused(refusal.reason());
             }
-            exchange.refused(refusal.reason(), refusal.rejection());
-            exchange.answered(page.status());
+
+            exchange.record_refusal(refusal.reason(), refusal.rejection());
+            exchange.record_response(page.status());
             // The client set the deadline, so its expiry does not indicate a replica failure.
             if !matches!(refusal, Refusal::Deadline) {
                 exchange.counts_as(refusal.status());
             }
-            page.map(|body| CountedBody::new(Content::Ours(body), exchange))
+
+            page.map(|body| CountedBody::new(Content::Local(body), exchange))
         }
     }
 }

@@ -13,7 +13,7 @@ use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::proxy::protocol::framing::{Framing, Violation, put_stand_ins};
+use crate::proxy::protocol::framing::{Framing, Violation, insert_placeholders};
 use crate::proxy::transport::activity::ActivityTracker;
 use crate::proxy::transport::side_channel::{CONTINUE, SideChannel};
 use crate::proxy::transport::socket::{End, Socket};
@@ -28,111 +28,123 @@ const READ_AHEAD_BYTES: usize = 8 << 10;
 pub struct H1Io {
     pub stream: Socket,
     pub framing: Framing,
-    pulse: Arc<ActivityTracker>,
+    activity: Arc<ActivityTracker>,
     /// For large bodies, unless they have to be encrypted.
     bypass: Option<Arc<Bypass>>,
-    aside: Arc<SideChannel>,
+    side_channel: Arc<SideChannel>,
     pub violation: Option<Violation>,
     /// Validated bytes that hyper has not read yet.
-    ahead: Bytes,
+    validated: Bytes,
     /// Bytes that followed an upgrade request in the same read. hyper sees them only if the connection remains HTTP.
-    behind: Bytes,
+    unvalidated: Bytes,
 }
 
 impl H1Io {
     pub fn new(
         stream: Socket,
         framing: Framing,
-        pulse: Arc<ActivityTracker>,
+        activity: Arc<ActivityTracker>,
         bypass: Option<Arc<Bypass>>,
-        aside: Arc<SideChannel>,
+        side_channel: Arc<SideChannel>,
     ) -> H1Io {
-        let (ahead, behind) = Default::default();
-        H1Io { stream, framing, pulse, bypass, aside, violation: None, ahead, behind }
+        H1Io {
+            stream,
+            framing,
+            activity,
+            bypass,
+            side_channel,
+            violation: None,
+            validated: Bytes::new(),
+            unvalidated: Bytes::new(),
+        }
     }
 
     /// The socket of an upgraded connection and the bytes read since the upgrade request.
     pub fn into_end(self) -> End<Socket> {
-        End { stream: self.stream, early: self.behind }
+        End { stream: self.stream, early: self.unvalidated }
     }
 
     /// Waits until it is known whether the next bytes are HTTP. They stay in the socket; only EOF is detected.
     fn poll_paused(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.behind.is_empty() {
+        if !self.unvalidated.is_empty() {
             return Poll::Pending;
         }
         match ready!(self.stream.poll_peek(context))? {
-            false => self.poll_end(),
+            false => self.poll_eof(),
             true => Poll::Pending,
         }
     }
 
     /// Reads from the socket, or from buffered bytes that are not validated yet.
     fn poll_stream(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.behind.is_empty() {
+        if self.unvalidated.is_empty() {
             return Pin::new(&mut self.stream).poll_read(context, buffer);
         }
-        let count = self.behind.len().min(buffer.remaining());
+        let count = self.unvalidated.len().min(buffer.remaining());
         // Unlike `advance`, this releases the allocation with the last byte.
-        buffer.put_slice(&self.behind.split_to(count));
+        buffer.put_slice(&self.unvalidated.split_to(count));
         Poll::Ready(Ok(()))
     }
 
     /// Waits for bytes on an idle connection and returns how many arrived.
-    pub fn poll_behind(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        if !self.behind.is_empty() {
-            return Poll::Ready(Ok(self.behind.len()));
+    pub fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if !self.unvalidated.is_empty() {
+            return Poll::Ready(Ok(self.unvalidated.len()));
         }
+
         let mut bytes = [MaybeUninit::uninit(); READ_AHEAD_BYTES];
         let mut buffer = ReadBuf::uninit(&mut bytes);
         ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
-        self.behind = Bytes::copy_from_slice(buffer.filled());
-        Poll::Ready(Ok(self.behind.len()))
+        self.unvalidated = Bytes::copy_from_slice(buffer.filled());
+        Poll::Ready(Ok(self.unvalidated.len()))
     }
 
     /// Ready when the client has disconnected. hyper cannot detect that, because it does not read between a request and
     /// the end of its response.
-    fn look_ahead(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let is_busy = self.pulse.busy.load(Ordering::Relaxed) && !self.pulse.upgraded.load(Ordering::Relaxed);
-        if !is_busy || self.framing.is_in_body() || !self.ahead.is_empty() {
+    fn poll_disconnect(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let is_busy = self.activity.busy.load(Ordering::Relaxed) && !self.activity.upgraded.load(Ordering::Relaxed);
+        if !is_busy || self.framing.is_in_body() || !self.validated.is_empty() {
             return Poll::Pending;
         }
+
         let mut bytes = [MaybeUninit::uninit(); READ_AHEAD_BYTES];
         let mut buffer = ReadBuf::uninit(&mut bytes);
         ready!(self.poll_framed(context, &mut buffer))?;
         if buffer.filled().is_empty() {
             return Poll::Ready(Ok(()));
         }
-        self.pulse.drained.store(false, Ordering::Relaxed);
-        self.ahead = Bytes::copy_from_slice(buffer.filled());
+
+        self.activity.drained.store(false, Ordering::Relaxed);
+        self.validated = Bytes::copy_from_slice(buffer.filled());
         Poll::Pending
     }
 
     /// Whether the received bytes start an HTTP/2 connection (RFC 9113, section 3.4). No HTTP/1.1 request has that
     /// prefix.
     pub fn begins_http2(&self) -> bool {
-        self.behind.starts_with(b"PRI * HTTP/2")
+        self.unvalidated.starts_with(b"PRI * HTTP/2")
     }
 
     /// Frees state that only the last request needed.
-    pub fn rest(&mut self) {
-        self.framing.rest();
-        self.aside.rest();
+    pub fn release_buffers(&mut self) {
+        self.framing.release_buffers();
+        self.side_channel.release_buffers();
     }
 
     /// Handles EOF from the client. A client that awaits a response may only have half-closed. hyper would abort, so it
     /// sees the EOF only when no response is pending.
-    fn poll_end(&mut self) -> Poll<io::Result<()>> {
+    fn poll_eof(&mut self) -> Poll<io::Result<()>> {
         // The end of a response may still be unsent after its request has finished.
-        let is_asking = self.pulse.busy.load(Ordering::Relaxed)
-            || self.pulse.is_blocked()
-            || self.framing.arrived().0 > self.aside.request();
-        let is_waiting = is_asking && !self.framing.is_in_body();
-        if !is_waiting || self.pulse.upgraded.load(Ordering::Relaxed) {
+        let awaits_response = self.activity.busy.load(Ordering::Relaxed)
+            || self.activity.is_blocked()
+            || self.framing.arrived().0 > self.side_channel.request();
+        let is_waiting = awaits_response && !self.framing.is_in_body();
+        if !is_waiting || self.activity.upgraded.load(Ordering::Relaxed) {
             return Poll::Ready(Ok(()));
         }
+
         // From here on, only the worker's tick wakes this task.
-        self.pulse.half_closed.store(true, Ordering::Relaxed);
+        self.activity.half_closed.store(true, Ordering::Relaxed);
         match self.stream.take_error() {
             Ok(Some(error)) | Err(error) => Poll::Ready(Err(error)),
             Ok(None) => Poll::Pending,
@@ -140,10 +152,10 @@ impl H1Io {
     }
 
     /// Writes output that bypasses hyper, which has nothing left to write.
-    fn poll_aside(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_side_channel(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_interim(context))?;
         ready!(self.poll_flush_stream(context))?;
-        self.aside.flushed();
+        self.side_channel.flushed();
         // The future that waits for this write is polled earlier in the same task.
         context.waker().wake_by_ref();
         Poll::Ready(Ok(()))
@@ -151,26 +163,28 @@ impl H1Io {
 
     /// Writes an interim response or its remainder.
     fn poll_interim(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut interim = self.aside.interim();
-        self.aside.begun(!interim.is_empty());
+        let mut interim = self.side_channel.interim();
+        self.side_channel.set_interim_partial(!interim.is_empty());
+
         while !interim.is_empty() {
             let result = Pin::new(&mut self.stream).poll_write(context, &interim);
-            self.note_write(&result);
+            self.record_write(&result);
             match ready!(result)? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => drop(interim.drain(..written)),
             }
         }
-        self.aside.begun(false);
+
+        self.side_channel.set_interim_partial(false);
         Poll::Ready(Ok(()))
     }
 
     /// Checks whether an announced body arrives before it is requested. hyper does not read it until then.
-    fn look_for_body(&mut self, context: &mut Context<'_>) {
+    fn check_for_body(&mut self, context: &mut Context<'_>) {
         let (heads, body_of) = self.framing.arrived();
         let peeked = self.stream.poll_peek(context);
         if body_of < heads && peeked.is_ready() {
-            self.aside.arrived(heads, heads);
+            self.side_channel.arrived(heads, heads);
             context.waker().wake_by_ref();
         }
     }
@@ -181,74 +195,82 @@ impl H1Io {
             return Poll::Ready(Ok(()));
         }
         let result = Pin::new(&mut self.stream).poll_flush(context);
-        self.note_write(&result);
+        self.record_write(&result);
         result
     }
 
-    fn note_write<T>(&self, result: &Poll<io::Result<T>>) {
+    fn record_write<T>(&self, result: &Poll<io::Result<T>>) {
         let blocked = result.is_pending();
-        self.pulse.blocked.store(blocked, Ordering::Relaxed);
+        self.activity.blocked.store(blocked, Ordering::Relaxed);
         if !blocked {
-            self.pulse.moved.store(self.pulse.now(), Ordering::Relaxed);
+            self.activity.moved.store(self.activity.now(), Ordering::Relaxed);
         }
     }
 
     /// Reads and validates the available bytes.
     fn poll_framed(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let gate = self;
-        if gate.pulse.is_half_closed() {
-            return gate.poll_end();
+        if self.activity.is_half_closed() {
+            return self.poll_eof();
         }
-        if gate.framing.is_paused() {
-            if !gate.aside.resumes() {
-                return gate.poll_paused(context);
+
+        if self.framing.is_paused() {
+            if !self.side_channel.can_resume() {
+                return self.poll_paused(context);
             }
-            gate.framing.resume();
+            self.framing.resume();
         }
+
         let before = buffer.filled().len();
-        let result = gate.poll_stream(context, buffer);
+        let result = self.poll_stream(context, buffer);
+
         let read = &buffer.filled()[before..];
         if read.is_empty() {
             let is_end = matches!(result, Poll::Ready(Ok(()))) && buffer.remaining() > 0;
-            return if is_end { gate.poll_end() } else { result };
+            return if is_end { self.poll_eof() } else { result };
         }
-        let now = gate.pulse.now();
-        gate.pulse.moved.store(now, Ordering::Relaxed);
-        if gate.pulse.upgraded.load(Ordering::Relaxed) {
+
+        let now = self.activity.now();
+        self.activity.moved.store(now, Ordering::Relaxed);
+        if self.activity.upgraded.load(Ordering::Relaxed) {
             return result;
         }
-        match gate.framing.feed(read) {
+
+        match self.framing.feed(read) {
             Ok(taken) if taken == read.len() => {}
             Ok(taken) => {
                 let rest = &read[taken..];
-                // If these bytes came from `behind`, more may remain there.
-                gate.behind = if gate.behind.is_empty() {
+                // If these bytes came from `unvalidated`, more may remain there.
+                self.unvalidated = if self.unvalidated.is_empty() {
                     Bytes::copy_from_slice(rest)
                 } else {
-                    [rest, &gate.behind].concat().into()
+                    [rest, &self.unvalidated].concat().into()
                 };
                 buffer.set_filled(before + taken);
             }
             Err(violation) => {
                 buffer.set_filled(before);
-                gate.violation = Some(violation);
+                self.violation = Some(violation);
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, violation)));
             }
         }
-        let (heads, body_of) = gate.framing.arrived();
-        gate.aside.arrived(heads, body_of);
-        if gate.framing.is_paused() {
-            gate.aside.pause(heads);
+
+        let (heads, body_of) = self.framing.arrived();
+        self.side_channel.arrived(heads, body_of);
+        if self.framing.is_paused() {
+            self.side_channel.pause(heads);
         }
-        let odd = gate.framing.odd();
-        if !odd.places.is_empty() {
+
+        let raw_targets = self.framing.odd();
+        if !raw_targets.places.is_empty() {
             let read = &mut buffer.filled_mut()[before..];
-            odd.places.drain(..).for_each(|place| put_stand_ins(&mut read[place]));
+            raw_targets.places.drain(..).for_each(|range| insert_placeholders(&mut read[range]));
         }
+
         // A target is known only at the end of its request line, possibly long after its unusual bytes arrived.
-        odd.targets.drain(..).for_each(|(request, target)| gate.aside.put_target(request, target));
-        gate.pulse.uploading.store(gate.framing.is_in_body(), Ordering::Relaxed);
-        gate.pulse.set_in_head(gate.framing.is_in_head());
+        raw_targets.targets.drain(..).for_each(|(request, target)| self.side_channel.put_target(request, target));
+
+        self.activity.uploading.store(self.framing.is_in_body(), Ordering::Relaxed);
+        self.activity.set_in_head(self.framing.is_in_head());
         result
     }
 }
@@ -259,30 +281,31 @@ impl AsyncRead for H1Io {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let gate = &mut *self;
-        if !gate.ahead.is_empty() {
-            let count = gate.ahead.len().min(buffer.remaining());
-            buffer.put_slice(&gate.ahead.split_to(count));
+        let this = &mut *self;
+        if !this.validated.is_empty() {
+            let count = this.validated.len().min(buffer.remaining());
+            buffer.put_slice(&this.validated.split_to(count));
             return Poll::Ready(Ok(()));
         }
-        let result = gate.poll_framed(context, buffer);
+
+        let result = this.poll_framed(context, buffer);
         // hyper reads only when its buffer is empty or holds an incomplete message.
-        let is_between = !gate.framing.is_in_head() && !gate.framing.is_in_body() && !gate.framing.is_paused();
-        gate.pulse.drained.store(result.is_pending() && is_between, Ordering::Relaxed);
+        let is_between = !this.framing.is_in_head() && !this.framing.is_in_body() && !this.framing.is_paused();
+        this.activity.drained.store(result.is_pending() && is_between, Ordering::Relaxed);
         result
     }
 }
 
 impl AsyncWrite for H1Io {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.aside.mutes(bytes) {
+        if self.side_channel.suppresses(bytes) {
             return Poll::Ready(Ok(CONTINUE.len()));
         }
-        if self.aside.has_begun() {
+        if self.side_channel.is_interim_partial() {
             ready!(self.poll_interim(context))?;
         }
         let result = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.note_write(&result);
+        self.record_write(&result);
         result
     }
 
@@ -291,26 +314,30 @@ impl AsyncWrite for H1Io {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if slices.first().is_some_and(|first| self.aside.mutes(first)) {
+        if slices.first().is_some_and(|first| self.side_channel.suppresses(first)) {
             return Poll::Ready(Ok(CONTINUE.len()));
         }
-        if self.aside.has_begun() {
+
+        if self.side_channel.is_interim_partial() {
             ready!(self.poll_interim(context))?;
         }
-        let gate = &mut *self;
+
+        let this = &mut *self;
         // hyper has the end of the last response and shuts the socket down next, so the FIN can share its segment.
-        let is_final = gate.aside.is_last() && !gate.pulse.busy.load(Ordering::Relaxed) && gate.violation.is_none();
-        let result = match (&mut gate.stream, &gate.bypass) {
-            (Socket::Plain(stream), Some(bypass)) => match splice::ahead_of_stand_in(slices) {
-                ahead if ahead.len() == slices.len() && !is_final => {
+        let is_final =
+            this.side_channel.is_last() && !this.activity.busy.load(Ordering::Relaxed) && this.violation.is_none();
+        let result = match (&mut this.stream, &this.bypass) {
+            (Socket::Plain(stream), Some(bypass)) => match splice::before_placeholder(slices) {
+                leading if leading.len() == slices.len() && !is_final => {
                     Pin::new(stream).poll_write_vectored(context, slices)
                 }
                 [] => bypass.poll_drain(stream, &slices[0], context),
-                ahead => splice::poll_write_more(stream, ahead, context),
+                leading => splice::poll_write_more(stream, leading, context),
             },
             (stream, _) => Pin::new(stream).poll_write_vectored(context, slices),
         };
-        self.note_write(&result);
+
+        self.record_write(&result);
         result
     }
 
@@ -319,16 +346,16 @@ impl AsyncWrite for H1Io {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let gate = &mut *self;
-        if gate.aside.is_wanted() {
-            ready!(gate.poll_aside(context))?;
+        let this = &mut *self;
+        if this.side_channel.needs_flush() {
+            ready!(this.poll_side_channel(context))?;
         }
-        if gate.pulse.is_expecting() {
-            gate.look_for_body(context);
-        } else if gate.look_ahead(context)?.is_ready() {
+        if this.activity.is_expecting() {
+            this.check_for_body(context);
+        } else if this.poll_disconnect(context)?.is_ready() {
             return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
         }
-        gate.poll_flush_stream(context)
+        this.poll_flush_stream(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

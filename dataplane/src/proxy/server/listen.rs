@@ -12,11 +12,11 @@ const BACKLOG: i32 = 4096;
 
 /// The idle time before TCP keepalive probes. Without them, an unreachable client would keep its WebSocket open and
 /// block every drain forever.
-const QUIET_MAX: Duration = Duration::from_secs(60);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// The interval between keepalive probes.
-const ASKED_EVERY: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The number of unacknowledged probes after which the connection is closed.
-const ASKED_MAX: u32 = 4;
+const KEEPALIVE_PROBES: u32 = 4;
 
 /// The clients that an IPv6 socket accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,14 +30,14 @@ pub enum Families {
 pub fn bind(address: SocketAddr, families: Families, workers: usize) -> io::Result<Vec<TcpListener>> {
     let first = bind_one(address, families)?;
     let actual = first.local_addr()?;
-    let mut all = vec![first];
+    let mut listeners = vec![first];
     for _ in 1..workers {
-        all.push(bind_one(actual, families)?);
+        listeners.push(bind_one(actual, families)?);
     }
-    Ok(all)
+    Ok(listeners)
 }
 
-fn unbound(address: SocketAddr, families: Families) -> io::Result<Socket> {
+fn new_socket(address: SocketAddr, families: Families) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() {
@@ -47,12 +47,12 @@ fn unbound(address: SocketAddr, families: Families) -> io::Result<Socket> {
 }
 
 fn bind_one(address: SocketAddr, families: Families) -> io::Result<TcpListener> {
-    let socket = unbound(address, families)?;
+    let socket = new_socket(address, families)?;
     socket.set_reuse_port(true)?;
     socket.set_nonblocking(true)?;
     // Accepted sockets inherit this option.
     socket.set_tcp_keepalive(
-        &TcpKeepalive::new().with_time(QUIET_MAX).with_interval(ASKED_EVERY).with_retries(ASKED_MAX),
+        &TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL).with_retries(KEEPALIVE_PROBES),
     )?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
@@ -65,7 +65,7 @@ pub fn is_taken(address: SocketAddr, families: Families) -> io::Result<bool> {
     if address.port() == 0 {
         return Ok(false);
     }
-    let socket = unbound(address, families)?;
+    let socket = new_socket(address, families)?;
     let bound = socket.bind(&address.into()).and_then(|()| socket.listen(1));
     match bound {
         Ok(()) => Ok(false),
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_is_gone_without_a_word_is_found_out() {
+    fn accepted_connections_inherit_tcp_keepalive() {
         let listener = bind("127.0.0.1:0".parse().unwrap(), Families::All, 1).unwrap().remove(0);
         listener.set_nonblocking(false).unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -95,6 +95,6 @@ mod tests {
             accepted.tcp_keepalive_interval().unwrap(),
             accepted.tcp_keepalive_retries().unwrap(),
         );
-        assert_eq!(settings, (QUIET_MAX, ASKED_EVERY, ASKED_MAX));
+        assert_eq!(settings, (KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES));
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 #[derive(Debug)]
 pub struct Pacing {
     /// The maximum number of concurrently released requests for each service.
-    at_once_max: usize,
+    concurrency_max: usize,
     /// The maximum time that a released request counts toward that limit.
     time_max: Duration,
     services: RefCell<HashMap<ServiceName, Arc<Semaphore>>>,
@@ -27,27 +27,30 @@ pub struct Pacing {
 pub struct Paced(#[expect(dead_code, reason = "its end is what is waited for")] oneshot::Sender<()>);
 
 impl Pacing {
-    pub fn new(at_once_max: usize, time_max: Duration) -> Pacing {
-        Pacing { at_once_max, time_max, services: RefCell::default() }
+    pub fn new(concurrency_max: usize, time_max: Duration) -> Pacing {
+        Pacing { concurrency_max, time_max, services: RefCell::default() }
     }
 
     /// Queues behind earlier requests. Returns `None` on timeout, and the request then continues unpaced.
     pub async fn wait(&self, service: &ServiceName, until: Instant) -> Option<Paced> {
-        let places = {
+        let semaphore = {
             let mut services = self.services.borrow_mut();
             // Both waiting and released requests hold a reference to their service's entry.
-            services.retain(|_, places| Arc::strong_count(places) > 1);
-            let new = || Arc::new(Semaphore::new(self.at_once_max));
-            Arc::clone(services.entry(service.clone()).or_insert_with(new))
+            services.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
+            let entry = services.entry(service.clone());
+            Arc::clone(entry.or_insert_with(|| Arc::new(Semaphore::new(self.concurrency_max))))
         };
-        let place = timeout_at(until, places.acquire_owned()).await.ok()?.ok()?;
+
+        let permit = timeout_at(until, semaphore.acquire_owned()).await.ok()?.ok()?;
+
         let (paced, ended) = oneshot::channel::<()>();
         let time_max = self.time_max;
         spawn_local(async move {
             // Completion and timeout both release the slot.
             let _ = timeout(time_max, ended).await;
-            drop(place);
+            drop(permit);
         });
+
         Some(Paced(paced))
     }
 }

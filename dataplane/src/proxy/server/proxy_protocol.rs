@@ -52,6 +52,7 @@ async fn read(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
                 Parsed::Header { length, client } => Ok((length, client)),
             }
         });
+
         match peeked {
             Ok((length, client)) => {
                 let mut header = vec![0; length];
@@ -80,6 +81,7 @@ fn parse_v1(bytes: &[u8]) -> Parsed {
     let Some(end) = bytes.windows(2).position(|pair| pair == b"\r\n") else {
         return if bytes.len() < PEEK_BYTES { Parsed::Incomplete } else { Parsed::Invalid };
     };
+
     let Ok(line) = str::from_utf8(&bytes[..end]) else { return Parsed::Invalid };
     let words: Vec<&str> = line.split(' ').collect();
     let client = match words[..] {
@@ -92,6 +94,7 @@ fn parse_v1(bytes: &[u8]) -> Parsed {
         }
         _ => return Parsed::Invalid,
     };
+
     Parsed::Header { length: end + 2, client }
 }
 
@@ -117,17 +120,20 @@ fn parse_v2(bytes: &[u8]) -> Parsed {
         (LOCAL, _) | (PROXY, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => return Parsed::Header { length, client: None },
         _ => return Parsed::Invalid,
     };
+
     // Two addresses, then two ports.
     let needed = 2 * address_bytes + 4;
     if announced < needed {
         return Parsed::Invalid;
     }
+
     let Some(block) = rest.get(..needed) else { return Parsed::Incomplete };
     let bits = block[..address_bytes].iter().fold(0_u128, |bits, byte| (bits << 8) | u128::from(*byte));
     let address = match family {
         TCP4 => IpAddr::V4(Ipv4Addr::from_bits(bits as u32)),
         _ => IpAddr::V6(Ipv6Addr::from_bits(bits)),
     };
+
     let port = u16::from_be_bytes([block[needed - 4], block[needed - 3]]);
     Parsed::Header { length, client: Some(SocketAddr::new(address, port)) }
 }
@@ -150,6 +156,7 @@ mod tests {
             IpAddr::V4(address) => (0x11_u8, address.octets().to_vec()),
             IpAddr::V6(address) => (0x21_u8, address.octets().to_vec()),
         };
+
         let mut block = address.clone();
         block.resize(2 * address.len(), 9);
         block.extend(client.port().to_be_bytes());
@@ -167,9 +174,11 @@ mod tests {
         for other in ["GET / HTTP/1.1", "PRI * HTTP/2.0", "PROPFIND /", "\x16\x03\x01", "\r\nGET /"] {
             assert_eq!(parse(other.as_bytes()), Parsed::Absent, "{other:?}");
         }
+
         assert_eq!(parse(b"PROXY UNKNOWN\r\nGET"), Parsed::Header { length: 15, client: None });
         assert_eq!(parse(b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"), Parsed::Header { length: 16, client: None });
         let endless = format!("PROXY {}", "x".repeat(PEEK_BYTES));
+
         for invalid in [
             "PROXY TCP4 ::1 ::1 1 2\r\n",
             "PROXY TCP4 192.0.2.1 192.0.2.2 65536 2\r\n",

@@ -22,34 +22,38 @@ pub enum Scheme {
 }
 
 /// Serves one connection until it closes. It is boxed, because a future keeps a copy of each argument.
-pub async fn serve(mut connection: Box<Connection>, stream: TcpStream, scheme: Scheme, chooser: RequestSource) {
+pub async fn serve(mut connection: Box<Connection>, stream: TcpStream, scheme: Scheme, request_source: RequestSource) {
     let stream = match scheme {
         Scheme::Http => Socket::Plain(stream),
         // Boxed, because the handshake future is larger than the rest of this one.
-        Scheme::Https => match Box::pin(secure(&mut connection, stream)).await {
+        Scheme::Https => match Box::pin(accept_tls(&mut connection, stream)).await {
             Some(stream) => stream,
             None => return,
         },
     };
+
     let connection: Rc<Connection> = Rc::from(connection);
     if connection.secured().is_some_and(|secured| secured.is_http2) {
         let end = End { stream, early: Bytes::new() };
-        Box::pin(h2::serve(connection, end, chooser)).await;
-    } else if let Some(h1::H2Handoff { connection, end, chooser }) = h1::serve(connection, stream, chooser).await {
-        Box::pin(h2::serve(connection, end, chooser)).await;
+        Box::pin(h2::serve(connection, end, request_source)).await;
+    } else if let Some(h1::H2Handoff { connection, end, request_source }) =
+        h1::serve(connection, stream, request_source).await
+    {
+        Box::pin(h2::serve(connection, end, request_source)).await;
     }
 }
 
-async fn secure(connection: &mut Connection, stream: TcpStream) -> Option<Socket> {
+async fn accept_tls(connection: &mut Connection, stream: TcpStream) -> Option<Socket> {
     let worker = &connection.worker;
     let address = stream.local_addr().ok()?.ip().to_canonical();
     let config = worker.tls_config(address)?;
-    let shaken = tokio::select! {
+    let handshake = tokio::select! {
         biased;
         () = worker.cut() => return None,
-        shaken = perform_handshake(stream, config) => shaken,
+        handshake = perform_handshake(stream, config) => handshake,
     };
-    match shaken {
+
+    match handshake {
         Ok(HandshakeResult::Secured(stream, secured)) => {
             connection.security = Security::Tls(secured);
             Some(Socket::Tls(stream))
@@ -60,7 +64,7 @@ async fn secure(connection: &mut Connection, stream: TcpStream) -> Option<Socket
         }
         Ok(HandshakeResult::Proven) => None,
         Err(failure) => {
-            worker.book.refused(failure.reason());
+            worker.metrics.refused(failure.reason());
             tracing::debug!(client = %connection.peer, why = failure.reason(), "a TLS handshake failed");
             None
         }

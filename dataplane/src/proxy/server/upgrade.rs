@@ -38,7 +38,7 @@ enum Side {
 /// Relays an upgraded connection until it closes. `websocket_of` is set for a WebSocket, which tracks the side that
 /// initiated the close and is closed when that replica drains.
 pub async fn run(client: PendingUpgrade, replica: End<Stream>, websocket_of: Option<Rc<Replica>>, exchange: Exchange) {
-    let worker = Rc::clone(exchange.turn.worker());
+    let worker = Rc::clone(exchange.request_context.worker());
     let _open = worker.open();
     let client = match client {
         PendingUpgrade::Http1(upgrade) => upgrade.await.ok().and_then(socket_of).map(|io| io.into_end()),
@@ -46,36 +46,42 @@ pub async fn run(client: PendingUpgrade, replica: End<Stream>, websocket_of: Opt
             upgrade.await.ok().map(|stream| End { stream: Socket::Stream(stream), early: Bytes::new() })
         }
     };
+
     let Some(client) = client else {
         tracing::debug!("a client disconnected after the replica accepted its protocol upgrade");
         return;
     };
+
     let ended = tokio::select! {
         biased;
         () = worker.cut() => None,
         ended = copy(&worker, client, replica, websocket_of.as_deref()) => Some(ended),
     };
+
     let is_cut = match ended {
         None => true,
-        Some(CloseReason::Moved) => return exchange.moved_on(),
+        Some(CloseReason::Moved) => return exchange.finish_as_moved(),
         Some(CloseReason::Late) => true,
-        Some(CloseReason::Over { asked, first, clean }) => match (asked.unwrap_or(first), asked) {
-            (Side::Client, _) => false,
-            // A replica may close a connection normally, but the close is premature if the replica is being stopped.
-            (Side::Replica, Some(_)) => exchange.is_draining(),
-            (Side::Replica, None) => !clean || exchange.is_draining(),
-        },
+        Some(CloseReason::Closed { close_initiator, first, clean }) => {
+            match (close_initiator.unwrap_or(first), close_initiator) {
+                (Side::Client, _) => false,
+                // A replica may close a connection normally, but the close is premature if the replica is being stopped.
+                (Side::Replica, Some(_)) => exchange.is_draining(),
+                (Side::Replica, None) => !clean || exchange.is_draining(),
+            }
+        }
     };
+
     if is_cut { exchange.cut() } else { exchange.done() }
 }
 
 enum CloseReason {
-    Over {
+    Closed {
         /// The side whose stream ended first.
         first: Side,
         clean: bool,
         /// The side that sent the first Close frame, if any.
-        asked: Option<Side>,
+        close_initiator: Option<Side>,
     },
     /// The replica is draining, and the client was asked to reconnect.
     Moved,
@@ -87,13 +93,13 @@ enum CloseReason {
 #[derive(Default)]
 struct RelayState {
     /// The side that sent the first Close frame, if any.
-    asked: Cell<Option<Side>>,
+    close_initiator: Cell<Option<Side>>,
     /// The proxy must close the connection at the next frame boundary.
-    closes: Cell<bool>,
+    must_close: Cell<bool>,
     /// No more replica data is forwarded to the client. The proxy's Close frame is next.
-    cuts: Cell<bool>,
+    is_forwarding_stopped: Cell<bool>,
     /// The proxy's complete Close frame has been sent to the client.
-    told: Cell<bool>,
+    is_close_sent: Cell<bool>,
     /// The data sent to the replica ends on a frame boundary.
     is_between: Cell<bool>,
 }
@@ -104,29 +110,33 @@ async fn copy(
     replica: End<Stream>,
     websocket_of: Option<&Replica>,
 ) -> CloseReason {
-    let talk = RelayState::default();
+    let state = RelayState::default();
     let (from_replica, mut to_replica) = replica.stream.into_split();
     let mut replica = Halves { read: from_replica, write: &mut to_replica, early: &replica.early };
     let early = &client.early;
     let ended = match &mut client.stream {
         Socket::Plain(stream) => {
             let (read, write) = stream.split();
-            carry(worker, Halves { read, write, early }, &mut replica, websocket_of, &talk).await
+            relay(worker, Halves { read, write, early }, &mut replica, websocket_of, &state).await
         }
         stream @ (Socket::Tls(_) | Socket::Stream(_)) => {
             let (read, write) = tokio::io::split(stream);
-            carry(worker, Halves { read, write, early }, &mut replica, websocket_of, &talk).await
+            relay(worker, Halves { read, write, early }, &mut replica, websocket_of, &state).await
         }
     };
-    if !talk.told.get() {
+
+    if !state.is_close_sent.get() {
         return ended;
     }
+
     // If the client replied, its Close frame has already been forwarded to the replica.
-    if talk.asked.get() != Some(Side::Client) && talk.is_between.get() {
+    if state.close_initiator.get() != Some(Side::Client) && state.is_between.get() {
         let [.., a, b, c, d] = worker.random().to_be_bytes();
         // If the write would block, the replica only sees the connection close.
         let _ = to_replica.try_write(&close_to_replica([a, b, c, d]));
     }
+
+    // Both connections are dropped next, so a failed shutdown does not matter.
     let _ = tokio::join!(client.stream.shutdown(), to_replica.shutdown());
     CloseReason::Moved
 }
@@ -138,23 +148,24 @@ struct Halves<'a, R, W> {
     early: &'a [u8],
 }
 
-async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+async fn relay<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     worker: &Worker,
     client: Halves<'_, R, W>,
     replica: &mut Halves<'_, ReadHalf, &mut WriteHalf>,
     websocket_of: Option<&Replica>,
-    talk: &RelayState,
+    state: &RelayState,
 ) -> CloseReason {
     let Halves { read: from_replica, write: to_replica, early } = replica;
-    let lane = |side| Direction { side, talk, frames: websocket_of.map(|_| Frames::default()) };
-    let up = pump(worker, client.read, &mut **to_replica, client.early, lane(Side::Client));
-    let down = pump(worker, from_replica, client.write, early, lane(Side::Replica));
-    let left = async {
+    let direction = |side| Direction { side, state, frames: websocket_of.map(|_| Frames::default()) };
+    let up = copy_direction(worker, client.read, &mut **to_replica, client.early, direction(Side::Client));
+    let down = copy_direction(worker, from_replica, client.write, early, direction(Side::Replica));
+    let draining = async {
         match websocket_of {
-            Some(replica) => replica.left(worker.random() as f64 / u64::MAX as f64).await,
+            Some(replica) => replica.wait_for_drain(worker.random() as f64 / u64::MAX as f64).await,
             None => std::future::pending().await,
         }
     };
+
     tokio::pin!(up, down);
     // After one direction closes cleanly, the other continues, because that side may have more to send.
     let both = async {
@@ -162,16 +173,19 @@ async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
             result = &mut up => (Side::Client, result),
             result = &mut down => (Side::Replica, result),
         };
+
         let broken = match result {
             Ok(()) => {
+                // The first direction has closed cleanly, so a failure of the second does not change the result.
                 let _ = match first {
                     Side::Client => down.await,
                     Side::Replica => up.await,
                 };
-                return CloseReason::Over { first, clean: true, asked: talk.asked.get() };
+                return CloseReason::Closed { first, clean: true, close_initiator: state.close_initiator.get() };
             }
             Err(broken) => broken,
         };
+
         let (at, error) = match (first, broken) {
             (Side::Client, RelayError::Reading(error)) | (Side::Replica, RelayError::Writing(error)) => {
                 (Side::Client, error)
@@ -180,15 +194,18 @@ async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
                 (Side::Replica, error)
             }
         };
+
         tracing::debug!(?at, %error, "an upgraded connection failed");
-        CloseReason::Over { first: at, clean: false, asked: talk.asked.get() }
+        CloseReason::Closed { first: at, clean: false, close_initiator: state.close_initiator.get() }
     };
+
     tokio::pin!(both);
     let until = tokio::select! {
         ended = &mut both => return ended,
-        until = left => until,
+        until = draining => until,
     };
-    talk.closes.set(true);
+
+    state.must_close.set(true);
     timeout_at(until, both).await.unwrap_or(CloseReason::Late)
 }
 
@@ -196,55 +213,59 @@ async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
 struct Direction<'a> {
     /// The source of the bytes.
     side: Side,
-    talk: &'a RelayState,
+    state: &'a RelayState,
     /// Set for a WebSocket.
     frames: Option<Frames>,
 }
 
 impl Direction<'_> {
     /// Tracks received bytes and returns how many to forward.
-    fn see(&mut self, bytes: &[u8]) -> usize {
-        let RelayState { asked, closes, cuts, .. } = self.talk;
+    fn inspect(&mut self, bytes: &[u8]) -> usize {
+        let RelayState { close_initiator, must_close, is_forwarding_stopped, .. } = self.state;
         let Some(frames) = &mut self.frames else { return bytes.len() };
-        let passed_on = match self.side {
-            Side::Replica if cuts.get() => return 0,
-            Side::Replica if closes.get() && asked.get().is_none() => frames.read_rest(bytes),
+        let forwarded = match self.side {
+            Side::Replica if is_forwarding_stopped.get() => return 0,
+            Side::Replica if must_close.get() && close_initiator.get().is_none() => frames.read_rest(bytes),
             Side::Client | Side::Replica => {
                 frames.read(bytes);
                 bytes.len()
             }
         };
+
         if frames.is_closed() {
             // The reply to a Close frame is also a Close frame.
-            asked.set(asked.get().or(Some(self.side)));
+            close_initiator.set(close_initiator.get().or(Some(self.side)));
             return bytes.len();
         }
+
         // This holds regardless of later client input, because the client would misparse bytes that follow a dropped
         // frame.
-        cuts.set(cuts.get() || passed_on < bytes.len());
-        passed_on
+        is_forwarding_stopped.set(is_forwarding_stopped.get() || forwarded < bytes.len());
+        forwarded
     }
 
     /// Records that all pending bytes were forwarded.
-    fn passed(&self) {
-        if let (Side::Client, Some(frames)) = (self.side, &self.frames) {
-            self.talk.is_between.set(frames.is_between());
+    fn record_forwarded(&self) {
+        if self.side == Side::Client
+            && let Some(frames) = &self.frames
+        {
+            self.state.is_between.set(frames.is_between());
         }
     }
 
     /// Whether to send the client a Close frame now.
-    fn tells(&self) -> bool {
-        let RelayState { asked, closes, cuts, told, .. } = self.talk;
+    fn should_send_close(&self) -> bool {
+        let RelayState { close_initiator, must_close, is_forwarding_stopped, is_close_sent, .. } = self.state;
         let is_due = || {
             let is_between = self.frames.as_ref().is_some_and(Frames::is_between);
-            closes.get() && asked.get().is_none() && is_between
+            must_close.get() && close_initiator.get().is_none() && is_between
         };
-        self.side == Side::Replica && !told.get() && (cuts.get() || is_due())
+        self.side == Side::Replica && !is_close_sent.get() && (is_forwarding_stopped.get() || is_due())
     }
 
     /// Whether the client has replied to the Close frame.
-    fn is_answered(&self) -> bool {
-        self.side == Side::Client && self.talk.told.get() && self.frames.as_ref().is_some_and(Frames::is_over)
+    fn has_close_reply(&self) -> bool {
+        self.side == Side::Client && self.state.is_close_sent.get() && self.frames.as_ref().is_some_and(Frames::is_over)
     }
 }
 
@@ -256,31 +277,33 @@ enum RelayError {
 
 /// The next action in one direction.
 enum Step {
-    /// The client is to be sent a close frame.
-    Tell,
+    /// The proxy sends the client a Close frame.
+    SendClose,
     /// The source has ended.
     End,
     /// All bytes except these were forwarded.
-    Left(Vec<u8>),
+    Unwritten(Vec<u8>),
 }
 
 /// Copies one direction until EOF, then propagates the EOF to the other side.
-async fn pump<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+async fn copy_direction<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     worker: &Worker,
     mut from: R,
     mut to: W,
     early: &[u8],
-    mut lane: Direction<'_>,
+    mut direction: Direction<'_>,
 ) -> Result<(), RelayError> {
-    let passed_on = lane.see(early);
-    to.write_all(&early[..passed_on]).await.map_err(RelayError::Writing)?;
+    let forwarded = direction.inspect(early);
+    to.write_all(&early[..forwarded]).await.map_err(RelayError::Writing)?;
     to.flush().await.map_err(RelayError::Writing)?;
-    lane.passed();
+    direction.record_forwarded();
+
     loop {
         let step = poll_fn(|context| {
-            if lane.tells() {
-                return Poll::Ready(Ok(Step::Tell));
+            if direction.should_send_close() {
+                return Poll::Ready(Ok(Step::SendClose));
             }
+
             let mut scratch = worker.scratch();
             let mut buffer = ReadBuf::new(&mut scratch);
             // Unlike `try_read`, this treats a short read as an empty socket and saves a system call.
@@ -289,39 +312,46 @@ async fn pump<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
             if read.is_empty() {
                 return Poll::Ready(Ok(Step::End));
             }
-            let passed_on = lane.see(read);
-            let written = match Pin::new(&mut to).poll_write(context, &read[..passed_on]) {
+
+            let forwarded = direction.inspect(read);
+            let written = match Pin::new(&mut to).poll_write(context, &read[..forwarded]) {
                 Poll::Ready(written) => written.map_err(RelayError::Writing)?,
                 Poll::Pending => 0,
             };
+
             // Rare: the destination is slower. Reading pauses until it has accepted these bytes.
-            Poll::Ready(Ok(Step::Left(read[written..passed_on].to_vec())))
+            Poll::Ready(Ok(Step::Unwritten(read[written..forwarded].to_vec())))
         });
-        let left = match step.await? {
-            Step::Tell => {
-                lane.talk.cuts.set(true);
+
+        let unwritten = match step.await? {
+            Step::SendClose => {
+                direction.state.is_forwarding_stopped.set(true);
                 to.write_all(&close_to_client()).await.map_err(RelayError::Writing)?;
                 to.flush().await.map_err(RelayError::Writing)?;
-                lane.talk.told.set(true);
+                direction.state.is_close_sent.set(true);
                 continue;
             }
             Step::End => break,
-            Step::Left(left) => left,
+            Step::Unwritten(unwritten) => unwritten,
         };
-        if !left.is_empty() {
-            lane.talk.is_between.set(lane.side == Side::Replica && lane.talk.is_between.get());
-            to.write_all(&left).await.map_err(RelayError::Writing)?;
+
+        if !unwritten.is_empty() {
+            direction.state.is_between.set(direction.side == Side::Replica && direction.state.is_between.get());
+            to.write_all(&unwritten).await.map_err(RelayError::Writing)?;
         }
+
         // With TLS, the data may still be buffered.
         to.flush().await.map_err(RelayError::Writing)?;
-        lane.passed();
-        if lane.is_answered() {
+        direction.record_forwarded();
+        if direction.has_close_reply() {
             return Ok(());
         }
     }
-    if lane.talk.told.get() {
+
+    if direction.state.is_close_sent.get() {
         return Ok(());
     }
+
     to.shutdown().await.map_err(RelayError::Writing)
 }
 
@@ -333,32 +363,32 @@ mod tests {
     const CLOSE_OF_CLIENT: &[u8] = &[0x88, 0x80, 0, 0, 0, 0];
 
     #[test]
-    fn nothing_is_passed_on_behind_what_was_left_out() {
-        let talk = RelayState::default();
-        let mut down = Direction { side: Side::Replica, talk: &talk, frames: Some(Frames::default()) };
-        let mut up = Direction { side: Side::Client, talk: &talk, frames: Some(Frames::default()) };
-        assert_eq!(down.see(&FRAME[..3]), 3);
-        talk.closes.set(true);
-        // The end of a frame, and the beginning of one that the client is not to get.
-        assert_eq!(down.see(&[&FRAME[3..], &FRAME[..3]].concat()), 2);
+    fn nothing_is_forwarded_after_a_dropped_frame() {
+        let state = RelayState::default();
+        let mut down = Direction { side: Side::Replica, state: &state, frames: Some(Frames::default()) };
+        let mut up = Direction { side: Side::Client, state: &state, frames: Some(Frames::default()) };
+        assert_eq!(down.inspect(&FRAME[..3]), 3);
+        state.must_close.set(true);
+        // The input ends one frame and starts another, which must not reach the client.
+        assert_eq!(down.inspect(&[&FRAME[3..], &FRAME[..3]].concat()), 2);
         // The client sends a Close frame while the first frame is in transit.
-        assert_eq!(up.see(CLOSE_OF_CLIENT), CLOSE_OF_CLIENT.len());
-        assert_eq!(down.see(&FRAME[3..]), 0);
-        assert!(down.tells(), "the client gets its answer from us");
-        assert_eq!(down.see(FRAME), 0);
+        assert_eq!(up.inspect(CLOSE_OF_CLIENT), CLOSE_OF_CLIENT.len());
+        assert_eq!(down.inspect(&FRAME[3..]), 0);
+        assert!(down.should_send_close(), "the proxy replies to the client's Close frame");
+        assert_eq!(down.inspect(FRAME), 0);
     }
 
     #[test]
-    fn a_close_frame_of_the_replica_is_passed_on_and_no_other_behind_it() {
+    fn a_close_frame_from_the_replica_is_forwarded_and_not_duplicated() {
         let close = [0x88, 2, 3, 0xe8];
         for cut in 1..close.len() {
-            let talk = RelayState::default();
-            let mut down = Direction { side: Side::Replica, talk: &talk, frames: Some(Frames::default()) };
-            assert_eq!(down.see(&close[..cut]), cut);
-            talk.closes.set(true);
-            assert!(!down.tells());
-            assert_eq!(down.see(&close[cut..]), close.len() - cut);
-            assert_eq!((talk.asked.get(), down.tells()), (Some(Side::Replica), false));
+            let state = RelayState::default();
+            let mut down = Direction { side: Side::Replica, state: &state, frames: Some(Frames::default()) };
+            assert_eq!(down.inspect(&close[..cut]), cut);
+            state.must_close.set(true);
+            assert!(!down.should_send_close());
+            assert_eq!(down.inspect(&close[cut..]), close.len() - cut);
+            assert_eq!((state.close_initiator.get(), down.should_send_close()), (Some(Side::Replica), false));
         }
     }
 }

@@ -52,7 +52,7 @@ const SERVED_MANY: usize = 256;
 /// system, so a burst of such connections must not hold many at once.
 const SERVED_FEW: usize = 16;
 /// The minimum interval between log messages about refused connections.
-const REFUSALS_SAID_MS: u64 = 60_000;
+const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
 
 /// The inputs for creating a worker.
 pub struct WorkerConfig {
@@ -76,10 +76,10 @@ pub struct Worker {
     pub limits: Limits,
     trusted_proxies: Vec<IpNet>,
     pub modules: Arc<dyn Modules>,
-    pub neighbours: Arc<dyn MeshConnector>,
+    pub mesh: Arc<dyn MeshConnector>,
     pub routed: RoutedReplicas,
     pub log: Option<Log>,
-    pub book: Arc<MetricsRegistry>,
+    pub metrics: Arc<MetricsRegistry>,
     pub admission: Arc<Admission>,
     windows: Arc<WindowBudget>,
     pub https_port: Option<u16>,
@@ -90,15 +90,15 @@ pub struct Worker {
     table: RefCell<Rc<Table>>,
     replicas: RefCell<Replicas>,
     /// The number of replicas in the table. The others were removed and are finishing their requests.
-    named: Cell<usize>,
+    routed_count: Cell<usize>,
     /// When pooled replica connections were last checked.
-    swept: Cell<u64>,
+    swept_at: Cell<u64>,
     /// Notified when a held request may be deliverable: a new table is in use, or a replica accepts connections again.
     pub reachable: Notify,
     /// The release queues for held requests.
     pub pacing: Pacing,
-    began: Instant,
-    /// Milliseconds since `began`, as of the last tick.
+    started: Instant,
+    /// Milliseconds since `started`, as of the last tick.
     clock: Arc<AtomicU64>,
     /// Whether ticks are infrequent, so that the clock may be far behind.
     is_idle: Cell<bool>,
@@ -117,7 +117,7 @@ pub struct Worker {
     served: Cell<usize>,
     /// Connections and streams refused because of a connection limit, and when that was last logged.
     refused: Cell<u64>,
-    refused_said: Cell<Option<u64>>,
+    refusal_logged_at: Cell<Option<u64>>,
     scratch: RefCell<Vec<u8>>,
     pipes: Arc<Pipes>,
 }
@@ -132,7 +132,7 @@ pub enum Phase {
 }
 
 struct Watched {
-    pulse: Arc<ActivityTracker>,
+    activity: Arc<ActivityTracker>,
     waker: Waker,
 }
 
@@ -155,29 +155,29 @@ impl std::fmt::Debug for Worker {
 }
 
 impl Worker {
-    pub fn new(parts: WorkerConfig) -> Worker {
+    pub fn new(config: WorkerConfig) -> Worker {
         Worker {
-            pacing: Pacing::new(parts.limits.paced_max, parts.limits.paced_time_max),
-            timeouts: Cell::new(timeouts(&parts.limits, &ProxySettings::default())),
-            connect_time_max: Cell::new(parts.limits.connect_time_max),
-            limits: parts.limits,
-            trusted_proxies: parts.trusted_proxies,
-            modules: parts.modules,
-            neighbours: parts.neighbours,
-            routed: parts.routed,
-            log: parts.log,
-            book: parts.book,
-            admission: parts.admission,
-            windows: parts.windows,
-            https_port: parts.https_port,
+            pacing: Pacing::new(config.limits.paced_max, config.limits.paced_time_max),
+            timeouts: Cell::new(resolve_timeouts(&config.limits, &ProxySettings::default())),
+            connect_time_max: Cell::new(config.limits.connect_time_max),
+            limits: config.limits,
+            trusted_proxies: config.trusted_proxies,
+            modules: config.modules,
+            mesh: config.neighbours,
+            routed: config.routed,
+            log: config.log,
+            metrics: config.book,
+            admission: config.admission,
+            windows: config.windows,
+            https_port: config.https_port,
             tls: RefCell::default(),
-            api: parts.api.map(|address| Rc::new(Replica::of_api(address))),
+            api: config.api.map(|address| Rc::new(Replica::of_api(address))),
             table: RefCell::default(),
             replicas: RefCell::default(),
-            named: Cell::new(0),
-            swept: Cell::new(0),
+            routed_count: Cell::new(0),
+            swept_at: Cell::new(0),
             reachable: Notify::new(),
-            began: Instant::now(),
+            started: Instant::now(),
             clock: Arc::new(AtomicU64::new(0)),
             is_idle: Cell::new(false),
             resumed: Notify::new(),
@@ -187,7 +187,7 @@ impl Worker {
             phase: Cell::new(Phase::Serving),
             closing_since: Cell::new(None),
             refused: Cell::new(0),
-            refused_said: Cell::new(None),
+            refusal_logged_at: Cell::new(None),
             phase_changed: Notify::new(),
             open: Cell::new(0),
             closed_one: Notify::new(),
@@ -216,7 +216,7 @@ impl Worker {
     }
 
     /// The earliest time at which a replica's connection may have become idle, for a request that cannot be retried.
-    pub fn recently(&self) -> u64 {
+    pub fn idle_since_min(&self) -> u64 {
         let idle_max = self.limits.replica_idle_time_unretried_max.as_millis();
         (self.now() + 1).saturating_sub(u64::try_from(idle_max).unwrap_or(u64::MAX))
     }
@@ -225,11 +225,11 @@ impl Worker {
         Arc::clone(&self.clock)
     }
 
-    pub fn bounds(&self) -> HeadLimits {
+    pub fn head_limits(&self) -> HeadLimits {
         HeadLimits { head_bytes_max: self.limits.head_bytes_max, fields_max: self.limits.fields_max }
     }
 
-    pub fn patience(&self) -> Timeouts {
+    pub fn timeouts(&self) -> Timeouts {
         self.timeouts.get()
     }
 
@@ -238,10 +238,10 @@ impl Worker {
         self.connect_time_max.get()
     }
 
-    pub fn watch(self: &Rc<Worker>, pulse: Arc<ActivityTracker>, waker: Waker) -> Watch {
+    pub fn watch(self: &Rc<Worker>, activity: Arc<ActivityTracker>, waker: Waker) -> Watch {
         let key = self.watched_count.get();
         self.watched_count.set(key + 1);
-        self.watched.borrow_mut().insert(key, Watched { pulse, waker });
+        self.watched.borrow_mut().insert(key, Watched { activity, waker });
         Watch { worker: Rc::clone(self), key }
     }
 
@@ -332,17 +332,20 @@ impl Worker {
     ) {
         let defaults = ProxySettings::default();
         let settings = tables.ingress.as_ref().map_or(&defaults, |ingress| &ingress.settings);
-        self.timeouts.set(timeouts(&self.limits, settings));
+        self.timeouts.set(resolve_timeouts(&self.limits, settings));
         self.connect_time_max.set(settings.connect_timeout.unwrap_or(self.limits.connect_time_max));
+
         let unchanged =
             self.tls.take().filter(|tls| certificates.as_ref().is_some_and(|new| Arc::ptr_eq(new, &tls.certificates)));
         self.tls.replace(unchanged.or_else(|| certificates.clone().map(Tls::new)));
+
         let mut replicas = self.replicas.borrow_mut();
-        let table = self.table().next(tables, rules, certificates, self.api.as_ref(), &mut replicas, &self.book);
-        self.named.set(replicas.iter().filter(|replica| replica.target.get().is_some()).count());
+        let table = self.table().next(tables, rules, certificates, self.api.as_ref(), &mut replicas, &self.metrics);
+        self.routed_count.set(replicas.iter().filter(|replica| replica.target.get().is_some()).count());
         drop(replicas);
         drop(self.table.replace(Rc::new(table)));
-        self.replicas.borrow().see_off(tables);
+
+        self.replicas.borrow().notify_draining(tables);
         self.prune();
         self.reachable.notify_waiters();
     }
@@ -367,24 +370,27 @@ impl Worker {
     }
 
     pub fn tick(&self) {
-        let now = millis(self.began.elapsed());
+        let now = millis(self.started.elapsed());
         self.clock.store(now, Ordering::Relaxed);
-        let patience = self.patience();
+        let timeouts = self.timeouts();
+
         for watched in self.watched.borrow().values() {
-            watched.pulse.tick();
-            if self.is_closing() || watched.pulse.is_due(patience) {
+            watched.activity.tick();
+            if self.is_closing() || watched.activity.is_due(timeouts) {
                 watched.waker.wake_by_ref();
             }
         }
+
         let idle_max = millis(self.limits.replica_idle_time_max);
         // With hundreds of replicas, this sweep is most of an idle proxy's work.
-        if now.saturating_sub(self.swept.get()) >= millis(SWEEP_EVERY).min(idle_max / 10) {
-            self.swept.set(now);
+        if now.saturating_sub(self.swept_at.get()) >= millis(SWEEP_EVERY).min(idle_max / 10) {
+            self.swept_at.set(now);
             for replica in self.replicas.borrow().iter().chain(&self.api) {
                 replica.sweep(now, idle_max);
             }
         }
-        if self.replicas.borrow().iter().len() > self.named.get() {
+
+        if self.replicas.borrow().iter().len() > self.routed_count.get() {
             self.prune();
         }
     }
@@ -393,7 +399,7 @@ impl Worker {
     /// waits for.
     fn prune(&self) {
         if self.replicas.borrow_mut().prune() {
-            self.book.prune();
+            self.metrics.prune();
         }
     }
 
@@ -429,19 +435,20 @@ impl Worker {
     /// Counts a refused connection or stream. It is logged once a minute at most: an attack must not fill the log too.
     pub fn record_refusal(&self, peer: IpAddr, limit: LimitReached) {
         let reason = limit.reason();
-        self.book.refused(reason);
+        self.metrics.refused(reason);
 
         let refused = self.refused.get() + 1;
         self.refused.set(refused);
         let now = self.now();
-        if self.refused_said.get().is_none_or(|said| now.saturating_sub(said) >= REFUSALS_SAID_MS) {
-            self.refused_said.set(Some(now));
+        if self.refusal_logged_at.get().is_none_or(|logged_at| now.saturating_sub(logged_at) >= REFUSAL_LOG_INTERVAL_MS)
+        {
+            self.refusal_logged_at.set(Some(now));
             tracing::warn!(%peer, refused, reason, "refusing connections: a connection limit is reached");
         }
     }
 }
 
-fn timeouts(limits: &Limits, settings: &ProxySettings) -> Timeouts {
+fn resolve_timeouts(limits: &Limits, settings: &ProxySettings) -> Timeouts {
     Timeouts {
         head: millis(settings.header_timeout.unwrap_or(limits.head_time_max)),
         idle: millis(settings.idle_timeout.unwrap_or(limits.idle_time_max)),
@@ -470,7 +477,7 @@ pub struct ServedGuard(Rc<Worker>);
 
 impl ServedGuard {
     /// Whether the connection should free its buffers as soon as it is idle.
-    pub fn are_many(&self, is_frequent: bool) -> bool {
+    pub fn should_free_buffers(&self, is_frequent: bool) -> bool {
         self.0.served.get() > if is_frequent { SERVED_MANY } else { SERVED_FEW }
     }
 }
@@ -514,10 +521,11 @@ mod tests {
 
     #[test]
     fn timeouts_in_the_tables_apply_until_they_are_removed() {
-        let (worker, time) = (worker(), Some(Duration::from_secs(7)));
+        let worker = worker();
+        let time = Some(Duration::from_secs(7));
         let settings = ProxySettings { send_timeout: time, connect_timeout: time, ..ProxySettings::default() };
         let ingress = Some(Arc::new(Ingress { settings, ..Ingress::default() }));
-        let current = || (worker.patience().send, worker.patience().body, worker.connect_time_max().as_secs());
+        let current = || (worker.timeouts().send, worker.timeouts().body, worker.connect_time_max().as_secs());
         worker.apply(&Tables { ingress, ..Tables::default() }, None, &HashMap::new());
         assert_eq!(current(), (7_000, 60_000, 7));
         worker.apply(&Tables::default(), None, &HashMap::new());
@@ -527,7 +535,7 @@ mod tests {
     #[test]
     fn an_idle_worker_updates_its_clock_when_it_resumes() {
         let mut worker = worker();
-        worker.began -= Duration::from_millis(900);
+        worker.started -= Duration::from_millis(900);
         assert!(worker.try_idle());
         assert!(!has_resumed(&worker));
         worker.resume();

@@ -66,7 +66,7 @@ pub struct LogEntry {
 
 impl LogEntry {
     /// Creates the entry for a request that has just started.
-    pub fn begun(at: Timestamp, client: IpAddr, protocol: Version, method: String, path: String) -> LogEntry {
+    pub fn new(at: Timestamp, client: IpAddr, protocol: Version, method: String, path: String) -> LogEntry {
         LogEntry {
             at: at.0,
             id: String::new(),
@@ -104,7 +104,7 @@ impl LogEntry {
 pub struct Log {
     lines: SyncSender<Box<LogEntry>>,
     dropped: Arc<AtomicU64>,
-    fault: WriteStatus,
+    status: WriteStatus,
 }
 
 /// The current write error of the log, if any.
@@ -116,26 +116,27 @@ impl Log {
     pub fn start(path: PathBuf) -> io::Result<Log> {
         let (lines, waiting) = sync_channel(LINES_WAITING_MAX);
         let dropped = Arc::new(AtomicU64::new(0));
-        let fault = WriteStatus::default();
+        let status = WriteStatus::default();
         let mut writer = Writer {
             path,
             file: None,
             pending: Vec::new(),
             since: None,
-            is_cut: false,
+            ends_mid_line: false,
             is_failing: false,
-            told: 0,
+            reported_dropped: 0,
             dropped: Arc::clone(&dropped),
-            fault: Arc::clone(&fault),
+            status: Arc::clone(&status),
         };
+
         // Report an unwritable log immediately instead of at the first request.
         writer.flush();
         std::thread::Builder::new().name("access-log".to_owned()).spawn(move || writer.run(&waiting))?;
-        Ok(Log { lines, dropped, fault })
+        Ok(Log { lines, dropped, status })
     }
 
     pub fn fault(&self) -> WriteStatus {
-        Arc::clone(&self.fault)
+        Arc::clone(&self.status)
     }
 
     pub fn write(&self, line: Box<LogEntry>) {
@@ -163,14 +164,14 @@ struct Writer {
     /// When the first pending line arrived.
     since: Option<Instant>,
     /// Whether the file ends inside a line.
-    is_cut: bool,
+    ends_mid_line: bool,
     /// Whether the last write failed. A failure is reported once, not for every line.
     is_failing: bool,
     /// The number of dropped lines already reported in the log.
-    told: u64,
+    reported_dropped: u64,
     /// The total number of dropped lines.
     dropped: Arc<AtomicU64>,
-    fault: WriteStatus,
+    status: WriteStatus,
 }
 
 impl Writer {
@@ -178,30 +179,33 @@ impl Writer {
         loop {
             let waited = self.since.map_or(Duration::ZERO, |since| since.elapsed());
             match lines.recv_timeout(FLUSH_AFTER.saturating_sub(waited)) {
-                Ok(line) => self.take(&line),
+                Ok(line) => self.append(&line),
                 Err(RecvTimeoutError::Timeout) => self.flush(),
                 Err(RecvTimeoutError::Disconnected) => return self.flush(),
             }
         }
     }
 
-    fn take(&mut self, line: &LogEntry) {
+    fn append(&mut self, line: &LogEntry) {
         let mut record = Vec::new();
         let dropped = self.dropped.load(Ordering::Relaxed);
-        if dropped > self.told {
-            record.extend_from_slice(format!("{{\"dropped\":{}}}\n", dropped - self.told).as_bytes());
+        if dropped > self.reported_dropped {
+            record.extend_from_slice(format!("{{\"dropped\":{}}}\n", dropped - self.reported_dropped).as_bytes());
         }
-        serde_json::to_writer(&mut record, line).expect("a line has a form in JSON, and memory takes it");
+
+        serde_json::to_writer(&mut record, line).expect("a log entry can be serialized to memory");
         record.push(b'\n');
         if self.pending.len() + record.len() > PENDING_BYTES_MAX {
             self.flush();
         }
+
         // A single line that exceeds the buffer limit is still written.
         if !self.pending.is_empty() && self.pending.len() + record.len() > PENDING_BYTES_MAX {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        self.told = dropped;
+
+        self.reported_dropped = dropped;
         self.pending.extend_from_slice(&record);
         self.since.get_or_insert_with(Instant::now);
     }
@@ -211,7 +215,7 @@ impl Writer {
         let result = self.follow_path().and_then(|()| self.write_pending());
         self.since = (!self.pending.is_empty()).then(Instant::now);
         let log = self.path.display();
-        *self.fault.lock().unwrap_or_else(PoisonError::into_inner) =
+        *self.status.lock().unwrap_or_else(PoisonError::into_inner) =
             result.as_ref().err().map(|error| format!("the access log {log}: {error}"));
         match result {
             Ok(()) if self.is_failing => tracing::info!(%log, "the access log is writable again"),
@@ -223,6 +227,7 @@ impl Writer {
             }
             Err(_) => return,
         }
+
         self.is_failing = false;
     }
 
@@ -235,7 +240,7 @@ impl Writer {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),
             };
-            self.is_cut = self.pending.get(written - 1) != Some(&b'\n');
+            self.ends_mid_line = self.pending.get(written - 1) != Some(&b'\n');
             self.pending.drain(..written);
         }
         Ok(())
@@ -247,14 +252,16 @@ impl Writer {
             self.file = Some(open(&self.path)?);
             return Ok(());
         };
-        let ours = old.metadata()?;
+
+        let opened = old.metadata()?;
         match fs::metadata(&self.path) {
-            Ok(named) if (named.dev(), named.ino()) == (ours.dev(), ours.ino()) => return Ok(()),
+            Ok(named) if (named.dev(), named.ino()) == (opened.dev(), opened.ino()) => return Ok(()),
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Ok(()),
             Ok(_) | Err(_) => {}
         }
+
         let Ok(file) = open(&self.path) else { return Ok(()) };
-        if self.is_cut {
+        if self.ends_mid_line {
             // The remainder of a partly written line must not go to a different file.
             let rest = self.pending.iter().position(|byte| *byte == b'\n').map_or(self.pending.len(), |end| end + 1);
             let rest: Vec<u8> = self.pending.drain(..rest).collect();
@@ -262,7 +269,8 @@ impl Writer {
                 self.dropped.fetch_add(1, Ordering::Relaxed);
             }
         }
-        self.is_cut = false;
+
+        self.ends_mid_line = false;
         self.file = Some(file);
         Ok(())
     }
@@ -307,24 +315,27 @@ mod tests {
         // The last may be in the middle of being written.
         let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
         let values = whole.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
-        let (mut numbers, mut dropped) = (Vec::new(), 0);
+        let mut numbers = Vec::new();
+        let mut dropped = 0;
+
         for value in values {
             numbers.extend(value["at"].as_u64());
             dropped += value["dropped"].as_u64().unwrap_or(0);
         }
+
         (numbers, dropped)
     }
 
-    fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
         let start = Instant::now();
-        while !holds() {
-            assert!(start.elapsed() < TIMEOUT, "never: {what}");
+        while !condition() {
+            assert!(start.elapsed() < TIMEOUT, "never: {description}");
             std::thread::yield_now();
         }
     }
 
     #[test]
-    fn a_new_file_is_for_its_owner_only_and_one_that_is_there_stays_as_it_is() {
+    fn a_new_file_is_private_and_an_existing_file_keeps_its_permissions() {
         let directory = tempfile::tempdir().unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         let new = directory.path().join("new");
@@ -336,45 +347,51 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_is_rotated_goes_on_in_the_new_file_and_loses_no_line() {
+    fn a_rotated_log_continues_in_the_new_file_without_loss() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, old) = (directory.path().join("log"), directory.path().join("log.1"));
+        let path = directory.path().join("log");
+        let old = directory.path().join("log.1");
         let log = Log::start(path.clone()).unwrap();
         (0..3).for_each(|number| log.write(line(number)));
-        until("the first lines are written", || read(&path).0.len() == 3);
+        wait_until("the first lines are written", || read(&path).0.len() == 3);
         fs::rename(&path, &old).unwrap();
         (3..6).for_each(|number| log.write(line(number)));
-        until("the next ones are written", || read(&path).0.len() == 3);
+        wait_until("the next ones are written", || read(&path).0.len() == 3);
         assert_eq!((read(&old), read(&path)), ((vec![0, 1, 2], 0), (vec![3, 4, 5], 0)));
     }
 
     #[test]
-    fn a_disk_that_is_full_for_a_while_costs_lines_and_their_number_is_told() {
+    fn lines_dropped_while_the_disk_is_full_are_counted() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, disk) = (directory.path().join("log"), directory.path().join("disk"));
+        let path = directory.path().join("log");
+        let disk = directory.path().join("disk");
         symlink("/dev/full", &path).unwrap();
         let log = Log::start(path.clone()).unwrap();
+
         let mut count = 0;
         let mut write = || {
             log.write(line(count));
             count += 1;
             count
         };
-        until("lines are dropped", || {
+
+        wait_until("lines are dropped", || {
             write();
             std::thread::yield_now();
             log.dropped.load(Ordering::Relaxed) > 10
         });
+
         let other = directory.path().join("other");
         symlink(&disk, &other).unwrap();
         fs::rename(&other, &path).unwrap();
-        until("it is written again", || {
+        wait_until("it is written again", || {
             write();
             !read(&disk).0.is_empty()
         });
+
         let last = write();
         drop(log);
-        until("all is told", || {
+        wait_until("all is told", || {
             let (numbers, dropped) = read(&disk);
             numbers.len() as u64 + dropped == last && numbers.is_sorted()
         });

@@ -23,7 +23,7 @@ use crate::drain::Activity;
 /// absent briefly.
 const IDLE_REVISIONS_MAX: usize = 4;
 /// How many removed services still have their counters reported. Beyond this, the earliest removed are discarded.
-const GONE_SERVICES_MAX: usize = 200;
+const REMOVED_SERVICES_MAX: usize = 200;
 
 /// Counters of the requests that ended at one revision of a service, in one worker.
 #[derive(Debug, Default)]
@@ -69,23 +69,23 @@ pub struct FinishedRequest {
 }
 
 impl Cell {
-    pub fn count(&self, ended: FinishedRequest) {
+    pub fn count(&self, request: FinishedRequest) {
         let mut tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         tally.requests += 1;
-        tally.cut += u64::from(ended.cut);
-        tally.moved += u64::from(ended.moved);
-        tally.latency[bucket_of(ended.latency)] += 1;
-        let micros = u64::try_from(ended.latency.as_micros()).unwrap_or(u64::MAX);
+        tally.cut += u64::from(request.cut);
+        tally.moved += u64::from(request.moved);
+        tally.latency[bucket_of(request.latency)] += 1;
+        let micros = u64::try_from(request.latency.as_micros()).unwrap_or(u64::MAX);
         tally.latency_total_us = tally.latency_total_us.saturating_add(micros);
-        if let Some(status) = ended.status {
+        if let Some(status) = request.status {
             let class = usize::from(status.as_u16() / 100).clamp(1, 5);
             tally.statuses[class - 1] += 1;
         }
     }
 
-    pub fn fault(&self, fault: ResponseDefect) {
+    pub fn fault(&self, defect: ResponseDefect) {
         let mut tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *tally.faults.entry(fault).or_default() += 1;
+        *tally.faults.entry(defect).or_default() += 1;
     }
 
     pub fn reject(&self, rejection: Rejection) {
@@ -99,6 +99,7 @@ impl Cell {
         if tally.requests == 0 && tally.faults.is_empty() {
             return Counters::default();
         }
+
         Counters {
             requests: tally.requests,
             statuses: tally.statuses,
@@ -184,8 +185,8 @@ impl ReplicaTraffic {
 
 impl InFlightGuard {
     /// Records that the replica's response was not forwarded, or only in part.
-    pub fn fault(&self, fault: ResponseDefect, now: Timestamp) {
-        self.flight.faults.lock().unwrap_or_else(PoisonError::into_inner).note(fault, now);
+    pub fn fault(&self, defect: ResponseDefect, now: Timestamp) {
+        self.flight.faults.lock().unwrap_or_else(PoisonError::into_inner).note(defect, now);
     }
 
     /// Recounts the request as an upgraded connection. It always counts as at least one of the two, so a drain cannot
@@ -214,12 +215,12 @@ impl Drop for InFlightGuard {
 #[derive(Debug, Default)]
 pub struct MetricsRegistry {
     pub activity: Arc<Activity>,
-    pages: Mutex<RegistryState>,
+    state: Mutex<RegistryState>,
     held: AtomicUsize,
     held_bytes: AtomicUsize,
     /// Requests refused before routing or by a service's rules, by reason. All reasons are fixed strings.
     refused: Mutex<BTreeMap<&'static str, u64>>,
-    choosers: AtomicUsize,
+    request_sources: AtomicUsize,
     /// Each replica's load counter, shared by the registries of one node. Locked when tables change.
     loads: Arc<Mutex<BTreeMap<ReplicaId, Arc<AtomicU32>>>>,
 }
@@ -245,7 +246,7 @@ pub struct RequestSource(Arc<MetricsRegistry>);
 impl Drop for RequestSource {
     fn drop(&mut self) {
         // A reader that observes this decrement also observes all requests that the source put in flight.
-        self.0.choosers.fetch_sub(1, Ordering::Release);
+        self.0.request_sources.fetch_sub(1, Ordering::Release);
     }
 }
 
@@ -271,15 +272,15 @@ impl Cells {
     /// Merges the counters of unused revisions except the newest ones, or all of them if the service was removed.
     /// Returns whether it was removed.
     fn retire(&mut self) -> bool {
-        let is_gone = Arc::strong_count(&self.unserved) == 1 && self.revisions.values().all(is_idle);
-        let kept = if is_gone { 0 } else { IDLE_REVISIONS_MAX };
+        let is_removed = Arc::strong_count(&self.unserved) == 1 && self.revisions.values().all(is_idle);
+        let kept = if is_removed { 0 } else { IDLE_REVISIONS_MAX };
         let idle = self.revisions.iter().rev().filter(|(_, cell)| is_idle(cell)).map(|(revision, _)| *revision);
         for revision in idle.skip(kept).collect::<Vec<_>>() {
             if let Some(cell) = self.revisions.remove(&revision) {
                 self.retired.add(&cell.read());
             }
         }
-        is_gone
+        is_removed
     }
 }
 
@@ -315,61 +316,63 @@ impl MetricsRegistry {
     }
 
     pub fn chooser(self: &Arc<MetricsRegistry>) -> RequestSource {
-        self.choosers.fetch_add(1, Ordering::Relaxed);
+        self.request_sources.fetch_add(1, Ordering::Relaxed);
         RequestSource(Arc::clone(self))
     }
 
     /// Whether the worker may still give a request to a replica.
     pub fn is_choosing(&self) -> bool {
-        self.choosers.load(Ordering::Acquire) > 0
+        self.request_sources.load(Ordering::Acquire) > 0
     }
 
     pub fn revision(&self, service: &ServiceName, revision: Revision) -> Arc<Cell> {
-        let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        let cells = pages.services.entry(service.clone()).or_default();
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let cells = state.services.entry(service.clone()).or_default();
         Arc::clone(cells.revisions.entry(revision).or_default())
     }
 
     pub fn unserved(&self, service: &ServiceName) -> Arc<Cell> {
-        let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(&pages.services.entry(service.clone()).or_default().unserved)
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(&state.services.entry(service.clone()).or_default().unserved)
     }
 
     pub fn flight(&self, replica: ReplicaId) -> Arc<ReplicaTraffic> {
-        let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = || {
-            let mut loads = self.loads.lock().unwrap_or_else(PoisonError::into_inner);
-            Arc::new(ReplicaTraffic {
-                load: Arc::clone(loads.entry(replica).or_default()),
-                ..ReplicaTraffic::default()
-            })
-        };
-        Arc::clone(pages.flights.entry(replica).or_insert_with(new))
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(state.flights.entry(replica).or_insert_with(|| self.new_traffic(replica)))
+    }
+
+    /// Creates this worker's counters for a replica, linked to the load counter that all workers share.
+    fn new_traffic(&self, replica: ReplicaId) -> Arc<ReplicaTraffic> {
+        let mut loads = self.loads.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::new(ReplicaTraffic { load: Arc::clone(loads.entry(replica).or_default()), ..ReplicaTraffic::default() })
     }
 
     /// Removes replicas that only this registry refers to, and merges or discards the counters of removed revisions and
     /// services.
     pub fn prune(&self) {
-        let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        let RegistryState { services, flights, prunes } = &mut *pages;
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let RegistryState { services, flights, prunes } = &mut *state;
         flights.retain(|_, flight| Arc::strong_count(flight) > 1);
         self.loads.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, load| Arc::strong_count(load) > 1);
         *prunes += 1;
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
+
         for (name, cells) in services.iter_mut() {
             cells.idle = cells.retire().then(|| cells.idle.unwrap_or(*prunes));
-            gone.extend(cells.idle.map(|since| (since, name.clone())));
+            removed.extend(cells.idle.map(|since| (since, name.clone())));
         }
-        gone.sort();
-        for (_, name) in gone.iter().rev().skip(GONE_SERVICES_MAX) {
+
+        removed.sort();
+
+        for (_, name) in removed.iter().rev().skip(REMOVED_SERVICES_MAX) {
             services.remove(name);
         }
     }
 
     /// Moves the rejections since the last call into `observations`.
     pub fn take_rejections(&self, observations: &mut Observations) {
-        let pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        for (name, cells) in &pages.services {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        for (name, cells) in &state.services {
             for cell in cells.revisions.values().chain([&cells.unserved]) {
                 let taken = std::mem::take(&mut cell.0.lock().unwrap_or_else(PoisonError::into_inner).rejections);
                 for (rejection, count) in taken {
@@ -383,8 +386,10 @@ impl MetricsRegistry {
         for (reason, count) in &*self.refused.lock().unwrap_or_else(PoisonError::into_inner) {
             *traffic.refused.entry((*reason).to_owned()).or_default() += count;
         }
-        let pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        for (name, cells) in &pages.services {
+
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+
+        for (name, cells) in &state.services {
             let service = Arc::make_mut(traffic.services.entry(name.clone()).or_default());
             service.unserved.add(&cells.unserved.read());
             service.retired.add(&cells.retired);
@@ -392,7 +397,8 @@ impl MetricsRegistry {
                 service.revisions.entry(*revision).or_default().add(&cell.read());
             }
         }
-        for (replica, flight) in &pages.flights {
+
+        for (replica, flight) in &state.flights {
             // The order matters: a request moves from the first counter to the second, so reading the second last may
             // count it twice but never misses it.
             let requests = flight.requests.load(Ordering::Acquire);
@@ -401,8 +407,9 @@ impl MetricsRegistry {
             if !faults.counts.is_empty() {
                 traffic.faults.entry(*replica).or_default().add(&faults);
             }
-            let (connections, flows) =
-                (flight.connections.load(Ordering::Acquire), flight.flows.load(Ordering::Acquire));
+
+            let connections = flight.connections.load(Ordering::Acquire);
+            let flows = flight.flows.load(Ordering::Acquire);
             let busy = InFlight { requests: requests + connections + flows, upgraded, connections, flows };
             if busy != InFlight::default() {
                 traffic.in_flight.entry(*replica).or_default().add(busy);
@@ -428,6 +435,7 @@ mod tests {
                 latency: Duration::from_millis(millis),
             });
         }
+
         let counted = cell.read();
         assert_eq!((counted.latency_total_us, counted.latency.total()), (321_000, 3));
     }
@@ -435,55 +443,60 @@ mod tests {
     const OK: FinishedRequest =
         FinishedRequest { status: Some(http::StatusCode::OK), cut: false, moved: false, latency: Duration::ZERO };
 
-    fn told(registry: &MetricsRegistry) -> BTreeMap<ServiceName, Arc<ServiceTraffic>> {
+    fn reported(registry: &MetricsRegistry) -> BTreeMap<ServiceName, Arc<ServiceTraffic>> {
         let mut traffic = Traffic::default();
         registry.add_to(&mut traffic);
         traffic.services
     }
 
     #[test]
-    fn revisions_that_are_gone_are_added_up_and_nothing_is_lost() {
+    fn counters_of_removed_revisions_are_merged_without_loss() {
         let registry = MetricsRegistry::default();
         let name: ServiceName = "shop/web".parse().unwrap();
         let unserved = registry.unserved(&name);
         let first = registry.revision(&name, Revision(1));
+
         for revision in 1..=100 {
             registry.revision(&name, Revision(revision)).count(OK);
             registry.prune();
-            let told = told(&registry);
-            assert_eq!(told[&name].total().requests, revision);
-            assert!(told[&name].revisions.len() <= 1 + IDLE_REVISIONS_MAX);
+            let reported = reported(&registry);
+            assert_eq!(reported[&name].total().requests, revision);
+            assert!(reported[&name].revisions.len() <= 1 + IDLE_REVISIONS_MAX);
         }
+
         first.count(OK);
-        let apart: Vec<_> =
-            told(&registry)[&name].revisions.iter().map(|(r, counted)| (r.0, counted.requests)).collect();
-        assert_eq!(apart, [(1, 2), (97, 1), (98, 1), (99, 1), (100, 1)]);
+        let separate: Vec<_> =
+            reported(&registry)[&name].revisions.iter().map(|(r, counted)| (r.0, counted.requests)).collect();
+        assert_eq!(separate, [(1, 2), (97, 1), (98, 1), (99, 1), (100, 1)]);
         drop(first);
         drop(unserved);
         registry.prune();
-        let told = told(&registry);
-        assert_eq!((told[&name].revisions.len(), told[&name].total().requests), (0, 101));
+        let reported = reported(&registry);
+        assert_eq!((reported[&name].revisions.len(), reported[&name].total().requests), (0, 101));
     }
 
     #[test]
-    fn of_services_that_are_gone_the_latest_are_told() {
+    fn only_the_most_recently_removed_services_are_reported() {
         let registry = MetricsRegistry::default();
         let name = |number: usize| -> ServiceName { format!("shop/web-{number}").parse().unwrap() };
         let kept = registry.unserved(&name(0));
-        for number in (1..=GONE_SERVICES_MAX + 50).rev() {
+
+        for number in (1..=REMOVED_SERVICES_MAX + 50).rev() {
             registry.revision(&name(number), Revision(1)).count(OK);
             registry.prune();
         }
-        let told = told(&registry);
-        assert_eq!(told.len(), 1 + GONE_SERVICES_MAX);
-        assert!((1..=GONE_SERVICES_MAX).all(|number| told[&name(number)].total().requests == 1));
-        assert!(told.contains_key(&name(0)));
+
+        let reported = reported(&registry);
+        assert_eq!(reported.len(), 1 + REMOVED_SERVICES_MAX);
+        assert!((1..=REMOVED_SERVICES_MAX).all(|number| reported[&name(number)].total().requests == 1));
+        assert!(reported.contains_key(&name(0)));
         drop(kept);
     }
 
     #[test]
     fn rejections_are_taken_once_for_each_service_and_reason() {
-        let (registry, web) = (MetricsRegistry::default(), "shop/web".parse::<ServiceName>().unwrap());
+        let registry = MetricsRegistry::default();
+        let web = "shop/web".parse::<ServiceName>().unwrap();
         registry.unserved(&web).reject(Rejection::RateLimited);
         registry.unserved(&web).reject(Rejection::RateLimited);
         registry.revision(&web, Revision(1)).reject(Rejection::ResponseTimeout);

@@ -5,7 +5,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -29,12 +29,12 @@ use crate::config::DecryptedSecrets;
 /// The number of hosts whose internal CA certificates are cached. More names cost more signatures, but no more memory.
 const LEAVES_MAX: usize = 256;
 /// The validity of such a certificate, and the age at which it is reissued.
-const LEAF_LIFE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-const LEAF_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
+const LEAF_VALIDITY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const LEAF_REISSUE_AGE: Duration = Duration::from_secs(24 * 60 * 60);
 /// For clients whose clock is behind.
-const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// The validity of the per-process CA that is used until the tables provide one.
-const AUTHORITY_LIFE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const TEMPORARY_CA_VALIDITY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Identifies a certificate and its key, so that unchanged ones are not parsed again.
 type Fingerprint = [u8; 32];
@@ -43,16 +43,16 @@ type Fingerprint = [u8; 32];
 #[derive(Debug)]
 pub struct Certificates {
     /// Keyed by name. A wildcard name starts with a dot.
-    shown: HashMap<Box<str>, ServedCertificate>,
+    served: HashMap<Box<str>, ServedCertificate>,
     /// Whether clients trust any of them.
     has_trusted: bool,
     /// ACME challenge certificates by host (RFC 8737).
     challenges: HashMap<Box<str>, Arc<CertifiedKey>>,
-    authority: Arc<InternalCa>,
+    internal_ca: Arc<InternalCa>,
     pub tickets: Arc<Tickets>,
-    tickets_of: Option<Fingerprint>,
+    tickets_fingerprint: Option<Fingerprint>,
     /// Unusable certificates that have already been logged.
-    damaged: HashSet<Fingerprint>,
+    unusable: HashSet<Fingerprint>,
 }
 
 #[derive(Debug, Clone)]
@@ -75,62 +75,67 @@ enum CertificateError {
     #[error("the key is not valid PEM or PKCS#8")]
     Key,
     #[error("the certificate and the key do not match or cannot be parsed")]
-    Unfit(#[source] rustls::Error),
+    Mismatch(#[source] rustls::Error),
 }
 
 impl Certificates {
     /// Loads the certificates of these tables, reusing those that are unchanged.
     pub fn new(
         tables: &Tables,
-        opened: &DecryptedSecrets,
-        before: Option<&Certificates>,
+        decrypted: &DecryptedSecrets,
+        previous: Option<&Certificates>,
         provider: &CryptoProvider,
     ) -> Self {
-        let said = &tables.certificates;
-        let (tickets, tickets_of) = match opened.keys.get(&KeyName::Edge) {
+        let certificate_info = &tables.certificates;
+        let (tickets, tickets_fingerprint) = match decrypted.keys.get(&KeyName::Edge) {
             Some(secret) => {
                 let of = Some(fingerprint(&[secret]));
-                let known = before.filter(|before| before.tickets_of == of);
-                (known.map_or_else(|| Arc::new(Tickets::new(secret)), |before| Arc::clone(&before.tickets)), of)
+                let known = previous.filter(|previous| previous.tickets_fingerprint == of);
+                (known.map_or_else(|| Arc::new(Tickets::new(secret)), |previous| Arc::clone(&previous.tickets)), of)
             }
             None => {
-                let known = before.map(|before| (Arc::clone(&before.tickets), before.tickets_of));
+                let known = previous.map(|previous| (Arc::clone(&previous.tickets), previous.tickets_fingerprint));
                 known.unwrap_or_else(|| (Arc::new(Tickets::of_this_process()), None))
             }
         };
-        let mut all = Certificates {
-            shown: HashMap::new(),
+
+        let mut certificates = Certificates {
+            served: HashMap::new(),
             has_trusted: false,
             challenges: HashMap::new(),
-            authority: InternalCa::of(said.authority.as_deref(), opened, before, provider),
+            internal_ca: InternalCa::of(certificate_info.authority.as_deref(), decrypted, previous, provider),
             tickets,
-            tickets_of,
-            damaged: HashSet::new(),
+            tickets_fingerprint,
+            unusable: HashSet::new(),
         };
+
         // The first entry wins: a service's own certificate takes precedence over an ordered one.
         for (RouteKey(route), name) in &tables.routes {
             if let Some(upstream) = tables.services.get(name)
                 && let Tls::Own { .. } = upstream.edge.tls
-                && let Some(host) = written(&route.host)
+                && let Some(host) = certificate_name(&route.host)
             {
-                let own = own(upstream, opened);
+                let own = own_certificate(upstream, decrypted);
                 let pair = own.as_ref().map(|(chain, key)| (chain.as_bytes(), key.as_bytes()));
-                all.add(&host, pair, is_issued, before, provider);
+                certificates.add(&host, pair, is_issued, previous, provider);
             }
         }
-        for (host, chain) in &said.chains {
-            let key = opened.keys.get(&KeyName::Host(host.clone()));
+
+        for (host, chain) in &certificate_info.chains {
+            let key = decrypted.keys.get(&KeyName::Host(host.clone()));
             let pair = key.map(|key| (chain.as_bytes(), key.as_slice())).ok_or(&CertificateError::NoKey);
-            all.add(host, pair, |own| !is_for_tests(own), before, provider);
+            certificates.add(host, pair, |own| !is_staging(own), previous, provider);
         }
-        for (host, challenge) in &said.challenges {
-            match challenged(host, &challenge.authorization, provider) {
-                Some(key) => drop(all.challenges.insert(host.as_str().into(), key)),
+
+        for (host, challenge) in &certificate_info.challenges {
+            match challenge_certificate(host, &challenge.authorization, provider) {
+                Some(key) => drop(certificates.challenges.insert(host.as_str().into(), key)),
                 None => tracing::warn!(%host, "failed to create the certificate for an ACME TLS-ALPN-01 challenge"),
             }
         }
-        all.has_trusted = all.shown.values().any(|shown| shown.is_trusted);
-        all
+
+        certificates.has_trusted = certificates.served.values().any(|served| served.is_trusted);
+        certificates
     }
 
     fn add(
@@ -138,45 +143,48 @@ impl Certificates {
         host: &str,
         pair: Result<(&[u8], &[u8]), &CertificateError>,
         is_trusted: impl Fn(&CertificateDer<'_>) -> bool,
-        before: Option<&Certificates>,
+        previous: Option<&Certificates>,
         provider: &CryptoProvider,
     ) {
         let name = host.strip_prefix('*').unwrap_or(host);
-        if self.shown.contains_key(name) {
+        if self.served.contains_key(name) {
             return;
         }
+
         let fingerprint = match &pair {
             Ok((chain, key)) => fingerprint(&[host.as_bytes(), chain, key]),
-            Err(damage) => fingerprint(&[host.as_bytes(), damage.to_string().as_bytes()]),
+            Err(error) => fingerprint(&[host.as_bytes(), error.to_string().as_bytes()]),
         };
-        let known = before.and_then(|before| before.shown.get(name));
+
+        let known = previous.and_then(|previous| previous.served.get(name));
         if let Some(known) = known.filter(|known| known.fingerprint == fingerprint) {
-            self.shown.insert(name.into(), known.clone());
+            self.served.insert(name.into(), known.clone());
             return;
         }
-        let is_said = before.is_some_and(|before| before.damaged.contains(&fingerprint));
-        match pair.map_err(CertificateError::clone).and_then(|(chain, key)| read(chain, key, provider)) {
+
+        let is_logged = previous.is_some_and(|previous| previous.unusable.contains(&fingerprint));
+        match pair.map_err(CertificateError::clone).and_then(|(chain, key)| parse_certified_key(chain, key, provider)) {
             Ok(key) => {
                 let is_trusted = key.cert.first().is_some_and(is_trusted);
-                self.shown.insert(name.into(), ServedCertificate { key: Arc::new(key), is_trusted, fingerprint });
+                self.served.insert(name.into(), ServedCertificate { key: Arc::new(key), is_trusted, fingerprint });
             }
-            Err(damage) => {
-                if !is_said {
-                    tracing::warn!(%host, why = %damage, "a certificate cannot be used; serving a fallback certificate");
+            Err(error) => {
+                if !is_logged {
+                    tracing::warn!(%host, why = %error, "a certificate cannot be used; serving a fallback certificate");
                 }
-                self.damaged.insert(fingerprint);
+                self.unusable.insert(fingerprint);
             }
         }
     }
 
     /// The certificate for a requested host name. A wildcard matches one label.
     pub fn of_name(&self, name: &str) -> Option<Arc<CertifiedKey>> {
-        self.find(name).map(|shown| Arc::clone(&shown.key)).or_else(|| self.authority.leaf(name))
+        self.find(name).map(|served| Arc::clone(&served.key)).or_else(|| self.internal_ca.leaf(name))
     }
 
     /// The certificate for a client that connects by address and therefore sends no name.
     pub fn of_address(&self, address: IpAddr) -> Option<Arc<CertifiedKey>> {
-        self.authority.leaf(&address.to_string())
+        self.internal_ca.leaf(&address.to_string())
     }
 
     pub fn of_challenge(&self, name: &str) -> Option<Arc<CertifiedKey>> {
@@ -185,17 +193,17 @@ impl Certificates {
 
     /// Whether clients trust this host's certificate. HTTPS redirects and HSTS require that.
     pub fn are_trusted(&self, host: &str) -> bool {
-        self.has_trusted && self.find(host).is_some_and(|shown| shown.is_trusted)
+        self.has_trusted && self.find(host).is_some_and(|served| served.is_trusted)
     }
 
     fn find(&self, name: &str) -> Option<&ServedCertificate> {
-        let wildcard = || self.shown.get(&name[name.find('.')?..]);
-        self.shown.get(name).or_else(wildcard)
+        let wildcard = || self.served.get(&name[name.find('.')?..]);
+        self.served.get(name).or_else(wildcard)
     }
 }
 
-/// A host as certificates name it.
-fn written(host: &Host) -> Option<String> {
+/// The name of a host as it appears in a certificate.
+fn certificate_name(host: &Host) -> Option<String> {
     match host {
         Host::Exact(name) => Some(name.clone()),
         Host::Wildcard(name) => Some(format!("*.{name}")),
@@ -204,21 +212,24 @@ fn written(host: &Host) -> Option<String> {
 }
 
 /// The chain and key that a service supplies.
-fn own(upstream: &Upstream, opened: &DecryptedSecrets) -> Result<(String, Zeroizing<String>), CertificateError> {
+fn own_certificate(
+    upstream: &Upstream,
+    decrypted: &DecryptedSecrets,
+) -> Result<(String, Zeroizing<String>), CertificateError> {
     let Tls::Own { certificate, key } = &upstream.edge.tls else { return Err(CertificateError::NoKey) };
-    let value = |name: &str| Some(opened.secrets.get(upstream.secrets.get(name)?)?.to_string());
+    let value = |name: &str| Some(decrypted.secrets.get(upstream.secrets.get(name)?)?.to_string());
     let chain = certificate.resolve(value).map_err(|name| CertificateError::NoSecret(name.to_owned()))?;
     let key = key.resolve(value).map_err(|name| CertificateError::NoSecret(name.to_owned()))?;
     Ok((chain, Zeroizing::new(key)))
 }
 
-fn read(chain: &[u8], key: &[u8], provider: &CryptoProvider) -> Result<CertifiedKey, CertificateError> {
+fn parse_certified_key(chain: &[u8], key: &[u8], provider: &CryptoProvider) -> Result<CertifiedKey, CertificateError> {
     let chain: Vec<_> =
         CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>().map_err(|_| CertificateError::Chain)?;
     if chain.is_empty() {
         return Err(CertificateError::Chain);
     }
-    CertifiedKey::from_der(chain, private_key(key)?, provider).map_err(CertificateError::Unfit)
+    CertifiedKey::from_der(chain, private_key(key)?, provider).map_err(CertificateError::Mismatch)
 }
 
 /// User-supplied keys are PEM, and generated keys are PKCS#8.
@@ -236,14 +247,14 @@ fn is_issued(certificate: &CertificateDer<'_>) -> bool {
 }
 
 /// Whether the issuer is the Let's Encrypt staging CA, which no client trusts.
-fn is_for_tests(certificate: &CertificateDer<'_>) -> bool {
+fn is_staging(certificate: &CertificateDer<'_>) -> bool {
     x509_parser::parse_x509_certificate(certificate)
         .is_ok_and(|(_, parsed)| parsed.issuer().to_string().contains("(STAGING)"))
 }
 
 /// The certificate for an ACME challenge. It contains the digest of the key authorization, which only the account owner
 /// can produce.
-fn challenged(host: &str, authorization: &str, provider: &CryptoProvider) -> Option<Arc<CertifiedKey>> {
+fn challenge_certificate(host: &str, authorization: &str, provider: &CryptoProvider) -> Option<Arc<CertifiedKey>> {
     let key = KeyPair::generate().ok()?;
     let mut params = CertificateParams::new([host.to_owned()]).ok()?;
     let digest = digest(&SHA256, authorization.as_bytes());
@@ -272,12 +283,12 @@ impl InternalCa {
     /// The CA from these tables, otherwise the previous one, otherwise a new one.
     fn of(
         certificate: Option<&str>,
-        opened: &DecryptedSecrets,
-        before: Option<&Certificates>,
+        decrypted: &DecryptedSecrets,
+        previous: Option<&Certificates>,
         provider: &CryptoProvider,
     ) -> Arc<InternalCa> {
-        let known = before.map(|before| &before.authority);
-        let given = certificate.zip(opened.keys.get(&KeyName::Authority));
+        let known = previous.map(|previous| &previous.internal_ca);
+        let given = certificate.zip(decrypted.keys.get(&KeyName::Authority));
         if let Some((certificate, key)) = given {
             let of = Some(fingerprint(&[certificate.as_bytes(), key]));
             if let Some(known) = known.filter(|known| known.fingerprint == of) {
@@ -289,7 +300,8 @@ impl InternalCa {
                 None => tracing::warn!("failed to load the internal CA; using a temporary CA for this process"),
             }
         }
-        known.map_or_else(|| Arc::new(InternalCa::with(authority_of_this_process(), None, provider)), Arc::clone)
+
+        known.map_or_else(|| Arc::new(InternalCa::with(temporary_ca(), None, provider)), Arc::clone)
     }
 
     fn with(issuer: Issuer<'static, KeyPair>, of: Option<Fingerprint>, provider: &CryptoProvider) -> InternalCa {
@@ -299,43 +311,51 @@ impl InternalCa {
         InternalCa { issuer, key, signing_key, fingerprint: of, leaves: Mutex::default() }
     }
 
+    fn lock_leaves(&self) -> MutexGuard<'_, HashMap<Box<str>, Leaf>> {
+        self.leaves.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// A certificate for a name or an address, if it can have one.
     fn leaf(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let now = SystemTime::now();
-        let leaves = || self.leaves.lock().unwrap_or_else(PoisonError::into_inner);
+
         // If the clock was set back, the certificate counts as stale, which is harmless.
-        let is_fresh = |made: SystemTime| now.duration_since(made).is_ok_and(|age| age < LEAF_KEPT);
-        if let Some((leaf, _)) = leaves().get(name).filter(|(_, made)| is_fresh(*made)) {
+        let is_fresh = |issued_at: SystemTime| now.duration_since(issued_at).is_ok_and(|age| age < LEAF_REISSUE_AGE);
+        if let Some((leaf, _)) = self.lock_leaves().get(name).filter(|(_, issued_at)| is_fresh(*issued_at)) {
             return Some(Arc::clone(leaf));
         }
+
         let mut params = CertificateParams::new([name.to_owned()]).ok()?;
         params.distinguished_name.push(DnType::CommonName, "orca edge");
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
-        params.not_before = (now - CLOCK_BEHIND_MAX).into();
-        params.not_after = (now + LEAF_LIFE).into();
+        params.not_before = (now - CLOCK_SKEW_MAX).into();
+        params.not_after = (now + LEAF_VALIDITY).into();
+
         let certificate = params.signed_by(&self.key, &self.issuer).ok()?.der().clone();
         let leaf = Arc::new(CertifiedKey::new(vec![certificate], Arc::clone(&self.signing_key)));
-        let mut leaves = leaves();
+
+        let mut leaves = self.lock_leaves();
         if leaves.len() >= LEAVES_MAX {
             leaves.clear();
         }
+
         leaves.insert(name.into(), (Arc::clone(&leaf), now));
         Some(leaf)
     }
 }
 
-fn authority_of_this_process() -> Issuer<'static, KeyPair> {
+fn temporary_ca() -> Issuer<'static, KeyPair> {
     let key = KeyPair::generate().expect("the operating system gives random bytes");
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "orca edge, this process");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let now = SystemTime::now();
-    params.not_before = (now - CLOCK_BEHIND_MAX).into();
-    params.not_after = (now + AUTHORITY_LIFE).into();
+    params.not_before = (now - CLOCK_SKEW_MAX).into();
+    params.not_after = (now + TEMPORARY_CA_VALIDITY).into();
     Issuer::new(params, key)
 }
 

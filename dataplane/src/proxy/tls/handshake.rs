@@ -89,6 +89,7 @@ impl HandshakeError {
         let Some(error) = error.get_ref().and_then(|error| error.downcast_ref::<Error>()) else {
             return HandshakeError::Left;
         };
+
         match error {
             Error::PeerIncompatible(_) => HandshakeError::OldClient,
             Error::NoApplicationProtocol => HandshakeError::Protocol,
@@ -127,6 +128,7 @@ impl Tls {
         if let Some(config) = self.configs.get(&address) {
             return Arc::clone(config);
         }
+
         let certificates = Arc::clone(&self.certificates);
         let tickets = Arc::clone(&certificates.tickets);
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
@@ -144,6 +146,7 @@ impl Tls {
         if self.configs.len() >= ADDRESSES_MAX {
             self.configs.clear();
         }
+
         self.configs.insert(address, Arc::clone(&config));
         config
     }
@@ -173,25 +176,28 @@ pub async fn perform_handshake(
     stream: TcpStream,
     config: Arc<ServerConfig>,
 ) -> Result<HandshakeResult, HandshakeError> {
-    timeout(HANDSHAKE_TIME_MAX, try_to(stream, config)).await.unwrap_or(Err(HandshakeError::Late))
+    timeout(HANDSHAKE_TIME_MAX, handshake(stream, config)).await.unwrap_or(Err(HandshakeError::Late))
 }
 
-async fn try_to(stream: TcpStream, config: Arc<ServerConfig>) -> Result<HandshakeResult, HandshakeError> {
+async fn handshake(stream: TcpStream, config: Arc<ServerConfig>) -> Result<HandshakeResult, HandshakeError> {
     let mut first = [0];
     match stream.peek(&mut first).await {
         Ok(0) | Err(_) => return Err(HandshakeError::Left),
         Ok(_) if first[0] != HANDSHAKE_RECORD => return Ok(HandshakeResult::Plain(stream)),
         Ok(_) => {}
     }
+
     let stream = TlsAcceptor::from(config).accept(stream).await.map_err(|error| HandshakeError::of(&error))?;
     let (_, session) = stream.get_ref();
     if session.alpn_protocol() == Some(ACME) {
         return Ok(HandshakeResult::Proven);
     }
+
     let version = match session.protocol_version() {
         Some(ProtocolVersion::TLSv1_2) => "TLSv1.2",
         _ => "TLSv1.3",
     };
+
     let is_http2 = session.alpn_protocol() == Some(H2);
     let secured = TlsInfo { version, name: session.server_name().map(Into::into), is_http2 };
     Ok(HandshakeResult::Secured(Box::new(stream), secured))

@@ -32,16 +32,18 @@ impl Tickets {
         Tickets::new(&rand::random::<[u8; 32]>())
     }
 
-    /// The key of a day, if it is one that is used today.
+    /// The key of a day, or `None` if that key is not valid today.
     fn key(&self, day: u32, today: u32) -> Option<Arc<RandomizedNonceKey>> {
         let is_used = |day: u32| (today.saturating_sub(1)..=today + 1).contains(&day);
         if !is_used(day) {
             return None;
         }
+
         let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, key)) = keys.iter().find(|(of, _)| *of == day) {
             return Some(Arc::clone(key));
         }
+
         let mut bytes = Zeroizing::new([0; 32]);
         self.secret.expand(&[&day.to_be_bytes()], HKDF_SHA256).ok()?.fill(&mut *bytes).ok()?;
         let key = Arc::new(RandomizedNonceKey::new(&AES_256_GCM, &*bytes).ok()?);
@@ -103,16 +105,20 @@ mod tests {
 
     #[test]
     fn any_process_with_the_secret_opens_a_ticket_until_the_next_day_has_ended() {
-        let [one, other, stranger] = [&b"a"[..], b"a", b"b"].map(Tickets::new);
+        let [one, other, other_cluster] = [&b"a"[..], b"a", b"b"].map(Tickets::new);
         let ticket = one.seal(b"session", 100).unwrap();
+
         for (today, opens) in [(98, false), (99, true), (100, true), (101, true), (102, false)] {
             assert_eq!(other.open(&ticket, today).is_some_and(|plain| plain == b"session"), opens, "{today}");
         }
-        assert_eq!(stranger.open(&ticket, 100), None);
+
+        assert_eq!(other_cluster.open(&ticket, 100), None);
         assert_ne!(one.seal(b"session", 100).unwrap(), ticket, "no two are alike");
+
         for cut in 0..ticket.len() {
             assert_eq!(one.open(&ticket[..cut], 100), None);
         }
+
         assert!(one.keys.lock().unwrap().len() <= 3);
     }
 }

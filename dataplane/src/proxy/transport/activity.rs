@@ -29,7 +29,7 @@ pub struct ActivityTracker {
     /// The client waits for `100 Continue` before sending its body.
     expecting: AtomicBool,
     /// The exchange may last indefinitely, so an idle client does not time out.
-    conversing: AtomicBool,
+    is_idle_allowed: AtomicBool,
     /// The client sends nothing more, and may still want to read.
     pub half_closed: AtomicBool,
     /// hyper has consumed all received bytes, and they formed complete requests.
@@ -76,7 +76,7 @@ impl ActivityTracker {
             busy: AtomicBool::new(false),
             upgraded: AtomicBool::new(false),
             expecting: AtomicBool::new(false),
-            conversing: AtomicBool::new(false),
+            is_idle_allowed: AtomicBool::new(false),
             half_closed: AtomicBool::new(false),
             drained: AtomicBool::new(false),
             served: AtomicBool::new(false),
@@ -95,12 +95,12 @@ impl ActivityTracker {
     }
 
     /// Starts the response timeout, measured from the last progress of the request body.
-    pub fn wait(&self, time_max: Duration) {
+    pub fn start_response_timer(&self, time_max: Duration) {
         self.waiting_since.store(self.now(), Ordering::Relaxed);
         self.waiting_max.store(u64::try_from(time_max.as_millis()).unwrap_or(u64::MAX).max(1), Ordering::Relaxed);
     }
 
-    pub fn wait_is_over(&self) {
+    pub fn stop_response_timer(&self) {
         self.waiting_max.store(0, Ordering::Relaxed);
     }
 
@@ -120,12 +120,12 @@ impl ActivityTracker {
     }
 
     /// Sets whether the client waits for the replica before sending its announced body.
-    pub fn expect(&self, expecting: bool) {
+    pub fn set_expecting(&self, expecting: bool) {
         self.expecting.store(expecting, Ordering::Relaxed);
     }
 
-    pub fn converse(&self, conversing: bool) {
-        self.conversing.store(conversing, Ordering::Relaxed);
+    pub fn allow_idle(&self, is_idle_allowed: bool) {
+        self.is_idle_allowed.store(is_idle_allowed, Ordering::Relaxed);
     }
 
     pub fn is_expecting(&self) -> bool {
@@ -133,7 +133,7 @@ impl ActivityTracker {
     }
 
     /// Records activity if `is_ready`, otherwise that the proxy is waiting for the client to send.
-    pub fn sent_more(&self, is_ready: bool) {
+    pub fn record_upload_progress(&self, is_ready: bool) {
         self.uploading.store(!is_ready, Ordering::Relaxed);
         if is_ready {
             self.moved.store(self.now(), Ordering::Relaxed);
@@ -141,8 +141,8 @@ impl ActivityTracker {
     }
 
     /// Records that the client received output or is ready for more.
-    pub fn given(&self, is_given: bool) {
-        self.blocked.store(is_given, Ordering::Relaxed);
+    pub fn record_output(&self, has_output: bool) {
+        self.blocked.store(has_output, Ordering::Relaxed);
         self.moved.store(self.now(), Ordering::Relaxed);
     }
 
@@ -161,7 +161,7 @@ impl ActivityTracker {
         self.blocked.load(Ordering::Relaxed)
     }
 
-    pub fn upgraded(&self) {
+    pub fn set_upgraded(&self) {
         self.upgraded.store(true, Ordering::Relaxed);
     }
 
@@ -182,22 +182,23 @@ impl ActivityTracker {
 
     pub fn overdue(&self, timeouts: Timeouts) -> Option<TimeoutKind> {
         let now = self.now();
-        let quiet = now.saturating_sub(self.moved.load(Ordering::Relaxed));
+        let idle_ms = now.saturating_sub(self.moved.load(Ordering::Relaxed));
         if self.busy.load(Ordering::Relaxed) {
             // A half-closed client may no longer be reading, so it times out if it is also inactive.
-            let is_left = self.is_half_closed() && self.waiting_max.load(Ordering::Relaxed) == 0;
-            let is_silent = self.is_uploading() && !self.conversing.load(Ordering::Relaxed);
+            let may_be_gone = self.is_half_closed() && self.waiting_max.load(Ordering::Relaxed) == 0;
+            let awaits_upload = self.is_uploading() && !self.is_idle_allowed.load(Ordering::Relaxed);
             let is_overdue = if self.is_blocked() {
-                quiet >= timeouts.send
+                idle_ms >= timeouts.send
             } else {
-                (is_silent || is_left) && quiet >= timeouts.body
+                (awaits_upload || may_be_gone) && idle_ms >= timeouts.body
             };
             return is_overdue.then_some(TimeoutKind::Body);
         }
+
         match self.head.load(Ordering::Relaxed) {
             // The end of a response may still be unsent after its request has finished.
-            NO_HEAD if self.is_blocked() => (quiet >= timeouts.send).then_some(TimeoutKind::Body),
-            NO_HEAD => (quiet >= timeouts.idle).then_some(TimeoutKind::Idle),
+            NO_HEAD if self.is_blocked() => (idle_ms >= timeouts.send).then_some(TimeoutKind::Body),
+            NO_HEAD => (idle_ms >= timeouts.idle).then_some(TimeoutKind::Idle),
             since => (now.saturating_sub(since) >= timeouts.head).then_some(TimeoutKind::Head),
         }
     }
@@ -212,7 +213,7 @@ impl ActivityTracker {
     }
 
     /// Whether the connection has been idle long enough to free hyper's buffers.
-    pub fn is_hoarding(&self, timeouts: Timeouts) -> bool {
+    pub fn should_free_buffers(&self, timeouts: Timeouts) -> bool {
         self.served.load(Ordering::Relaxed)
             && self.is_idle()
             && self.now().saturating_sub(self.moved.load(Ordering::Relaxed)) >= timeouts.buffers
@@ -220,7 +221,10 @@ impl ActivityTracker {
 
     /// Whether the connection's task has a timeout to handle.
     pub fn is_due(&self, timeouts: Timeouts) -> bool {
-        self.is_late() || self.is_half_closed() || self.is_hoarding(timeouts) || self.overdue(timeouts).is_some()
+        self.is_late()
+            || self.is_half_closed()
+            || self.should_free_buffers(timeouts)
+            || self.overdue(timeouts).is_some()
     }
 }
 

@@ -47,6 +47,7 @@ impl AsyncRead for H2Stream {
                 Some(Err(error)) => return Poll::Ready(Err(io::Error::other(error))),
             }
         }
+
         let count = this.unread.len().min(buffer.remaining());
         buffer.put_slice(&this.unread[..count]);
         this.unread.advance(count);

@@ -21,15 +21,15 @@ pub struct SideChannel {
     /// To be written as soon as the library has nothing left to write.
     interim: Mutex<Vec<u8>>,
     /// An interim response is partly written. Nothing else may be written until it is complete.
-    has_begun: AtomicBool,
+    is_interim_partial: AtomicBool,
     /// There is output to write, or a task is waiting for hyper to flush.
-    is_wanted: AtomicBool,
-    /// The number of flushes completed while `is_wanted` was set.
+    needs_flush: AtomicBool,
+    /// The number of flushes completed while `needs_flush` was set.
     flushes: AtomicU64,
     /// The number of complete request heads received.
     heads: AtomicU64,
     /// The number of the latest started request.
-    begun: AtomicU64,
+    latest_request: AtomicU64,
     /// The latest request for which body bytes have arrived.
     body_of: AtomicU64,
     /// Suppresses hyper's `100 Continue`, because the client has already started sending.
@@ -43,7 +43,7 @@ pub struct SideChannel {
     paused: AtomicU64,
     /// The end of that request's response. Reading stays paused until it is written, because the next input may close
     /// the connection.
-    resumes: Mutex<Option<OutputMark>>,
+    resume_mark: Mutex<Option<OutputMark>>,
 }
 
 /// A position in the output to the client.
@@ -52,19 +52,21 @@ pub struct OutputMark(u64);
 
 impl SideChannel {
     /// Queues an interim response. No other output may follow until it is [past](SideChannel::is_past).
-    pub fn say(&self, status: StatusCode, headers: &HeaderMap) -> OutputMark {
+    pub fn queue_interim(&self, status: StatusCode, headers: &HeaderMap) -> OutputMark {
         let mut interim = lock(&self.interim);
         interim.extend_from_slice(b"HTTP/1.1 ");
         interim.extend_from_slice(status.as_str().as_bytes());
         interim.push(b' ');
         interim.extend_from_slice(status.canonical_reason().unwrap_or_default().as_bytes());
         interim.extend_from_slice(b"\r\n");
+
         for (name, value) in headers {
             interim.extend_from_slice(name.as_str().as_bytes());
             interim.extend_from_slice(b": ");
             interim.extend_from_slice(value.as_bytes());
             interim.extend_from_slice(b"\r\n");
         }
+
         interim.extend_from_slice(b"\r\n");
         drop(interim);
         self.mark()
@@ -72,7 +74,7 @@ impl SideChannel {
 
     /// Marks the end of the output given to hyper so far. The task is woken when it has been written.
     pub fn mark(&self) -> OutputMark {
-        self.is_wanted.store(true, Ordering::Relaxed);
+        self.needs_flush.store(true, Ordering::Relaxed);
         OutputMark(self.flushes.load(Ordering::Relaxed))
     }
 
@@ -80,8 +82,8 @@ impl SideChannel {
         self.flushes.load(Ordering::Relaxed) > mark
     }
 
-    pub fn is_wanted(&self) -> bool {
-        self.is_wanted.load(Ordering::Relaxed)
+    pub fn needs_flush(&self) -> bool {
+        self.needs_flush.load(Ordering::Relaxed)
     }
 
     /// The pending interim output, for the writer.
@@ -90,7 +92,7 @@ impl SideChannel {
     }
 
     /// Frees the buffer of output that has been written.
-    pub fn rest(&self) {
+    pub fn release_buffers(&self) {
         let mut interim = lock(&self.interim);
         if interim.is_empty() {
             *interim = Vec::new();
@@ -98,37 +100,37 @@ impl SideChannel {
     }
 
     /// Sets whether an interim response is partly written.
-    pub fn begun(&self, has_begun: bool) {
-        self.has_begun.store(has_begun, Ordering::Relaxed);
+    pub fn set_interim_partial(&self, is_interim_partial: bool) {
+        self.is_interim_partial.store(is_interim_partial, Ordering::Relaxed);
     }
 
-    pub fn has_begun(&self) -> bool {
-        self.has_begun.load(Ordering::Relaxed)
+    pub fn is_interim_partial(&self) -> bool {
+        self.is_interim_partial.load(Ordering::Relaxed)
     }
 
     /// Discards unstarted interim responses when the final response is ready. Sent after it, they would be attributed
     /// to the next request.
-    pub fn overtaken(&self) {
-        if self.is_wanted() && !self.has_begun() {
+    pub fn discard_interim(&self) {
+        if self.needs_flush() && !self.is_interim_partial() {
             lock(&self.interim).clear();
         }
     }
 
     /// Records that all output is written.
     pub fn flushed(&self) {
-        self.is_wanted.store(false, Ordering::Relaxed);
+        self.needs_flush.store(false, Ordering::Relaxed);
         self.flushes.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Starts a request and returns its number.
-    pub fn begin(&self) -> u64 {
+    pub fn start_request(&self) -> u64 {
         self.mute(false);
-        self.begun.fetch_add(1, Ordering::Relaxed) + 1
+        self.latest_request.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// The number of the latest started request.
     pub fn request(&self) -> u64 {
-        self.begun.load(Ordering::Relaxed)
+        self.latest_request.load(Ordering::Relaxed)
     }
 
     /// Records that the connection closes after the response to the latest started request.
@@ -146,16 +148,16 @@ impl SideChannel {
     }
 
     /// Records that this request has finished without an upgrade.
-    pub fn ended(&self, request: u64) {
+    pub fn finish_request(&self, request: u64) {
         if self.paused.load(Ordering::Relaxed) == request {
-            *lock(&self.resumes) = Some(self.mark());
+            *lock(&self.resume_mark) = Some(self.mark());
         }
     }
 
     /// Whether reading can resume after it was [paused](SideChannel::pause). The task is woken when it can.
-    pub fn resumes(&self) -> bool {
-        let mut resumes = lock(&self.resumes);
-        resumes.take_if(|mark| self.is_past(*mark)).is_some()
+    pub fn can_resume(&self) -> bool {
+        let mut resume_mark = lock(&self.resume_mark);
+        resume_mark.take_if(|mark| self.is_past(*mark)).is_some()
     }
 
     pub fn arrived(&self, heads: u64, body_of: u64) {
@@ -175,7 +177,7 @@ impl SideChannel {
     }
 
     /// Whether these bytes start with the suppressed `100 Continue`. Returns `true` only once.
-    pub fn mutes(&self, bytes: &[u8]) -> bool {
+    pub fn suppresses(&self, bytes: &[u8]) -> bool {
         self.is_mute.load(Ordering::Relaxed)
             && bytes.starts_with(CONTINUE)
             && self.is_mute.swap(false, Ordering::Relaxed)
@@ -211,7 +213,7 @@ pub struct OutputProgress {
 }
 
 impl OutputProgress {
-    pub fn written_by(&self, writer: Waker) {
+    pub fn set_writer(&self, writer: Waker) {
         self.writer.replace(Some(writer));
     }
 
@@ -253,18 +255,18 @@ mod tests {
     }
 
     #[test]
-    fn what_precedes_a_response_is_left_out_unless_it_has_begun() {
+    fn an_interim_response_is_discarded_unless_partly_written() {
         let channel = SideChannel::default();
-        for has_begun in [false, true] {
-            channel.say(StatusCode::EARLY_HINTS, &HeaderMap::new());
-            channel.begun(has_begun);
-            channel.overtaken();
-            assert_eq!(!channel.interim().is_empty(), has_begun);
+        for is_interim_partial in [false, true] {
+            channel.queue_interim(StatusCode::EARLY_HINTS, &HeaderMap::new());
+            channel.set_interim_partial(is_interim_partial);
+            channel.discard_interim();
+            assert_eq!(!channel.interim().is_empty(), is_interim_partial);
         }
     }
 
     #[test]
-    fn a_body_has_come_once_some_of_it_or_anything_behind_it_has() {
+    fn a_body_counts_as_arrived_after_its_first_bytes_or_the_next_head() {
         let channel = SideChannel::default();
         channel.arrived(1, 0);
         assert!(!channel.has_body_of(1));

@@ -38,7 +38,7 @@ impl Socket {
             }
             Socket::Tls(stream) => match ready!(Pin::new(&mut **stream).poll_fill_buf(context)) {
                 Ok(read) => Poll::Ready(Ok(!read.is_empty())),
-                Err(error) => Poll::Ready(unless_ended(error).map(|()| false)),
+                Err(error) => Poll::Ready(ignore_unexpected_eof(error).map(|()| false)),
             },
             Socket::Stream(_) => Poll::Ready(Err(io::ErrorKind::Unsupported.into())),
         }
@@ -70,7 +70,7 @@ impl Socket {
 }
 
 /// Most clients close without a TLS `close_notify`. It is not needed to detect an incomplete message.
-fn unless_ended(error: io::Error) -> io::Result<()> {
+fn ignore_unexpected_eof(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::UnexpectedEof { Ok(()) } else { Err(error) }
 }
 
@@ -79,7 +79,7 @@ impl AsyncRead for Socket {
         match self.get_mut() {
             Socket::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
             Socket::Tls(stream) => {
-                Poll::Ready(ready!(Pin::new(&mut **stream).poll_read(context, buffer)).or_else(unless_ended))
+                Poll::Ready(ready!(Pin::new(&mut **stream).poll_read(context, buffer)).or_else(ignore_unexpected_eof))
             }
             Socket::Stream(stream) => Pin::new(stream).poll_read(context, buffer),
         }

@@ -1,7 +1,7 @@
 //! Moves a large body from a replica's socket to the client's through a pipe, without copying it to userspace
 //! (splice(2)). The two extra system calls pay off from about 32 KiB.
 //!
-//! hyper sits between the sockets and needs bytes to count and frame. It is given [`STAND_IN`] placeholder bytes, which
+//! hyper sits between the sockets and needs bytes to count and frame. It is given [`PLACEHOLDERS`] placeholder bytes, which
 //! it never reads. The client's socket recognizes them by their address and moves the same number of bytes out of the
 //! pipe instead. hyper preserves order, so one pipe for each connection is enough. It does not copy the placeholders as
 //! long as the socket supports vectored writes (`is_write_vectored`).
@@ -19,7 +19,7 @@ use tokio::io::Interest;
 use tokio::net::TcpStream;
 
 /// A body with less left than this is copied.
-pub const WORTH_IT: u64 = 32 << 10;
+pub const SPLICE_BYTES_MIN: u64 = 32 << 10;
 /// The pipe capacity. It is small relative to socket buffers and keeps one worker's pipes below the kernel's limit for
 /// unprivileged users (`/proc/sys/fs/pipe-user-pages-soft`).
 const PIPE_BYTES: usize = 256 << 10;
@@ -27,11 +27,11 @@ const PIPE_BYTES: usize = 256 << 10;
 pub const PIPES_MAX: usize = 32;
 
 /// Placeholders for bytes in a pipe. They are never accessed, so the kernel allocates no memory for them.
-static STAND_IN: LazyLock<&[u8]> = LazyLock::new(|| vec![0; PIPE_BYTES].leak());
+static PLACEHOLDERS: LazyLock<&[u8]> = LazyLock::new(|| vec![0; PIPE_BYTES].leak());
 
 /// Whether a slice stands for bytes in a pipe.
-fn is_stand_in(slice: &[u8]) -> bool {
-    STAND_IN.as_ptr_range().contains(&slice.as_ptr())
+fn is_placeholder(slice: &[u8]) -> bool {
+    PLACEHOLDERS.as_ptr_range().contains(&slice.as_ptr())
 }
 
 #[derive(Debug)]
@@ -53,10 +53,12 @@ impl Pipes {
         if let Some(pipe) = lock(&self.idle).pop() {
             return Some(pipe);
         }
+
         if self.count.fetch_add(1, Ordering::Relaxed) >= PIPES_MAX {
             self.count.fetch_sub(1, Ordering::Relaxed);
             return None;
         }
+
         match pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK) {
             Ok((read, write)) => {
                 // If resizing is not allowed, a transfer only takes more rounds.
@@ -108,38 +110,47 @@ impl Bypass {
         Bypass { pipes, flow: Mutex::default() }
     }
 
-    /// Moves up to `most` received bytes into the pipe once it is empty.
-    pub fn poll_fill(&self, from: &TcpStream, most: u64, context: &mut Context<'_>) -> Poll<io::Result<Filled>> {
+    /// Moves up to `bytes_max` received bytes into the pipe once it is empty.
+    pub fn poll_fill(&self, from: &TcpStream, bytes_max: u64, context: &mut Context<'_>) -> Poll<io::Result<Filled>> {
         let mut flow = lock(&self.flow);
         // Fill only an empty pipe, because a full pipe is indistinguishable from an empty socket.
         if flow.held > 0 {
             flow.waiting = Some(context.waker().clone());
             return Poll::Pending;
         }
+
         let pipe = match flow.pipe.take().or_else(|| self.pipes.take()) {
             Some(pipe) => flow.pipe.insert(pipe),
             None => return Poll::Ready(Ok(Filled::Unavailable)),
         };
-        let most = usize::try_from(most).unwrap_or(usize::MAX).min(STAND_IN.len());
+
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX).min(PLACEHOLDERS.len());
         let moved = loop {
             ready!(from.poll_read_ready(context))?;
-            let moved = from.try_io(Interest::READABLE, || Ok(splice(from, None, &pipe.write, None, most, FLAGS)?));
+            let moved =
+                from.try_io(Interest::READABLE, || Ok(splice(from, None, &pipe.write, None, bytes_max, FLAGS)?));
             match moved {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 moved => break moved?,
             }
         };
+
         flow.held = moved;
-        Poll::Ready(Ok(if moved == 0 { Filled::Ended } else { Filled::With(Bytes::from_static(&STAND_IN[..moved])) }))
+        Poll::Ready(Ok(if moved == 0 {
+            Filled::Ended
+        } else {
+            Filled::With(Bytes::from_static(&PLACEHOLDERS[..moved]))
+        }))
     }
 
-    /// Writes the pipe bytes that `stand_in` represents.
-    pub fn poll_drain(&self, to: &TcpStream, stand_in: &[u8], context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    /// Writes the pipe bytes that `placeholder` represents.
+    pub fn poll_drain(&self, to: &TcpStream, placeholder: &[u8], context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut flow = lock(&self.flow);
-        let count = stand_in.len().min(flow.held);
+        let count = placeholder.len().min(flow.held);
         let (Some(pipe), true) = (&flow.pipe, count > 0) else {
             return Poll::Ready(Err(io::Error::other("the spliced body data is no longer available")));
         };
+
         let moved = loop {
             ready!(to.poll_write_ready(context))?;
             let moved = to.try_io(Interest::WRITABLE, || Ok(splice(&pipe.read, None, to, None, count, FLAGS)?));
@@ -148,13 +159,15 @@ impl Bypass {
                 moved => break moved?,
             }
         };
+
         flow.held -= moved;
         if flow.held == 0 {
-            self.pipes.put(flow.pipe.take().expect("it was just read from"));
+            self.pipes.put(flow.pipe.take().expect("the pipe was present for the splice above"));
             if let Some(waiting) = flow.waiting.take() {
                 waiting.wake();
             }
         }
+
         Poll::Ready(Ok(moved))
     }
 }
@@ -171,8 +184,8 @@ impl Drop for Bypass {
 const FLAGS: SpliceFlags = SpliceFlags::NONBLOCK.union(SpliceFlags::MOVE);
 
 /// The slices before the first placeholder.
-pub fn ahead_of_stand_in<'a, 'b>(slices: &'a [IoSlice<'b>]) -> &'a [IoSlice<'b>] {
-    let count = slices.iter().position(|slice| is_stand_in(slice)).unwrap_or(slices.len());
+pub fn before_placeholder<'a, 'b>(slices: &'a [IoSlice<'b>]) -> &'a [IoSlice<'b>] {
+    let count = slices.iter().position(|slice| is_placeholder(slice)).unwrap_or(slices.len());
     &slices[..count]
 }
 
@@ -211,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_go_from_socket_to_socket_and_stand_ins_through_our_hands() {
+    async fn bytes_are_spliced_between_sockets_while_hyper_sees_placeholders() {
         let (mut server, source) = connection().await;
         let (sink, mut client) = connection().await;
         let pipes = Arc::new(Pipes::default());
@@ -220,35 +233,39 @@ mod tests {
         server.write_all(&body).await.expect("it fits in the socket");
         drop(server);
 
-        let mut got = Vec::new();
-        while got.len() < body.len() {
-            let left = (body.len() - got.len()) as u64;
+        let mut received = Vec::new();
+
+        while received.len() < body.len() {
+            let left = (body.len() - received.len()) as u64;
             let filled = poll_fn(|context| bypass.poll_fill(&source, left, context)).await.expect("it can be read");
-            let Filled::With(mut stand_in) = filled else { panic!("{filled:?}") };
-            assert!(is_stand_in(&stand_in));
-            assert!(ahead_of_stand_in(&[IoSlice::new(b"head"), IoSlice::new(&stand_in)]).len() == 1);
+            let Filled::With(mut placeholder) = filled else { panic!("{filled:?}") };
+            assert!(is_placeholder(&placeholder));
+            assert!(before_placeholder(&[IoSlice::new(b"head"), IoSlice::new(&placeholder)]).len() == 1);
             let mut context = Context::from_waker(Waker::noop());
             assert!(bypass.poll_fill(&source, left, &mut context).is_pending(), "nothing is mixed");
-            while !stand_in.is_empty() {
+
+            while !placeholder.is_empty() {
                 let drained =
-                    poll_fn(|context| bypass.poll_drain(&sink, &stand_in, context)).await.expect("it is open");
-                bytes::Buf::advance(&mut stand_in, drained);
-                let before = got.len();
-                got.resize(before + drained, 0);
-                client.read_exact(&mut got[before..]).await.expect("it was sent");
+                    poll_fn(|context| bypass.poll_drain(&sink, &placeholder, context)).await.expect("it is open");
+                bytes::Buf::advance(&mut placeholder, drained);
+                let before = received.len();
+                received.resize(before + drained, 0);
+                client.read_exact(&mut received[before..]).await.expect("it was sent");
             }
         }
-        assert!(got == body);
+
+        assert!(received == body);
         let ended = poll_fn(|context| bypass.poll_fill(&source, 1, context)).await;
         assert!(matches!(ended, Ok(Filled::Ended)));
-        let nothing = poll_fn(|context| bypass.poll_drain(&sink, &STAND_IN[..1], context)).await;
-        assert!(nothing.is_err(), "what is not there is not made up");
+        let nothing = poll_fn(|context| bypass.poll_drain(&sink, &PLACEHOLDERS[..1], context)).await;
+        assert!(nothing.is_err(), "an empty pipe cannot be drained");
     }
 
     #[tokio::test]
-    async fn pipes_are_bounded_and_one_with_bytes_in_it_is_not_used_again() {
+    async fn pipes_are_bounded_and_a_non_empty_pipe_is_not_reused() {
         let pipes = Arc::new(Pipes::default());
         let mut open = Vec::new();
+
         for _ in 0..PIPES_MAX {
             let (mut server, source) = connection().await;
             server.write_all(b"some").await.expect("it fits in the socket");
@@ -257,6 +274,7 @@ mod tests {
             assert!(matches!(filled, Ok(Filled::With(_))));
             open.push((server, source, bypass));
         }
+
         let last = Bypass::new(Arc::clone(&pipes));
         let filled = poll_fn(|context| last.poll_fill(&open[0].1, 4, context)).await;
         assert!(matches!(filled, Ok(Filled::Unavailable)));

@@ -88,7 +88,8 @@ impl ReceiveWindow {
 
     /// Registers a request body and its declared length.
     pub fn open(&self, mut stream: RecvStream, length: Option<u64>) -> ReceiveStream {
-        let (id, flow) = (stream.stream_id().as_u32(), stream.flow_control().clone());
+        let id = stream.stream_id().as_u32();
+        let flow = stream.flow_control().clone();
         lock(&self.bodies).open.push(OpenBody { id, flow, demand: Demand { remaining: length, recent: 0 } });
         ReceiveStream { stream, id, remaining: length, bodies: Arc::clone(&self.bodies) }
     }
@@ -99,19 +100,23 @@ impl ReceiveWindow {
         if halvings > 0 {
             self.halved = now;
         }
+
         let mut bodies = lock(&self.bodies);
         let is_shared = bodies.open.len() > 1;
-        let mut wanted = 0;
+        let mut desired = 0;
+
         for OpenBody { flow, demand, .. } in &mut bodies.open {
             demand.recent = demand.recent.checked_shr(halvings).unwrap_or(0);
             // A body that is not being consumed must not take the window that the other bodies need.
             let unread = if is_shared { flow.used_capacity() as u64 } else { 0 };
-            wanted += demand.bytes(unread);
+            desired += demand.bytes(unread);
         }
+
         let consumed = std::mem::take(&mut bodies.consumed);
         drop(bodies);
+
         let before = self.reservation.target;
-        self.reservation.resize(saturated(wanted), saturated(consumed));
+        self.reservation.resize(saturated(desired), saturated(consumed));
         (self.reservation.target != before).then_some(CONNECTION_BYTES_MIN + self.reservation.target)
     }
 
@@ -127,13 +132,13 @@ impl Reservation {
     }
 
     /// Moves the target as close to `wanted` as the budget allows, after `consumed` bytes of the window were used.
-    fn resize(&mut self, wanted: u32, consumed: u32) {
-        if wanted == self.target && (consumed == 0 || self.reserved == 0) {
+    fn resize(&mut self, desired: u32, consumed: u32) {
+        if desired == self.target && (consumed == 0 || self.reserved == 0) {
             return;
         }
         let mut total = lock(&self.budget.0);
         let others = *total - self.reserved;
-        self.target = wanted.min((BUDGET_BYTES - others) / SHARES);
+        self.target = desired.min((BUDGET_BYTES - others) / SHARES);
         self.reserved = self.target.max(self.reserved.saturating_sub(consumed));
         *total = others + self.reserved;
     }
@@ -183,6 +188,7 @@ impl ReceiveStream {
     fn consume(&mut self, count: usize) {
         let bytes = count as u64;
         self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(bytes));
+
         let mut bodies = lock(&self.bodies);
         bodies.consumed += bytes;
         if let Some(OpenBody { demand, .. }) = bodies.open.iter_mut().find(|body| body.id == self.id) {
@@ -246,13 +252,16 @@ mod tests {
     fn a_body_of_known_length_leaves_nothing_reserved() {
         let budget = Arc::<WindowBudget>::default();
         let mut reservation = Reservation::new(Arc::clone(&budget));
-        let (frames, mut peak) = (640_u32, 0_u32);
+        let frames = 640_u32;
+        let mut peak = 0_u32;
+
         for done in 1..=frames {
             let demand =
                 Demand { remaining: Some(u64::from((frames - done) * FRAME)), recent: u64::from(done * FRAME) };
             reservation.resize(saturated(demand.bytes(0)), FRAME);
             peak = peak.max(total(&budget));
         }
+
         assert_eq!((peak, total(&budget)), (STREAM_BYTES_MAX, 0));
     }
 
@@ -282,13 +291,13 @@ mod tests {
     #[test]
     fn concurrent_uploads_converge_on_equal_shares() {
         let budget = Arc::<WindowBudget>::default();
-        let mut all: Vec<Reservation> = (0..100).map(|_| uploading(&budget)).collect();
+        let mut reservations: Vec<Reservation> = (0..100).map(|_| uploading(&budget)).collect();
         for _ in 0..200 {
-            for reservation in &mut all {
+            for reservation in &mut reservations {
                 reservation.resize(STREAM_BYTES_MAX, FRAME);
             }
         }
-        assert!(all.iter().all(|reservation| reservation.target > BUDGET_BYTES / 200));
+        assert!(reservations.iter().all(|reservation| reservation.target > BUDGET_BYTES / 200));
     }
 
     proptest! {
@@ -297,11 +306,11 @@ mod tests {
             steps in proptest::collection::vec((0..64_usize, 0..=BUDGET_BYTES, 0..=STREAM_BYTES_MAX), 0..300),
         ) {
             let budget = Arc::<WindowBudget>::default();
-            let mut all: Vec<Reservation> = (0..64).map(|_| Reservation::new(Arc::clone(&budget))).collect();
-            for (index, wanted, consumed) in steps {
-                all[index].resize(wanted, consumed);
+            let mut reservations: Vec<Reservation> = (0..64).map(|_| Reservation::new(Arc::clone(&budget))).collect();
+            for (index, desired, consumed) in steps {
+                reservations[index].resize(desired, consumed);
                 prop_assert!(total(&budget) <= BUDGET_BYTES);
-                prop_assert_eq!(total(&budget), all.iter().map(|reservation| reservation.reserved).sum::<u32>());
+                prop_assert_eq!(total(&budget), reservations.iter().map(|reservation| reservation.reserved).sum::<u32>());
             }
         }
     }

@@ -46,9 +46,9 @@ pub struct H1Connection {
     /// The connection's destination.
     pub target: Target,
     lease: Option<Lease>,
-    from: ReadHalf,
-    to: WriteHalf,
-    /// Read and not yet taken.
+    reader: ReadHalf,
+    writer: WriteHalf,
+    /// Bytes that were read but not consumed yet.
     read: BytesMut,
     /// The size of the first read of the next response, estimated from the previous one.
     first_read: usize,
@@ -74,7 +74,7 @@ pub struct ResponseOptions<'a> {
     /// For a large body, if the client's socket supports the bypass.
     pub bypass: Option<&'a Arc<Bypass>>,
     /// The client's channel for interim responses, and the number of this request.
-    pub aside: Option<(&'a SideChannel, u64)>,
+    pub side_channel: Option<(&'a SideChannel, u64)>,
 }
 
 /// Why there was no response.
@@ -90,50 +90,61 @@ pub enum H1Error {
 }
 
 impl H1Connection {
-    pub async fn connect(to: &Destination, time_max: Duration) -> io::Result<H1Connection> {
-        let target = to.target;
-        let (stream, lease) = match tokio::time::timeout(time_max, to.connect()).await {
+    pub async fn connect(destination: &Destination, time_max: Duration) -> io::Result<H1Connection> {
+        let target = destination.target;
+        let (stream, lease) = match tokio::time::timeout(time_max, destination.connect()).await {
             Ok(connected) => connected?,
             Err(_) => return Err(io::ErrorKind::TimedOut.into()),
         };
-        let (from, to) = stream.into_split();
-        Ok(H1Connection { target, lease, from, to, read: BytesMut::new(), first_read: READ_BYTES_MIN, reused: false })
+
+        let (reader, writer) = stream.into_split();
+        Ok(H1Connection {
+            target,
+            lease,
+            reader,
+            writer,
+            read: BytesMut::new(),
+            first_read: READ_BYTES_MIN,
+            reused: false,
+        })
     }
 
     /// Whether the connection is reusable: the server has neither closed it nor sent unsolicited data.
     pub fn is_quiet(&mut self) -> bool {
-        self.read.is_empty() && !self.lease.as_ref().is_some_and(Lease::is_revoked) && self.from.is_quiet()
+        self.read.is_empty() && !self.lease.as_ref().is_some_and(Lease::is_revoked) && self.reader.is_quiet()
     }
 
     /// Sends a request and waits for the response head. The request is consumed only if there is a response.
     pub async fn exchange(
         self,
         upload: &mut Option<Upload>,
-        ask: ResponseOptions<'_>,
+        options: ResponseOptions<'_>,
     ) -> Result<UpstreamResponse, H1Error> {
-        let mut link = Some(self);
+        let mut connection = Some(self);
         let mut sending = Ok(());
         // Marks the replica's interim responses that are being sent to the client.
-        let mut said = None;
+        let mut interim_mark = None;
         poll_fn(|context| {
             let head = loop {
-                let (Some(this), Some(request)) = (&mut link, &mut *upload) else {
+                let (Some(this), Some(request)) = (&mut connection, &mut *upload) else {
                     unreachable!("polled after its end");
                 };
+
                 // The client is sending the body without waiting, so forward it.
                 if request.is_held()
-                    && let Some((aside, number)) = ask.aside
-                    && aside.has_body_of(number)
+                    && let Some((side_channel, number)) = options.side_channel
+                    && side_channel.has_body_of(number)
                 {
-                    aside.mute(true);
+                    side_channel.mute(true);
                     request.release();
                 }
+
                 if sending.is_ok() {
-                    match request.poll(&mut this.to, context) {
+                    match request.poll(&mut this.writer, context) {
                         Poll::Ready(Err(request::UploadError::Reading(error))) => {
                             return Poll::Ready(Err(H1Error::Client(error)));
                         }
-                        Poll::Ready(Err(request::UploadError::Writing(error))) if !request.has_begun => {
+                        Poll::Ready(Err(request::UploadError::Writing(error))) if !request.has_started => {
                             return Poll::Ready(Err(H1Error::Unsent(error)));
                         }
                         // The replica may have sent a response before closing.
@@ -141,51 +152,60 @@ impl H1Connection {
                         Poll::Ready(Ok(())) | Poll::Pending => {}
                     }
                 }
-                if let (Some(mark), Some((aside, _))) = (said, ask.aside) {
-                    if !aside.is_past(mark) {
+
+                if let Some(mark) = interim_mark
+                    && let Some((side_channel, _)) = options.side_channel
+                {
+                    if !side_channel.is_past(mark) {
                         return Poll::Pending;
                     }
-                    said = None;
+                    interim_mark = None;
                 }
-                let mut head = ready!(this.read_head(&ask, context))?;
+
+                let mut head = ready!(this.read_head(&options, context))?;
                 match head.status {
                     // hyper sends `100 Continue` to the client as soon as the body is polled.
                     StatusCode::CONTINUE => request.release(),
                     status if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS => break head,
                     status => {
-                        if let Some((aside, _)) = ask.aside {
+                        if let Some((side_channel, _)) = options.side_channel {
                             strip(&mut head.headers);
                             head.headers.remove(header::CONTENT_LENGTH);
-                            said = Some(aside.say(status, &head.headers));
+                            interim_mark = Some(side_channel.queue_interim(status, &head.headers));
                         }
                     }
                 }
             };
-            let (Some(link), Some(upload)) = (link.take(), upload.take()) else {
-                unreachable!("both were there a moment ago");
+
+            let (Some(connection), Some(upload)) = (connection.take(), upload.take()) else {
+                unreachable!("the loop above checked both");
             };
-            Poll::Ready(link.answer(head, upload, ask.bypass))
+
+            Poll::Ready(connection.build_response(head, upload, options.bypass))
         })
         .await
     }
 
-    fn read_head(&mut self, ask: &ResponseOptions<'_>, context: &mut Context<'_>) -> Poll<Result<Head, H1Error>> {
+    fn read_head(&mut self, options: &ResponseOptions<'_>, context: &mut Context<'_>) -> Poll<Result<Head, H1Error>> {
         // Leave a large body in the socket if it can be spliced.
-        let most = if ask.bypass.is_some() { self.first_read.min(READ_BYTES_MIN) } else { self.first_read };
+        let bytes_max = if options.bypass.is_some() { self.first_read.min(READ_BYTES_MIN) } else { self.first_read };
+
         loop {
             if !self.read.is_empty()
                 && let Some(head) =
-                    take_head(&mut self.read, ask.head_bytes_max, ask.is_head).map_err(H1Error::Fault)?
+                    take_head(&mut self.read, options.head_bytes_max, options.is_head).map_err(H1Error::Fault)?
             {
                 return Poll::Ready(Ok(head));
             }
-            let error = match ready!(poll_read(&mut self.from, &mut self.read, most, context)) {
+
+            let error = match ready!(poll_read(&mut self.reader, &mut self.read, bytes_max, context)) {
                 Ok(0) => io::ErrorKind::UnexpectedEof.into(),
                 Ok(_) => continue,
                 Err(error) => error,
             };
-            let is_silent = self.read.is_empty();
-            return Poll::Ready(Err(if is_silent {
+
+            let received_nothing = self.read.is_empty();
+            return Poll::Ready(Err(if received_nothing {
                 H1Error::Broken(error)
             } else {
                 H1Error::Fault(ResponseDefect::HeadCut)
@@ -193,44 +213,65 @@ impl H1Connection {
         }
     }
 
-    fn answer(self, head: Head, upload: Upload, bypass: Option<&Arc<Bypass>>) -> Result<UpstreamResponse, H1Error> {
-        let Head { status, reason, headers, extent, keeps_alive } = head;
-        let H1Connection { target, lease, from, to, read, .. } = self;
+    fn build_response(
+        self,
+        head: Head,
+        upload: Upload,
+        bypass: Option<&Arc<Bypass>>,
+    ) -> Result<UpstreamResponse, H1Error> {
+        let Head { status, reason, headers, body_length, keeps_alive } = head;
+        let H1Connection { target, lease, reader, writer, read, .. } = self;
         if status == StatusCode::SWITCHING_PROTOCOLS {
-            let stream = reunite(from, to).map_err(H1Error::Broken)?;
+            let stream = reunite(reader, writer).map_err(H1Error::Broken)?;
             return Ok(UpstreamResponse::Switched(headers, stream, read.freeze()));
         }
-        let left = match extent {
-            BodyLength::Sized(size) => Left::Sized(size),
-            BodyLength::Chunked => Left::Chunked(Chunks::default()),
-            BodyLength::Open => Left::Open,
+
+        let remaining = match body_length {
+            BodyLength::Sized(size) => Remaining::Sized(size),
+            BodyLength::Chunked => Remaining::Chunked(Chunks::default()),
+            BodyLength::Open => Remaining::Open,
         };
-        let is_large = matches!(left, Left::Sized(size) if size >= splice::WORTH_IT);
-        let is_worth_it = from.socket().is_some() && is_large;
-        let bypass = bypass.filter(|_| is_worth_it).cloned();
-        // A body that the replica did not ask for is never sent, and the replica may wait for it.
-        let is_unasked = upload.is_held();
-        let keeps_alive = keeps_alive && !is_unasked;
-        let is_over = upload.is_done() || is_unasked;
-        let request = if is_over { Request::Sent(to) } else { Request::Going(PendingUpload::new(upload, to)) };
-        let incoming = Incoming { target, lease, from, read, request, left, keeps_alive, is_large, bypass, is_unasked };
+
+        let is_large = matches!(remaining, Remaining::Sized(size) if size >= splice::SPLICE_BYTES_MIN);
+        let can_splice = reader.socket().is_some() && is_large;
+        let bypass = bypass.filter(|_| can_splice).cloned();
+
+        // A body that the replica did not request is never sent, and the replica may wait for it.
+        let is_body_withheld = upload.is_held();
+        let keeps_alive = keeps_alive && !is_body_withheld;
+        let is_upload_over = upload.is_done() || is_body_withheld;
+        let request =
+            if is_upload_over { Request::Sent(writer) } else { Request::Sending(PendingUpload::new(upload, writer)) };
+        let incoming = Incoming {
+            target,
+            lease,
+            reader,
+            read,
+            request,
+            remaining,
+            keeps_alive,
+            is_large,
+            bypass,
+            is_body_withheld,
+        };
+
         Ok(UpstreamResponse::Response(status, reason, headers, Box::new(incoming)))
     }
 }
 
-fn malformed(fault: ResponseDefect) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, fault)
+fn malformed(defect: ResponseDefect) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, defect)
 }
 
 /// Reads the available bytes, up to the given limit or slightly more.
 fn poll_read(
-    from: &mut ReadHalf,
+    reader: &mut ReadHalf,
     read: &mut BytesMut,
-    most: usize,
+    bytes_max: usize,
     context: &mut Context<'_>,
 ) -> Poll<io::Result<usize>> {
-    read.reserve(most);
-    poll_read_buf(Pin::new(from), context, read)
+    read.reserve(bytes_max);
+    poll_read_buf(Pin::new(reader), context, read)
 }
 
 /// The unsent part of a request whose response has started. It is sent even while the client is not reading, because
@@ -239,26 +280,26 @@ fn poll_read(
 pub struct PendingUpload(Rc<RefCell<(Upload, Option<WriteHalf>)>>);
 
 impl PendingUpload {
-    fn new(upload: Upload, to: WriteHalf) -> PendingUpload {
-        PendingUpload(Rc::new(RefCell::new((upload, Some(to)))))
+    fn new(upload: Upload, writer: WriteHalf) -> PendingUpload {
+        PendingUpload(Rc::new(RefCell::new((upload, Some(writer)))))
     }
 
     /// Sends the available data.
     pub fn poll(&self, context: &mut Context<'_>) {
-        let (upload, to) = &mut *self.0.borrow_mut();
-        let Some(open) = to.as_mut().filter(|_| !upload.is_done()) else { return };
+        let (upload, writer) = &mut *self.0.borrow_mut();
+        let Some(open) = writer.as_mut().filter(|_| !upload.is_done()) else { return };
         match upload.poll(open, context) {
             // Signal EOF. Otherwise the replica would wait for the rest, and the client for the replica.
-            Poll::Ready(Err(request::UploadError::Reading(_))) => *to = None,
+            Poll::Ready(Err(request::UploadError::Reading(_))) => *writer = None,
             // Only the response matters now, and it reports its own failures.
             Poll::Ready(Ok(()) | Err(request::UploadError::Writing(_))) | Poll::Pending => {}
         }
     }
 
     /// The write half, if the upload is complete and has no other reference.
-    fn sent(self) -> Option<WriteHalf> {
-        let (upload, to) = Rc::try_unwrap(self.0).ok()?.into_inner();
-        to.filter(|_| upload.is_done())
+    fn into_writer(self) -> Option<WriteHalf> {
+        let (upload, writer) = Rc::try_unwrap(self.0).ok()?.into_inner();
+        writer.filter(|_| upload.is_done())
     }
 }
 
@@ -267,28 +308,28 @@ impl PendingUpload {
 pub struct Incoming {
     target: Target,
     lease: Option<Lease>,
-    from: ReadHalf,
-    /// Read and not yet taken.
+    reader: ReadHalf,
+    /// Bytes that were read but not consumed yet.
     read: BytesMut,
     request: Request,
-    left: Left,
+    remaining: Remaining,
     keeps_alive: bool,
     /// The body has a known length that is worth splicing or reading in large chunks.
     is_large: bool,
     /// Set if the body is large enough to splice.
     bypass: Option<Arc<Bypass>>,
     /// The replica responded without requesting the body that the client was withholding.
-    pub is_unasked: bool,
+    pub is_body_withheld: bool,
 }
 
 #[derive(Debug)]
 enum Request {
     Sent(WriteHalf),
-    Going(PendingUpload),
+    Sending(PendingUpload),
 }
 
 #[derive(Debug)]
-enum Left {
+enum Remaining {
     Sized(u64),
     Chunked(Chunks),
     /// Until the connection ends.
@@ -298,28 +339,30 @@ enum Left {
 
 impl Incoming {
     /// The unsent remainder of the request, for the caller that drives the upload.
-    pub fn rest(&self) -> Option<PendingUpload> {
+    pub fn pending_upload(&self) -> Option<PendingUpload> {
         match &self.request {
             Request::Sent(_) => None,
-            Request::Going(rest) => Some(rest.clone()),
+            Request::Sending(pending_upload) => Some(pending_upload.clone()),
         }
     }
 
     /// Disables splicing, because all body bytes will be inspected.
-    pub fn pass_through_us(&mut self) {
+    pub fn disable_splice(&mut self) {
         self.bypass = None;
     }
 
     /// The connection, if it is reusable. No other reference to the pending upload may remain.
-    pub fn into_link(self) -> Option<H1Connection> {
+    pub fn into_connection(self) -> Option<H1Connection> {
         let is_revoked = self.lease.as_ref().is_some_and(Lease::is_revoked);
         if is_revoked || !self.keeps_alive || !self.is_at_end() || !self.read.is_empty() {
             return None;
         }
-        let to = match self.request {
-            Request::Sent(to) => to,
-            Request::Going(rest) => rest.sent()?,
+
+        let writer = match self.request {
+            Request::Sent(writer) => writer,
+            Request::Sending(pending_upload) => pending_upload.into_writer()?,
         };
+
         // Keep capacity for a typical response, not the largest so far. A read fills the whole buffer, so a buffer for
         // heads only is reallocated.
         let (read, first_read) = match self.bypass {
@@ -328,11 +371,12 @@ impl Incoming {
             None if self.read.capacity() <= READ_BYTES_MIN => (self.read, READ_BYTES_MIN),
             None => (BytesMut::new(), READ_BYTES_MIN),
         };
+
         Some(H1Connection {
             target: self.target,
             lease: self.lease,
-            from: self.from,
-            to,
+            reader: self.reader,
+            writer,
             read,
             first_read,
             reused: true,
@@ -340,49 +384,51 @@ impl Incoming {
     }
 
     fn is_at_end(&self) -> bool {
-        match &self.left {
-            Left::Nothing | Left::Sized(0) => true,
-            Left::Chunked(chunks) => chunks.is_at_end(),
-            Left::Sized(_) | Left::Open => false,
+        match &self.remaining {
+            Remaining::Nothing | Remaining::Sized(0) => true,
+            Remaining::Chunked(chunks) => chunks.is_at_end(),
+            Remaining::Sized(_) | Remaining::Open => false,
         }
     }
 
-    fn poll_sized(&mut self, left: u64, context: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
+    fn poll_sized(&mut self, remaining: u64, context: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
         let data = if !self.read.is_empty() {
-            let here = self.read.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-            self.read.split_to(here).freeze()
-        } else if left >= splice::WORTH_IT
-            && let (Some(bypass), Some(socket)) = (&self.bypass, self.from.socket())
+            let count = self.read.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            self.read.split_to(count).freeze()
+        } else if remaining >= splice::SPLICE_BYTES_MIN
+            && let (Some(bypass), Some(socket)) = (&self.bypass, self.reader.socket())
         {
-            match ready!(bypass.poll_fill(socket, left, context))? {
-                Filled::With(stand_in) => stand_in,
+            match ready!(bypass.poll_fill(socket, remaining, context))? {
+                Filled::With(placeholder) => placeholder,
                 Filled::Ended => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
                 Filled::Unavailable => {
                     self.bypass = None;
-                    return self.poll_sized(left, context);
+                    return self.poll_sized(remaining, context);
                 }
             }
         } else {
-            let most = usize::try_from(left).unwrap_or(usize::MAX).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-            if ready!(poll_read(&mut self.from, &mut self.read, most, context))? == 0 {
+            let bytes_max = usize::try_from(remaining).unwrap_or(usize::MAX).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+            if ready!(poll_read(&mut self.reader, &mut self.read, bytes_max, context))? == 0 {
                 return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
             }
-            return self.poll_sized(left, context);
+            return self.poll_sized(remaining, context);
         };
-        self.left = Left::Sized(left - data.len() as u64);
+
+        self.remaining = Remaining::Sized(remaining - data.len() as u64);
         Poll::Ready(Ok(data))
     }
 
     fn poll_chunked(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<Frame<Bytes>>>> {
-        let Left::Chunked(chunks) = &mut self.left else {
+        let Remaining::Chunked(chunks) = &mut self.remaining else {
             return Poll::Ready(Ok(None));
         };
+
         loop {
             match chunks.next(&mut self.read).map_err(malformed)? {
                 Some(Piece::Data(data)) => return Poll::Ready(Ok(Some(Frame::data(data)))),
                 Some(Piece::Trailers(trailers)) => return Poll::Ready(Ok(Some(Frame::trailers(trailers)))),
                 Some(Piece::End) => return Poll::Ready(Ok(None)),
-                None if ready!(poll_read(&mut self.from, &mut self.read, READ_BYTES_MAX, context))? == 0 => {
+                None if ready!(poll_read(&mut self.reader, &mut self.read, READ_BYTES_MAX, context))? == 0 => {
                     return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
                 }
                 None => {}
@@ -391,8 +437,8 @@ impl Incoming {
     }
 
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
-        if self.read.is_empty() && ready!(poll_read(&mut self.from, &mut self.read, READ_BYTES_MAX, context))? == 0 {
-            self.left = Left::Nothing;
+        if self.read.is_empty() && ready!(poll_read(&mut self.reader, &mut self.read, READ_BYTES_MAX, context))? == 0 {
+            self.remaining = Remaining::Nothing;
             return Poll::Ready(Ok(None));
         }
         Poll::Ready(Ok(Some(self.read.split().freeze())))
@@ -408,15 +454,19 @@ impl http_body::Body for Incoming {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = &mut *self;
-        if let Request::Going(rest) = &this.request {
-            rest.poll(context);
+        if let Request::Sending(pending_upload) = &this.request {
+            pending_upload.poll(context);
         }
-        let frame = match this.left {
-            Left::Nothing | Left::Sized(0) => return Poll::Ready(None),
-            Left::Sized(left) => ready!(this.poll_sized(left, context)).map(|data| Some(Frame::data(data))),
-            Left::Chunked(_) => ready!(this.poll_chunked(context)),
-            Left::Open => ready!(this.poll_open(context)).map(|data| data.map(Frame::data)),
+
+        let frame = match this.remaining {
+            Remaining::Nothing | Remaining::Sized(0) => return Poll::Ready(None),
+            Remaining::Sized(remaining) => {
+                ready!(this.poll_sized(remaining, context)).map(|data| Some(Frame::data(data)))
+            }
+            Remaining::Chunked(_) => ready!(this.poll_chunked(context)),
+            Remaining::Open => ready!(this.poll_open(context)).map(|data| data.map(Frame::data)),
         };
+
         Poll::Ready(frame.map_err(BodyError::Replica).transpose())
     }
 
@@ -425,10 +475,10 @@ impl http_body::Body for Incoming {
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.left {
-            Left::Nothing => SizeHint::with_exact(0),
-            Left::Sized(left) => SizeHint::with_exact(left),
-            Left::Chunked(_) | Left::Open => SizeHint::default(),
+        match self.remaining {
+            Remaining::Nothing => SizeHint::with_exact(0),
+            Remaining::Sized(remaining) => SizeHint::with_exact(remaining),
+            Remaining::Chunked(_) | Remaining::Open => SizeHint::default(),
         }
     }
 }
@@ -443,37 +493,40 @@ mod tests {
     use crate::proxy::protocol::body::Body;
 
     /// Receives a response with a body of `size` bytes, without splicing, and returns the connection.
-    async fn receive(mut link: H1Connection, server: &mut TcpStream, size: usize) -> H1Connection {
+    async fn receive(mut connection: H1Connection, server: &mut TcpStream, size: usize) -> H1Connection {
         let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {size}\r\n\r\n{}", "x".repeat(size));
         let receiving = async {
-            let ask = ResponseOptions { is_head: false, head_bytes_max: 1 << 10, bypass: None, aside: None };
-            let head = poll_fn(|context| link.read_head(&ask, context)).await.unwrap();
+            let options = ResponseOptions { is_head: false, head_bytes_max: 1 << 10, bypass: None, side_channel: None };
+            let head = poll_fn(|context| connection.read_head(&options, context)).await.unwrap();
             let headers = HeaderMap::new();
             let mut upload = Upload::new(&http::Method::GET, b"/", &headers, std::iter::empty(), Body::empty(), false);
-            poll_fn(|context| upload.poll(&mut link.to, context)).await.unwrap();
-            let Ok(UpstreamResponse::Response(.., mut body)) = link.answer(head, upload, None) else {
+            poll_fn(|context| upload.poll(&mut connection.writer, context)).await.unwrap();
+            let Ok(UpstreamResponse::Response(.., mut body)) = connection.build_response(head, upload, None) else {
                 panic!("no response");
             };
             assert_eq!((&mut *body).collect().await.unwrap().to_bytes().len(), size);
-            body.into_link().unwrap()
+            body.into_connection().unwrap()
         };
-        let (link, sent) = tokio::join!(receiving, server.write_all(response.as_bytes()));
+
+        let (connection, sent) = tokio::join!(receiving, server.write_all(response.as_bytes()));
         sent.unwrap();
-        link
+        connection
     }
 
     #[tokio::test]
     async fn the_first_read_follows_the_size_of_the_previous_response() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (from, to) = Stream::Socket(TcpStream::connect(address).await.unwrap()).into_split();
+        let (reader, writer) = Stream::Socket(TcpStream::connect(address).await.unwrap()).into_split();
         let (mut server, _) = listener.accept().await.unwrap();
-        let (target, read) = (Target::Address(address), BytesMut::new());
-        let mut link = H1Connection { target, lease: None, from, to, read, first_read: READ_BYTES_MIN, reused: false };
+        let target = Target::Address(address);
+        let read = BytesMut::new();
+        let mut connection =
+            H1Connection { target, lease: None, reader, writer, read, first_read: READ_BYTES_MIN, reused: false };
         for (size, next) in [(100_000, FIRST_READ_BYTES_MAX), (40_000, FIRST_READ_BYTES_MAX), (10, READ_BYTES_MIN)] {
-            link = receive(link, &mut server, size).await;
-            assert_eq!(link.first_read, next);
-            assert!(link.read.capacity() <= READ_BYTES_MIN, "an idle connection keeps no large buffer");
+            connection = receive(connection, &mut server, size).await;
+            assert_eq!(connection.first_read, next);
+            assert!(connection.read.capacity() <= READ_BYTES_MIN, "an idle connection keeps no large buffer");
         }
     }
 }

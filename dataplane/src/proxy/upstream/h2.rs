@@ -38,18 +38,18 @@ use crate::proxy::upstream::target::Target;
 const STREAMS_MAX: usize = 100;
 /// The maximum number of connections from one worker to one replica. Beyond it, requests wait as if the replica
 /// accepted no connection.
-const LINKS_MAX: usize = 64;
+const CONNECTIONS_MAX: usize = 64;
 /// The receive window of one response, comparable to a socket buffer.
 const WINDOW_BYTES: u32 = 64 << 10;
 /// The receive window of a connection, large enough that stalled clients do not block other responses.
-const LINK_WINDOW_BYTES: u32 = STREAMS_MAX as u32 * WINDOW_BYTES;
+const CONNECTION_WINDOW_BYTES: u32 = STREAMS_MAX as u32 * WINDOW_BYTES;
 /// If sent data stays unacknowledged for this long, the replica's host is considered unreachable. Otherwise requests
 /// would keep using a dead connection. gRPC clients do the same.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(20);
 /// The maximum number of request body bytes buffered for a retry until the response starts.
-const KEPT_BYTES_MAX: usize = 16 << 10;
+const REPLAY_BYTES_MAX: usize = 16 << 10;
 /// The retry buffer limit for all requests from one worker to one replica.
-const KEPT_BYTES_TOTAL: usize = 4 << 20;
+const REPLAY_BYTES_TOTAL: usize = 4 << 20;
 
 /// Connections to one replica.
 #[derive(Debug, Default)]
@@ -57,10 +57,10 @@ pub struct H2Pool(Rc<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    links: RefCell<Vec<Rc<H2Connection>>>,
+    connections: RefCell<Vec<Rc<H2Connection>>>,
     /// Requests that find no free slot share one connection attempt.
     opening: RefCell<Option<Opening>>,
-    kept_bytes: Cell<usize>,
+    replay_bytes: Cell<usize>,
 }
 
 #[derive(Debug)]
@@ -87,7 +87,7 @@ struct H2Connection {
     /// The number of requests that hold a stream slot.
     streams: Cell<usize>,
     /// Whether the connection has delivered a response.
-    has_answered: Cell<bool>,
+    has_responded: Cell<bool>,
     /// When it was first seen without a request, in milliseconds of the worker's clock.
     idle_since: Cell<Option<u64>>,
 }
@@ -95,8 +95,8 @@ struct H2Connection {
 /// A stream slot on a connection, reserved from before the request is sent until its response is complete.
 #[derive(Debug)]
 pub struct StreamSlot {
-    link: Rc<H2Connection>,
-    links: Rc<State>,
+    connection: Rc<H2Connection>,
+    pool: Rc<State>,
 }
 
 /// Why there was no response.
@@ -121,13 +121,19 @@ pub enum Unprocessed {
 
 impl H2Pool {
     /// Reserves a stream slot on an existing or new connection.
-    pub async fn place(&self, to: &Destination, head_bytes_max: usize, time_max: Duration) -> io::Result<StreamSlot> {
-        if let Some(place) = self.free(to.target) {
-            return Ok(place);
+    pub async fn reserve_stream(
+        &self,
+        destination: &Destination,
+        head_bytes_max: usize,
+        time_max: Duration,
+    ) -> io::Result<StreamSlot> {
+        if let Some(slot) = self.free_slot(destination.target) {
+            return Ok(slot);
         }
-        let place = async {
+
+        let reserving = async {
             loop {
-                let mut outcome = self.opening(to, head_bytes_max, time_max)?;
+                let mut outcome = self.connection_attempt(destination, head_bytes_max, time_max)?;
                 match outcome.wait_for(Option::is_some).await.as_deref() {
                     Ok(Some(Err(ConnectError { kind, errno }))) => {
                         return Err(errno.map_or_else(|| (*kind).into(), io::Error::from_raw_os_error));
@@ -135,67 +141,72 @@ impl H2Pool {
                     Ok(Some(Ok(()))) => {}
                     Ok(None) | Err(_) => return Err(io::ErrorKind::ConnectionAborted.into()),
                 }
+
                 // Other waiting requests may have taken all slots.
-                if let Some(place) = self.free(to.target) {
-                    return Ok(place);
+                if let Some(slot) = self.free_slot(destination.target) {
+                    return Ok(slot);
                 }
             }
         };
-        tokio::time::timeout(time_max, place).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+
+        tokio::time::timeout(time_max, reserving).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
     /// A slot on the first connection that has one, so that surplus connections become idle and expire.
-    fn free(&self, target: Target) -> Option<StreamSlot> {
-        let mut links = self.0.links.borrow_mut();
+    fn free_slot(&self, target: Target) -> Option<StreamSlot> {
+        let mut connections = self.0.connections.borrow_mut();
         loop {
-            let index = links.iter().position(|link| link.has_room())?;
-            let link = &links[index];
-            if link.target == target && link.is_open() {
-                link.streams.set(link.streams.get() + 1);
-                link.idle_since.set(None);
-                return Some(StreamSlot { link: Rc::clone(link), links: Rc::clone(&self.0) });
+            let index = connections.iter().position(|connection| connection.has_capacity())?;
+            let connection = &connections[index];
+            if connection.target == target && connection.is_open() {
+                connection.streams.set(connection.streams.get() + 1);
+                connection.idle_since.set(None);
+                return Some(StreamSlot { connection: Rc::clone(connection), pool: Rc::clone(&self.0) });
             }
             // The connection closes when its requests have finished.
-            links.remove(index);
+            connections.remove(index);
         }
     }
 
     /// The connection attempt in progress, or a new one.
-    fn opening(
+    fn connection_attempt(
         &self,
-        to: &Destination,
+        destination: &Destination,
         head_bytes_max: usize,
         time_max: Duration,
     ) -> io::Result<watch::Receiver<Outcome>> {
         let mut opening = self.0.opening.borrow_mut();
-        if let Some(Opening { outcome, .. }) = opening.as_ref().filter(|opening| opening.target == to.target)
+        if let Some(Opening { outcome, .. }) = opening.as_ref().filter(|opening| opening.target == destination.target)
             && outcome.borrow().is_none()
             && outcome.has_changed().is_ok()
         {
             return Ok(outcome.clone());
         }
-        if self.0.links.borrow().len() >= LINKS_MAX {
+
+        if self.0.connections.borrow().len() >= CONNECTIONS_MAX {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
-        let (said, outcome) = watch::channel(None);
-        *opening = Some(Opening { target: to.target, outcome: outcome.clone() });
-        let (state, to) = (Rc::downgrade(&self.0), to.clone());
+
+        let (outcome_sender, outcome) = watch::channel(None);
+        *opening = Some(Opening { target: destination.target, outcome: outcome.clone() });
+        let state = Rc::downgrade(&self.0);
+        let destination = destination.clone();
         spawn_local(async move {
-            let opened = tokio::time::timeout(time_max, open(&to, head_bytes_max)).await;
+            let opened = tokio::time::timeout(time_max, open(&destination, head_bytes_max)).await;
             match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok((link, connection)) => {
-                    if !State::add(&state, link) {
+                Ok((connection, driver)) => {
+                    if !State::add(&state, connection) {
                         return;
                     }
-                    said.send_replace(Some(Ok(())));
+                    outcome_sender.send_replace(Some(Ok(())));
                     // Completes when the replica closes the connection or it has no more users.
-                    if let Err(error) = connection.await {
-                        tracing::debug!(replica = %to.replica, at = %to.target, %error, "a connection to a replica failed");
+                    if let Err(error) = driver.await {
+                        tracing::debug!(replica = %destination.replica, at = %destination.target, %error, "a connection to a replica failed");
                     }
                 }
                 Err(error) => {
-                    let no_link = ConnectError { kind: error.kind(), errno: error.raw_os_error() };
-                    said.send_replace(Some(Err(no_link)));
+                    let failure = ConnectError { kind: error.kind(), errno: error.raw_os_error() };
+                    outcome_sender.send_replace(Some(Err(failure)));
                 }
             }
         });
@@ -204,35 +215,35 @@ impl H2Pool {
 
     /// Drops connections that are closed or have been idle for `idle_max` milliseconds.
     pub fn sweep(&self, now: u64, idle_max: u64) {
-        self.0.links.borrow_mut().retain(|link| {
-            // Not before its first response: a node that drains still serves, on connections whose lease is revoked.
-            if link.has_answered.get() && link.lease.as_ref().is_some_and(Lease::is_revoked) {
+        self.0.connections.borrow_mut().retain(|connection| {
+            // A revoked lease counts only after the first response, because a draining node still serves new connections.
+            if connection.has_responded.get() && connection.lease.as_ref().is_some_and(Lease::is_revoked) {
                 return false;
             }
-            if link.streams.get() > 0 {
-                return link.is_open();
+            if connection.streams.get() > 0 {
+                return connection.is_open();
             }
-            let since = link.idle_since.get().unwrap_or(now);
-            link.idle_since.set(Some(since));
-            now.saturating_sub(since) < idle_max && link.is_open()
+            let since = connection.idle_since.get().unwrap_or(now);
+            connection.idle_since.set(Some(since));
+            now.saturating_sub(since) < idle_max && connection.is_open()
         });
     }
 
     /// Stops using all connections for new requests. Requests in flight continue.
     pub fn clear(&self) {
-        self.0.links.borrow_mut().clear();
+        self.0.connections.borrow_mut().clear();
     }
 }
 
 impl State {
     /// Adds a connection. Returns whether the pool still exists.
-    fn add(state: &Weak<State>, link: H2Connection) -> bool {
-        state.upgrade().map(|state| state.links.borrow_mut().push(Rc::new(link))).is_some()
+    fn add(state: &Weak<State>, connection: H2Connection) -> bool {
+        state.upgrade().map(|state| state.connections.borrow_mut().push(Rc::new(connection))).is_some()
     }
 }
 
 impl H2Connection {
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         let streams = self.streams.get();
         streams < STREAMS_MAX && streams < self.requests.current_max_send_streams()
     }
@@ -245,38 +256,47 @@ impl H2Connection {
     }
 }
 
-type Connection = client::Connection<Stream, Bytes>;
+type Driver = client::Connection<Stream, Bytes>;
 
-async fn open(to: &Destination, head_bytes_max: usize) -> io::Result<(H2Connection, Connection)> {
-    let target = to.target;
-    let (stream, lease) = to.connect().await?;
+async fn open(destination: &Destination, head_bytes_max: usize) -> io::Result<(H2Connection, Driver)> {
+    let target = destination.target;
+    let (stream, lease) = destination.connect().await?;
     if let Stream::Socket(socket) = &stream {
         SockRef::from(socket).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
     }
+
     let mut builder = client::Builder::new();
     builder
         .initial_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(LINK_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(u32::try_from(head_bytes_max).unwrap_or(u32::MAX))
         // In addition to the most recently read body chunk.
         .max_send_buffer_size(WINDOW_BYTES as usize)
         .enable_push(false)
         // Open no streams until the replica's settings specify the limit.
         .initial_max_send_streams(0);
-    let (requests, mut connection) = builder.handshake(stream).await.map_err(io_error)?;
-    poll_fn(|context| match Pin::new(&mut connection).poll(context) {
+    let (requests, mut driver) = builder.handshake(stream).await.map_err(io_error)?;
+    poll_fn(|context| match Pin::new(&mut driver).poll(context) {
         Poll::Ready(Ok(())) => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
         // The replica's reply is not HTTP/2.
         Poll::Ready(Err(error)) if error.is_library() => {
             Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, error)))
         }
         Poll::Ready(Err(error)) => Poll::Ready(Err(io_error(error))),
-        Poll::Pending if connection.max_concurrent_send_streams() > 0 => Poll::Ready(Ok(())),
+        Poll::Pending if driver.max_concurrent_send_streams() > 0 => Poll::Ready(Ok(())),
         Poll::Pending => Poll::Pending,
     })
     .await?;
-    let (streams, has_answered, idle_since) = Default::default();
-    Ok((H2Connection { target, lease, requests, streams, has_answered, idle_since }, connection))
+    let connection = H2Connection {
+        target,
+        lease,
+        requests,
+        streams: Cell::new(0),
+        has_responded: Cell::new(false),
+        idle_since: Cell::new(None),
+    };
+
+    Ok((connection, driver))
 }
 
 fn io_error(error: h2::Error) -> io::Error {
@@ -288,14 +308,14 @@ fn io_error(error: h2::Error) -> io::Error {
 
 impl Drop for StreamSlot {
     fn drop(&mut self) {
-        self.link.streams.set(self.link.streams.get() - 1);
+        self.connection.streams.set(self.connection.streams.get() - 1);
     }
 }
 
 impl StreamSlot {
     /// Whether the same connection has already served a request.
     pub fn is_reused(&self) -> bool {
-        self.link.has_answered.get()
+        self.connection.has_responded.get()
     }
 
     /// Sends a request and waits for the response head. Interim responses go to the client through `channel`, if given.
@@ -305,9 +325,9 @@ impl StreamSlot {
         body: Body,
         channel: Option<&SideChannel>,
     ) -> Result<Response<Incoming>, H2Error> {
-        let is_whole = body.is_end_stream();
+        let is_body_empty = body.is_end_stream();
         let is_head = head.method() == Method::HEAD;
-        let (mut answer, to) = match self.link.requests.clone().send_request(head, is_whole) {
+        let (mut response_future, to) = match self.connection.requests.clone().send_request(head, is_body_empty) {
             Ok(sent) => sent,
             Err(error) if error.is_io() || error.is_go_away() => {
                 return Err(H2Error::Unprocessed(Some(body), Unprocessed::Stale));
@@ -315,37 +335,42 @@ impl StreamSlot {
             // It would fail again on any connection.
             Err(error) => return Err(H2Error::Broken(io_error(error))),
         };
-        let mut upload = Some(Upload { body: ReplayBuffer::new(body, &self.links), to }).filter(|_| !is_whole);
-        let mut said = None;
-        let answered = poll_fn(|context| {
+
+        let mut upload = Some(Upload { body: ReplayBuffer::new(body, &self.pool), to }).filter(|_| !is_body_empty);
+        let mut interim_mark = None;
+        let result = poll_fn(|context| {
             let sent = upload.as_mut().map_or(Poll::Pending, |upload| upload.poll(context));
             if let Poll::Ready(Err(error)) = sent {
                 return Poll::Ready(Err(Err(error)));
             }
+
             loop {
                 // No output may overtake the interim response.
-                if said.zip(channel).is_some_and(|(mark, channel)| !channel.is_past(mark)) {
+                if interim_mark.zip(channel).is_some_and(|(mark, channel)| !channel.is_past(mark)) {
                     return Poll::Pending;
                 }
-                let Poll::Ready(Some(Ok(mut interim))) = answer.poll_informational(context) else { break };
+                let Poll::Ready(Some(Ok(mut interim))) = response_future.poll_informational(context) else { break };
                 strip(interim.headers_mut());
-                said = channel.map(|channel| channel.say(interim.status(), interim.headers()));
+                interim_mark = channel.map(|channel| channel.queue_interim(interim.status(), interim.headers()));
             }
-            Pin::new(&mut answer).poll(context).map_err(Ok)
+
+            Pin::new(&mut response_future).poll(context).map_err(Ok)
         })
         .await;
-        let response = match answered {
+
+        let response = match result {
             Ok(response) => response,
             Err(Err(error)) => return Err(H2Error::Client(error)),
             Err(Ok(error)) => {
-                let body = upload.map_or_else(|| Some(Body::empty()), |upload| upload.body.again());
-                return Err(self.failed(error, body));
+                let body = upload.map_or_else(|| Some(Body::empty()), |upload| upload.body.into_replay());
+                return Err(self.classify_error(error, body));
             }
         };
-        self.link.has_answered.set(true);
+
+        self.connection.has_responded.set(true);
         let rest = upload.filter(|upload| !upload.is_over()).map(|mut upload| {
-            upload.body.forget();
-            Rest(spawn_local(async move {
+            upload.body.discard_copy();
+            UploadTask(spawn_local(async move {
                 if let Err(error) = poll_fn(|context| upload.poll(context)).await {
                     tracing::debug!(%error, "a client closed the connection before its request was complete");
                     // Otherwise the replica would wait for the rest.
@@ -353,21 +378,23 @@ impl StreamSlot {
                 }
             }))
         });
+
         Ok(response.map(|from| {
-            let place = self;
-            Incoming { from, is_head, has_data: true, _rest: rest, _place: place }
+            let slot = self;
+            Incoming { from, is_head, has_data: true, _upload_task: rest, _slot: slot }
         }))
     }
 
-    fn failed(&self, error: h2::Error, body: Option<Body>) -> H2Error {
+    fn classify_error(&self, error: h2::Error, body: Option<Body>) -> H2Error {
         let unprocessed = if error.is_go_away() && error.is_remote() {
             // A replica that never serves a request counts as refusing connections. Otherwise retries would never stop.
-            Some(if self.link.has_answered.get() { Unprocessed::Stale } else { Unprocessed::Refused })
+            Some(if self.connection.has_responded.get() { Unprocessed::Stale } else { Unprocessed::Refused })
         } else {
             (error.is_remote() && error.reason() == Some(Reason::REFUSED_STREAM)).then_some(Unprocessed::Refused)
         };
+
         match unprocessed {
-            Some(why) => H2Error::Unprocessed(body, why),
+            Some(reason) => H2Error::Unprocessed(body, reason),
             None if error.is_library() => H2Error::Fault(ResponseDefect::Syntax),
             None => H2Error::Broken(io_error(error)),
         }
@@ -381,15 +408,19 @@ pub fn head(method: Method, uri: &Uri, mut headers: HeaderMap) -> Request<()> {
     if takes_trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
+
     // A waiting client gets `100 Continue` when its body is read.
     headers.remove(header::EXPECT);
+
     let mut target = Uri::builder().scheme(Scheme::HTTP);
     if let Some(host) = headers.get(header::HOST) {
         target = target.authority(host.as_bytes());
     }
+
     if let Some(path) = uri.path_and_query() {
         target = target.path_and_query(path.clone());
     }
+
     let mut request = Request::new(());
     *request.method_mut() = method;
     *request.uri_mut() = match target.build() {
@@ -400,6 +431,7 @@ pub fn head(method: Method, uri: &Uri, mut headers: HeaderMap) -> Request<()> {
         // The request has no host, or its target is `*`. Any `Host` header is then kept.
         Err(_) => uri.clone(),
     };
+
     *request.headers_mut() = headers;
     request
 }
@@ -430,6 +462,7 @@ impl Upload {
                     }
                 }
             }
+
             let frame = ready!(self.body.poll_frame(context)).transpose()?;
             let sent = match frame.map(Frame::into_data) {
                 Some(Ok(data)) if data.is_empty() && !self.body.is_over => continue,
@@ -440,10 +473,12 @@ impl Upload {
                 }
                 None => self.to.send_data(Bytes::new(), true),
             };
+
             if sent.is_err() {
                 self.body.is_over = true;
             }
         }
+
         Poll::Ready(Ok(()))
     }
 }
@@ -455,7 +490,7 @@ struct ReplayBuffer {
     is_over: bool,
     taken: Option<VecDeque<Piece>>,
     bytes: usize,
-    links: Rc<State>,
+    pool: Rc<State>,
 }
 
 #[derive(Debug)]
@@ -465,22 +500,22 @@ enum Piece {
 }
 
 impl ReplayBuffer {
-    fn new(body: Body, links: &Rc<State>) -> ReplayBuffer {
-        ReplayBuffer { body, is_over: false, taken: Some(VecDeque::new()), bytes: 0, links: Rc::clone(links) }
+    fn new(body: Body, pool: &Rc<State>) -> ReplayBuffer {
+        ReplayBuffer { body, is_over: false, taken: Some(VecDeque::new()), bytes: 0, pool: Rc::clone(pool) }
     }
 
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         self.is_over = frame.is_none() || self.body.is_end_stream();
         match &frame {
-            Some(Ok(frame)) => self.keep(frame),
-            Some(Err(_)) => self.forget(),
+            Some(Ok(frame)) => self.buffer_frame(frame),
+            Some(Err(_)) => self.discard_copy(),
             None => {}
         }
         Poll::Ready(frame)
     }
 
-    fn keep(&mut self, frame: &Frame<Bytes>) {
+    fn buffer_frame(&mut self, frame: &Frame<Bytes>) {
         let (piece, bytes) = match (frame.data_ref(), frame.trailers_ref()) {
             (Some(data), _) => (Piece::Data(data.clone()), data.len()),
             (None, Some(trailers)) => {
@@ -489,33 +524,36 @@ impl ReplayBuffer {
             }
             (None, None) => return,
         };
-        let total = self.links.kept_bytes.get() + bytes;
-        if self.bytes + bytes > KEPT_BYTES_MAX || total > KEPT_BYTES_TOTAL {
-            return self.forget();
+
+        let total = self.pool.replay_bytes.get() + bytes;
+        if self.bytes + bytes > REPLAY_BYTES_MAX || total > REPLAY_BYTES_TOTAL {
+            return self.discard_copy();
         }
+
         if let Some(taken) = &mut self.taken {
             taken.push_back(piece);
             self.bytes += bytes;
-            self.links.kept_bytes.set(total);
+            self.pool.replay_bytes.set(total);
         }
     }
 
     /// Discards the copy, because the body will not be resent.
-    fn forget(&mut self) {
+    fn discard_copy(&mut self) {
         self.taken = None;
-        self.links.kept_bytes.set(self.links.kept_bytes.get() - std::mem::take(&mut self.bytes));
+        self.pool.replay_bytes.set(self.pool.replay_bytes.get() - std::mem::take(&mut self.bytes));
     }
 
     /// The body from its start, if the consumed part was fully buffered.
-    fn again(mut self) -> Option<Body> {
-        let (taken, rest) = (self.taken.take()?, std::mem::take(&mut self.body));
+    fn into_replay(mut self) -> Option<Body> {
+        let taken = self.taken.take()?;
+        let rest = std::mem::take(&mut self.body);
         Some(if taken.is_empty() { rest } else { Body::stream(ReplayBody { taken, rest }) })
     }
 }
 
 impl Drop for ReplayBuffer {
     fn drop(&mut self) {
-        self.forget();
+        self.discard_copy();
     }
 }
 
@@ -548,9 +586,9 @@ impl http_body::Body for ReplayBody {
 /// The unsent remainder of a request whose response has started. It is discarded when the response finishes or is
 /// dropped.
 #[derive(Debug)]
-struct Rest(JoinHandle<()>);
+struct UploadTask(JoinHandle<()>);
 
-impl Drop for Rest {
+impl Drop for UploadTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -563,8 +601,8 @@ pub struct Incoming {
     is_head: bool,
     /// Trailers may follow the data.
     has_data: bool,
-    _rest: Option<Rest>,
-    _place: StreamSlot,
+    _upload_task: Option<UploadTask>,
+    _slot: StreamSlot,
 }
 
 impl http_body::Body for Incoming {
@@ -585,6 +623,7 @@ impl http_body::Body for Incoming {
             }
             self.has_data = false;
         }
+
         let trailers = ready!(self.from.poll_trailers(context)).map_err(broken)?;
         Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }

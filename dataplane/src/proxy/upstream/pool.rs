@@ -23,23 +23,23 @@ impl Pool {
     /// because another container may have it now. Connections that became idle before `idle_since_min` stay in the
     /// pool.
     pub fn take(&mut self, target: Target, idle_since_min: u64) -> Option<H1Connection> {
-        while let Some((mut link, _)) = self.idle.pop_if(|(_, since)| *since >= idle_since_min) {
-            if link.target == target && link.is_quiet() {
-                return Some(link);
+        while let Some((mut connection, _)) = self.idle.pop_if(|(_, since)| *since >= idle_since_min) {
+            if connection.target == target && connection.is_quiet() {
+                return Some(connection);
             }
         }
         None
     }
 
-    pub fn put(&mut self, link: H1Connection, now: u64) {
+    pub fn put(&mut self, connection: H1Connection, now: u64) {
         if self.idle.len() < IDLE_MAX {
-            self.idle.push((link, now));
+            self.idle.push((connection, now));
         }
     }
 
     /// Closes connections that have been idle for `idle_max` milliseconds.
     pub fn sweep(&mut self, now: u64, idle_max: u64) {
-        self.idle.retain_mut(|(link, since)| now.saturating_sub(*since) < idle_max && link.is_quiet());
+        self.idle.retain_mut(|(connection, since)| now.saturating_sub(*since) < idle_max && connection.is_quiet());
     }
 
     pub fn clear(&mut self) {

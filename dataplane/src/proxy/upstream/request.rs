@@ -28,16 +28,16 @@ pub struct Upload {
     fields_end: usize,
     written: usize,
     /// The bytes that follow `head`.
-    piece: Bytes,
-    /// The bytes that follow `piece`.
+    chunk: Bytes,
+    /// The bytes that follow `chunk`.
     tail: &'static [u8],
     body: Body,
     is_body_touched: bool,
     /// The client waits for the replica's `100 Continue`.
     is_held: bool,
-    place: UploadState,
+    state: UploadState,
     /// Part of the request has been sent.
-    pub has_begun: bool,
+    pub has_started: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ enum UploadState {
     /// In a body whose length the head specified.
     Sized,
     Chunked,
-    /// Nothing is added any more.
+    /// The whole request has been encoded.
     Ended,
     /// The body will never be complete. The replica must not treat the partial request as complete, and the connection
     /// must not be reused.
@@ -61,49 +61,51 @@ pub enum UploadError {
 }
 
 impl Upload {
-    /// `headers` and then `more` are sent unchanged, except for the body framing. A held body is sent once it is
+    /// `headers` and then `extra_headers` are sent unchanged, except for the body framing. A held body is sent once it is
     /// [released](Upload::release).
     pub fn new<'a>(
         method: &Method,
         target: &[u8],
         headers: &'a HeaderMap,
-        more: impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)>,
+        extra_headers: impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)>,
         body: Body,
         is_held: bool,
     ) -> Upload {
-        let place = if body.is_end_stream() {
+        let state = if body.is_end_stream() {
             UploadState::Ended
         } else if headers.contains_key(header::CONTENT_LENGTH) {
             UploadState::Sized
         } else {
             UploadState::Chunked
         };
-        let mut head = encode(method, target, headers, more);
+
+        let mut head = encode(method, target, headers, extra_headers);
         let fields_end = head.len();
-        if place == UploadState::Chunked {
+        if state == UploadState::Chunked {
             head.extend_from_slice(b"transfer-encoding: chunked\r\n");
         }
+
         head.extend_from_slice(b"\r\n");
         let is_body_touched = false;
-        let is_held = is_held && place != UploadState::Ended;
+        let is_held = is_held && state != UploadState::Ended;
         Upload {
             head,
             fields_end,
             written: 0,
-            piece: Bytes::new(),
+            chunk: Bytes::new(),
             tail: b"",
             body,
             is_body_touched,
             is_held,
-            place,
-            has_begun: false,
+            state,
+            has_started: false,
         }
     }
 
     /// Rewinds a request without a body so that it can be resent.
     pub fn rewind(&mut self) {
         self.written = 0;
-        self.has_begun = false;
+        self.has_started = false;
     }
 
     /// Replaces the request line and the fields before another attempt. A piece of the body that was read is kept.
@@ -112,9 +114,9 @@ impl Upload {
         method: &Method,
         target: &[u8],
         headers: &'a HeaderMap,
-        more: impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)>,
+        extra_headers: impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)>,
     ) {
-        let mut head = encode(method, target, headers, more);
+        let mut head = encode(method, target, headers, extra_headers);
         let fields_end = std::mem::replace(&mut self.fields_end, head.len());
         // `head` is cleared only once part of a body has been sent, and such a request is not sent again.
         head.extend_from_slice(&self.head[fields_end..]);
@@ -132,7 +134,7 @@ impl Upload {
 
     /// Whether the whole request has been sent.
     pub fn is_done(&self) -> bool {
-        self.place == UploadState::Ended && self.is_written()
+        self.state == UploadState::Ended && self.is_written()
     }
 
     /// The body, if nothing of it has been taken.
@@ -142,69 +144,75 @@ impl Upload {
 
     /// Sends the available data and is ready when the request is complete. Errors are final.
     pub fn poll(&mut self, to: &mut WriteHalf, context: &mut Context<'_>) -> Poll<Result<(), UploadError>> {
-        if self.place == UploadState::Broken {
+        if self.state == UploadState::Broken {
             return Poll::Pending;
         }
-        let polled = self.poll_on(to, context);
+
+        let polled = self.poll_send(to, context);
         // A body reports an error only once and then appears to have ended normally.
         let has_failed = match &polled {
-            Poll::Ready(Err(UploadError::Writing(_))) => self.has_begun,
+            Poll::Ready(Err(UploadError::Writing(_))) => self.has_started,
             Poll::Ready(Err(UploadError::Reading(_))) => true,
             Poll::Ready(Ok(())) | Poll::Pending => false,
         };
+
         if has_failed {
-            self.place = UploadState::Broken;
+            self.state = UploadState::Broken;
         }
         polled
     }
 
-    fn poll_on(&mut self, to: &mut WriteHalf, context: &mut Context<'_>) -> Poll<Result<(), UploadError>> {
+    fn poll_send(&mut self, to: &mut WriteHalf, context: &mut Context<'_>) -> Poll<Result<(), UploadError>> {
         loop {
             // Poll the body before the first write, so that a small body is sent with its head. Poll each later chunk
             // once the previous one is written.
-            let is_due = self.piece.is_empty()
+            let is_due = self.chunk.is_empty()
                 && self.tail.is_empty()
                 && (self.written == self.head.len() || !self.is_body_touched);
-            let is_waiting = match self.place {
+            let is_waiting = match self.state {
                 UploadState::Sized | UploadState::Chunked if self.is_held => true,
                 UploadState::Sized | UploadState::Chunked if is_due => {
                     self.poll_body(context).map_err(UploadError::Reading)?.is_pending()
                 }
                 _ => false,
             };
+
             if self.is_written() {
-                match self.place {
+                match self.state {
                     UploadState::Ended => return Poll::Ready(Ok(())),
                     _ if is_waiting => return Poll::Pending,
                     _ => continue,
                 }
             }
+
             ready!(self.poll_write(to, context)).map_err(UploadError::Writing)?;
         }
     }
 
     fn is_written(&self) -> bool {
-        self.written == self.head.len() && self.piece.is_empty() && self.tail.is_empty()
+        self.written == self.head.len() && self.chunk.is_empty() && self.tail.is_empty()
     }
 
     fn poll_write(&mut self, to: &mut WriteHalf, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let head = &self.head[self.written..];
-        let mut written = if self.piece.is_empty() && self.tail.is_empty() {
+        let mut written = if self.chunk.is_empty() && self.tail.is_empty() {
             ready!(Pin::new(to).poll_write(context, head))?
         } else {
-            let slices = [IoSlice::new(head), IoSlice::new(&self.piece), IoSlice::new(self.tail)];
+            let slices = [IoSlice::new(head), IoSlice::new(&self.chunk), IoSlice::new(self.tail)];
             ready!(Pin::new(to).poll_write_vectored(context, &slices))?
         };
+
         if written == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }
-        self.has_begun = true;
-        let of_head = written.min(head.len());
-        self.written += of_head;
-        written -= of_head;
-        let of_piece = written.min(self.piece.len());
-        self.piece.advance(of_piece);
-        self.tail = &self.tail[written - of_piece..];
+
+        self.has_started = true;
+        let from_head = written.min(head.len());
+        self.written += from_head;
+        written -= from_head;
+        let from_chunk = written.min(self.chunk.len());
+        self.chunk.advance(from_chunk);
+        self.tail = &self.tail[written - from_chunk..];
         Poll::Ready(Ok(()))
     }
 
@@ -216,33 +224,39 @@ impl Upload {
             self.head.clear();
             self.written = 0;
         }
-        let is_chunked = self.place == UploadState::Chunked;
+
+        let is_chunked = self.state == UploadState::Chunked;
         match frame.map(http_body::Frame::into_data) {
             Some(Ok(data)) => {
                 if data.is_empty() {
                     return Poll::Ready(Ok(()));
                 }
+
                 if is_chunked {
                     self.head.extend_from_slice(format!("{:x}\r\n", data.len()).as_bytes());
                     self.tail = b"\r\n";
                 } else if self.body.is_end_stream() {
-                    self.place = UploadState::Ended;
+                    self.state = UploadState::Ended;
                 }
+
                 if data.len() <= COPIED_MAX {
                     self.head.extend_from_slice(&data);
                     self.head.extend_from_slice(std::mem::take(&mut self.tail));
                 } else {
-                    self.piece = data;
+                    self.chunk = data;
                 }
             }
             Some(Err(frame)) => {
-                if let (Ok(trailers), true) = (frame.into_trailers(), is_chunked) {
+                if let Ok(trailers) = frame.into_trailers()
+                    && is_chunked
+                {
                     self.end_chunks(&trailers);
                 }
             }
             None if is_chunked => self.end_chunks(&HeaderMap::new()),
-            None => self.place = UploadState::Ended,
+            None => self.state = UploadState::Ended,
         }
+
         Poll::Ready(Ok(()))
     }
 
@@ -252,7 +266,7 @@ impl Upload {
             write_field(&mut self.head, name.as_str(), value.as_bytes());
         }
         self.head.extend_from_slice(b"\r\n");
-        self.place = UploadState::Ended;
+        self.state = UploadState::Ended;
     }
 }
 
@@ -261,7 +275,7 @@ fn encode<'a>(
     method: &Method,
     target: &[u8],
     headers: &'a HeaderMap,
-    more: impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)>,
+    extra_headers: impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)>,
 ) -> Vec<u8> {
     let mut head = Vec::with_capacity(HEAD_BYTES_USUAL.max(headers.len() * FIELD_BYTES_USUAL));
     head.extend_from_slice(method.as_str().as_bytes());
@@ -270,9 +284,11 @@ fn encode<'a>(
     if !target.starts_with(b"/") && target != b"*" {
         head.push(b'/');
     }
+
     head.extend_from_slice(target);
     head.extend_from_slice(b" HTTP/1.1\r\n");
-    for (name, value) in headers.iter().chain(more) {
+
+    for (name, value) in headers.iter().chain(extra_headers) {
         write_field(&mut head, name.as_str(), value.as_bytes());
     }
     head

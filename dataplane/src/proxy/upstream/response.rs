@@ -25,7 +25,7 @@ pub struct Head {
     /// The reason phrase, if it is not the standard one.
     pub reason: Option<Bytes>,
     pub headers: HeaderMap,
-    pub extent: BodyLength,
+    pub body_length: BodyLength,
     /// The connection can carry another request after this response.
     pub keeps_alive: bool,
 }
@@ -43,16 +43,16 @@ pub enum BodyLength {
 pub fn take_head(
     read: &mut BytesMut,
     bytes_max: usize,
-    is_answer_to_head: bool,
+    is_head_response: bool,
 ) -> Result<Option<Head>, ResponseDefect> {
-    let mut places = [[0_u32; 4]; FIELDS_USUAL];
+    let mut offsets = [[0_u32; 4]; FIELDS_USUAL];
     let mut fields = [const { MaybeUninit::uninit() }; FIELDS_USUAL];
-    match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut places) {
-        Ok(Some(line)) => made(read, line, &places, is_answer_to_head).map(Some),
+    match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut offsets) {
+        Ok(Some(line)) => build_head(read, line, &offsets, is_head_response).map(Some),
         Ok(None) if read.len() >= bytes_max => Err(ResponseDefect::HeadTooLarge),
         Ok(None) => Ok(None),
-        Err(httparse::Error::TooManyHeaders) => take_large_head(read, bytes_max, is_answer_to_head),
-        Err(_) => Err(what_is_wrong(read)),
+        Err(httparse::Error::TooManyHeaders) => take_large_head(read, bytes_max, is_head_response),
+        Err(_) => Err(classify_syntax_error(read)),
     }
 }
 
@@ -61,30 +61,34 @@ pub fn take_head(
 fn take_large_head(
     read: &mut BytesMut,
     bytes_max: usize,
-    is_answer_to_head: bool,
+    is_head_response: bool,
 ) -> Result<Option<Head>, ResponseDefect> {
-    let mut places = vec![[0_u32; 4]; FIELDS_MAX];
+    let mut offsets = vec![[0_u32; 4]; FIELDS_MAX];
     let mut fields = vec![MaybeUninit::uninit(); FIELDS_MAX];
-    match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut places) {
-        Ok(Some(line)) => made(read, line, &places, is_answer_to_head).map(Some),
+    match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut offsets) {
+        Ok(Some(line)) => build_head(read, line, &offsets, is_head_response).map(Some),
         Ok(None) if read.len() >= bytes_max => Err(ResponseDefect::HeadTooLarge),
         Ok(None) => Ok(None),
         Err(httparse::Error::TooManyHeaders) => Err(ResponseDefect::HeadTooLarge),
-        Err(_) => Err(what_is_wrong(read)),
+        Err(_) => Err(classify_syntax_error(read)),
     }
 }
 
 /// Classifies input that the parser rejected without details, so that the most common mistake is reported by name.
 #[cold]
-fn what_is_wrong(read: &[u8]) -> ResponseDefect {
+fn classify_syntax_error(read: &[u8]) -> ResponseDefect {
     let mut lines = read.split(|byte| *byte == b'\n');
     let is_http = lines.next().is_some_and(|line| line.starts_with(b"HTTP/1."));
-    let name = |line: &[u8]| line.iter().position(|byte| *byte == b':').map(|colon| line[..colon].to_vec());
-    let has_space = lines.take_while(|line| !line.trim_ascii().is_empty()).filter_map(name).any(|name| {
+
+    let has_space = lines.take_while(|line| !line.trim_ascii().is_empty()).filter_map(field_name).any(|name| {
         let is_token = !name.trim_ascii_end().contains(&b' ');
         is_token && matches!(name.last(), Some(b' ' | b'\t'))
     });
     if is_http && has_space { ResponseDefect::SpaceBeforeColon } else { ResponseDefect::Syntax }
+}
+
+fn field_name(line: &[u8]) -> Option<Vec<u8>> {
+    line.iter().position(|byte| *byte == b':').map(|colon| line[..colon].to_vec())
 }
 
 /// A parsed head without its fields.
@@ -100,17 +104,20 @@ struct Line {
 fn parse<'a>(
     bytes: &'a [u8],
     fields: &mut [MaybeUninit<httparse::Header<'a>>],
-    places: &mut [[u32; 4]],
+    offsets: &mut [[u32; 4]],
 ) -> Result<Option<Line>, httparse::Error> {
     let mut response = httparse::Response::new(&mut []);
     let parsed = httparse::ParserConfig::default().parse_response_with_uninit_headers(&mut response, bytes, fields)?;
     let httparse::Status::Complete(length) = parsed else { return Ok(None) };
     // The length of a head always fits in 32 bits.
     let offset = |part: &[u8]| (part.as_ptr() as usize - bytes.as_ptr() as usize) as u32;
-    for (place, field) in places.iter_mut().zip(response.headers.iter()) {
-        let (name, value) = (offset(field.name.as_bytes()), offset(field.value));
-        *place = [name, name + field.name.len() as u32, value, value + field.value.len() as u32];
+
+    for (field_offsets, field) in offsets.iter_mut().zip(response.headers.iter()) {
+        let name = offset(field.name.as_bytes());
+        let value = offset(field.value);
+        *field_offsets = [name, name + field.name.len() as u32, value, value + field.value.len() as u32];
     }
+
     let usual = response.code.and_then(|code| StatusCode::from_u16(code).ok()).and_then(|code| code.canonical_reason());
     let is_unusual = |reason: &&str| usual != Some(*reason) && !(reason.is_empty() && usual.is_some());
     let reason = response.reason.filter(is_unusual);
@@ -123,7 +130,12 @@ fn parse<'a>(
     }))
 }
 
-fn made(read: &mut BytesMut, line: Line, places: &[[u32; 4]], is_answer_to_head: bool) -> Result<Head, ResponseDefect> {
+fn build_head(
+    read: &mut BytesMut,
+    line: Line,
+    offsets: &[[u32; 4]],
+    is_head_response: bool,
+) -> Result<Head, ResponseDefect> {
     let Line { status, reason, version, length, fields: count } = line;
     let status = status.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(ResponseDefect::Syntax)?;
     let version = if version == Some(0) { Version::HTTP_10 } else { Version::HTTP_11 };
@@ -131,23 +143,26 @@ fn made(read: &mut BytesMut, line: Line, places: &[[u32; 4]], is_answer_to_head:
     let head = read.split_to(length).freeze();
     // Reserve room for the headers that the proxy adds.
     let mut headers = HeaderMap::with_capacity(count + 4);
-    let mut said = FramingHeaders::default();
-    for place in &places[..count] {
-        let [name, name_end, value, value_end] = place.map(|offset| offset as usize);
+    let mut framing = FramingHeaders::default();
+
+    for field_offsets in &offsets[..count] {
+        let [name, name_end, value, value_end] = field_offsets.map(|offset| offset as usize);
         let name = HeaderName::from_bytes(&head[name..name_end]).map_err(|_| ResponseDefect::Syntax)?;
         let value = HeaderValue::from_maybe_shared(head.slice(value..value_end)).map_err(|_| ResponseDefect::Syntax)?;
-        if said.is_new(&name, &value)? {
+        if framing.is_new(&name, &value)? {
             headers.append(name, value);
         }
     }
+
     // HTTP/1.0 has no chunked coding (RFC 9112, section 6.1), so the remaining bytes from such a sender are ambiguous.
-    let keeps_alive = !said.close && (version == Version::HTTP_11 || (said.keep_alive && !said.chunked));
-    let extent = if is_answer_to_head || status.is_informational() || matches!(status.as_u16(), 204 | 304) {
+    let keeps_alive = !framing.close && (version == Version::HTTP_11 || (framing.keep_alive && !framing.chunked));
+    let body_length = if is_head_response || status.is_informational() || matches!(status.as_u16(), 204 | 304) {
         BodyLength::Sized(0)
     } else {
-        said.extent()?
+        framing.body_length()?
     };
-    Ok(Head { status, reason, headers, extent, keeps_alive: keeps_alive && extent != BodyLength::Open })
+
+    Ok(Head { status, reason, headers, body_length, keeps_alive: keeps_alive && body_length != BodyLength::Open })
 }
 
 /// The header values that determine where the body ends and whether the connection closes.
@@ -170,6 +185,7 @@ impl FramingHeaders {
                 Some(_) => Err(ResponseDefect::Length),
             };
         }
+
         if name == header::TRANSFER_ENCODING {
             if self.chunked || !value.as_bytes().trim_ascii().eq_ignore_ascii_case(b"chunked") {
                 return Err(ResponseDefect::Encoding);
@@ -184,7 +200,7 @@ impl FramingHeaders {
         Ok(true)
     }
 
-    fn extent(&self) -> Result<BodyLength, ResponseDefect> {
+    fn body_length(&self) -> Result<BodyLength, ResponseDefect> {
         match (self.chunked, self.length) {
             (true, Some(_)) => Err(ResponseDefect::LengthAndEncoding),
             (true, None) => Ok(BodyLength::Chunked),
@@ -240,10 +256,10 @@ impl Chunks {
                 },
                 ChunkState::Data(_) if read.is_empty() => return Ok(None),
                 ChunkState::Data(left) => {
-                    let here = read.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-                    let left = left - here as u64;
+                    let count = read.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+                    let left = left - count as u64;
                     self.0 = if left == 0 { ChunkState::DataEnd } else { ChunkState::Data(left) };
-                    return Ok(Some(Piece::Data(read.split_to(here).freeze())));
+                    return Ok(Some(Piece::Data(read.split_to(count).freeze())));
                 }
                 ChunkState::DataEnd => match read.get(..2) {
                     Some(b"\r\n") => {
@@ -292,17 +308,18 @@ mod tests {
         take_head(&mut BytesMut::from(text), HEAD_BYTES_MAX, false)
     }
 
-    fn extent(fields: &str) -> Result<BodyLength, ResponseDefect> {
-        head(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n")).map(|head| head.expect("it is whole").extent)
+    fn body_length(fields: &str) -> Result<BodyLength, ResponseDefect> {
+        head(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n")).map(|head| head.expect("it is whole").body_length)
     }
 
     #[test]
-    fn where_a_body_ends_has_one_reading() {
-        assert_eq!(extent(""), Ok(BodyLength::Open));
-        assert_eq!(extent("Content-Length: 0\r\n"), Ok(BodyLength::Sized(0)));
-        assert_eq!(extent("content-length:12 \r\n"), Ok(BodyLength::Sized(12)));
-        assert_eq!(extent("Content-Length: 12\r\nContent-Length: 12\r\n"), Ok(BodyLength::Sized(12)));
-        assert_eq!(extent("Transfer-Encoding: Chunked\r\n"), Ok(BodyLength::Chunked));
+    fn ambiguous_body_framing_is_rejected() {
+        assert_eq!(body_length(""), Ok(BodyLength::Open));
+        assert_eq!(body_length("Content-Length: 0\r\n"), Ok(BodyLength::Sized(0)));
+        assert_eq!(body_length("content-length:12 \r\n"), Ok(BodyLength::Sized(12)));
+        assert_eq!(body_length("Content-Length: 12\r\nContent-Length: 12\r\n"), Ok(BodyLength::Sized(12)));
+        assert_eq!(body_length("Transfer-Encoding: Chunked\r\n"), Ok(BodyLength::Chunked));
+
         for (fields, expected) in [
             ("Content-Length: 1\r\nContent-Length: 2\r\n", ResponseDefect::Length),
             ("Content-Length: 1, 1\r\n", ResponseDefect::Length),
@@ -319,24 +336,24 @@ mod tests {
             ("A: b\r\nC\t: b\r\n", ResponseDefect::SpaceBeforeColon),
             ("A: b\r\n c\r\n", ResponseDefect::Syntax),
         ] {
-            assert_eq!(extent(fields), Err(expected), "{fields}");
+            assert_eq!(body_length(fields), Err(expected), "{fields}");
         }
     }
 
     #[test]
-    fn some_responses_have_no_body_whatever_they_say() {
+    fn bodiless_responses_ignore_content_length() {
         for status in [100, 101, 204, 304] {
             let head = head(&format!("HTTP/1.1 {status} X\r\nContent-Length: 5\r\n\r\n"));
-            assert_eq!(head.expect("valid").expect("whole").extent, BodyLength::Sized(0), "{status}");
+            assert_eq!(head.expect("valid").expect("whole").body_length, BodyLength::Sized(0), "{status}");
         }
         let mut read = BytesMut::from("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nrest");
         let head = take_head(&mut read, HEAD_BYTES_MAX, true).expect("valid").expect("whole");
-        assert_eq!((head.extent, &read[..]), (BodyLength::Sized(0), &b"rest"[..]));
+        assert_eq!((head.body_length, &read[..]), (BodyLength::Sized(0), &b"rest"[..]));
         assert_eq!(head.headers["content-length"], "5");
     }
 
     #[test]
-    fn a_connection_is_kept_where_both_sides_know_the_end() {
+    fn a_connection_is_reused_only_with_unambiguous_framing() {
         let keeps = |text: &str| head(text).expect("valid").expect("whole").keeps_alive;
         assert!(keeps("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"));
         assert!(!keeps("HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: x, Close\r\n\r\n"));
@@ -347,19 +364,19 @@ mod tests {
     }
 
     #[test]
-    fn a_large_head_is_read_as_a_small_one_is() {
+    fn a_large_head_is_parsed_like_a_small_one() {
         for (count, size) in [(1, 60_000), (140, 1), (1000, 40), (8000, 2)] {
             let fields: String = (0..count).map(|number| format!("a{number}:{}\r\n", "x".repeat(size))).collect();
             let text = format!("HTTP/1.1 200 OK\r\n{fields}Content-Length: 4\r\n\r\n");
             let mut read = BytesMut::from(&text[..]);
             let head = take_head(&mut read, 1 << 20, false).expect("valid").expect("whole");
-            assert_eq!((head.headers.len(), head.extent, read.len()), (count + 1, BodyLength::Sized(4), 0));
+            assert_eq!((head.headers.len(), head.body_length, read.len()), (count + 1, BodyLength::Sized(4), 0));
             assert_eq!(head.headers[format!("a{}", count - 1)].len(), size);
         }
     }
 
     #[test]
-    fn a_reason_that_is_not_the_usual_one_is_kept() {
+    fn a_non_standard_reason_phrase_is_kept() {
         let reason = |line: &str| head(&format!("{line}\r\n\r\n")).expect("valid").expect("whole").reason;
         for (line, expected) in [
             ("HTTP/1.1 200 OK", None),
@@ -390,9 +407,12 @@ mod tests {
 
     /// All pieces of a body that comes in parts of this size.
     fn unchunk(bytes: &[u8], size: usize) -> Result<Unchunked, ResponseDefect> {
-        let (mut chunks, mut read, mut body) = (Chunks::default(), BytesMut::new(), Vec::new());
+        let mut chunks = Chunks::default();
+        let mut read = BytesMut::new();
+        let mut body = Vec::new();
         let mut parts = bytes.chunks(size);
         let mut trailers = None;
+
         loop {
             match chunks.next(&mut read)? {
                 Some(Piece::Data(data)) => body.extend_from_slice(&data),
@@ -425,6 +445,7 @@ mod tests {
         ] {
             assert_eq!(unchunk(text.as_bytes(), 100).err(), Some(ResponseDefect::Chunk), "{text:?}");
         }
+
         let endless = format!("1;{}", "x".repeat(CHUNK_LINE_BYTES_MAX));
         assert_eq!(unchunk(endless.as_bytes(), 100).err(), Some(ResponseDefect::Chunk));
         let trailers = format!("0\r\n{}", "a: b\r\n".repeat(TRAILER_FIELDS_MAX + 1));
@@ -433,7 +454,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chunks_are_put_together_however_the_network_cuts_them(
+        fn chunks_are_decoded_however_the_input_is_split(
             data in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..300), 0..5),
             has_trailers in any::<bool>(), size in 1_usize..400,
         ) {
@@ -443,6 +464,7 @@ mod tests {
                 coded.extend(chunk);
                 coded.extend(b"\r\n");
             }
+
             coded.extend(if has_trailers { &b"0\r\nx-sum: 1\r\n\r\nrest"[..] } else { b"0\r\n\r\nrest" });
             let (body, trailers, rest) = unchunk(&coded, size).expect("well formed");
             prop_assert_eq!(body, data.concat());
@@ -451,24 +473,28 @@ mod tests {
         }
 
         #[test]
-        fn heads_are_read_however_the_network_cuts_them(
+        fn heads_are_parsed_however_the_input_is_split(
             fields in proptest::collection::vec(("[a-z][a-z0-9-]{0,20}", "[!-~]{0,30}"), 0..10), size in 1_usize..100,
         ) {
             let mut text = "HTTP/1.1 200 OK\r\n".to_owned();
             for (name, value) in &fields {
                 text.push_str(&format!("x-{name}: {value}\r\n"));
             }
+
             text.push_str("Content-Length: 4\r\n\r\n");
             let mut read = BytesMut::new();
             let mut found = None;
+
             for part in text.as_bytes().chunks(size) {
                 prop_assert!(found.is_none());
                 read.extend_from_slice(part);
                 found = take_head(&mut read, HEAD_BYTES_MAX, false).expect("valid");
             }
+
             let head = found.expect("whole");
             prop_assert!(read.is_empty());
             prop_assert_eq!(head.headers.len(), fields.len() + 1);
+
             for (name, value) in &fields {
                 let all: Vec<_> = head.headers.get_all(format!("x-{name}")).iter().collect();
                 prop_assert!(all.iter().any(|found| found.as_bytes() == value.as_bytes()));
@@ -476,7 +502,7 @@ mod tests {
         }
 
         #[test]
-        fn how_chunks_are_cut_changes_no_verdict(
+        fn splitting_the_input_does_not_change_the_result(
             parts in proptest::collection::vec(proptest::sample::select(vec![
                 "3\r\nabc", "3\r\nabc\r\n", "A;x=y\r\n", "0\r\n", "0;\r\n", "x-sum: 1\r\n", "\r\n", "\r", "\n", " ", ";", "f", "-",
             ]), 0..12),
@@ -487,7 +513,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400), size in 1_usize..100) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400), size in 1_usize..100) {
             let _ = take_head(&mut BytesMut::from(&bytes[..]), HEAD_BYTES_MAX, false);
             let _ = take_head(&mut BytesMut::from(&[b"HTTP/1.1 200 OK\r\n", &bytes[..]].concat()[..]), HEAD_BYTES_MAX, false);
             let _ = unchunk(&bytes, size);

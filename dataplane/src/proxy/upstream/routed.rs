@@ -50,7 +50,7 @@ struct RoutedStream {
 
 /// Access to the socket that a monitor verifies.
 trait Monitored {
-    fn with<T>(&self, act: impl FnOnce(&TcpStream) -> io::Result<T>) -> io::Result<T>;
+    fn with<T>(&self, operation: impl FnOnce(&TcpStream) -> io::Result<T>) -> io::Result<T>;
 }
 
 impl RoutedReplicas {
@@ -103,12 +103,14 @@ impl RoutedStream {
         socket.set_nodelay(true)?;
         SockRef::from(&socket).set_tcp_keepalive(&KEEPALIVE)?;
         let socket = Arc::new(Mutex::new(socket));
-        let (monitored, replicas) = (Arc::downgrade(&socket), replicas.clone());
+        let monitored = Arc::downgrade(&socket);
+        let replicas = replicas.clone();
         let task = tokio::spawn(async move {
             if let Err(error) = monitor(&monitored, address, &replicas).await {
                 tracing::debug!(%address, %error, "cannot verify a connection to a replica");
             }
         });
+
         Ok(RoutedStream { socket, is_shut_down: false, _monitor: AbortOnDropHandle::new(task) })
     }
 
@@ -160,16 +162,16 @@ impl AsyncWrite for RoutedStream {
 }
 
 impl Monitored for TcpStream {
-    fn with<T>(&self, act: impl FnOnce(&TcpStream) -> io::Result<T>) -> io::Result<T> {
-        act(self)
+    fn with<T>(&self, operation: impl FnOnce(&TcpStream) -> io::Result<T>) -> io::Result<T> {
+        operation(self)
     }
 }
 
 impl Monitored for Weak<Mutex<TcpStream>> {
-    fn with<T>(&self, act: impl FnOnce(&TcpStream) -> io::Result<T>) -> io::Result<T> {
+    fn with<T>(&self, operation: impl FnOnce(&TcpStream) -> io::Result<T>) -> io::Result<T> {
         let socket = self.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let locked = socket.lock().unwrap_or_else(PoisonError::into_inner);
-        act(&locked)
+        operation(&locked)
     }
 }
 
@@ -184,6 +186,7 @@ async fn monitor<S: Monitored>(socket: &S, address: IpAddr, replicas: &RoutedRep
         // The sender lives in `replicas`.
         drop(changes.wait_for(|routed| !routed.contains(&address)).await);
         socket.with(|socket| SockRef::from(socket).set_tcp_keepalive(&VERIFYING_KEEPALIVE))?;
+
         while !replicas.contains(address) {
             if socket.with(retransmissions)? >= RETRANSMISSIONS_MAX {
                 // Pending reads and writes fail with ECONNRESET. A shutdown would look like the end of the response.
@@ -191,6 +194,7 @@ async fn monitor<S: Monitored>(socket: &S, address: IpAddr, replicas: &RoutedRep
             }
             sleep(VERIFY_INTERVAL).await;
         }
+
         socket.with(|socket| SockRef::from(socket).set_tcp_keepalive(&KEEPALIVE))?;
     }
 }
@@ -200,11 +204,13 @@ fn retransmissions(socket: &TcpStream) -> io::Result<u8> {
     // The first four fields of `struct tcp_info`.
     let mut info = [0_u8; 4];
     let mut length = size_of_val(&info) as libc::socklen_t;
-    let (descriptor, place) = (socket.as_raw_fd(), info.as_mut_ptr().cast());
+    let descriptor = socket.as_raw_fd();
+    let buffer = info.as_mut_ptr().cast();
     // SAFETY: the descriptor is open while `socket` is borrowed, and the kernel writes at most `length` bytes to `info`.
-    if unsafe { libc::getsockopt(descriptor, libc::IPPROTO_TCP, libc::TCP_INFO, place, &raw mut length) } != 0 {
+    if unsafe { libc::getsockopt(descriptor, libc::IPPROTO_TCP, libc::TCP_INFO, buffer, &raw mut length) } != 0 {
         return Err(io::Error::last_os_error());
     }
+
     let [_state, _congestion_state, retransmits, probes] = info;
     Ok(retransmits.max(probes))
 }

@@ -33,7 +33,7 @@ pub struct Destination {
     /// Replaces the port of `target`.
     pub port: Option<u16>,
     pub is_tls: bool,
-    pub neighbours: Arc<dyn MeshConnector>,
+    pub mesh: Arc<dyn MeshConnector>,
     pub routed: RoutedReplicas,
 }
 
@@ -92,8 +92,8 @@ impl Destination {
 
     async fn connect_through_mesh(&self, node: NodeId) -> io::Result<(Stream, Option<Lease>)> {
         // A lease taken after connecting could belong to the successor of the connected process.
-        let lease = self.neighbours.lease(node);
-        let stream = self.neighbours.connect(node, self.replica, Channel::Stream, self.port).await?;
+        let lease = self.mesh.lease(node);
+        let stream = self.mesh.connect(node, self.replica, Channel::Stream, self.port).await?;
         Ok((Stream::Remote(stream), lease))
     }
 }
@@ -153,9 +153,9 @@ impl WriteHalf {
 }
 
 impl RemoteWriter {
-    fn with<T>(&self, act: impl FnOnce(Pin<&mut Box<dyn Duplex>>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn with<T>(&self, operation: impl FnOnce(Pin<&mut Box<dyn Duplex>>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         match &self.0 {
-            Some(shared) => act(Pin::new(&mut *shared.borrow_mut())),
+            Some(shared) => operation(Pin::new(&mut *shared.borrow_mut())),
             None => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
         }
     }

@@ -101,6 +101,7 @@ fn run_random_operations(admission: &Arc<Admission>, mut state: u64) {
             (Some(permit), 3) => permit.remove_stream(),
             (Some(permit), _) => permit.set_idle(Waker::noop()),
         }
+
         assert!(admission.used.load(SeqCst) <= admission.node_max);
     }
 }

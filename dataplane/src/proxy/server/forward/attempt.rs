@@ -52,6 +52,7 @@ pub(super) enum AttemptError {
 }
 
 impl ProxyRequest<'_> {
+    /// Sends the request to one replica and waits for the response head.
     pub(super) async fn attempt(
         &mut self,
         service: &Service,
@@ -59,22 +60,23 @@ impl ProxyRequest<'_> {
         when_busy: WhenBusy,
         outgoing: &mut OutgoingRequest,
     ) -> Result<ProxyResponse, AttemptError> {
-        self.exchange.attempted(backend);
-        outgoing.rewrite(backend.data.rewrite.as_ref().filter(|_| self.turn.connection().callee.is_none()));
+        self.exchange.record_attempt(backend);
+        outgoing.rewrite(backend.data.rewrite.as_ref().filter(|_| self.request_context.connection().callee.is_none()));
         let target = backend.target;
         match target {
-            Target::Module => return self.call(service, backend, outgoing, when_busy).await,
+            Target::Module => return self.call_module(service, backend, outgoing, when_busy).await,
             Target::Address(_) | Target::Via(_) | Target::Routed(..) if backend.protocol == Protocol::H2c => {
-                return self.share(service, backend, outgoing).await;
+                return self.attempt_h2(service, backend, outgoing).await;
             }
             Target::Address(_) | Target::Via(_) | Target::Routed(..) => {}
         }
+
         let replica = &backend.replica;
-        let worker = self.turn.worker();
-        let idle_since_min = if outgoing.is_repeatable { 0 } else { worker.recently() };
-        let kept = replica.pool.borrow_mut().take(target, idle_since_min);
-        let link = match kept {
-            Some(link) => link,
+        let worker = self.request_context.worker();
+        let idle_since_min = if outgoing.is_repeatable { 0 } else { worker.idle_since_min() };
+        let pooled = replica.pool.borrow_mut().take(target, idle_since_min);
+        let connection = match pooled {
+            Some(connection) => connection,
             None => {
                 let connected = H1Connection::connect(&self.destination(backend), worker.connect_time_max()).await;
                 // Newer tables no longer list the replica at this address, so another container may have accepted the
@@ -82,6 +84,7 @@ impl ProxyRequest<'_> {
                 if replica.target.get() != Some(target) {
                     return Err(AttemptError::Stale);
                 }
+
                 connected.map_err(|error| {
                     if is_replica_failure(&error) {
                         replica.failed(worker.now());
@@ -90,26 +93,32 @@ impl ProxyRequest<'_> {
                 })?
             }
         };
-        self.hold.goes_on();
-        let reused = link.reused;
-        let ask = ResponseOptions {
+
+        self.hold.release_slot();
+
+        let reused = connection.reused;
+        let options = ResponseOptions {
             is_head: outgoing.method == Method::HEAD,
             head_bytes_max: service.response_head_max,
-            bypass: self.turn.bypass(),
-            aside: self.turn.aside().filter(|_| outgoing.takes_interim),
+            bypass: self.request_context.bypass(),
+            side_channel: self.request_context.side_channel().filter(|_| outgoing.takes_interim),
         };
-        self.turn.expect(outgoing.expects);
-        let answered = self.turn.in_time(service.response_timeout, link.exchange(outgoing.upload(), ask)).await;
-        self.turn.expect(false);
-        match answered {
+
+        self.request_context.set_expecting(outgoing.expects);
+        let result = self
+            .request_context
+            .await_response(service.response_timeout, connection.exchange(outgoing.upload(), options))
+            .await;
+        self.request_context.set_expecting(false);
+        match result {
             None => Err(AttemptError::Late),
-            Some(Ok(answer)) => {
+            Some(Ok(response)) => {
                 if replica.succeeded() {
                     worker.reachable.notify_waiters();
                 }
-                pass_on(answer, outgoing.may_upgrade.then_some(self.turn), replica)
+                convert_response(response, outgoing.may_upgrade.then_some(self.request_context), replica)
             }
-            Some(Err(h1::H1Error::Fault(fault))) => Err(AttemptError::Fault(fault)),
+            Some(Err(h1::H1Error::Fault(defect))) => Err(AttemptError::Fault(defect)),
             Some(Err(h1::H1Error::Client(error))) => Err(AttemptError::Client(error)),
             Some(Err(h1::H1Error::Unsent(error) | h1::H1Error::Broken(error))) => {
                 // The replica's other pooled connections were probably closed too.
@@ -118,8 +127,8 @@ impl ProxyRequest<'_> {
                     replica.failed(worker.now());
                 }
                 match outgoing.upload {
-                    Some(Upload { has_begun: false, .. }) if reused => Err(AttemptError::Stale),
-                    Some(Upload { has_begun: false, .. }) => Err(AttemptError::Refused(error)),
+                    Some(Upload { has_started: false, .. }) if reused => Err(AttemptError::Stale),
+                    Some(Upload { has_started: false, .. }) => Err(AttemptError::Refused(error)),
                     _ => Err(AttemptError::Broken { reused, error }),
                 }
             }
@@ -127,26 +136,30 @@ impl ProxyRequest<'_> {
     }
 
     fn destination(&self, backend: &Backend) -> Destination {
-        let worker = self.turn.worker();
-        let (neighbours, routed) = (Arc::clone(&worker.neighbours), worker.routed.clone());
-        let (port, is_tls) = (backend.replica.port, backend.protocol == Protocol::Https);
-        Destination { replica: backend.replica.id, target: backend.target, port, is_tls, neighbours, routed }
+        let worker = self.request_context.worker();
+        let mesh = Arc::clone(&worker.mesh);
+        let routed = worker.routed.clone();
+        let port = backend.replica.port;
+        let is_tls = backend.protocol == Protocol::Https;
+        Destination { replica: backend.replica.id, target: backend.target, port, is_tls, mesh, routed }
     }
 
     /// Sends the request over a shared HTTP/2 connection.
-    async fn share(
+    async fn attempt_h2(
         &mut self,
         service: &Service,
         backend: &Backend,
         outgoing: &mut OutgoingRequest,
     ) -> Result<ProxyResponse, AttemptError> {
-        let (replica, worker) = (&backend.replica, self.turn.worker());
+        let replica = &backend.replica;
+        let worker = self.request_context.worker();
         let time_max = worker.connect_time_max();
-        let place = replica.shared.place(&self.destination(backend), service.response_head_max, time_max).await;
+        let slot = replica.shared.reserve_stream(&self.destination(backend), service.response_head_max, time_max).await;
         if replica.target.get() != Some(backend.target) {
             return Err(AttemptError::Stale);
         }
-        let place = place.map_err(|error| {
+
+        let slot = slot.map_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData {
                 return AttemptError::Fault(ResponseDefect::Syntax);
             }
@@ -156,32 +169,41 @@ impl ProxyRequest<'_> {
             }
             AttemptError::Refused(error)
         })?;
-        self.hold.goes_on();
+
+        self.hold.release_slot();
+
         // Both sides of a gRPC call may be idle for long periods. This is never allowed for other requests.
         let call = Call::of(&outgoing.head.headers);
-        self.turn.converse(call.is_some());
+        self.request_context.allow_idle(call.is_some());
         let response_timeout = service.call_timeout(call.and_then(|call| call.timeout));
-        let reused = place.is_reused();
-        let gone = || AttemptError::Broken { reused, error: io::ErrorKind::BrokenPipe.into() };
-        let body = outgoing.take_body().ok_or_else(gone)?;
-        let ours = outgoing.ours.iter().flat_map(ProxyHeaders::fields);
+
+        let reused = slot.is_reused();
+        let broken_pipe = || AttemptError::Broken { reused, error: io::ErrorKind::BrokenPipe.into() };
+        let body = outgoing.take_body().ok_or_else(broken_pipe)?;
+        let proxy_fields = outgoing.proxy_headers.iter().flat_map(ProxyHeaders::fields);
         let mut headers = outgoing.head.headers.clone();
-        headers.extend(ours.map(|(name, value)| (name.clone(), value.clone())));
+        headers.extend(proxy_fields.map(|(name, value)| (name.clone(), value.clone())));
         let head = h2::head(outgoing.method.clone(), &outgoing.head.uri, headers);
-        let aside = self.turn.aside().filter(|_| outgoing.takes_interim).map(|(aside, _)| aside);
-        let exchanged = place.exchange(head, body, aside);
-        match self.turn.in_time(response_timeout, exchanged).await.ok_or(AttemptError::Late)? {
+
+        let side_channel = self
+            .request_context
+            .side_channel()
+            .filter(|_| outgoing.takes_interim)
+            .map(|(side_channel, _)| side_channel);
+        let pending_response = slot.exchange(head, body, side_channel);
+        match self.request_context.await_response(response_timeout, pending_response).await.ok_or(AttemptError::Late)? {
             Ok(mut response) => {
                 if replica.succeeded() {
                     worker.reachable.notify_waiters();
                 }
+
                 strip(response.headers_mut());
                 *response.version_mut() = Version::HTTP_11;
                 Ok(ProxyResponse::Response(response.map(|body| Content::Shared(Box::new(body)))))
             }
-            Err(h2::H2Error::Unprocessed(body, why)) => {
-                outgoing.body = body.ok_or_else(gone)?;
-                match why {
+            Err(h2::H2Error::Unprocessed(body, reason)) => {
+                outgoing.body = body.ok_or_else(broken_pipe)?;
+                match reason {
                     Unprocessed::Stale => Err(AttemptError::Stale),
                     Unprocessed::Refused => Err(AttemptError::Refused(io::ErrorKind::ConnectionRefused.into())),
                 }
@@ -192,13 +214,13 @@ impl ProxyRequest<'_> {
                 }
                 Err(AttemptError::Broken { reused, error })
             }
-            Err(h2::H2Error::Fault(fault)) => Err(AttemptError::Fault(fault)),
+            Err(h2::H2Error::Fault(defect)) => Err(AttemptError::Fault(defect)),
             Err(h2::H2Error::Client(error)) => Err(AttemptError::Client(error)),
         }
     }
 
     /// A module runs in this process and has its own timeouts. The proxy's longer timeout is only a fallback.
-    async fn call(
+    async fn call_module(
         &mut self,
         service: &Service,
         backend: &Backend,
@@ -207,34 +229,38 @@ impl ProxyRequest<'_> {
     ) -> Result<ProxyResponse, AttemptError> {
         let is_head = outgoing.method == Method::HEAD;
         let request = outgoing.request().ok_or(AttemptError::Module(ModuleError::Unavailable))?;
-        let called = self.turn.worker().modules.call(backend.replica.id, request, when_busy).map_err(|request| {
-            outgoing.take_back(*request);
-            AttemptError::GivenBack
-        })?;
-        self.hold.goes_on();
-        let answered = self.turn.in_time(service.response_timeout, called).await;
-        let mut response = answered.unwrap_or(Err(ModuleError::TimedOut)).map_err(AttemptError::Module)?;
+        let pending_response =
+            self.request_context.worker().modules.call(backend.replica.id, request, when_busy).map_err(|request| {
+                outgoing.take_back(*request);
+                AttemptError::GivenBack
+            })?;
+        self.hold.release_slot();
+
+        let result = self.request_context.await_response(service.response_timeout, pending_response).await;
+        let mut response = result.unwrap_or(Err(ModuleError::TimedOut)).map_err(AttemptError::Module)?;
         if response.status().is_informational() {
             return Err(AttemptError::Fault(ResponseDefect::Switch));
         }
+
         strip(response.headers_mut());
         *response.version_mut() = Version::HTTP_11;
         if is_head {
             *response.body_mut() = Body::empty();
         }
-        Ok(ProxyResponse::Response(response.map(Content::Ours)))
+
+        Ok(ProxyResponse::Response(response.map(Content::Local)))
     }
 }
 
 /// Converts a replica's response for the client. An upgrade is allowed only if it was requested.
-fn pass_on(
-    answer: UpstreamResponse,
+fn convert_response(
+    upstream_response: UpstreamResponse,
     upgrading: Option<&RequestContext>,
     replica: &Rc<Replica>,
 ) -> Result<ProxyResponse, AttemptError> {
-    match answer {
+    match upstream_response {
         UpstreamResponse::Switched(mut headers, stream, early) => {
-            let ours =
+            let client_upgrade =
                 upgrading.and_then(RequestContext::take_upgrade).ok_or(AttemptError::Fault(ResponseDefect::Switch))?;
             let protocol = headers.remove(header::UPGRADE);
             strip(&mut headers);
@@ -242,20 +268,24 @@ fn pass_on(
             if let Some(protocol) = protocol {
                 headers.insert(header::UPGRADE, protocol);
             }
-            let (replica, end) = (Rc::clone(replica), End { stream, early });
-            Ok(ProxyResponse::Upgrade { headers, replica, end, ours })
+
+            let replica = Rc::clone(replica);
+            let end = End { stream, early };
+            Ok(ProxyResponse::Upgrade { headers, replica, end, client_upgrade })
         }
         UpstreamResponse::Response(status, reason, mut headers, body) => {
             strip(&mut headers);
-            if body.is_unasked {
+            if body.is_body_withheld {
                 headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
+
             let mut response = Response::new(Content::Relayed(body, Rc::clone(replica)));
             *response.status_mut() = status;
             *response.headers_mut() = headers;
             if let Some(reason) = reason.and_then(|reason| ReasonPhrase::try_from(reason).ok()) {
                 response.extensions_mut().insert(reason);
             }
+
             Ok(ProxyResponse::Response(response))
         }
     }

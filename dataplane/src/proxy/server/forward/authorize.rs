@@ -31,19 +31,20 @@ impl ProxyRequest<'_> {
         protected: &Rc<Service>,
         subject: Subject<'_>,
         headers: &mut HeaderMap,
-        ours: &ProxyHeaders,
+        proxy_headers: &ProxyHeaders,
     ) -> Result<Option<ProxyResponse>, Refusal> {
         let is_visible = |service: &Rc<Service>| service.is_internal || service.name.project == protected.name.project;
-        let service = self.turn.worker().table().services.get(&auth.service).cloned().filter(is_visible);
+        let service = self.request_context.worker().table().services.get(&auth.service).cloned().filter(is_visible);
         let (service, target) = service.zip(auth.target.clone()).ok_or(Refusal::NoAuthService)?;
+
         let mut fields = headers.clone();
-        fields.extend(ours.fields().map(|(name, value)| (name.clone(), value.clone())));
+        fields.extend(proxy_headers.fields().map(|(name, value)| (name.clone(), value.clone())));
         let is_head = *subject.method == Method::HEAD;
         describe(&mut fields, subject).ok_or(Refusal::Target)?;
         let mut request = OutgoingRequest {
             method: Method::GET,
             head: Head::new(target, None, fields),
-            ours: None,
+            proxy_headers: None,
             body: Body::empty(),
             expects: false,
             takes_interim: false,
@@ -51,26 +52,30 @@ impl ProxyRequest<'_> {
             upload: None,
             is_repeatable: true,
         };
+
         // The ordinary timeout does not run while the client's body is outstanding.
         let time_max = service.response_timeout;
         let delivered = tokio::time::timeout(time_max, self.deliver(service, &mut request, None)).await;
         // An error page is that of the protected service. The failure still counts for the authorization service.
         self.service = Some(Rc::clone(protected));
+
         let failed = |cause: Refusal| Refusal::AuthFailed(Box::new(cause));
         let mut response = match delivered.map_err(|_| failed(Refusal::Late(time_max)))?.map_err(failed)? {
             ProxyResponse::Response(response) => response,
             ProxyResponse::Upgrade { .. } => return Err(failed(Refusal::Broken)),
         };
+
         if !response.status().is_success() {
             if let Some(rules) = &protected.rules {
                 rules.apply_to_denial(response.headers_mut());
             }
-            let denial = response.map(|content| if is_head { Content::Ours(Body::empty()) } else { content });
+            let denial = response.map(|content| if is_head { Content::Local(Body::empty()) } else { content });
             return Ok(Some(ProxyResponse::Response(denial)));
         }
+
         auth.copy_identity(response.headers(), headers);
-        discard(response.into_body(), self.turn.worker().now());
-        self.exchange.routed(protected);
+        discard(response.into_body(), self.request_context.worker().now());
+        self.exchange.record_route(protected);
         Ok(None)
     }
 }
@@ -78,14 +83,18 @@ impl ProxyRequest<'_> {
 /// Drops a body without waiting for it, and returns its connection to the pool if all of it has arrived.
 fn discard(content: Content, now: u64) {
     let Content::Relayed(mut body, replica) = content else { return };
-    body.pass_through_us();
+    body.disable_splice();
     let mut context = Context::from_waker(Waker::noop());
+
     for _ in 0..DISCARDED_FRAMES_MAX {
         if !matches!(Pin::new(&mut *body).poll_frame(&mut context), Poll::Ready(Some(Ok(_)))) {
             break;
         }
     }
-    if let Some(link) = body.into_link().filter(|link| replica.target.get() == Some(link.target)) {
-        replica.pool.borrow_mut().put(link, now);
+
+    if let Some(connection) =
+        body.into_connection().filter(|connection| replica.target.get() == Some(connection.target))
+    {
+        replica.pool.borrow_mut().put(connection, now);
     }
 }

@@ -35,26 +35,33 @@ impl ProxyRequest<'_> {
         &mut self,
         mut service: Rc<Service>,
         outgoing: &mut OutgoingRequest,
-        asker: Option<&ClientInfo>,
+        client_info: Option<&ClientInfo>,
     ) -> Result<ProxyResponse, Refusal> {
-        let worker = Rc::clone(self.turn.worker());
+        let worker = Rc::clone(self.request_context.worker());
         let mut retries = 0;
         let mut attempts = Attempts::default();
+
         loop {
             self.service = Some(Rc::clone(&service));
             let when_busy = if service.backends.len() == 1 { WhenBusy::Wait } else { attempts.when_busy() };
-            let wish = service.rules.as_ref().zip(asker).map_or(Affinity::Any, |(rules, asker)| rules.wish(asker));
-            let chosen = service.choose(worker.now(), worker.random_pair(), attempts.avoided(), wish);
+            let affinity = service
+                .rules
+                .as_ref()
+                .zip(client_info)
+                .map_or(Affinity::Any, |(rules, client_info)| rules.affinity(client_info));
+            let chosen = service.choose(worker.now(), worker.random_pair(), attempts.avoided(), affinity);
             let is_last = chosen.is_none_or(|backend| attempts.is_last(service.tries_max(backend.target)));
-            let failed = match chosen {
+
+            let failure = match chosen {
                 None if !service.absence.may_end_soon() => return Err(Refusal::Absent(service.absence)),
                 None => None,
                 Some(backend) => match self.attempt(&service, backend, when_busy, outgoing).await {
-                    Ok(passed) => return Ok(passed),
-                    Err(failed) => Some((AttemptTarget { replica: backend.replica.id, at: backend.target }, failed)),
+                    Ok(response) => return Ok(response),
+                    Err(failure) => Some((AttemptTarget { replica: backend.replica.id, at: backend.target }, failure)),
                 },
             };
-            let is_held = match failed {
+
+            let is_held = match failure {
                 None => true,
                 Some((_, AttemptError::Stale)) => false,
                 Some((AttemptTarget { replica, at }, AttemptError::Refused(error))) => {
@@ -62,8 +69,10 @@ impl ProxyRequest<'_> {
                     attempts.avoid(replica);
                     self.hold.awaits_restart |= error.kind() == RESTARTING;
                     // The other replicas on that node will fail too.
-                    if let (Some(node), io::ErrorKind::HostUnreachable | RESTARTING) = (at.node(), error.kind()) {
-                        for other in service.on_node(node).filter(|other| *other != replica) {
+                    if let Some(node) = at.node()
+                        && matches!(error.kind(), io::ErrorKind::HostUnreachable | RESTARTING)
+                    {
+                        for other in service.replicas_on_node(node).filter(|other| *other != replica) {
                             attempts.avoid(other);
                         }
                     }
@@ -77,23 +86,24 @@ impl ProxyRequest<'_> {
                 Some((AttemptTarget { replica, at }, AttemptError::Broken { reused, error })) => {
                     tracing::debug!(%replica, %at, reused, %error, "a replica closed the connection before it responded");
                     if !outgoing.is_repeatable || retries >= worker.limits.retries_max {
-                        self.exchange.fault(ResponseDefect::NoResponse);
+                        self.exchange.record_defect(ResponseDefect::NoResponse);
                         return Err(Refusal::Broken);
                     }
+
                     retries += 1;
-                    self.exchange.retried();
+                    self.exchange.record_retry();
                     if !reused {
                         attempts.avoid(replica);
                     }
                     false
                 }
-                Some((AttemptTarget { replica, at }, AttemptError::Fault(fault))) => {
-                    tracing::warn!(service = %service.name, %replica, %at, why = %fault, "a replica sent a response that cannot be forwarded");
-                    self.exchange.fault(fault);
-                    return Err(Refusal::Fault(fault));
+                Some((AttemptTarget { replica, at }, AttemptError::Fault(defect))) => {
+                    tracing::warn!(service = %service.name, %replica, %at, why = %defect, "a replica sent a response that cannot be forwarded");
+                    self.exchange.record_defect(defect);
+                    return Err(Refusal::Fault(defect));
                 }
                 Some((AttemptTarget { replica, at }, AttemptError::Late)) => {
-                    self.exchange.fault(ResponseDefect::Late);
+                    self.exchange.record_defect(ResponseDefect::Late);
                     tracing::debug!(%replica, %at, "a replica did not respond within the timeout");
                     return Err(Refusal::Late(service.response_timeout));
                 }
@@ -114,14 +124,16 @@ impl ProxyRequest<'_> {
                 }
                 Some((_, AttemptError::Module(error))) => return Err(Refusal::Module(error)),
             };
+
             if is_held {
                 let is_absent = service.backends.is_empty();
-                self.exchange.routed(&service);
-                if !self.hold.pause(&service, || outgoing.bytes_here()).await {
-                    return Err(if is_absent { service.absent() } else { Refusal::Refusing });
+                self.exchange.record_route(&service);
+                if !self.hold.pause(&service, || outgoing.buffered_bytes()).await {
+                    return Err(if is_absent { service.absence_refusal() } else { Refusal::Refusing });
                 }
                 attempts.next_round();
             }
+
             // The table may have changed during the wait, so select from the current one.
             service = worker.table().current(&service).ok_or(Refusal::NoRoute)?;
         }
@@ -130,14 +142,14 @@ impl ProxyRequest<'_> {
 
 impl Service {
     /// The refusal for a service that has no replica.
-    fn absent(&self) -> Refusal {
+    fn absence_refusal(&self) -> Refusal {
         let is_replacing = self.hold.is_some() && self.absence == Absence::Failing;
         if is_replacing { Refusal::Replacing } else { Refusal::Absent(self.absence) }
     }
 
-    fn on_node(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> {
-        let there = self.backends.iter().filter(move |backend| backend.target.node() == Some(node));
-        there.map(|backend| backend.replica.id)
+    fn replicas_on_node(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> {
+        let backends = self.backends.iter().filter(move |backend| backend.target.node() == Some(node));
+        backends.map(|backend| backend.replica.id)
     }
 
     /// How many replicas of this kind a round tries. Requesting a slot from a module is free.

@@ -18,7 +18,7 @@ pub(super) struct ProxyHeaders {
 #[derive(Default)]
 pub(super) struct ForwardedInfo {
     /// The addresses that the request has passed through, nearest last.
-    path: Vec<u8>,
+    chain: Vec<u8>,
     pub(super) proto: Option<HeaderValue>,
     pub(super) host: Option<HeaderValue>,
 }
@@ -32,22 +32,22 @@ impl ProxyHeaders {
 }
 
 impl ForwardedInfo {
-    pub(super) fn by(headers: &HeaderMap) -> ForwardedInfo {
-        let paths: Vec<&[u8]> = headers.get_all(&X_FORWARDED_FOR).iter().map(HeaderValue::as_bytes).collect();
+    pub(super) fn from_headers(headers: &HeaderMap) -> ForwardedInfo {
+        let chains: Vec<&[u8]> = headers.get_all(&X_FORWARDED_FOR).iter().map(HeaderValue::as_bytes).collect();
         let proto = headers.get(&X_FORWARDED_PROTO).filter(|proto| matches!(proto.as_bytes(), b"http" | b"https"));
         ForwardedInfo {
-            path: paths.join(&b", "[..]),
+            chain: chains.join(&b", "[..]),
             proto: proto.cloned(),
             host: headers.get(&X_FORWARDED_HOST).cloned(),
         }
     }
 
     /// The address chain with the reporting peer appended.
-    pub(super) fn before(&self, peer: &HeaderValue) -> HeaderValue {
-        if self.path.is_empty() {
+    pub(super) fn chain_with(&self, peer: &HeaderValue) -> HeaderValue {
+        if self.chain.is_empty() {
             return peer.clone();
         }
-        let path = [self.path.as_slice(), peer.as_bytes()].join(&b", "[..]);
-        HeaderValue::from_bytes(&path).expect("two values of fields and a comma are one")
+        let chain = [self.chain.as_slice(), peer.as_bytes()].join(&b", "[..]);
+        HeaderValue::from_bytes(&chain).expect("valid header values joined by a comma are valid")
     }
 }

@@ -20,12 +20,12 @@ const HOLD_PAUSE_MAX: Duration = Duration::from_millis(160);
 
 /// A request that waits until its service can be reached.
 pub(super) struct Hold<'a> {
-    turn: &'a RequestContext,
+    request_context: &'a RequestContext,
     arrived: Instant,
     /// When the request started waiting, including a wait before it was interrupted.
     since: Option<Instant>,
     /// Held while the request waits.
-    place: Option<HoldSlot>,
+    slot: Option<HoldSlot>,
     /// Held from the request's release until its response.
     paced: Option<Paced>,
     pause: Duration,
@@ -34,29 +34,40 @@ pub(super) struct Hold<'a> {
 }
 
 impl<'a> Hold<'a> {
-    pub(super) fn new(turn: &'a RequestContext, arrived: Instant) -> Hold<'a> {
-        Hold { turn, arrived, since: None, place: None, paced: None, pause: HOLD_PAUSE_MIN, awaits_restart: false }
+    pub(super) fn new(request_context: &'a RequestContext, arrived: Instant) -> Hold<'a> {
+        Hold {
+            request_context,
+            arrived,
+            since: None,
+            slot: None,
+            paced: None,
+            pause: HOLD_PAUSE_MIN,
+            awaits_restart: false,
+        }
     }
 
     /// Frees the slot for another request once a replica has accepted this one.
-    pub(super) fn goes_on(&mut self) {
-        self.place = None;
+    pub(super) fn release_slot(&mut self) {
+        self.slot = None;
     }
 
     /// Waits for a new table or, if a retry could succeed without one, for a short pause. Then waits until earlier
     /// requests are released. Returns whether to retry.
     pub(super) async fn pause(&mut self, service: &Service, bytes: impl Fn() -> usize) -> bool {
-        let (turn, worker) = (self.turn, self.turn.worker());
+        let request_context = self.request_context;
+        let worker = self.request_context.worker();
         let limits = &worker.limits;
         let now = Instant::now();
-        let only_a_table_helps = service.backends.is_empty();
+        let needs_new_table = service.backends.is_empty();
+
         self.paced = None;
-        if self.place.is_none() {
-            self.place = worker.book.hold(bytes(), limits.held_max, limits.held_bytes_max);
-            if self.place.is_none() {
+        if self.slot.is_none() {
+            self.slot = worker.metrics.hold(bytes(), limits.held_max, limits.held_bytes_max);
+            if self.slot.is_none() {
                 return false;
             }
         }
+
         let since = *self.since.get_or_insert(now);
         // A request interrupted by a swap may be older than the hold limit without having waited yet.
         let at_least = |hold: Duration| since + hold.min(limits.hold_time_max);
@@ -64,27 +75,32 @@ impl<'a> Hold<'a> {
             Some(hold) => (self.arrived + hold).max(at_least(hold)),
             None => since + limits.hold_time_max,
         };
+
         let until = if self.awaits_restart { until.max(since + RESTART_WAIT_MAX) } else { until };
         if now >= until {
             return false;
         }
-        let pause = if only_a_table_helps { until } else { until.min(now + self.pause) };
+
+        let pause = if needs_new_table { until } else { until.min(now + self.pause) };
         self.pause = (self.pause * 2).min(HOLD_PAUSE_MAX);
         // A half-closed client may no longer be reading, so its request is held, but not through a swap.
-        let left_at = since + limits.hold_time_max;
-        let has_left = poll_fn(|_| match turn.is_half_closed() && Instant::now() >= left_at {
+        let abandon_at = since + limits.hold_time_max;
+        let client_gone = poll_fn(|_| match request_context.is_half_closed() && Instant::now() >= abandon_at {
             true => Poll::Ready(()),
             // The worker's tick ensures that this is polled again.
             false => Poll::Pending,
         });
-        let goes_on = tokio::select! {
+
+        let should_retry = tokio::select! {
             () = worker.reachable.notified() => true,
-            () = tokio::time::sleep_until(pause) => !only_a_table_helps,
-            () = has_left => false,
+            () = tokio::time::sleep_until(pause) => !needs_new_table,
+            () = client_gone => false,
         };
-        if goes_on {
+
+        if should_retry {
             self.paced = worker.pacing.wait(&service.name, until).await;
         }
-        goes_on
+
+        should_retry
     }
 }

@@ -17,7 +17,7 @@ pub(super) struct OutgoingRequest {
     pub(super) method: Method,
     pub(super) head: Head,
     /// `None` for a call by name, and after they are merged into the other headers.
-    pub(super) ours: Option<ProxyHeaders>,
+    pub(super) proxy_headers: Option<ProxyHeaders>,
     pub(super) body: Body,
     /// The client waits for `100 Continue` before sending the body.
     pub(super) expects: bool,
@@ -37,13 +37,13 @@ impl OutgoingRequest {
         if self.head.rewrite(rewrite)
             && let Some(upload) = &mut self.upload
         {
-            let ours = self.ours.iter().flat_map(ProxyHeaders::fields);
-            upload.replace_head(&self.method, self.head.target(), &self.head.headers, ours);
+            let proxy_fields = self.proxy_headers.iter().flat_map(ProxyHeaders::fields);
+            upload.replace_head(&self.method, self.head.target(), &self.head.headers, proxy_fields);
         }
     }
 
     /// Whether the client still waits for `100 Continue` before it sends the body.
-    pub(super) fn is_unasked(&self) -> bool {
+    pub(super) fn is_body_withheld(&self) -> bool {
         self.expects && self.upload.as_ref().is_none_or(Upload::is_held)
     }
 
@@ -53,11 +53,13 @@ impl OutgoingRequest {
             Some(upload) => upload.rewind(),
             None => {
                 let body = std::mem::take(&mut self.body);
-                let ours = self.ours.iter().flat_map(ProxyHeaders::fields);
-                let (target, headers) = (self.head.target(), &self.head.headers);
-                self.upload = Some(Upload::new(&self.method, target, headers, ours, body, self.expects));
+                let proxy_fields = self.proxy_headers.iter().flat_map(ProxyHeaders::fields);
+                let target = self.head.target();
+                let headers = &self.head.headers;
+                self.upload = Some(Upload::new(&self.method, target, headers, proxy_fields, body, self.expects));
             }
         }
+
         &mut self.upload
     }
 
@@ -65,14 +67,16 @@ impl OutgoingRequest {
     /// was already sent elsewhere.
     pub(super) fn request(&mut self) -> Option<Request<Body>> {
         let body = self.take_body()?;
-        if let Some(ours) = self.ours.take() {
-            self.head.headers.extend(ours.fields().map(|(name, value)| (name.clone(), value.clone())));
+        if let Some(proxy_headers) = self.proxy_headers.take() {
+            self.head.headers.extend(proxy_headers.fields().map(|(name, value)| (name.clone(), value.clone())));
         }
+
         let (uri, headers) = if self.is_repeatable {
             (self.head.uri.clone(), self.head.headers.clone())
         } else {
             (std::mem::take(&mut self.head.uri), std::mem::take(&mut self.head.headers))
         };
+
         let mut request = Request::new(body);
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = uri;
@@ -90,9 +94,10 @@ impl OutgoingRequest {
 
     /// The memory that a held request uses: its head and any body bytes read with it. No more of the body is read until
     /// a replica accepts the request.
-    pub(super) fn bytes_here(&self) -> usize {
-        let ours = self.ours.iter().flat_map(ProxyHeaders::fields);
-        let fields = self.head.headers.iter().chain(ours).map(|(name, value)| name.as_str().len() + value.len());
+    pub(super) fn buffered_bytes(&self) -> usize {
+        let proxy_fields = self.proxy_headers.iter().flat_map(ProxyHeaders::fields);
+        let fields =
+            self.head.headers.iter().chain(proxy_fields).map(|(name, value)| name.as_str().len() + value.len());
         let target = self.head.uri.path_and_query().map_or(0, |target| target.as_str().len());
         target + fields.sum::<usize>() + if self.is_repeatable { 0 } else { BODY_HELD }
     }

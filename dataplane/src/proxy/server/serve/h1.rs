@@ -44,9 +44,9 @@ use crate::proxy::transport::socket::Socket;
 const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: usize = 1 << 20;
 /// The number of headers that hyper handles without a per-request allocation, and its default limit.
-const LIBRARY_FIELDS: usize = 100;
-/// The least hyper accepts.
-const LIBRARY_BUFFER_MIN: usize = 8 << 10;
+const HYPER_FIELDS: usize = 100;
+/// The smallest buffer size that hyper accepts.
+const HYPER_BUFFER_MIN: usize = 8 << 10;
 
 /// Why hyper stopped serving a connection.
 enum End {
@@ -63,39 +63,46 @@ enum End {
 pub struct H2Handoff {
     pub connection: Rc<Connection>,
     pub end: socket::End<Socket>,
-    pub chooser: RequestSource,
+    pub request_source: RequestSource,
 }
 
 /// Serves one connection until it closes or is handed off to HTTP/2.
-pub async fn serve(connection: Rc<Connection>, stream: Socket, chooser: RequestSource) -> Option<H2Handoff> {
+pub async fn serve(connection: Rc<Connection>, stream: Socket, request_source: RequestSource) -> Option<H2Handoff> {
     let worker = Rc::clone(&connection.worker);
-    let pulse = Arc::new(ActivityTracker::new(worker.clock()));
+    let activity = Arc::new(ActivityTracker::new(worker.clock()));
     let bypass = matches!(stream, Socket::Plain(_)).then(|| Arc::new(worker.bypass()));
-    let aside = Arc::new(SideChannel::default());
-    let framing = Framing::new(worker.bounds());
+    let side_channel = Arc::new(SideChannel::default());
+    let framing = Framing::new(worker.head_limits());
     // Boxed, because it is moved many times, and every future that takes it keeps a copy.
-    let mut gate = Box::new(H1Io::new(stream, framing, Arc::clone(&pulse), bypass.clone(), Arc::clone(&aside)));
-    let carrier = Rc::new(RequestChannel::new(connection, Arc::clone(&pulse), bypass, ChannelKind::Http1(aside)));
+    let mut h1_io =
+        Box::new(H1Io::new(stream, framing, Arc::clone(&activity), bypass.clone(), Arc::clone(&side_channel)));
+    let channel =
+        Rc::new(RequestChannel::new(connection, Arc::clone(&activity), bypass, ChannelKind::Http1(side_channel)));
+
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-    let _watch = worker.watch(pulse, waker);
-    let mut chooser = Some(chooser);
-    // The serving future is boxed, so that an idle connection does not keep its memory.
-    let mut is_new = carrier.connection.security == Security::None;
+    let _watch = worker.watch(activity, waker);
+    let mut request_source = Some(request_source);
+    let mut is_new = channel.connection.security == Security::None;
     // When the buffers were last freed.
     let mut released: Option<u64> = None;
-    while wait(&carrier, &mut gate, released.is_some()).await {
-        if std::mem::take(&mut is_new) && gate.begins_http2() {
-            let connection = Rc::clone(&carrier.connection);
-            return Some(H2Handoff { connection, end: gate.into_end(), chooser: chooser.take()? });
+
+    while wait_for_request(&channel, &mut h1_io, released.is_some()).await {
+        if std::mem::take(&mut is_new) && h1_io.begins_http2() {
+            let connection = Rc::clone(&channel.connection);
+            return Some(H2Handoff { connection, end: h1_io.into_end(), request_source: request_source.take()? });
         }
-        let is_frequent = released.is_some_and(|at| worker.now().saturating_sub(at) < worker.patience().buffers);
-        match Box::pin(talk(Rc::clone(&carrier), gate, &mut chooser, is_frequent)).await {
-            Some(idle) => gate = idle,
+
+        let is_frequent = released.is_some_and(|at| worker.now().saturating_sub(at) < worker.timeouts().buffers);
+        // The serving future is boxed, so that an idle connection does not keep its memory.
+        match Box::pin(serve_requests(Rc::clone(&channel), h1_io, &mut request_source, is_frequent)).await {
+            Some(idle) => h1_io = idle,
             None => return None,
         }
+
         released = Some(worker.now());
     }
-    if let Socket::Tls(stream) = &mut gate.stream {
+
+    if let Socket::Tls(stream) = &mut h1_io.stream {
         // Some clients treat a close without a shutdown as an error. The shutdown is tried only once, without waiting
         // for the client.
         let _ = poll_fn(|context| Poll::Ready(Pin::new(&mut **stream).poll_shutdown(context))).await;
@@ -105,22 +112,23 @@ pub async fn serve(connection: Rc<Connection>, stream: Socket, chooser: RequestS
 
 /// Waits for client data, keeping little more than the socket. Returns `false` if the connection should be closed
 /// instead. It can be evicted only if it `is_reused`, because clients do not retry the first request of a connection.
-async fn wait(carrier: &RequestChannel, gate: &mut H1Io, is_reused: bool) -> bool {
-    let worker = &carrier.connection.worker;
+async fn wait_for_request(channel: &RequestChannel, h1_io: &mut H1Io, is_reused: bool) -> bool {
+    let worker = &channel.connection.worker;
     poll_fn(|context| {
         if worker.is_cut() {
             return Poll::Ready(false);
         }
-        match gate.poll_behind(context) {
+
+        match h1_io.poll_input(context) {
             Poll::Ready(Ok(read)) => Poll::Ready(read > 0),
             Poll::Ready(Err(_)) => Poll::Ready(false),
             // Checked after the read, because newly arrived data means that the connection is not idle.
-            Poll::Pending if carrier.connection.is_closing_idle() => Poll::Ready(false),
-            Poll::Pending if carrier.pulse.overdue(worker.patience()).is_some() => Poll::Ready(false),
-            Poll::Pending if carrier.connection.permit.is_evicted() => Poll::Ready(false),
+            Poll::Pending if channel.connection.is_closing_idle() => Poll::Ready(false),
+            Poll::Pending if channel.activity.overdue(worker.timeouts()).is_some() => Poll::Ready(false),
+            Poll::Pending if channel.connection.permit.is_evicted() => Poll::Ready(false),
             Poll::Pending => {
                 if is_reused {
-                    carrier.connection.permit.set_idle(context.waker());
+                    channel.connection.permit.set_idle(context.waker());
                 }
                 Poll::Pending
             }
@@ -130,131 +138,146 @@ async fn wait(carrier: &RequestChannel, gate: &mut H1Io, is_reused: bool) -> boo
 }
 
 /// Serves requests until the connection closes or becomes idle. Returns the socket if it is idle.
-async fn talk(
-    carrier: Rc<RequestChannel>,
-    gate: Box<H1Io>,
-    chooser: &mut Option<RequestSource>,
+async fn serve_requests(
+    channel: Rc<RequestChannel>,
+    h1_io: Box<H1Io>,
+    request_source: &mut Option<RequestSource>,
     is_frequent: bool,
 ) -> Option<Box<H1Io>> {
-    let (worker, pulse) = (Rc::clone(&carrier.connection.worker), Arc::clone(&carrier.pulse));
+    let worker = Rc::clone(&channel.connection.worker);
+    let activity = Arc::clone(&channel.activity);
     let service = service_fn({
-        let carrier = Rc::clone(&carrier);
+        let channel = Rc::clone(&channel);
         move |request: Request<Incoming>| {
             let is_last = is_last_request(&request);
-            let (carrier, request) = (Rc::clone(&carrier), request.map(ClientBody::Http1));
+            let channel = Rc::clone(&channel);
+            let request = request.map(ClientBody::Http1);
             async move {
-                let turn = RequestContext::begin(carrier);
-                // Not before the request has begun: hyper may still be writing the previous response until then.
-                if is_last && let Some((aside, _)) = turn.aside() {
-                    aside.set_last();
+                let request_context = RequestContext::begin(channel);
+                // This must follow `begin`, because hyper may still be writing the previous response until then.
+                if is_last && let Some((side_channel, _)) = request_context.side_channel() {
+                    side_channel.set_last();
                 }
-                Ok::<_, Infallible>(forward::serve(turn, request).await)
+                Ok::<_, Infallible>(forward::serve(request_context, request).await)
             }
         }
     });
+
     let served = worker.served();
-    pulse.served.store(true, Ordering::Relaxed);
-    let mut connection = http(&worker.limits).serve_connection(TokioIo::new(gate), service).with_upgrades();
+    activity.served.store(true, Ordering::Relaxed);
+    let mut connection = http_builder(&worker.limits).serve_connection(TokioIo::new(h1_io), service).with_upgrades();
 
     let mut is_closing = false;
-    let mut is_refused_by_library = false;
+    let mut is_rejected_by_hyper = false;
     let end = poll_fn(|context| {
         if worker.is_cut() {
             return Poll::Ready(End::Cut);
         }
-        if !is_closing && worker.is_closing() && carrier.connection.is_busy() {
+
+        if !is_closing && worker.is_closing() && channel.connection.is_busy() {
             is_closing = true;
             Pin::new(&mut connection).graceful_shutdown();
         }
+
         let mut polled = Pin::new(&mut connection).poll(context);
         // Checked after the poll, because a newly arrived request means that the connection is not idle.
-        if polled.is_pending() && !is_closing && carrier.connection.is_closing_idle() {
+        if polled.is_pending() && !is_closing && channel.connection.is_closing_idle() {
             is_closing = true;
             Pin::new(&mut connection).graceful_shutdown();
             polled = Pin::new(&mut connection).poll(context);
         }
-        carrier.poll_rest(context);
+
+        channel.poll_upload(context);
         // No new request will arrive, and existing ones will not be sent to another replica.
-        if is_closing && !carrier.connection.is_asking() {
-            *chooser = None;
+        if is_closing && !channel.connection.awaits_response() {
+            *request_source = None;
         }
-        match (polled, pulse.overdue(worker.patience())) {
+
+        match (polled, activity.overdue(worker.timeouts())) {
             // `Framing` should reject everything that hyper rejects. Report any exception.
             (Poll::Ready(Err(error)), _) if error.is_parse() && !error.is_incomplete_message() => {
-                is_refused_by_library = true;
+                is_rejected_by_hyper = true;
                 Poll::Ready(End::Finished)
             }
             (Poll::Ready(_), _) => Poll::Ready(End::Finished),
             (Poll::Pending, Some(overdue)) => Poll::Ready(End::Overdue(overdue)),
             (Poll::Pending, None) => {
-                let permit = &carrier.connection.permit;
-                if !pulse.is_idle() {
+                let permit = &channel.connection.permit;
+                if !activity.is_idle() {
                     permit.set_busy();
                     return Poll::Pending;
                 }
 
                 permit.set_idle(context.waker());
-                let is_let_go =
-                    pulse.is_hoarding(worker.patience()) || served.are_many(is_frequent) || permit.is_evicted();
-                if is_let_go && !is_closing { Poll::Ready(End::Idle) } else { Poll::Pending }
+                let should_release = activity.should_free_buffers(worker.timeouts())
+                    || served.should_free_buffers(is_frequent)
+                    || permit.is_evicted();
+                if should_release && !is_closing { Poll::Ready(End::Idle) } else { Poll::Pending }
             }
         }
     })
     .await;
+
     drop(served);
-    pulse.served.store(false, Ordering::Relaxed);
+    activity.served.store(false, Ordering::Relaxed);
     if !matches!(end, End::Idle) {
-        *chooser = None;
+        *request_source = None;
     }
+
     // A client that has disconnected does not count as cut off, even if that is detected late.
-    let has_left = pulse.is_half_closed();
-    carrier.is_ended_by_us.set(matches!(end, End::Cut) || matches!(end, End::Overdue(_)) && !has_left);
+    let has_disconnected = activity.is_half_closed();
+    channel.is_aborted_by_proxy.set(matches!(end, End::Cut) || matches!(end, End::Overdue(_)) && !has_disconnected);
 
     // Read before the connection is dismantled, which aborts requests in progress.
-    let is_through = carrier.is_through();
-    let mut gate: Box<H1Io> = match connection.into_parts() {
+    let is_fully_sent = channel.is_fully_sent();
+    let mut h1_io: Box<H1Io> = match connection.into_parts() {
         Some(parts) if matches!(end, End::Idle) => {
-            let mut gate = parts.io.into_inner();
-            gate.rest();
+            let mut h1_io = parts.io.into_inner();
+            h1_io.release_buffers();
             // Empty lines between requests are ignored. Other bytes are not expected here and would misalign the next
             // request.
             let is_at_boundary = parts.read_buf.iter().all(|byte| matches!(byte, b'\r' | b'\n'));
-            return is_at_boundary.then_some(gate);
+            return is_at_boundary.then_some(h1_io);
         }
         Some(parts) => parts.io.into_inner(),
         // The socket has been taken over, and the connection continues in another protocol.
         None => {
-            let PendingUpgrade::Http1(upgrade) = carrier.take_upgrade()? else { return None };
+            let PendingUpgrade::Http1(upgrade) = channel.take_upgrade()? else { return None };
             upgrade.await.ok().and_then(socket_of)?
         }
     };
+
     // A violation inside a body belongs to a request, which has its own log line.
-    let is_of_no_request = !gate.framing.is_in_body() || gate.violation.is_some_and(|_| !pulse.is_uploading());
-    let refused = match (&end, gate.violation) {
-        (End::Finished, Some(violation)) if is_of_no_request => Some((violation.status(), violation.reason())),
-        (End::Finished, None) if is_refused_by_library => Some((StatusCode::BAD_REQUEST, "bad_request")),
-        (End::Overdue(TimeoutKind::Head), _) if gate.framing.is_in_head() => {
+    let is_outside_request = !h1_io.framing.is_in_body() || h1_io.violation.is_some_and(|_| !activity.is_uploading());
+    let refused = match (&end, h1_io.violation) {
+        (End::Finished, Some(violation)) if is_outside_request => Some((violation.status(), violation.reason())),
+        (End::Finished, None) if is_rejected_by_hyper => Some((StatusCode::BAD_REQUEST, "bad_request")),
+        (End::Overdue(TimeoutKind::Head), _) if h1_io.framing.is_in_head() => {
             Some((StatusCode::REQUEST_TIMEOUT, "slow_head"))
         }
         (End::Idle | End::Finished | End::Overdue(_) | End::Cut, _) => None,
     };
+
     if let Some((status, reason)) = refused {
-        note_refused(&carrier.connection, gate.framing.request_line(), status, reason);
+        record_rejection(&channel.connection, h1_io.framing.request_line(), status, reason);
     }
-    let answer = match (end, gate.violation) {
+
+    let response = match (end, h1_io.violation) {
         (End::Idle | End::Cut, _) | (End::Overdue(TimeoutKind::Idle | TimeoutKind::Body), _) => return None,
-        (End::Overdue(TimeoutKind::Head), _) if gate.framing.is_in_head() => Some(error_page::timed_out()),
+        (End::Overdue(TimeoutKind::Head), _) if h1_io.framing.is_in_head() => Some(error_page::timed_out()),
         (End::Overdue(TimeoutKind::Head), _) => return None,
         // Close without an error page. It would be mistaken for part of the current response, or for the response to an
         // earlier, valid request.
-        (End::Finished, Some(_)) if !is_through => return None,
+        (End::Finished, Some(_)) if !is_fully_sent => return None,
         // The request with the invalid body already has a response.
-        (End::Finished, Some(_)) if pulse.is_uploading() => None,
+        (End::Finished, Some(_)) if activity.is_uploading() => None,
         (End::Finished, Some(violation)) => Some(error_page::violation(violation)),
-        (End::Finished, None) if gate.framing.is_in_body() => None,
+        (End::Finished, None) if h1_io.framing.is_in_body() => None,
         (End::Finished, None) => return None,
     };
-    let _ = tokio::time::timeout(LINGER_TIME_MAX, linger(&mut gate.stream, answer)).await;
+
+    // The connection closes whether or not the client receives the page.
+    let _ = tokio::time::timeout(LINGER_TIME_MAX, linger(&mut h1_io.stream, response)).await;
     None
 }
 
@@ -268,41 +291,44 @@ fn is_last_request(request: &Request<impl Body>) -> bool {
 }
 
 /// hyper's connection settings.
-fn http(limits: &Limits) -> http1::Builder {
+fn http_builder(limits: &Limits) -> http1::Builder {
     let mut http = http1::Builder::new();
     // Leave room for the first body chunk after the largest head. hyper's header timeout stays off: the activity
     // tracker enforces one and distinguishes a slow head from an idle connection.
-    http.max_buf_size((limits.head_bytes_max * 2).max(LIBRARY_BUFFER_MIN)).header_read_timeout(None);
+    http.max_buf_size((limits.head_bytes_max * 2).max(HYPER_BUFFER_MIN)).header_read_timeout(None);
     // Otherwise hyper would allocate a buffer and read during each request to detect a disconnect. The I/O layer
     // detects it without that cost.
     http.half_close(true);
-    if limits.fields_max > LIBRARY_FIELDS {
+    if limits.fields_max > HYPER_FIELDS {
         http.max_headers(limits.fields_max);
     }
     http
 }
 
 /// Counts and logs input that was rejected before it became a request.
-fn note_refused(connection: &Connection, request_line: &[u8], status: StatusCode, reason: &'static str) {
-    connection.worker.book.refused(reason);
+fn record_rejection(connection: &Connection, request_line: &[u8], status: StatusCode, reason: &'static str) {
+    connection.worker.metrics.refused(reason);
     let Some(log) = &connection.worker.log else { return };
     let mut words = request_line.split(|byte| *byte == b' ').map(|word| String::from_utf8_lossy(word).into_owned());
-    let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let method = words.next().unwrap_or_default();
+    let target = words.next().unwrap_or_default();
     let path = target.split('?').next().unwrap_or_default().to_owned();
-    let line = LogEntry::begun(now(), connection.peer, Version::HTTP_11, method, path);
+    let line = LogEntry::new(now(), connection.peer, Version::HTTP_11, method, path);
     log.write(Box::new(LogEntry { tls: connection.secured().cloned(), ..line }.refused(status, reason)));
 }
 
-async fn linger(stream: &mut Socket, answer: Option<Vec<u8>>) -> io::Result<()> {
-    if let Some(answer) = answer {
-        stream.write_all(&answer).await?;
+async fn linger(stream: &mut Socket, response: Option<Vec<u8>>) -> io::Result<()> {
+    if let Some(response) = response {
+        stream.write_all(&response).await?;
     }
+
     stream.shutdown().await?;
-    let mut rest = BytesMut::with_capacity(16 << 10);
+    let mut discarded = BytesMut::with_capacity(16 << 10);
     let mut total = 0;
+
     while total < LINGER_BYTES_MAX {
-        rest.clear();
-        match stream.read_buf(&mut rest).await? {
+        discarded.clear();
+        match stream.read_buf(&mut discarded).await? {
             0 => break,
             read => total += read,
         }

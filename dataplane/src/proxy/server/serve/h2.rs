@@ -45,9 +45,9 @@ const RESETS_MAX: usize = 32;
 /// The limit on streams that the proxy resets because of errors (CVE-2025-8671).
 const ERRORS_MAX: usize = 64;
 /// How long streams already in transit are accepted after GOAWAY. Later ones are refused without being read.
-const DOOR_OPEN: Duration = Duration::from_secs(1);
+const GOAWAY_ACCEPT_TIME: Duration = Duration::from_secs(1);
 /// How long after GOAWAY and the last response the proxy closes a connection, if the client has not.
-const LEAVING_MAX: Duration = Duration::from_secs(5);
+const CLOSING_TIME_MAX: Duration = Duration::from_secs(5);
 /// How often an evicted connection checks whether the client has received its output. The kernel has no event for that.
 const DELIVERY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -57,15 +57,15 @@ type Codec<'a> = h2::server::Connection<&'a BatchedSocket<Socket>, Bytes>;
 struct Driver<'a> {
     connection: Rc<Connection>,
     socket: &'a BatchedSocket<Socket>,
-    pulse: Arc<ActivityTracker>,
+    activity: Arc<ActivityTracker>,
     shared: Rc<SharedState>,
     window: ReceiveWindow,
     /// Held by each admitted request that has not started, because many may arrive together.
     pending: Rc<()>,
     /// Held while new streams are accepted.
-    chooser: Option<RequestSource>,
+    request_source: Option<RequestSource>,
     /// When the proxy began to close the connection, by the worker's clock.
-    leaving: Option<u64>,
+    closing_since: Option<u64>,
     /// A request is in progress, or the end of its response is unsent.
     is_responding: bool,
     /// The final GOAWAY of an eviction has been queued.
@@ -73,23 +73,24 @@ struct Driver<'a> {
 }
 
 /// Serves one connection until it closes.
-pub async fn serve(connection: Rc<Connection>, end: End<Socket>, chooser: RequestSource) {
+pub async fn serve(connection: Rc<Connection>, end: End<Socket>, request_source: RequestSource) {
     let worker = Rc::clone(&connection.worker);
     let socket = BatchedSocket::new(end);
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let mut driver = Driver {
         connection,
         socket: &socket,
-        pulse: Arc::new(ActivityTracker::new(worker.clock())),
+        activity: Arc::new(ActivityTracker::new(worker.clock())),
         shared: Rc::new(SharedState::new(waker.clone())),
         window: worker.window(),
         pending: Rc::default(),
-        chooser: Some(chooser),
-        leaving: None,
+        request_source: Some(request_source),
+        closing_since: None,
         is_responding: false,
         is_evicted: false,
     };
-    let _watch = worker.watch(Arc::clone(&driver.pulse), waker);
+
+    let _watch = worker.watch(Arc::clone(&driver.activity), waker);
     let mut codec: Codec<'_> = {
         let mut handshake = settings(&worker.limits).handshake::<_, Bytes>(&socket);
         let codec = poll_fn(|context| {
@@ -100,27 +101,30 @@ pub async fn serve(connection: Rc<Connection>, end: End<Socket>, chooser: Reques
                 return Poll::Ready(codec.ok());
             }
             if driver.is_due_to_close() {
-                driver.leaving.get_or_insert(worker.now());
+                driver.closing_since.get_or_insert(worker.now());
             }
-            if driver.send(context) && !driver.has_left() { Poll::Pending } else { Poll::Ready(None) }
+            if driver.send(context) && !driver.check_closed() { Poll::Pending } else { Poll::Ready(None) }
         });
+
         let Some(codec) = codec.await else { return };
         codec
     };
+
     // From here on, the connection may be idle.
-    driver.pulse.set_in_head(false);
-    driver.pulse.moved.store(driver.pulse.now(), Ordering::Relaxed);
-    if driver.leaving.is_some() {
+    driver.activity.set_in_head(false);
+    driver.activity.moved.store(driver.activity.now(), Ordering::Relaxed);
+    if driver.closing_since.is_some() {
         codec.graceful_shutdown();
     }
+
     poll_fn(|context| driver.poll(&mut codec, context)).await;
     drop(codec);
-    drop(driver.chooser.take());
-    if driver.leaving.is_some() && socket.is_shut_down() {
+    drop(driver.request_source.take());
+    if driver.closing_since.is_some() && socket.is_shut_down() {
         // The kernel resets a closed socket that receives a WINDOW_UPDATE, and discards the output that it still has.
         let closed = poll_fn(|context| if worker.is_cut() { Poll::Ready(()) } else { socket.poll_discard(context) });
         tokio::select! {
-            _ = tokio::time::timeout(LEAVING_MAX, closed) => {}
+            _ = tokio::time::timeout(CLOSING_TIME_MAX, closed) => {}
             () = wait_for_delivery(&socket), if driver.is_evicted => {}
         }
     }
@@ -154,37 +158,43 @@ impl Driver<'_> {
         if self.connection.worker.is_cut() {
             return Poll::Ready(());
         }
+
         self.adjust_window(codec);
         if self.is_due_to_close() {
-            self.leave(codec);
+            self.send_goaway(codec);
         }
+
         self.shared.lingering.release_expired(context);
         let is_open = self.poll_streams(codec, context).is_pending();
         if !self.send(context) || !is_open {
             return Poll::Ready(());
         }
+
         // New data may have filled the window. `h2` wakes this task if the change needs a WINDOW_UPDATE.
         self.adjust_window(codec);
-        if self.leaving.is_none() && self.window.is_wasteful() && !codec.has_streams() {
-            self.leave(codec);
+        if self.closing_since.is_none() && self.window.is_wasteful() && !codec.has_streams() {
+            self.send_goaway(codec);
             context.waker().wake_by_ref();
         }
+
         let is_busy = self.has_requests();
-        let was_busy = self.pulse.busy.swap(is_busy, Ordering::Relaxed);
+        let was_busy = self.activity.busy.swap(is_busy, Ordering::Relaxed);
         // Streams time out individually while they have a task. The end of a response may remain unsent after that.
-        let is_blocked = !is_busy && (self.shared.outflow.is_blocked.get() || codec.has_streams());
-        self.pulse.blocked.store(is_blocked, Ordering::Relaxed);
+        let is_blocked = !is_busy && (self.shared.output.is_blocked.get() || codec.has_streams());
+        self.activity.blocked.store(is_blocked, Ordering::Relaxed);
+
         // A client that has no request under way is idle, whatever else it sends.
         let was_responding = self.is_responding;
         self.is_responding = is_busy || (was_responding && is_blocked);
         if was_busy || is_busy || was_responding != self.is_responding {
-            self.pulse.moved.store(self.pulse.now(), Ordering::Relaxed);
+            self.activity.moved.store(self.activity.now(), Ordering::Relaxed);
         }
 
         if !is_busy && !is_blocked {
             self.handle_idle(codec, context);
         }
-        if self.has_left() { Poll::Ready(()) } else { Poll::Pending }
+
+        if self.check_closed() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Offers the connection for eviction, and closes it once it is evicted. A graceful shutdown would wait for the client
@@ -194,7 +204,7 @@ impl Driver<'_> {
 
         if self.connection.permit.is_evicted() && !self.is_evicted {
             self.is_evicted = true;
-            self.leaving.get_or_insert(self.connection.worker.now());
+            self.closing_since.get_or_insert(self.connection.worker.now());
             codec.abrupt_shutdown(Reason::NO_ERROR);
             context.waker().wake_by_ref();
         }
@@ -215,13 +225,13 @@ impl Driver<'_> {
     }
 
     fn is_due_to_close(&self) -> bool {
-        self.connection.is_closing() || self.pulse.overdue(self.connection.worker.patience()).is_some()
+        self.connection.is_closing() || self.activity.overdue(self.connection.worker.timeouts()).is_some()
     }
 
     /// Sends GOAWAY once.
-    fn leave(&mut self, codec: &mut Codec<'_>) {
-        if self.leaving.is_none() {
-            self.leaving = Some(self.connection.worker.now());
+    fn send_goaway(&mut self, codec: &mut Codec<'_>) {
+        if self.closing_since.is_none() {
+            self.closing_since = Some(self.connection.worker.now());
             codec.graceful_shutdown();
         }
     }
@@ -229,11 +239,12 @@ impl Driver<'_> {
     /// Exchanges frames and starts a task for each new stream. Ready when the connection has closed, for any reason.
     fn poll_streams(&mut self, codec: &mut Codec<'_>, context: &mut Context<'_>) -> Poll<()> {
         while let Some(Ok((request, mut respond))) = ready!(codec.poll_accept(context)) {
-            if self.chooser.is_none() || !self.admit_stream() {
+            if self.request_source.is_none() || !self.admit_stream() {
                 // The client may send the request again, over a new connection (RFC 9113, section 8.7).
                 respond.send_reset(Reason::REFUSED_STREAM);
                 continue;
             }
+
             let pending = Rc::clone(&self.pending);
             if let Some(accepted) = AcceptedStream::new(request, respond, &self.window, pending) {
                 spawn_local(stream::run(Rc::clone(&self.connection), Rc::clone(&self.shared), accepted));
@@ -241,10 +252,11 @@ impl Driver<'_> {
                 self.connection.permit.remove_stream();
             }
         }
+
         Poll::Ready(())
     }
 
-    /// Takes a slot for a new stream, unless it can use that of the connection. [`Connection::end`] releases it.
+    /// Takes a slot for a new stream, unless it can use that of the connection. [`Connection::finish_request`] releases it.
     fn admit_stream(&self) -> bool {
         let Connection { permit, worker, peer, .. } = &*self.connection;
         permit.set_busy();
@@ -255,31 +267,31 @@ impl Driver<'_> {
     /// Writes the collected frames. Returns `false` if the socket has failed.
     fn send(&self, context: &mut Context<'_>) -> bool {
         let sent = self.socket.poll_send(context);
-        self.shared.outflow.is_blocked.set(sent.is_pending());
+        self.shared.output.is_blocked.set(sent.is_pending());
         if sent.is_ready() {
-            self.shared.outflow.flushed();
+            self.shared.output.flushed();
         }
         !matches!(sent, Poll::Ready(Err(_)))
     }
 
     /// Stops accepting streams some time after GOAWAY. Returns whether the client's time to close has expired.
-    fn has_left(&mut self) -> bool {
-        let Some(since) = self.leaving else { return false };
+    fn check_closed(&mut self) -> bool {
+        let Some(since) = self.closing_since else { return false };
         let elapsed = Duration::from_millis(self.connection.worker.now().saturating_sub(since));
-        if elapsed >= DOOR_OPEN && !self.connection.is_asking() && !self.has_pending() {
-            self.chooser = None;
+        if elapsed >= GOAWAY_ACCEPT_TIME && !self.connection.awaits_response() && !self.has_pending() {
+            self.request_source = None;
         }
-        may_drop(&self.pulse, self.connection.worker.patience(), since)
+        may_drop(&self.activity, self.connection.worker.timeouts(), since)
     }
 }
 
 /// Whether a connection that has been closing since the given time can be dropped. The end of a response may be unsent
 /// after its request has finished, and is only given up after the send timeout.
-fn may_drop(pulse: &ActivityTracker, timeouts: Timeouts, since: u64) -> bool {
-    let quiet = pulse.now().saturating_sub(since.max(pulse.moved.load(Ordering::Relaxed)));
-    Duration::from_millis(quiet) >= LEAVING_MAX
-        && !pulse.busy.load(Ordering::Relaxed)
-        && (!pulse.is_blocked() || pulse.overdue(timeouts).is_some())
+fn may_drop(activity: &ActivityTracker, timeouts: Timeouts, since: u64) -> bool {
+    let idle_ms = activity.now().saturating_sub(since.max(activity.moved.load(Ordering::Relaxed)));
+    Duration::from_millis(idle_ms) >= CLOSING_TIME_MAX
+        && !activity.busy.load(Ordering::Relaxed)
+        && (!activity.is_blocked() || activity.overdue(timeouts).is_some())
 }
 
 #[cfg(test)]
@@ -293,16 +305,17 @@ mod tests {
     #[test]
     fn a_closing_connection_waits_for_the_end_of_its_last_response() {
         let clock = Arc::new(AtomicU64::new(20_000));
-        let pulse = ActivityTracker::of_stream(Arc::clone(&clock));
+        let activity = ActivityTracker::of_stream(Arc::clone(&clock));
         let is_dropped_at = |now: u64| {
             clock.store(now, Ordering::Relaxed);
-            may_drop(&pulse, TIMEOUTS, 1)
+            may_drop(&activity, TIMEOUTS, 1)
         };
+
         assert!(!is_dropped_at(30_000), "a request is in progress");
-        pulse.busy.store(false, Ordering::Relaxed);
+        activity.busy.store(false, Ordering::Relaxed);
         assert!(!is_dropped_at(24_999), "the kernel may still have output");
         assert!(is_dropped_at(25_000));
-        pulse.block();
+        activity.block();
         assert!(!is_dropped_at(319_999), "the client may still read");
         assert!(is_dropped_at(320_000));
     }

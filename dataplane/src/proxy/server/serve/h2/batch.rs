@@ -60,11 +60,13 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
         if state.batch.capacity() > 0 {
             SPARE.set(std::mem::take(&mut state.batch));
         }
+
         if std::mem::take(&mut state.is_writer_waiting) {
             // More frames are queued, and the socket will not wake the task for them.
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         Pin::new(&mut state.end.stream).poll_flush(context)
     }
 
@@ -115,11 +117,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for &BatchedSocket<S> {
         if *is_read_pending {
             return Poll::Pending;
         }
+
         if early.is_empty() {
             let read = Pin::new(stream).poll_read(context, buffer);
             *is_read_pending = read.is_pending();
             return read;
         }
+
         let count = early.len().min(buffer.remaining());
         buffer.put_slice(&early.split_to(count));
         Poll::Ready(Ok(()))
@@ -142,15 +146,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for &BatchedSocket<S> {
             ready!(state.poll_drain(context))?;
             state.is_writer_waiting = false;
         }
+
         let before = state.batch.len();
         if state.batch.capacity() == 0 {
             state.batch = SPARE.take();
             state.batch.reserve_exact(BATCH_BYTES_MAX);
         }
+
         for slice in slices {
             let count = slice.len().min(BATCH_BYTES_MAX - state.batch.len());
             state.batch.extend_from_slice(&slice[..count]);
         }
+
         Poll::Ready(Ok(state.batch.len() - before))
     }
 
@@ -193,10 +200,12 @@ mod tests {
     async fn flushed_frames_are_written_together() {
         let (socket, mut client) = pair(100);
         let mut writer = &socket;
+
         for frame in [b"one", b"two"] {
             writer.write_all(frame).await.unwrap();
             writer.flush().await.unwrap();
         }
+
         let mut bytes = [0; 100];
         let mut context = Context::from_waker(Waker::noop());
         assert!(Pin::new(&mut client).poll_read(&mut context, &mut ReadBuf::new(&mut bytes)).is_pending());
@@ -209,7 +218,8 @@ mod tests {
     #[test]
     fn a_client_that_does_not_read_blocks_the_writer() {
         let (socket, _client) = pair(100);
-        let (mut writer, mut context) = (&socket, Context::from_waker(Waker::noop()));
+        let mut writer = &socket;
+        let mut context = Context::from_waker(Waker::noop());
         let large = vec![0; 2 * BATCH_BYTES_MAX];
         assert!(matches!(Pin::new(&mut writer).poll_write(&mut context, &large), Poll::Ready(Ok(BATCH_BYTES_MAX))));
         assert!(Pin::new(&mut writer).poll_write(&mut context, &large).is_pending());
@@ -225,6 +235,7 @@ mod tests {
             writer.write_all(&sent).await.unwrap();
             writer.shutdown().await.unwrap();
         };
+
         let mut received = Vec::new();
         let ((), read) = tokio::join!(write, client.read_to_end(&mut received));
         assert_eq!(read.unwrap(), sent.len());
@@ -234,14 +245,17 @@ mod tests {
     #[tokio::test]
     async fn input_after_a_shutdown_is_discarded_until_the_client_closes() {
         let (socket, mut client) = pair(100);
-        let (mut writer, mut context) = (&socket, Context::from_waker(Waker::noop()));
+        let mut writer = &socket;
+        let mut context = Context::from_waker(Waker::noop());
         assert!(!socket.is_shut_down());
         writer.shutdown().await.unwrap();
         assert!(socket.is_shut_down());
+
         for _ in 0..2 {
             client.write_all(&[0; 100]).await.unwrap();
             assert!(socket.poll_discard(&mut context).is_pending());
         }
+
         drop(client);
         assert!(socket.poll_discard(&mut context).is_ready());
     }
@@ -250,9 +264,11 @@ mod tests {
     async fn a_pending_read_is_repeated_only_in_the_next_poll() {
         let (socket, mut client) = pair(100);
         let is_readable = || {
-            let (mut reader, mut context) = (&socket, Context::from_waker(Waker::noop()));
+            let mut reader = &socket;
+            let mut context = Context::from_waker(Waker::noop());
             Pin::new(&mut reader).poll_read(&mut context, &mut ReadBuf::new(&mut [0])).is_ready()
         };
+
         assert!(!is_readable());
         client.write_all(b"x").await.unwrap();
         assert!(!is_readable());
@@ -273,6 +289,7 @@ mod tests {
             let count = client.read(&mut bytes).await.unwrap();
             assert_eq!(&bytes[..count], frame);
         }
+
         assert_eq!(buffers[0], buffers[1]);
     }
 }

@@ -19,7 +19,7 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 /// The most streams that one connection holds. The oldest is released first.
 const HELD_MAX: usize = 32;
 
-/// The recently answered streams of a connection whose requests have a body.
+/// The recently completed streams of a connection whose requests have a body.
 #[derive(Debug, Default)]
 pub struct LingeringStreams(RefCell<State>);
 

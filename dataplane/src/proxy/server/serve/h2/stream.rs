@@ -37,7 +37,7 @@ const CONNECTION_FIELDS: [&str; 6] =
 /// The state that a connection's task shares with the tasks of its streams.
 #[derive(Debug)]
 pub struct SharedState {
-    pub outflow: Rc<OutputProgress>,
+    pub output: Rc<OutputProgress>,
     pub lingering: LingeringStreams,
     /// Wakes the connection's task.
     driver: Waker,
@@ -45,9 +45,9 @@ pub struct SharedState {
 
 impl SharedState {
     pub fn new(driver: Waker) -> SharedState {
-        let outflow = Rc::<OutputProgress>::default();
-        outflow.written_by(driver.clone());
-        SharedState { outflow, lingering: LingeringStreams::default(), driver }
+        let output = Rc::<OutputProgress>::default();
+        output.set_writer(driver.clone());
+        SharedState { output, lingering: LingeringStreams::default(), driver }
     }
 }
 
@@ -85,6 +85,7 @@ impl AcceptedStream {
         } else {
             (ClientBody::Http2(Box::new(window.open(stream, length()))), None)
         };
+
         Some(AcceptedStream { request: Request::from_parts(head, body), websocket, respond, pending })
     }
 }
@@ -94,53 +95,61 @@ pub async fn run(connection: Rc<Connection>, shared: Rc<SharedState>, stream: Ac
     let worker = Rc::clone(&connection.worker);
     let _open = worker.open();
     // Held while the request may still be sent to a replica.
-    let mut chooser = Some(worker.book.chooser());
-    let pulse = Arc::new(ActivityTracker::of_stream(worker.clock()));
+    let mut request_source = Some(worker.metrics.chooser());
+
+    let activity = Arc::new(ActivityTracker::of_stream(worker.clock()));
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-    let _watch = worker.watch(Arc::clone(&pulse), waker.clone());
-    let kind = ChannelKind::Http2(Rc::clone(&shared.outflow), waker);
-    let carrier = Rc::new(RequestChannel::new(connection, pulse, None, kind));
+    let _watch = worker.watch(Arc::clone(&activity), waker.clone());
+    let kind = ChannelKind::Http2(Rc::clone(&shared.output), waker);
+    let channel = Rc::new(RequestChannel::new(connection, activity, None, kind));
+
     // Boxed, because spawning a task copies its future several times.
-    let mut serving = Box::pin(serve(&carrier, &shared, stream));
+    let mut serving = Box::pin(serve(&channel, &shared, stream));
     poll_fn(|context| {
         if worker.is_cut() {
             return Poll::Ready(());
         }
+
         let polled = serving.as_mut().poll(context);
-        carrier.poll_rest(context);
-        if carrier.is_answered() {
-            chooser = None;
+        channel.poll_upload(context);
+        if channel.has_response() {
+            request_source = None;
         }
-        if polled.is_pending() && carrier.pulse.overdue(worker.patience()).is_some() {
-            carrier.is_ended_by_us.set(true);
+
+        if polled.is_pending() && channel.activity.overdue(worker.timeouts()).is_some() {
+            channel.is_aborted_by_proxy.set(true);
             return Poll::Ready(());
         }
         polled
     })
     .await;
+
     // The connection's timeouts apply again. `h2` does not wake its task if the stream has output but no window.
     shared.driver.wake_by_ref();
 }
 
 /// Forwards the request and sends the response. Returning before the response is complete cancels the stream.
-async fn serve(carrier: &Rc<RequestChannel>, shared: &SharedState, stream: AcceptedStream) {
+async fn serve(channel: &Rc<RequestChannel>, shared: &SharedState, stream: AcceptedStream) {
     let AcceptedStream { mut request, websocket, mut respond, pending } = stream;
     let is_upload = !request.body().is_end_stream();
     let mut is_expecting = is_upload && expects_continue(request.headers());
+
     join_cookies(request.headers_mut());
     if is_without_length(&request) {
         request.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
     }
+
     let websocket = websocket.map(|receive| {
-        convert_to_upgrade(&mut request, carrier.connection.worker.random());
+        convert_to_upgrade(&mut request, channel.connection.worker.random());
         let (upgraded, upgrade) = oneshot::channel();
-        carrier.set_upgrade(PendingUpgrade::Http2(upgrade));
+        channel.set_upgrade(PendingUpgrade::Http2(upgrade));
         (receive, upgraded)
     });
-    let turn = RequestContext::begin(Rc::clone(carrier));
+
+    let request_context = RequestContext::begin(Rc::clone(channel));
     drop(pending);
     let response = {
-        let mut forwarding = pin!(forward::serve(turn, request));
+        let mut forwarding = pin!(forward::serve(request_context, request));
         poll_fn(|context| match forwarding.as_mut().poll(context) {
             Poll::Ready(response) => Poll::Ready(Some(response)),
             Poll::Pending => {
@@ -156,31 +165,35 @@ async fn serve(carrier: &Rc<RequestChannel>, shared: &SharedState, stream: Accep
         })
         .await
     };
+
     let Some(response) = response else { return };
     let (mut head, body) = response.into_parts();
     if websocket.is_some() && head.status.is_success() {
         // The replica has refused, and any 2xx would tell the client that its WebSocket is open.
         head.status = StatusCode::BAD_GATEWAY;
     }
+
     let websocket = websocket.filter(|_| head.status == StatusCode::SWITCHING_PROTOCOLS);
     if websocket.is_some() {
         head.status = StatusCode::OK;
         head.headers.remove(header::SEC_WEBSOCKET_ACCEPT);
         head.headers.remove(header::CONTENT_LENGTH);
     }
+
     let has_body = !body.is_end_stream();
     complete_headers(&mut head.headers, body.size_hint().exact().filter(|_| has_body));
     let is_complete = !has_body && websocket.is_none();
     match (respond.send_response(Response::from_parts(head, ()), is_complete), websocket) {
         // The relay has already ended if the receiver is gone.
         (Ok(send), Some((receive, upgraded))) => drop(upgraded.send(Box::new(H2Stream::new(receive, send)))),
-        (Ok(send), None) if has_body => send_body(body, send, &carrier.pulse, &shared.outflow).await,
+        (Ok(send), None) if has_body => send_body(body, send, &channel.activity, &shared.output).await,
         (Ok(_), None) => {}
         (Err(error), _) => {
             tracing::debug!(%error, "failed to send a response head");
             respond.send_reset(Reason::INTERNAL_ERROR);
         }
     }
+
     if is_upload {
         shared.lingering.hold(respond);
     }
@@ -193,13 +206,14 @@ fn expects_continue(headers: &HeaderMap) -> bool {
 
 /// Joins the `Cookie` fields that clients split for better compression (RFC 9113, section 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
-    let mut crumbs = headers.get_all(header::COOKIE).iter();
-    if crumbs.next().is_none() || crumbs.next().is_none() {
+    let mut cookies = headers.get_all(header::COOKIE).iter();
+    if cookies.next().is_none() || cookies.next().is_none() {
         return;
     }
-    let crumbs: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
-    let whole = HeaderValue::from_bytes(&crumbs.join(&b"; "[..])).expect("values with a semicolon between are one");
-    headers.insert(header::COOKIE, whole);
+    let cookies: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    let joined = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
+        .expect("valid header values joined by a semicolon are valid");
+    headers.insert(header::COOKIE, joined);
 }
 
 /// Whether the request has no body and an HTTP/1.1 server would expect an explicit length.
@@ -231,9 +245,11 @@ fn complete_headers(headers: &mut HeaderMap, length: Option<u64>) {
             headers.remove(name);
         }
     }
+
     headers.entry(header::DATE).or_insert_with(|| {
         HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())).expect("a date is visible ASCII")
     });
+
     if let Some(length) = length {
         headers.entry(header::CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(length));
     }
@@ -243,24 +259,27 @@ fn complete_headers(headers: &mut HeaderMap, length: Option<u64>) {
 async fn send_body(
     mut body: CountedBody,
     mut send: SendStream<Bytes>,
-    pulse: &ActivityTracker,
-    outflow: &OutputProgress,
+    activity: &ActivityTracker,
+    output: &OutputProgress,
 ) {
     loop {
         let next = poll_fn(|context| {
             if send.poll_reset(context).is_ready() {
                 return Poll::Ready(Err(Reason::CANCEL));
             }
+
             // A client may advertise open windows without reading its socket (CVE-2019-9517).
-            if outflow.is_blocked.get() {
-                pulse.block();
-                outflow.mark(context.waker().clone());
+            if output.is_blocked.get() {
+                activity.block();
+                output.mark(context.waker().clone());
                 return Poll::Pending;
             }
+
             let polled = Pin::new(&mut body).poll_frame(context);
-            pulse.given(matches!(polled, Poll::Ready(Some(Ok(_)))));
+            activity.record_output(matches!(polled, Poll::Ready(Some(Ok(_)))));
             polled.map(|frame| frame.transpose().map_err(|_| Reason::INTERNAL_ERROR))
         });
+
         let (data, is_last) = match next.await {
             Ok(Some(frame)) => match frame.into_data() {
                 Ok(data) => (data, body.is_end_stream()),
@@ -276,9 +295,11 @@ async fn send_body(
             // This does nothing if the client has already reset the stream.
             Err(reason) => return send.send_reset(reason),
         };
+
         if !data.is_empty() && poll_fn(|context| poll_capacity(&mut send, context)).await.is_err() {
             return;
         }
+
         if send.send_data(data, is_last).is_err() || is_last {
             return;
         }
