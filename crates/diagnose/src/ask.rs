@@ -16,11 +16,11 @@ use orca_model::diagnosis::answer::{Answer, Cause, Confidence};
 use orca_model::diagnosis::health::CheckOutcome;
 use orca_model::id::ServiceName;
 
-pub use self::facts::{Facts, Known, Line};
+pub use self::facts::{Facts, Line, ServiceFacts};
 pub use self::question::{QUESTION_LENGTH_MAX, Question};
 use self::suspect::{Suspect, suspects};
 
-/// More causes than this are no help.
+/// The maximum number of causes reported. A longer list does not help the user.
 const CAUSES_MAX: usize = 5;
 /// The maximum number of evidence items per cause. The most relevant are kept.
 const EVIDENCE_OF_CAUSE_MAX: usize = 6;
@@ -32,6 +32,7 @@ pub fn ask(facts: &Facts, text: &str) -> Answer {
     let question = Question::read(text, facts);
     let targets = question.targets(facts);
     let suspects = suspects(facts, &question, &targets);
+
     let mut answer = Answer {
         at: facts.now,
         summary: summary(facts, &question, &suspects),
@@ -39,6 +40,7 @@ pub fn ask(facts: &Facts, text: &str) -> Answer {
         causes: Vec::new(),
         evidence: Vec::new(),
     };
+
     for suspect in suspects.into_iter().take(CAUSES_MAX) {
         let evidence = suspect.evidence.into_iter().take(EVIDENCE_OF_CAUSE_MAX);
         let numbers = evidence.map(|evidence| answer.number(evidence)).collect();
@@ -50,6 +52,7 @@ pub fn ask(facts: &Facts, text: &str) -> Answer {
         let Suspect { text, fix, service, .. } = suspect;
         answer.causes.push(Cause { text, confidence, service, fix, evidence: numbers });
     }
+
     answer
 }
 
@@ -57,39 +60,45 @@ pub fn ask(facts: &Facts, text: &str) -> Answer {
 pub fn logs_wanted(facts: &Facts, text: &str) -> Vec<ServiceName> {
     let question = Question::read(text, facts);
     let targets = question.targets(facts);
-    let needs = targets.iter().filter_map(|name| Some(&facts.services.get(name)?.needs)).flatten();
-    let unwell = needs.filter(|name| facts.is_unwell(name));
+
+    let dependencies = targets.iter().filter_map(|name| Some(&facts.services.get(name)?.dependencies)).flatten();
+    let unhealthy = dependencies.filter(|name| facts.is_unhealthy(name));
     let mut seen = BTreeSet::new();
-    let all = targets.iter().chain(unwell).filter(|name| seen.insert(*name));
-    all.take(LOGS_MAX).cloned().collect()
+    let services = targets.iter().chain(unhealthy).filter(|name| seen.insert(*name));
+    services.take(LOGS_MAX).cloned().collect()
 }
 
-fn summary(facts: &Facts, question: &Question, found: &[Suspect]) -> String {
-    if let Some(first) = found.first() {
+fn summary(facts: &Facts, question: &Question, suspects: &[Suspect]) -> String {
+    if let Some(first) = suspects.first() {
         return first.text.clone();
     }
     if facts.services.is_empty() {
         return "nothing is deployed yet".to_owned();
     }
+
     let outcomes = [("checked", CheckOutcome::Passed), ("unknown", CheckOutcome::Unknown)].into_iter();
     let outcomes = outcomes.map(|(label, outcome)| (label, facts.health.checks_with(outcome)));
     let checks: String = outcomes
         .filter(|(_, names)| !names.is_empty())
         .map(|(label, names)| ["; ", label, ": ", &names].concat())
         .collect();
+
     if question.names_something() {
         let nodes = facts.nodes.iter().filter(|node| question.nodes.contains(&node.id)).map(|node| node.name.clone());
         let services = question.services.iter().map(ToString::to_string);
-        return format!("nothing is wrong with {} as far as Orca can measure{checks}", listed(nodes.chain(services)));
+        return format!(
+            "nothing is wrong with {} as far as Orca can measure{checks}",
+            summarize_names(nodes.chain(services))
+        );
     }
     format!("nothing is wrong as far as Orca can measure{checks}")
 }
 
-/// `a, b and 3 more`.
-fn listed(names: impl Iterator<Item = String>) -> String {
-    const MOST: usize = 3;
+/// Formats a list of names, abbreviating a long one: `a, b, c and 3 more`.
+fn summarize_names(names: impl Iterator<Item = String>) -> String {
+    const NAMES_MAX: usize = 3;
     let names: Vec<String> = names.collect();
-    match names.split_at(names.len().min(MOST)) {
+    match names.split_at(names.len().min(NAMES_MAX)) {
         ([], _) => "the cluster".to_owned(),
         ([only], []) => only.clone(),
         ([first @ .., last], []) => format!("{} and {last}", first.join(", ")),

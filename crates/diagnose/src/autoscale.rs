@@ -9,14 +9,14 @@ use orca_model::state::Deployed;
 /// `None` if the service has a fixed count.
 pub fn status(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<AutoscaleStatus> {
     let settings = deployed.spec().autoscale.as_deref()?;
-    let wanted = deployed.wanted();
-    let evaluation = view.inventory.evaluation(name).filter(|_| wanted > 0);
+    let desired = deployed.wanted();
+    let evaluation = view.inventory.evaluation(name).filter(|_| desired > 0);
     Some(AutoscaleStatus {
         min: settings.min,
         max: settings.max,
         reason: match evaluation {
-            Some(evaluation) => reason(settings, wanted, evaluation),
-            None if wanted == 0 => "it is stopped".to_owned(),
+            Some(evaluation) => reason(settings, desired, evaluation),
+            None if desired == 0 => "it is stopped".to_owned(),
             None => "its load has not been measured yet".to_owned(),
         },
         evaluation,
@@ -24,24 +24,24 @@ pub fn status(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option
     })
 }
 
-/// The load, the replicas that it needs, and why the service has `wanted` instead.
-pub fn reason(settings: &Autoscale, wanted: u32, evaluation: Evaluation) -> String {
+/// The load, the replicas that it needs, and why the service has `desired` instead.
+pub fn reason(settings: &Autoscale, desired: u32, evaluation: Evaluation) -> String {
     let Evaluation { load, needed, constraint } = evaluation;
-    let but = match constraint {
+    let limitation = match constraint {
         None => String::new(),
         Some(ScalingConstraint::Min) => format!(", and `min` is {}", settings.min),
         Some(ScalingConstraint::Max) => format!(", and `max` is {}", settings.max),
-        Some(ScalingConstraint::Capacity) => format!(", and the nodes have capacity for {wanted}"),
+        Some(ScalingConstraint::Capacity) => format!(", and the nodes have capacity for {desired}"),
         Some(ScalingConstraint::Rollout) => "; none is removed during a rollout".to_owned(),
         Some(ScalingConstraint::Stabilization) => {
-            let (verb, after) = match needed > wanted {
+            let (verb, after) = match needed > desired {
                 true => ("added", settings.scale_up_after),
                 false => ("removed", settings.scale_down_after),
             };
             format!("; replicas are {verb} when that has lasted for {} s", after.as_secs())
         }
     };
-    format!("{load} needs {}{but}", count(needed, "replica"))
+    format!("{load} needs {}{limitation}", count(needed, "replica"))
 }
 
 #[cfg(test)]
@@ -61,9 +61,9 @@ mod tests {
             scale_up_after: Autoscale::SCALE_UP_AFTER,
             scale_down_after: Autoscale::SCALE_DOWN_AFTER,
         };
-        let line = |(wanted, value, needed, constraint): (u32, u64, u32, Option<ScalingConstraint>)| {
+        let line = |(desired, value, needed, constraint): (u32, u64, u32, Option<ScalingConstraint>)| {
             let load = ReplicaLoad { metric: ScalingMetric::Requests, value, target: 100 };
-            reason(&settings, wanted, Evaluation { load, needed, constraint }) + "\n"
+            reason(&settings, desired, Evaluation { load, needed, constraint }) + "\n"
         };
         let cases = [
             (4, 90, 4, None),

@@ -15,50 +15,51 @@ use orca_model::state::{Node, NodeRole, State};
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 
-/// With less, pulling an image or writing the log may fail soon.
+/// With less free space, pulling an image or writing the log may fail soon.
 const DISK_MIN: Memory = Memory(2 << 30);
-/// The store holds a log of a thousand entries and one snapshot; much more than this is worth a look.
+/// The store holds a log of a thousand entries and one snapshot; a larger file indicates a bug.
 const STORE_MAX: Memory = Memory(1 << 30);
 
-/// `told` is the same amount as formatted by the caller.
-pub fn disk(subject: &str, free: Memory, told: &str) -> Finding {
+/// Checks the free disk space. `message` is the same amount as formatted by the caller.
+pub fn disk(subject: &str, free: Memory, message: &str) -> Finding {
     if free < DISK_MIN {
         let fix = "free some space: `docker system df` shows how much images and volumes use";
-        return Finding::bad(subject, format!("only {told}"), fix);
+        return Finding::bad(subject, format!("only {message}"), fix);
     }
-    Finding::good(subject, told)
+    Finding::good(subject, message)
 }
 
 /// With fewer free inodes, file creation will soon fail regardless of free space.
 const FILES_MIN: u64 = 10_000;
 
 /// Checks the free inodes. A file system that does not count them reports 0 of 0.
-pub fn files(subject: &str, free: u64, all: u64) -> Finding {
-    if all > 0 && free < FILES_MIN {
-        let message = format!("only {free} of {all} file entries (inodes) free; soon no new file can be created");
+pub fn files(subject: &str, free: u64, total: u64) -> Finding {
+    if total > 0 && free < FILES_MIN {
+        let message = format!("only {free} of {total} file entries (inodes) free; soon no new file can be created");
         return Finding::bad(
             subject,
             message,
             "remove directories with many small files; `df -i` shows which disks are affected",
         );
     }
-    let told = if all > 0 {
+
+    let message = if total > 0 {
         format!("{free} file entries (inodes) free")
     } else {
         "the number of files is not limited".to_owned()
     };
-    Finding::good(subject, told)
+    Finding::good(subject, message)
 }
 
-/// Checks the file's mode, or reports why it is unknown. `told` is the message if the check passes.
-pub fn unseal_key(path: &Path, mode: Result<u32, String>, told: &str) -> Finding {
+/// Checks the file's mode, or reports why it is unknown. `message` is reported if the check passes.
+pub fn unseal_key(path: &Path, mode: Result<u32, String>, message: &str) -> Finding {
     const SUBJECT: &str = "unseal key";
     let path = path.display();
     match mode {
         Ok(mode) if mode & 0o077 != 0 => {
             Finding::bad(SUBJECT, format!("other users can read {path}"), format!("chmod 600 {path}"))
         }
-        Ok(_) => Finding::good(SUBJECT, told),
+        Ok(_) => Finding::good(SUBJECT, message),
         Err(error) => Finding::bad(
             SUBJECT,
             format!("{path} cannot be read: {error}; the next start will need it"),
@@ -108,19 +109,21 @@ pub fn builders(nodes: &[(String, Option<String>)], is_needed: bool) -> Option<F
     if names.is_empty() {
         return (is_needed && !nodes.is_empty()).then(|| Finding::good(SUBJECT, "the nodes can build images"));
     }
-    let (message, fix) = (format!("{} cannot build images", names.join(", ")), fixes.join("; "));
+
+    let message = format!("{} cannot build images", names.join(", "));
+    let fix = fixes.join("; ");
     let is_fatal = is_needed && names.len() == nodes.len();
     Some(if is_fatal { Finding::bad(SUBJECT, message, fix) } else { Finding::note(SUBJECT, message, fix) })
 }
 
 /// Whether anything that is deployed is a container.
 pub(crate) fn wants_containers(state: &State) -> bool {
-    let mut there = state.services.values().filter(|deployed| deployed.removal.is_none());
-    there.any(|deployed| !deployed.spec().is_module())
+    let mut services = state.services.values().filter(|deployed| deployed.removal.is_none());
+    services.any(|deployed| !deployed.spec().is_module())
 }
 
 pub fn rotations(state: &State) -> Vec<Finding> {
-    let found = state.open_rotations().into_iter().map(|(scope, left)| {
+    let findings = state.open_rotations().into_iter().map(|(scope, remaining)| {
         let (scope, fix) = match scope {
             Scope::Project(project) => {
                 (format!("project {project}"), format!("orca secrets rotate --project {project}"))
@@ -129,16 +132,16 @@ pub fn rotations(state: &State) -> Vec<Finding> {
             Scope::Global | Scope::Cluster => ("every project".to_owned(), "orca secrets rotate".to_owned()),
         };
         let message = format!(
-            "the rotation of the secrets of {scope} is not finished: {left} are still encrypted with an older key"
+            "the rotation of the secrets of {scope} is not finished: {remaining} are still encrypted with an older key"
         );
         Finding::bad("secrets", message, fix)
     });
-    found.collect()
+    findings.collect()
 }
 
 /// Credentials of `cluster.toml` and of webhooks that are in the global scope, where any service can read them.
 pub fn global_credentials(state: &State) -> Vec<Finding> {
-    let found = state.secrets.keys().filter(|name| name.is_global()).filter_map(|name| {
+    let findings = state.secrets.keys().filter(|name| name.is_global()).filter_map(|name| {
         let users = state.settings_with(name);
         if users.is_empty() {
             return None;
@@ -153,43 +156,44 @@ pub fn global_credentials(state: &State) -> Vec<Finding> {
             false => Finding::note("secrets", message, format!("when all nodes are upgraded: {fix}")),
         })
     });
-    found.collect()
+    findings.collect()
 }
 
 pub fn nodes(state: &State, inventory: &Inventory, now: Timestamp) -> Vec<Finding> {
     let needs_engine = wants_containers(state);
-    let each = state.nodes.iter().flat_map(|(id, record)| node(*id, record, inventory, needs_engine, now));
-    servers(state, inventory, now).into_iter().chain(each).collect()
+    let node_findings = state.nodes.iter().flat_map(|(id, record)| node(*id, record, inventory, needs_engine, now));
+    servers(state, inventory, now).into_iter().chain(node_findings).collect()
 }
 
 /// Checks how many servers can fail before the cluster stops accepting changes. A single-node cluster accepts this
 /// risk.
 fn servers(state: &State, inventory: &Inventory, now: Timestamp) -> Option<Finding> {
     const SUBJECT: &str = "servers";
-    const MORE: &str = "add a server: `orca token create --join` prints the command for the new machine";
+    const ADD_SERVER: &str = "add a server: `orca token create --join` prints the command for the new machine";
     let is_server = |(_, node): &(&NodeId, &Node)| node.role == NodeRole::Server;
     let servers: Vec<(&NodeId, &Node)> = state.nodes.iter().filter(is_server).collect();
-    let is_gone = |(id, node): &&(&NodeId, &Node)| node.dead || inventory.is_silent(**id, now);
-    let gone: Vec<&str> = servers.iter().filter(is_gone).map(|(_, node)| node.name.as_str()).collect();
+    let is_unreachable = |(id, node): &&(&NodeId, &Node)| node.dead || inventory.is_silent(**id, now);
+    let unreachable: Vec<&str> = servers.iter().filter(is_unreachable).map(|(_, node)| node.name.as_str()).collect();
     let voters = voters_wanted(servers.len());
     let spare = voters.div_ceil(2).saturating_sub(1);
+
     match servers.len() {
         1 if state.nodes.len() == 1 => None,
         1 => {
             let message = "there is only one: while it is down, services keep running, but nothing can be changed";
-            Some(Finding::note(SUBJECT, message, MORE))
+            Some(Finding::note(SUBJECT, message, ADD_SERVER))
         }
         2 => {
             let message =
                 "there are two: while either of them is down, services keep running, but nothing can be changed";
-            Some(Finding::note(SUBJECT, message, MORE))
+            Some(Finding::note(SUBJECT, message, ADD_SERVER))
         }
-        count if gone.is_empty() => {
+        count if unreachable.is_empty() => {
             let message = format!("{count}, of which {spare} may be down at a time without stopping changes");
             Some(Finding::good(SUBJECT, message))
         }
         count => {
-            let message = format!("{} of {count} are unreachable: {}", gone.len(), gone.join(", "));
+            let message = format!("{} of {count} are unreachable: {}", unreachable.len(), unreachable.join(", "));
             let fix =
                 "bring them back, or replace each that is lost permanently: `orca node rm NODE`, and join another";
             Some(Finding::bad(SUBJECT, message, fix))
@@ -206,52 +210,57 @@ pub(crate) fn node(
     now: Timestamp,
 ) -> Vec<Finding> {
     let subject = format!("node {}", record.name);
-    let Some(seen) = inventory.observed(id).filter(|_| !inventory.is_silent(id, now)) else {
+    let Some(observed) = inventory.observed(id).filter(|_| !inventory.is_silent(id, now)) else {
         return vec![Finding::unknown(subject, "not checked, because it does not report")];
     };
-    let free = seen.facts.disk_available;
-    let checkpoint = seen.facts.fault.iter().map(|fault| {
+
+    let free = observed.facts.disk_available;
+    let checkpoint = observed.facts.fault.iter().map(|error| {
         let message = format!(
             "it cannot save its instructions to disk; running services are not affected, but nothing new starts: \
-             {fault}"
+             {error}"
         );
         Finding::bad(format!("{subject} ledger"), message, "free space there, or correct the permissions there")
     });
-    let unwritten = seen.facts.unwritten.iter().map(|what| {
-        let message = format!("it cannot write {what}; replicas serve without it");
+    let unwritten = observed.facts.unwritten.iter().map(|file| {
+        let message = format!("it cannot write {file}; replicas serve without it");
         Finding::bad(format!("{subject} files"), message, "free space there, or correct the permissions there")
     });
+
     let findings = vec![
-        Finding::good(&subject, format!("it reports, running orca {}", seen.facts.version)),
+        Finding::good(&subject, format!("it reports, running orca {}", observed.facts.version)),
         match record.witness {
             true => Finding::good(format!("{subject} docker"), "not needed on a witness"),
-            false => engine(&format!("{subject} docker"), &seen.facts.containers, needs_engine),
+            false => engine(&format!("{subject} docker"), &observed.facts.containers, needs_engine),
         },
         disk(&format!("{subject} disk"), free, &format!("{free} free")),
     ];
-    let names = seen.facts.names.iter().map(|why| {
+
+    let names = observed.facts.names.iter().map(|reason| {
         let message = format!(
-            "its containers find services by name only on the same node, at addresses that change in a deploy: {why}"
+            "its containers find services by name only on the same node, at addresses that change in a deploy: {reason}"
         );
         Finding::note(format!("{subject} names"), message, "then recreate its containers: `orca restart PROJECT/`")
     });
-    let ports = seen.facts.exposes.iter().map(|how| Finding::good(format!("{subject} exposed ports"), how));
-    let connects = seen.facts.connects.iter().map(|how| Finding::good(format!("{subject} connections"), how));
-    let forwarded = seen.facts.forwarded.iter().map(|collector| forwarded(format!("{subject} log lines"), collector));
+    let ports = observed.facts.exposes.iter().map(|status| Finding::good(format!("{subject} exposed ports"), status));
+    let connects = observed.facts.connects.iter().map(|status| Finding::good(format!("{subject} connections"), status));
+    let exports =
+        observed.facts.forwarded.iter().map(|collector| log_export(format!("{subject} log lines"), collector));
+
     let findings = findings.into_iter().chain(checkpoint).chain(unwritten).chain(names).chain(connects).chain(ports);
-    findings.chain(forwarded).collect()
+    findings.chain(exports).collect()
 }
 
 /// The status of a node's export to a log collector.
-fn forwarded(subject: String, collector: &ExportStatus) -> Finding {
-    let ExportStatus { to, acknowledged, lost, held, fault } = collector;
+fn log_export(subject: String, collector: &ExportStatus) -> Finding {
+    let ExportStatus { to, acknowledged, lost, held: buffered, fault: error } = collector;
     let lost = match lost {
         0 => String::new(),
         lost => format!("; {lost} were lost since Orca was started there"),
     };
-    match fault {
-        Some(fault) => {
-            let message = format!("they cannot be sent to {to}: {fault}; {held} wait{lost}");
+    match error {
+        Some(error) => {
+            let message = format!("they cannot be sent to {to}: {error}; {buffered} wait{lost}");
             Finding::bad(subject, message, "correct `[observability]` in cluster.toml, or start the collector")
         }
         None => Finding::good(subject, format!("{to} has {acknowledged} of them{lost}")),
@@ -270,10 +279,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_asks_finds_the_same() {
-        let told = "x are free";
-        assert!(disk("disk", DISK_MIN, told).ok);
-        assert_eq!(disk("disk", Memory(DISK_MIN.0 - 1), told).message, "only x are free");
+    fn shared_checks_apply_their_thresholds() {
+        let message = "x are free";
+        assert!(disk("disk", DISK_MIN, message).ok);
+        assert_eq!(disk("disk", Memory(DISK_MIN.0 - 1), message).message, "only x are free");
 
         let key = |mode| unseal_key(Path::new("/k"), mode, "it is well");
         assert_eq!(key(Ok(0o100_600)), Finding::good("unseal key", "it is well"));
@@ -287,36 +296,42 @@ mod tests {
     }
 
     #[test]
-    fn how_many_servers_may_be_lost_is_told() {
-        let (mut state, mut inventory, now) = (State::default(), Inventory::new(Timestamp(1)), Timestamp(10_000));
-        let mut told = Vec::new();
+    fn the_number_of_tolerated_server_failures_is_reported() {
+        let mut state = State::default();
+        let mut inventory = Inventory::new(Timestamp(1));
+        let now = Timestamp(10_000);
+        let mut messages = Vec::new();
         for id in 1..=5 {
             let sealing_key = SealingPublicKey(Opaque(vec![]));
             let command = Command::Admit(NewNode::server(format!("n{id}"), "", sealing_key));
             state.apply(id, Entry { at: now, actor: Actor::Orca, source: None, command });
             inventory.note_contact(NodeId(id), now);
-            told.extend(servers(&state, &inventory, now).map(|finding| finding.message));
+            messages.extend(servers(&state, &inventory, now).map(|finding| finding.message));
         }
+
         let after = now + Duration::from_secs(3);
         inventory.note_contact(NodeId(1), after);
-        told.extend(servers(&state, &inventory, after).map(|finding| finding.message));
+        messages.extend(servers(&state, &inventory, after).map(|finding| finding.message));
+
         expect_test::expect![[r#"
             there are two: while either of them is down, services keep running, but nothing can be changed
             3, of which 1 may be down at a time without stopping changes
             4, of which 1 may be down at a time without stopping changes
             5, of which 2 may be down at a time without stopping changes
             4 of 5 are unreachable: n2, n3, n4, n5"#]]
-        .assert_eq(&told.join("\n"));
+        .assert_eq(&messages.join("\n"));
     }
 
     #[test]
     fn a_node_that_cannot_build_is_a_failure_only_if_a_needed_build_has_no_node() {
-        let (able, unable) = (("n1".to_owned(), None), ("n2".to_owned(), Some("install buildx".to_owned())));
+        let able = ("n1".to_owned(), None);
+        let unable = ("n2".to_owned(), Some("install buildx".to_owned()));
         let check = |nodes: &[&(String, Option<String>)], is_needed| {
             let nodes: Vec<_> = nodes.iter().map(|node| (*node).clone()).collect();
             builders(&nodes, is_needed).map(|finding| (finding.ok, finding.fix))
         };
         let fix = Some("n2: install buildx".to_owned());
+
         assert_eq!((check(&[&able], false), check(&[&able], true)), (None, Some((true, None))));
         assert_eq!(check(&[&able, &unable], true), Some((true, fix.clone())));
         assert_eq!(check(&[&unable], false), Some((true, fix.clone())));
@@ -324,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_that_was_broken_off_is_told_with_how_to_end_it() {
+    fn an_interrupted_rotation_is_reported_with_the_command_that_finishes_it() {
         let mut state = State::default();
         let id = DataKeyId { scope: Scope::Project("shop".parse().unwrap()), version: 1 };
         let key = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
@@ -333,8 +348,9 @@ mod tests {
             state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
             rotations(&state).into_iter().find_map(|finding| finding.fix)
         };
-        let begun = apply(1, Command::NewDataKey { key, rotates: true });
-        assert_eq!(begun.as_deref(), Some("orca secrets rotate --project shop"));
+
+        let fix = apply(1, Command::NewDataKey { key, rotates: true });
+        assert_eq!(fix.as_deref(), Some("orca secrets rotate --project shop"));
         assert_eq!(apply(2, Command::FinishRotation { key: id }), None);
     }
 }

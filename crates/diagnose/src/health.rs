@@ -33,10 +33,12 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Health {
     let mut health = Health::default();
     // Causes come first: later checks omit the effects that an earlier finding explains.
     record(&mut health, Some(hosts::leader_disk(inputs)));
+
     let mut add = |check: &dyn Fn(&[HealthFinding]) -> Option<Check>| {
         let check = check(&health.findings).map(|check| check.within(inputs));
         record(&mut health, check);
     };
+
     add(&|_| Some(nodes::check(inputs)));
     add(&|_| links::check(inputs));
     add(&|_| Some(dns::check(inputs)));
@@ -46,6 +48,7 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Health {
         add(&|_| Some(clocks::check(inputs)));
         add(&|_| notifications::check(inputs));
     }
+
     add(&|causes| Some(services::check(inputs, causes)));
     add(&|_| Some(resources::check(inputs)));
     add(&|_| Some(denied::check(inputs)));
@@ -55,6 +58,7 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Health {
     add(&|_| Some(certificates::check(inputs)));
     add(&|_| backups::check(inputs));
     add(&|_| pushes::check(inputs));
+
     health.findings.sort_by_key(|finding| finding.severity);
     health
 }

@@ -10,10 +10,11 @@ use orca_model::diagnosis::Code;
 
 pub use self::advice::{Advice, Reachable, advice};
 use self::rules::Rule;
-pub use self::text::{ERROR, clean, is_advisory, is_noise, quoted, telling};
+pub use self::text::{ERROR, clean, error_score, is_advisory, is_noise, quoted};
 
+/// An error that a log line reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reading {
+pub enum LineError {
     /// The peer refuses connections, or there is no route to it.
     Unreachable(Peer),
     /// The peer accepted the connection and then closed it.
@@ -56,13 +57,13 @@ pub enum Reading {
     Rule(&'static Rule),
 }
 
-impl Reading {
+impl LineError {
     /// Whether another line of the same failure is likely to be more specific.
     pub fn is_vague(&self) -> bool {
-        if let Reading::Unreachable(peer) | Reading::NoSuchHost(peer) = self {
+        if let LineError::Unreachable(peer) | LineError::NoSuchHost(peer) = self {
             return peer.host.is_none();
         }
-        matches!(self, Reading::Dropped(_)) || matches!(self, Reading::Rule(rule) if rules::GENERAL.contains(rule))
+        matches!(self, LineError::Dropped(_)) || matches!(self, LineError::Rule(rule) if rules::GENERAL.contains(rule))
     }
 }
 
@@ -74,7 +75,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    pub fn is_itself(&self) -> bool {
+    pub fn is_own_container(&self) -> bool {
         matches!(self.host.as_deref(), Some("localhost" | "127.0.0.1" | "::1" | "0.0.0.0"))
     }
 }
@@ -94,22 +95,23 @@ const NOT_RESOLVED: [&str; 11] = [
     "getaddrinfo failed",
 ];
 
-pub fn read(line: &str) -> Option<Reading> {
+pub fn read(line: &str) -> Option<LineError> {
     let line = clean(line);
     if is_noise(&line) {
         return None;
     }
-    let low = line.to_lowercase();
+
+    let lowercase = line.to_lowercase();
     startup::read(&line)
-        .or_else(|| rules::find(rules::SPECIFIC, &low).map(Reading::Rule))
-        .or_else(|| parse(&line, &low))
-        .or_else(|| rules::find(rules::GENERAL, &low).map(Reading::Rule))
+        .or_else(|| rules::find(rules::SPECIFIC, &lowercase).map(LineError::Rule))
+        .or_else(|| parse(&line, &lowercase))
+        .or_else(|| rules::find(rules::GENERAL, &lowercase).map(LineError::Rule))
 }
 
-/// Errors whose details or meaning depend on more than the wording. `low` is the line in lower case.
-fn parse(line: &str, low: &str) -> Option<Reading> {
-    let has = |words: &[&str]| words.iter().any(|words| low.contains(words));
-    if has(&[
+/// Errors whose details or meaning depend on more than the wording. `lowercase` is the line in lower case.
+fn parse(line: &str, lowercase: &str) -> Option<LineError> {
+    let mentions = |words: &[&str]| words.iter().any(|words| lowercase.contains(words));
+    if mentions(&[
         "password authentication failed",
         "access denied for user",
         "wrongpass",
@@ -121,18 +123,21 @@ fn parse(line: &str, low: &str) -> Option<Reading> {
         "requires authentication",
         "bad auth",
         "invalid password",
-    ]) || low.contains("role \"") && low.contains("\" does not exist")
+    ]) || lowercase.contains("role \"") && lowercase.contains("\" does not exist")
     {
-        return Some(Reading::LoginRefused);
+        return Some(LineError::LoginRefused);
     }
-    if let Some(name) = database(line) {
-        return Some(Reading::NoDatabase(name));
+
+    if let Some(name) = missing_database(line) {
+        return Some(LineError::NoDatabase(name));
     }
-    if has(&["not compatible with this version", "database files are incompatible", "incompatible data version"]) {
-        let mut versions = after(line, "version ");
-        return versions.next().map(|of| Reading::OtherVersion { of, now: versions.next() });
+
+    if mentions(&["not compatible with this version", "database files are incompatible", "incompatible data version"]) {
+        let mut versions = version_numbers(line, "version ");
+        return versions.next().map(|of| LineError::OtherVersion { of, now: versions.next() });
     }
-    if has(&[
+
+    if mentions(&[
         "too many clients",
         "too many connections",
         "remaining connection slots",
@@ -141,13 +146,14 @@ fn parse(line: &str, low: &str) -> Option<Reading> {
         "max_user_connections",
         "queuepool limit",
     ]) {
-        return Some(Reading::TooManyClients);
+        return Some(LineError::TooManyClients);
     }
-    // Not `ModuleNotFoundError`.
+
+    // These codes are case-sensitive, so that `ModuleNotFoundError` does not match.
     if line.contains("ENOTFOUND")
         || line.contains("EAI_AGAIN")
-        || has(&NOT_RESOLVED)
-        || has(&[
+        || mentions(&NOT_RESOLVED)
+        || mentions(&[
             "name resolution",
             "could not translate host name",
             "could not resolve host",
@@ -161,9 +167,10 @@ fn parse(line: &str, low: &str) -> Option<Reading> {
             "unknownhostexception",
         ])
     {
-        return Some(Reading::NoSuchHost(peer(&without(line, &NOT_RESOLVED))));
+        return Some(LineError::NoSuchHost(parse_peer(&remove_phrases(line, &NOT_RESOLVED))));
     }
-    if has(&[
+
+    if mentions(&[
         "econnrefused",
         "connection refused",
         "ehostunreach",
@@ -176,12 +183,13 @@ fn parse(line: &str, low: &str) -> Option<Reading> {
         "failed to connect to",
         "communications link failure",
         "connect: network is unreachable",
-    ]) || low.contains("connection to ") && low.contains(" refused")
-        || low.contains("dial tcp") && low.contains("i/o timeout")
+    ]) || lowercase.contains("connection to ") && lowercase.contains(" refused")
+        || lowercase.contains("dial tcp") && lowercase.contains("i/o timeout")
     {
-        return Some(Reading::Unreachable(peer(line)));
+        return Some(LineError::Unreachable(parse_peer(line)));
     }
-    if has(&[
+
+    if mentions(&[
         "connection reset",
         "connectionreset",
         "econnreset",
@@ -190,21 +198,24 @@ fn parse(line: &str, low: &str) -> Option<Reading> {
         "lost connection to",
         "server has gone away",
     ]) {
-        return Some(Reading::Dropped(peer(line)));
+        return Some(LineError::Dropped(parse_peer(line)));
     }
-    if has(&[
+
+    if mentions(&[
         "heap out of memory",
         "java.lang.outofmemoryerror",
         "reached heap limit",
         "memoryerror",
         "outofmemoryexception",
     ]) {
-        return Some(Reading::Heap);
+        return Some(LineError::Heap);
     }
-    if has(&["too many open files", "emfile"]) {
-        return Some(Reading::TooManyFiles);
+
+    if mentions(&["too many open files", "emfile"]) {
+        return Some(LineError::TooManyFiles);
     }
-    if has(&[
+
+    if mentions(&[
         "too many requests",
         "rate limit exceeded",
         "ratelimiterror",
@@ -212,9 +223,10 @@ fn parse(line: &str, low: &str) -> Option<Reading> {
         "status code 429",
         "quota exceeded",
     ]) {
-        return Some(Reading::Throttled);
+        return Some(LineError::Throttled);
     }
-    if has(&[
+
+    if mentions(&[
         "certificate has expired",
         "certificate verify failed",
         "x509: certificate",
@@ -227,17 +239,21 @@ fn parse(line: &str, low: &str) -> Option<Reading> {
         "remote certificate is invalid",
         "certificate chain was issued by an authority",
     ]) {
-        return Some(Reading::PeerCertificate);
+        return Some(LineError::PeerCertificate);
     }
-    if low.contains("not found")
-        && let Some(version) = line.split(|c: char| !is_variable_part(c) && c != '.').find(|word| is_library(word))
+
+    if lowercase.contains("not found")
+        && let Some(version) =
+            line.split(|c: char| !is_variable_part(c) && c != '.').find(|word| is_library_version(word))
     {
-        return Some(Reading::OldLibrary(version.to_owned()));
+        return Some(LineError::OldLibrary(version.to_owned()));
     }
-    if let Some(package) = package(line) {
-        return Some(Reading::NoPackage(package));
+
+    if let Some(package) = missing_package(line) {
+        return Some(LineError::NoPackage(package));
     }
-    if has(&[
+
+    if mentions(&[
         "does not exist",
         "already exists",
         "no such table",
@@ -247,24 +263,25 @@ fn parse(line: &str, low: &str) -> Option<Reading> {
         "pendingmigration",
         "migrations are pending",
         "doesn't exist",
-    ]) && has(&["relation", "table", "column", "migration"])
+    ]) && mentions(&["relation", "table", "column", "migration"])
     {
-        return Some(Reading::Schema);
+        return Some(LineError::Schema);
     }
-    variable(line).map(Reading::Unset)
+
+    missing_variable(line).map(LineError::Unset)
 }
 
-/// The word after each occurrence of `word`.
-fn after<'a>(line: &'a str, word: &'a str) -> impl Iterator<Item = String> + 'a {
-    let found = line.match_indices(word).map(move |(at, _)| &line[at + word.len()..]);
-    let version =
-        found.map(|rest| rest.split([' ', ',', ';']).next().unwrap_or_default().trim_end_matches('.').to_owned());
-    version.filter(|version| version.starts_with(|c: char| c.is_ascii_digit()))
+/// The version number after each occurrence of `marker`.
+fn version_numbers<'a>(line: &'a str, marker: &'a str) -> impl Iterator<Item = String> + 'a {
+    let remainders = line.match_indices(marker).map(move |(index, _)| &line[index + marker.len()..]);
+    let words =
+        remainders.map(|rest| rest.split([' ', ',', ';']).next().unwrap_or_default().trim_end_matches('.').to_owned());
+    words.filter(|word| word.starts_with(|c: char| c.is_ascii_digit()))
 }
 
 /// `Cannot find module 'x'`, `No module named x`, `cannot load such file -- x`.
-fn package(line: &str) -> Option<String> {
-    const BEFORE: [&str; 7] = [
+fn missing_package(line: &str) -> Option<String> {
+    const PREFIXES: [&str; 7] = [
         "ClassNotFoundException: ",
         "NoClassDefFoundError: ",
         "Cannot find module ",
@@ -273,24 +290,24 @@ fn package(line: &str) -> Option<String> {
         "cannot load such file -- ",
         "Could not find or load main class ",
     ];
-    let rest = BEFORE.iter().find_map(|before| Some(line.split_once(before)?.1))?;
+    let rest = PREFIXES.iter().find_map(|prefix| Some(line.split_once(prefix)?.1))?;
     let name = rest.trim_start_matches(['\'', '"', '`']).split(['\'', '"', '`', ' ', ';']).next()?;
     (!name.is_empty()).then(|| name.to_owned())
 }
 
 /// `database "shop" does not exist`, `Unknown database 'shop'`.
-fn database(line: &str) -> Option<String> {
+fn missing_database(line: &str) -> Option<String> {
     const QUOTES: [char; 2] = ['"', '\''];
-    let known = line.split_once("database \"").filter(|(_, rest)| rest.contains("\" does not exist"));
-    let (_, rest) = known.or_else(|| {
-        ["Unknown database '", "Cannot open database \""].iter().find_map(|before| line.split_once(before))
+    let postgres = line.split_once("database \"").filter(|(_, rest)| rest.contains("\" does not exist"));
+    let (_, rest) = postgres.or_else(|| {
+        ["Unknown database '", "Cannot open database \""].iter().find_map(|prefix| line.split_once(prefix))
     })?;
     rest.split(QUOTES).next().filter(|name| !name.is_empty()).map(str::to_owned)
 }
 
 /// The variable that a line reports as missing: an uppercase name next to words that indicate absence.
-fn variable(line: &str) -> Option<String> {
-    // One of several that MySQL's image lists in lines of their own.
+fn missing_variable(line: &str) -> Option<String> {
+    // MySQL's image lists the variables that it accepts on separate lines. This is one of them.
     const LISTED: &str = "MYSQL_ROOT_PASSWORD";
     const ABSENT: [&str; 22] = [
         "unbound variable",
@@ -316,29 +333,35 @@ fn variable(line: &str) -> Option<String> {
         "unset",
         "environment variable",
     ];
+
     if line.trim().strip_prefix("- ") == Some(LISTED) {
         return Some(LISTED.to_owned());
     }
-    let low = line.to_lowercase();
+
+    let lowercase = line.to_lowercase();
     // "no NAME" is too common to count outside an error message.
-    let is_absent = ABSENT.iter().any(|words| low.contains(words)) || low.contains(" no ") && telling(line) >= ERROR;
-    (is_absent && !low.contains("no such file")).then_some(())?;
-    let is_key = |word: &str| {
-        ["KeyError: '", "not found: \"", "variable "].iter().any(|at| line.contains(&format!("{at}{word}")))
-    };
-    let is_variable = |word: &&str| {
-        (word.contains('_') || is_key(word))
-            && word.len() >= 4
-            && word.starts_with(|c: char| c.is_ascii_uppercase())
-            && !word.contains(|c: char| c.is_ascii_lowercase())
-            // Error codes of the C library and of runtimes.
-            && !word.starts_with("ERR_")
-            && !word.starts_with("ER_")
-            && !word.ends_with("_NOT_FOUND")
-            && !word.ends_with("_ERROR")
-            && !is_library(word)
-    };
-    line.split(|c| !is_variable_part(c)).find(is_variable).map(str::to_owned)
+    let is_absent = ABSENT.iter().any(|words| lowercase.contains(words))
+        || lowercase.contains(" no ") && error_score(line) >= ERROR;
+    if !is_absent || lowercase.contains("no such file") {
+        return None;
+    }
+
+    line.split(|c| !is_variable_part(c)).find(|word| is_variable_name(word, line)).map(str::to_owned)
+}
+
+/// Whether `word` of `line` has the form of an environment variable's name.
+fn is_variable_name(word: &str, line: &str) -> bool {
+    const KEY_PREFIXES: [&str; 3] = ["KeyError: '", "not found: \"", "variable "];
+    (word.contains('_') || KEY_PREFIXES.iter().any(|prefix| line.contains(&format!("{prefix}{word}"))))
+&& word.len() >= 4
+&& word.starts_with(|c: char| c.is_ascii_uppercase())
+&& !word.contains(|c: char| c.is_ascii_lowercase())
+// These are error codes of the C library and of runtimes.
+&& !word.starts_with("ERR_")
+&& !word.starts_with("ER_")
+&& !word.ends_with("_NOT_FOUND")
+&& !word.ends_with("_ERROR")
+&& !is_library_version(word)
 }
 
 fn is_variable_part(c: char) -> bool {
@@ -346,83 +369,94 @@ fn is_variable_part(c: char) -> bool {
 }
 
 /// Symbol versions of the C and C++ libraries.
-fn is_library(word: &str) -> bool {
+fn is_library_version(word: &str) -> bool {
     ["GLIBC_", "GLIBCXX_", "CXXABI_"].iter().any(|library| word.starts_with(library))
 }
 
 /// The line without `phrases`, which must be lowercase.
-fn without(line: &str, phrases: &[&str]) -> String {
+fn remove_phrases(line: &str, phrases: &[&str]) -> String {
     let mut rest = line.to_owned();
     for phrase in phrases {
-        while let Some(at) = rest.to_ascii_lowercase().find(phrase) {
-            rest.replace_range(at..at + phrase.len(), "");
+        while let Some(index) = rest.to_ascii_lowercase().find(phrase) {
+            rest.replace_range(index..index + phrase.len(), "");
         }
     }
     rest
 }
 
 /// `server at "db" (10.0.0.3), port 5432 failed`, `server on 'db'`, "server at `db`:`5432`".
-fn server(line: &str) -> Option<Peer> {
+fn quoted_server(line: &str) -> Option<Peer> {
     const QUOTES: [char; 3] = ['"', '\'', '`'];
     let line = line.replace("`:`", ":");
-    let rest = ["server at ", "server on "].iter().find_map(|before| Some(line.split_once(before)?.1))?;
+    let rest = ["server at ", "server on "].iter().find_map(|prefix| Some(line.split_once(prefix)?.1))?;
     let (address, rest) = rest.strip_prefix(QUOTES)?.split_once(QUOTES)?;
     let (host, port) = address.split_once(':').unwrap_or((address, ""));
-    let after = || rest.split_once("port ")?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok();
-    (!host.is_empty()).then(|| Peer { host: Some(host.to_owned()), port: port.parse().ok().or_else(after) })
+    let trailing_port = || rest.split_once("port ")?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok();
+    (!host.is_empty()).then(|| Peer { host: Some(host.to_owned()), port: port.parse().ok().or_else(trailing_port) })
 }
 
 /// The host and port that a line names: `db:5432`, `127.0.0.1:5432`, `host "db"`, `lookup db on`.
-fn peer(line: &str) -> Peer {
-    // Words that stand between "host" and the host.
-    const BETWEEN: [&str; 8] = ["address", "at", "host", "in", "name", "on", "to", "upstream"];
-    const BEFORE: [&str; 5] = ["getaddrinfo for ", "bad address '", "your hostname: ", "host='", "`host="];
+fn parse_peer(line: &str) -> Peer {
+    const PREFIXES: [&str; 5] = ["getaddrinfo for ", "bad address '", "your hostname: ", "host='", "`host="];
+
     let line = &line.replace("[::1]:", "localhost:").replace(" ::1:", " localhost:");
-    if let Some(server) = server(line) {
+    if let Some(server) = quoted_server(line) {
         return server;
     }
-    if let Some((_, rest)) = BEFORE.iter().find_map(|before| line.split_once(before)) {
+
+    if let Some((_, rest)) = PREFIXES.iter().find_map(|prefix| line.split_once(prefix)) {
         let host = rest.split([' ', '\'', ':']).next().map(|host| host.trim_end_matches('.').to_owned());
         let digits = rest.split_once("port=").and_then(|(_, port)| port.split(|c: char| !c.is_ascii_digit()).next());
         return Peer { host, port: digits.and_then(|digits| digits.parse().ok()) };
     }
-    let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':');
-    let words =
-        || line.split(|c| !is_part(c)).map(|word| word.trim_matches([':', '.'])).filter(|word| !word.is_empty());
-    let with_port = words().filter_map(|word| {
-        let (host, port) = word.rsplit_once(':')?;
-        let port: u16 = port.parse().ok()?;
-        // A time of day or a file position is not a host.
-        let is_host = host.contains(|c: char| c.is_ascii_alphabetic()) || host.parse::<std::net::IpAddr>().is_ok();
-        (is_host && !is_file(host)).then(|| Peer { host: Some(host.to_owned()), port: Some(port) })
-    });
+
     // The DNS server is not the host that was looked up.
-    let asked = |peer: &Peer| peer.port != Some(53);
-    let named = || {
-        let mut words = words();
-        words.find(|word| {
-            let word = word.to_ascii_lowercase();
-            matches!(word.as_str(), "lookup" | "host" | "enotfound" | "eai_again" | "name" | "resolve" | "upstream")
-                || word.ends_with("unknownhostexception")
-        })?;
-        let host = words.find(|word| !BETWEEN.contains(word))?;
-        let host = host.split(':').next().unwrap_or(host);
-        Some(Peer { host: Some(host.to_owned()), port: None })
-    };
-    let with_port: Vec<Peer> = with_port.filter(asked).collect();
+    let with_port = address_words(line).filter_map(host_and_port).find(|peer| peer.port != Some(53));
     let is_lookup = line.contains("lookup ");
-    match (with_port.into_iter().next(), is_lookup) {
+    match (with_port, is_lookup) {
         (Some(peer), false) => peer,
-        (peer, _) => named().or(peer).unwrap_or_default(),
+        (peer, _) => host_after_keyword(line).or(peer).unwrap_or_default(),
     }
 }
 
+/// Splits a line into the words that could be a host name or an address.
+fn address_words(line: &str) -> impl Iterator<Item = &str> {
+    let words = line.split(|c: char| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':')));
+    words.map(|word| word.trim_matches([':', '.'])).filter(|word| !word.is_empty())
+}
+
+/// Parses `host:port`.
+fn host_and_port(word: &str) -> Option<Peer> {
+    let (host, port) = word.rsplit_once(':')?;
+    let port: u16 = port.parse().ok()?;
+    // A time of day or a file position is not a host.
+    let is_host = host.contains(|c: char| c.is_ascii_alphabetic()) || host.parse::<std::net::IpAddr>().is_ok();
+    (is_host && !is_file(host)).then(|| Peer { host: Some(host.to_owned()), port: Some(port) })
+}
+
+/// The host that follows a keyword such as "lookup" or "host".
+fn host_after_keyword(line: &str) -> Option<Peer> {
+    // These words may appear between the keyword and the host.
+    const BETWEEN: [&str; 8] = ["address", "at", "host", "in", "name", "on", "to", "upstream"];
+
+    let mut words = address_words(line);
+    words.find(|word| {
+        let word = word.to_ascii_lowercase();
+        matches!(word.as_str(), "lookup" | "host" | "enotfound" | "eai_again" | "name" | "resolve" | "upstream")
+            || word.ends_with("unknownhostexception")
+    })?;
+
+    let host = words.find(|word| !BETWEEN.contains(word))?;
+    let host = host.split(':').next().unwrap_or(host);
+    Some(Peer { host: Some(host.to_owned()), port: None })
+}
+
 pub fn is_file(word: &str) -> bool {
-    const ENDINGS: [&str; 16] = [
+    const EXTENSIONS: [&str; 16] = [
         ".js", ".ts", ".py", ".rb", ".go", ".rs", ".java", ".php", ".conf", ".mjs", ".cjs", ".c", ".toml", ".yml",
         ".yaml", ".json",
     ];
-    ENDINGS.iter().any(|ending| word.ends_with(ending))
+    EXTENSIONS.iter().any(|extension| word.ends_with(extension))
 }
 
 #[cfg(test)]
@@ -434,8 +468,8 @@ mod tests {
     }
 
     #[test]
-    fn who_could_not_be_reached_is_read_from_what_drivers_print() {
-        for (line, expect) in [
+    fn the_unreachable_peer_is_parsed_from_driver_messages() {
+        for (line, expected) in [
             ("Error: connect ECONNREFUSED 127.0.0.1:5432", at("127.0.0.1", Some(5432))),
             ("dial tcp 10.210.0.3:6379: connect: connection refused", at("10.210.0.3", Some(6379))),
             ("12:01:07 could not connect to server: Connection refused (db:5432)", at("db", Some(5432))),
@@ -444,9 +478,10 @@ mod tests {
                 at("cache", Some(6379)),
             ),
         ] {
-            assert_eq!(read(line), Some(Reading::Unreachable(expect)), "{line}");
+            assert_eq!(read(line), Some(LineError::Unreachable(expected)), "{line}");
         }
-        for (line, expect) in [
+
+        for (line, expected) in [
             ("getaddrinfo ENOTFOUND mysql.internal mysql.internal:3306", at("mysql.internal", Some(3306))),
             ("Error: getaddrinfo ENOTFOUND postgres", at("postgres", None)),
             ("dial tcp: lookup cache on 127.0.0.11:53: no such host", at("cache", None)),
@@ -462,23 +497,25 @@ mod tests {
             ("java.net.UnknownHostException: store: Name or service not known", at("store", None)),
             ("curl: (6) Could not resolve host: store", at("store", None)),
         ] {
-            assert_eq!(read(line), Some(Reading::NoSuchHost(expect)), "{line}");
+            assert_eq!(read(line), Some(LineError::NoSuchHost(expected)), "{line}");
         }
-        for (line, expect) in [
+
+        for (line, expected) in [
             ("Can't reach database server at `db`:`5432`", at("db", Some(5432))),
             ("Can't reach database server at `db:5432`", at("db", Some(5432))),
             ("connection to server at \"db\" (10.210.0.3), port 5432 failed: Connection refused", at("db", Some(5432))),
             ("Can't connect to MySQL server on 'mysql' ([Errno 111] Connection refused)", at("mysql", None)),
         ] {
-            assert_eq!(read(line), Some(Reading::Unreachable(expect)), "{line}");
+            assert_eq!(read(line), Some(LineError::Unreachable(expected)), "{line}");
         }
+
         for line in ["ConnectionResetError: [Errno 104] Connection reset by peer", "Error: read ECONNRESET"] {
-            assert_eq!(read(line), Some(Reading::Dropped(Peer::default())), "{line}");
+            assert_eq!(read(line), Some(LineError::Dropped(Peer::default())), "{line}");
         }
     }
 
     #[test]
-    fn a_variable_is_named_by_who_misses_it() {
+    fn the_name_of_a_missing_variable_is_parsed() {
         for (line, variable) in [
             ("KeyError: 'STRIPE_KEY'", "STRIPE_KEY"),
             ("fatal: no DATABASE_URL", "DATABASE_URL"),
@@ -487,8 +524,9 @@ mod tests {
             ("You must specify POSTGRES_PASSWORD to a non-empty value for the", "POSTGRES_PASSWORD"),
             ("    - MYSQL_ROOT_PASSWORD", "MYSQL_ROOT_PASSWORD"),
         ] {
-            assert_eq!(read(line), Some(Reading::Unset(variable.to_owned())), "{line}");
+            assert_eq!(read(line), Some(LineError::Unset(variable.to_owned())), "{line}");
         }
+
         for line in ["listening on PORT 80", "GET /a_b 200", "Error [ERR_MODULE_NOT_FOUND]: oops", "no error"] {
             assert_eq!(read(line), None, "{line}");
         }
@@ -497,16 +535,22 @@ mod tests {
     #[test]
     fn versions_packages_and_limits_are_read() {
         let line = "./app: /lib/x86_64-linux-gnu/libc.so.6: version `GLIBC_2.38' not found (required by ./app)";
-        assert_eq!(read(line), Some(Reading::OldLibrary("GLIBC_2.38".to_owned())));
+        assert_eq!(read(line), Some(LineError::OldLibrary("GLIBC_2.38".to_owned())));
+
         let line = "The data directory was initialized by PostgreSQL version 16, which is not compatible with this \
                     version 17.5.";
-        let other = Reading::OtherVersion { of: "16".to_owned(), now: Some("17.5".to_owned()) };
+        let other = LineError::OtherVersion { of: "16".to_owned(), now: Some("17.5".to_owned()) };
         assert_eq!(read(line), Some(other));
+
         for line in ["FATAL:  database \"shop\" does not exist", "ER_BAD_DB_ERROR: Unknown database 'shop'"] {
-            assert_eq!(read(line), Some(Reading::NoDatabase("shop".to_owned())), "{line}");
+            assert_eq!(read(line), Some(LineError::NoDatabase("shop".to_owned())), "{line}");
         }
-        assert_eq!(read("ModuleNotFoundError: No module named 'flask'"), Some(Reading::NoPackage("flask".to_owned())));
-        assert_eq!(read("FATAL: sorry, too many clients already"), Some(Reading::TooManyClients));
+
+        assert_eq!(
+            read("ModuleNotFoundError: No module named 'flask'"),
+            Some(LineError::NoPackage("flask".to_owned()))
+        );
+        assert_eq!(read("FATAL: sorry, too many clients already"), Some(LineError::TooManyClients));
         assert_eq!(
             read("FATAL:  database files are incompatible with server"),
             None,
@@ -517,7 +561,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn any_line_can_be_read(line in "\\PC{0,120}") {
-            let _ = (read(&line), telling(&line), quoted(&format!("pwd={line} token=\"{line}")));
+            let _ = (read(&line), error_score(&line), quoted(&format!("pwd={line} token=\"{line}")));
         }
     }
 }

@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_cluster::view::View;
-use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::network::NetworkReport;
 use orca_model::report::replica::{CRASH_LOOP_AFTER, Cause, Exit, Phase, ProbeKind, ReplicaError, ReplicaReport};
 use orca_model::report::traffic::InFlight;
 use orca_model::report::waiting::Waiting;
 use orca_model::spec::{Source, Strategy};
-use orca_model::state::{Deployed, Direction, PlacementState, Receipt};
+use orca_model::state::{Deployed, Direction, Node, PlacementState, Receipt};
 use orca_model::status::{
     NodeCondition, NodePaths, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
 };
@@ -34,6 +34,7 @@ pub fn status(view: View<'_>, waiting: &BTreeMap<ServiceName, Vec<Waiting>>) -> 
         .map(|(name, deployed)| service(view, name, deployed, waiting.get(name).map_or(&[], Vec::as_slice)))
         .collect();
     let cluster = view.state.cluster.as_ref();
+
     Status {
         cluster: cluster.map(|cluster| cluster.name.to_string()).unwrap_or_default(),
         cluster_id: cluster.map(|cluster| cluster.id.clone()).unwrap_or_default(),
@@ -47,50 +48,51 @@ pub fn status(view: View<'_>, waiting: &BTreeMap<ServiceName, Vec<Waiting>>) -> 
 
 /// The status of every node.
 pub fn nodes(view: View<'_>) -> Vec<NodeStatus> {
-    view.state
-        .nodes
-        .iter()
-        .map(|(id, node)| {
-            let condition = match (node.dead, view.inventory.heard(*id)) {
-                (true, _) => NodeCondition::Dead,
-                (false, None) => NodeCondition::Unheard,
-                (false, Some(_)) if view.inventory.is_silent(*id, view.now) => NodeCondition::Suspect,
-                (false, Some(_)) => NodeCondition::Alive,
-            };
-            let replicas = view.state.placements.values().filter(|placement| placement.node == *id).count();
-            // A prepared replica is listed only if no other has the device.
-            let mut assigned_gpus = BTreeMap::new();
-            for (replica, placement) in view.state.placements.iter().filter(|(_, placement)| placement.node == *id) {
-                for gpu in &placement.gpus {
-                    assigned_gpus.entry(gpu.clone()).or_insert(*replica);
-                }
-            }
-            let mut facts = view.inventory.observed(*id).map(|seen| seen.facts.clone());
-            let network = facts.as_mut().map(|facts| std::mem::take(&mut facts.network)).unwrap_or_default();
-            NodeStatus {
-                id: *id,
-                name: node.name.clone(),
-                address: node.address.clone(),
-                role: node.role,
-                witness: node.witness,
-                duty: node.duty,
-                votes: view.inventory.votes(*id).unwrap_or(false),
-                // The leader fills this in.
-                leads: false,
-                condition,
-                // A server that has just started also waits for the nodes that it has never heard from.
-                restarting: !node.dead && view.inventory.is_restarting(*id) && view.inventory.contact(*id).is_some(),
-                cut_off: why::is_cut_from_leader(view, *id),
-                last_heard: view.inventory.contact(*id).map(|at| view.inventory.clock().at(at)),
-                replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
-                keeps: view.state.kept_on(*id).cloned().collect(),
-                cluster_version: view.state.version,
-                facts,
-                paths: paths(view, network),
-                assigned_gpus,
-            }
-        })
-        .collect()
+    view.state.nodes.iter().map(|(id, node)| node_status(view, *id, node)).collect()
+}
+
+fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
+    let condition = match (node.dead, view.inventory.heard(id)) {
+        (true, _) => NodeCondition::Dead,
+        (false, None) => NodeCondition::Unheard,
+        (false, Some(_)) if view.inventory.is_silent(id, view.now) => NodeCondition::Suspect,
+        (false, Some(_)) => NodeCondition::Alive,
+    };
+    let replicas = view.state.placements.values().filter(|placement| placement.node == id).count();
+
+    // A prepared replica is listed only if no other has the device.
+    let mut assigned_gpus = BTreeMap::new();
+    for (replica, placement) in view.state.placements.iter().filter(|(_, placement)| placement.node == id) {
+        for gpu in &placement.gpus {
+            assigned_gpus.entry(gpu.clone()).or_insert(*replica);
+        }
+    }
+
+    let mut facts = view.inventory.observed(id).map(|observed| observed.facts.clone());
+    let network = facts.as_mut().map(|facts| std::mem::take(&mut facts.network)).unwrap_or_default();
+
+    NodeStatus {
+        id,
+        name: node.name.clone(),
+        address: node.address.clone(),
+        role: node.role,
+        witness: node.witness,
+        duty: node.duty,
+        votes: view.inventory.votes(id).unwrap_or(false),
+        // The leader fills this in.
+        leads: false,
+        condition,
+        // A server that has just started also waits for the nodes that it has never heard from.
+        restarting: !node.dead && view.inventory.is_restarting(id) && view.inventory.contact(id).is_some(),
+        cut_off: why::is_cut_from_leader(view, id),
+        last_heard: view.inventory.contact(id).map(|at| view.inventory.clock().at(at)),
+        replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
+        keeps: view.state.kept_on(id).cloned().collect(),
+        cluster_version: view.state.version,
+        facts,
+        paths: paths(view, network),
+        assigned_gpus,
+    }
 }
 
 /// A report may still name a peer that has been removed.
@@ -101,12 +103,14 @@ fn paths(view: View<'_>, report: NetworkReport) -> NodePaths {
 
 pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &[Waiting]) -> ServiceStatus {
     let spec = deployed.spec();
-    let replicas: Vec<ReplicaStatus> = view.state.placements_of(name).map(|(id, p)| replica(view, id, p)).collect();
-    let silent = view.state.placements_of(name).any(|(_, placement)| {
+    let replicas: Vec<ReplicaStatus> =
+        view.state.placements_of(name).map(|(id, placement)| replica(view, id, placement)).collect();
+    let has_unreachable_node = view.state.placements_of(name).any(|(_, placement)| {
         placement.state == PlacementState::Serve && view.inventory.is_silent(placement.node, view.now)
     });
-    let ready = replicas.iter().filter(|r| !r.leaving && r.phase == Phase::Ready).count();
+    let ready = replicas.iter().filter(|replica| !replica.leaving && replica.phase == Phase::Ready).count();
     let ready = u32::try_from(ready).unwrap_or(u32::MAX);
+
     let rollout = deployed.rollout.as_ref().map(|rollout| RolloutStatus {
         to: rollout.to,
         from: rollout.from,
@@ -118,9 +122,10 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         },
         ready_timeout_secs: spec.deploy.ready_timeout.as_secs(),
     });
+
     ServiceStatus {
         name: name.clone(),
-        state: state(deployed, &replicas, ready, waiting, silent),
+        state: state(deployed, &replicas, ready, waiting, has_unreachable_node),
         source: match &spec.source {
             Source::Image(image) => image.clone(),
             Source::Module(module) => module.path.clone(),
@@ -152,18 +157,21 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
 fn replica(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placement) -> ReplicaStatus {
     let report = view.inventory.replica(placement.node, id);
     // Users compare these times with their own clocks.
-    let shown = |at| view.inventory.clock().at(at);
+    let wall_time = |at| view.inventory.clock().at(at);
+
     // The node no longer reports, or has not yet reported to this leader.
-    let dead = view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
-    let silent = view.inventory.is_silent(placement.node, view.now);
-    let is_unknown = dead || silent || view.inventory.heard(placement.node).is_none();
+    let is_dead = view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
+    let is_unreachable = view.inventory.is_silent(placement.node, view.now);
+    let is_unknown = is_dead || is_unreachable || view.inventory.heard(placement.node).is_none();
+
     let mut in_flight = InFlight::default();
-    for (_, seen) in view.inventory.all() {
-        if let Some(busy) = seen.traffic.in_flight.get(&id) {
-            in_flight.requests += busy.requests;
-            in_flight.upgraded += busy.upgraded;
+    for (_, observed) in view.inventory.all() {
+        if let Some(counts) = observed.traffic.in_flight.get(&id) {
+            in_flight.requests += counts.requests;
+            in_flight.upgraded += counts.upgraded;
         }
     }
+
     ReplicaStatus {
         id,
         node: placement.node,
@@ -172,19 +180,21 @@ fn replica(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placeme
         phase: if is_unknown { Phase::Unknown } else { report.map_or(Phase::Pending, |report| report.phase) },
         leaving: match placement.state {
             PlacementState::Serve | PlacementState::Prepare => false,
-            // It never gets a request.
+            // These replicas receive no new requests.
             PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::Once { .. } => true,
         },
-        since: shown(report.map_or(placement.since, |report| report.since)),
-        placed: shown(placement.since),
+        since: wall_time(report.map_or(placement.since, |report| report.since)),
+        placed: wall_time(placement.since),
         address: report.and_then(ReplicaReport::service_address),
         restarts: report.map_or(0, |report| report.restarts),
         failures: report.map_or(0, |report| report.failures),
-        last_exit: report.and_then(|report| report.last_exit.clone()).map(|exit| Exit { at: shown(exit.at), ..exit }),
-        trouble: report.and_then(|report| report.trouble.clone()).map(|trouble| ReplicaError {
-            at: shown(trouble.at),
-            retry_at: trouble.retry_at.map(shown),
-            ..trouble
+        last_exit: report
+            .and_then(|report| report.last_exit.clone())
+            .map(|exit| Exit { at: wall_time(exit.at), ..exit }),
+        trouble: report.and_then(|report| report.trouble.clone()).map(|error| ReplicaError {
+            at: wall_time(error.at),
+            retry_at: error.retry_at.map(wall_time),
+            ..error
         }),
         usage: report.map(|report| report.usage).unwrap_or_default(),
         in_flight,
@@ -214,40 +224,47 @@ fn state(
     replicas: &[ReplicaStatus],
     ready: u32,
     waiting: &[Waiting],
-    silent: bool,
+    has_unreachable_node: bool,
 ) -> ServiceState {
-    let wanted = deployed.wanted();
+    let desired = deployed.wanted();
     if deployed.removal.is_some() {
         return ServiceState::Removing;
     }
     if deployed.stopped {
         return ServiceState::Stopped;
     }
+
     if let Some(rollout) = &deployed.rollout {
         if rollout.direction != Direction::Forward {
             return ServiceState::RollingBack;
         }
-        let is_canary = |w: &Waiting| matches!(w, Waiting::ForPromotion { .. } | Waiting::ForMeasurement { .. });
+        let is_canary =
+            |reason: &Waiting| matches!(reason, Waiting::ForPromotion { .. } | Waiting::ForMeasurement { .. });
         if waiting.iter().any(is_canary) {
             return ServiceState::Canary;
         }
         return if deployed.settled.is_some() { ServiceState::Updating } else { ServiceState::Starting };
     }
-    if ready >= wanted {
+
+    if ready >= desired {
         // After a failed first deploy, a replica may be ready only until its next crash.
         let is_unverified = waiting.iter().any(|reason| matches!(reason, Waiting::ForMinHealthy { .. }));
         return if is_unverified { ServiceState::Starting } else { ServiceState::Running };
     }
+
     let serving = replicas.iter().filter(|replica| !replica.leaving);
-    let looping = serving.clone().any(|r| r.failures >= CRASH_LOOP_AFTER && r.phase != Phase::Ready);
+    let is_crash_looping =
+        serving.clone().any(|replica| replica.failures >= CRASH_LOOP_AFTER && replica.phase != Phase::Ready);
     let ready_timeout = deployed.target_record().spec.deploy.ready_timeout;
-    let troubled =
-        serving.clone().any(|r| r.trouble.is_some() && r.phase != Phase::Ready && !is_starting(r, ready_timeout));
-    let stuck = waiting
+    let has_errors = serving.clone().any(|replica| {
+        replica.trouble.is_some() && replica.phase != Phase::Ready && !is_starting(replica, ready_timeout)
+    });
+    let is_stuck = waiting
         .iter()
-        .any(|w| matches!(w, Waiting::ForRoom { .. } | Waiting::ForNode { .. } | Waiting::ForVolume { .. }))
+        .any(|reason| matches!(reason, Waiting::ForRoom { .. } | Waiting::ForNode { .. } | Waiting::ForVolume { .. }))
         || deployed.is_unreleased();
-    match (looping, troubled || stuck || silent, ready) {
+
+    match (is_crash_looping, has_errors || is_stuck || has_unreachable_node, ready) {
         (true, _, _) => ServiceState::CrashLooping,
         (false, true, 0) => ServiceState::Failing,
         (false, true, _) => ServiceState::Degraded,

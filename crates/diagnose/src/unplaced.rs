@@ -16,29 +16,31 @@ pub fn unplaced<'a>(
     put: &'a PutServices,
     outcome: &'a PutOutcome,
 ) -> BTreeMap<ServiceName, RolloutFailure> {
-    let mut room = Capacity::new(view);
+    let mut capacity = Capacity::new(view);
     let mut unplaced = BTreeMap::new();
-    for (name, what) in &outcome.services {
+    for (name, service_outcome) in &outcome.services {
         let Some(spec) = put.services.get(&name.service) else { continue };
-        match what {
+        match service_outcome {
             ServiceOutcome::Created { .. } => {}
             // New replicas replace the existing ones.
             ServiceOutcome::Changed { replaces: true, stopped: false, .. } => {
-                view.state.placements_of(name).for_each(|(_, placement)| room.give_back(placement));
+                view.state.placements_of(name).for_each(|(_, placement)| capacity.give_back(placement));
             }
             ServiceOutcome::Changed { .. } | ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => continue,
         }
+
         let replicas = view.state.services.get(name).map_or(spec.replicas, |deployed| deployed.replicas_of(spec));
-        let placed = (0..replicas).map(|_| room.place(name, spec)).take_while(Result::is_ok).count();
+        let placed = (0..replicas).map(|_| capacity.place(name, spec)).take_while(Result::is_ok).count();
         let missing = replicas as usize - placed;
         if missing == 0 {
             continue;
         }
-        let mut why = why::no_room(view, room.place(name, spec).err().as_ref());
+
+        let mut failure = why::no_room(view, capacity.place(name, spec).err().as_ref());
         if placed > 0 {
-            why.cause = format!("{missing} of its {replicas} replicas cannot be placed: {}", why.cause);
+            failure.cause = format!("{missing} of its {replicas} replicas cannot be placed: {}", failure.cause);
         }
-        unplaced.insert(name.clone(), why);
+        unplaced.insert(name.clone(), failure);
     }
     unplaced
 }

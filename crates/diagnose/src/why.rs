@@ -25,7 +25,6 @@ use orca_cluster::view::View;
 use orca_model::autoscale::ScalingConstraint;
 use orca_model::diagnosis::{Code, Diagnosis, phase_word};
 use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
-use orca_model::report::port_traffic::PortTraffic;
 use orca_model::report::replica::{Cause, ExitReason, Phase, ProbeFailure, ReplicaReport};
 use orca_model::report::traffic::{ResponseDefect, ResponseDefects};
 use orca_model::report::waiting::{NodeRejection, Waiting};
@@ -42,9 +41,9 @@ pub use self::replica::replica;
 use crate::autoscale;
 
 /// How long the exit of a replica that serves again is reported.
-const RESTLESS_FOR: Duration = Duration::from_secs(10 * 60);
-/// A node that reports applies an instruction in a fraction of this.
-const TAKEN_WITHIN: Duration = Duration::from_secs(5);
+const EXIT_REPORTED_FOR: Duration = Duration::from_secs(10 * 60);
+/// A reachable node applies an instruction in a fraction of this time.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it is reported that requests were refused for lack of memory.
 const MEMORY_SHORT_FOR: Duration = Duration::from_secs(60);
 /// How long it is reported that clients of an exposed port were over a limit.
@@ -59,75 +58,83 @@ pub fn why(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Option<Di
     every(view, name, waiting, 1).pop()
 }
 
-/// Up to `most` diagnoses of a service, worst first.
-pub fn every(view: View<'_>, name: &ServiceName, waiting: &[Waiting], most: usize) -> Vec<Diagnosis> {
+/// Up to `limit` diagnoses of a service, worst first.
+pub fn every(view: View<'_>, name: &ServiceName, waiting: &[Waiting], limit: usize) -> Vec<Diagnosis> {
     let Some(deployed) = view.state.services.get(name) else { return Vec::new() };
     let checks: [&dyn Fn() -> Option<Diagnosis>; 19] = [
         &|| unready(view, name, waiting),
         &|| in_maintenance(name, deployed),
         &|| certificate::expired(view, &name.project, deployed),
         &|| short_of_memory(view, name),
-        &|| unfit(view, name, deployed),
-        &|| erring(view, name),
+        &|| invalid_responses(view, name, deployed),
+        &|| high_error_rate(view, name),
         &|| probe::slow(view, name),
-        &|| unrouted(view, name, deployed),
+        &|| route_conflict(view, name, deployed),
         &|| certificate::failing(view, &name.project, deployed),
-        &|| unwatched(view, name),
+        &|| engine_unreachable(view, name),
         &|| undrainable(view, name, deployed, waiting),
-        &|| last_mishap(view, name, deployed),
+        &|| recent_failure(view, name, deployed),
         &|| autoscale_limited(view, name, deployed),
         &|| schedule_failed(name, deployed),
         &|| attempt::last_run(name, deployed),
         &|| port_closed(view, name, deployed),
         &|| port_limited(view, name, deployed),
-        &|| nearsighted(view, name),
-        &|| scaled_away(name, deployed),
+        &|| local_only_dns(view, name),
+        &|| scaled_to_zero(name, deployed),
     ];
     // The checks run lazily.
-    checks.into_iter().filter_map(|check| check()).take(most).collect()
+    checks.into_iter().filter_map(|check| check()).take(limit).collect()
 }
 
 /// Explains why a service does not run as deployed yet. Ignores the problems of a service that is serving.
 pub fn unready(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Option<Diagnosis> {
     let deployed = view.state.services.get(name)?;
     if deployed.removal.is_some() {
-        if let Some(hands_over) = waiting.iter().find_map(|reason| hands_over(name, reason)) {
-            return Some(hands_over);
+        if let Some(diagnosis) = waiting.iter().find_map(|reason| route_handover(name, reason)) {
+            return Some(diagnosis);
         }
-        let removing = || Diagnosis::new(Code::Removing, "it is being removed", "wait until its replicas have stopped");
-        let undeletable = || {
-            let mut volumes = waiting.iter().filter_map(|reason| {
-                let Waiting::ForVolume { volume } = reason else { return None };
-                Some(volume)
-            });
-            volumes.find_map(|volume| volume::undeletable(view, volume))
-        };
-        return Some(stuck(view, name, deployed).or_else(undeletable).unwrap_or_else(removing));
+        let diagnosis = stuck_replica(view, name, deployed).or_else(|| undeletable_volume(view, waiting));
+        return Some(diagnosis.unwrap_or_else(|| {
+            Diagnosis::new(Code::Removing, "it is being removed", "wait until its replicas have stopped")
+        }));
     }
+
     if !view.state.backups.stopped.contains(name)
         && let Some(unavailable) = volume::unavailable(view, name, deployed)
     {
         return Some(unavailable);
     }
+
     if deployed.stopped {
-        let stopped = || match view.state.backups.stopped.contains(name) {
-            true => {
-                let cause = "its volumes are being replaced by a backup";
-                Diagnosis::new(Code::Stopped, cause, "wait until the restore ends: it starts again automatically")
-            }
-            false if view.state.is_stopped_for_move(name) => {
-                let cause = "its volumes are being moved to another node";
-                Diagnosis::new(Code::Stopped, cause, "wait until the move ends: it starts again automatically")
-            }
-            false => Diagnosis::new(Code::Stopped, "it was stopped by `orca stop`", format!("orca start {name}")),
-        };
-        return Some(stuck(view, name, deployed).unwrap_or_else(stopped));
+        return Some(stuck_replica(view, name, deployed).unwrap_or_else(|| stop_reason(view, name)));
     }
+
     worst_replica(view, name, deployed)
-        .or_else(|| stuck(view, name, deployed))
-        .or_else(|| going_back(deployed))
-        .or_else(|| waiting.iter().find_map(|reason| waits(view, name, deployed, reason)))
+        .or_else(|| stuck_replica(view, name, deployed))
+        .or_else(|| rolling_back(deployed))
+        .or_else(|| waiting.iter().find_map(|reason| diagnose_waiting(view, name, deployed, reason)))
         .map(|diagnosis| volume::with_restore(view, name, deployed, diagnosis))
+}
+
+/// A volume of a removed service cannot be deleted.
+fn undeletable_volume(view: View<'_>, waiting: &[Waiting]) -> Option<Diagnosis> {
+    waiting.iter().find_map(|reason| {
+        let Waiting::ForVolume { volume } = reason else { return None };
+        volume::undeletable(view, volume)
+    })
+}
+
+/// Explains why a service is stopped.
+fn stop_reason(view: View<'_>, name: &ServiceName) -> Diagnosis {
+    if view.state.backups.stopped.contains(name) {
+        let cause = "its volumes are being replaced by a backup";
+        Diagnosis::new(Code::Stopped, cause, "wait until the restore ends: it starts again automatically")
+    } else if view.state.is_stopped_for_move(name) {
+        let cause = "its volumes are being moved to another node";
+        Diagnosis::new(Code::Stopped, cause, "wait until the move ends: it starts again automatically")
+    } else {
+        Diagnosis::new(Code::Stopped, "it was stopped by `orca stop`", format!("orca start {name}"))
+    }
 }
 
 fn in_maintenance(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
@@ -138,9 +145,9 @@ fn in_maintenance(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> 
 }
 
 /// The service is scaled to zero.
-fn scaled_away(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
-    let is_away = deployed.wanted() == 0 && !deployed.stopped && deployed.removal.is_none();
-    (is_away && deployed.spec().job.is_none()).then(|| {
+fn scaled_to_zero(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    let is_scaled_to_zero = deployed.wanted() == 0 && !deployed.stopped && deployed.removal.is_none();
+    (is_scaled_to_zero && deployed.spec().job.is_none()).then(|| {
         let cause = "it is scaled to 0 replicas, so nothing serves its requests";
         Diagnosis::new(Code::Stopped, cause, format!("orca scale {name} 1"))
     })
@@ -150,27 +157,29 @@ fn scaled_away(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
 fn autoscale_limited(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
     let settings = deployed.spec().autoscale.as_deref().filter(|_| deployed.wanted() > 0)?;
     let evaluation = view.inventory.evaluation(name)?;
+
     let cause = format!("it serves, but {}", autoscale::reason(settings, deployed.wanted(), evaluation));
     match evaluation.constraint? {
         ScalingConstraint::Max => {
             Some(Diagnosis::new(Code::AutoscaleLimited, cause, "raise `max` or the target in [service.autoscale]"))
         }
         ScalingConstraint::Capacity => {
-            let refused = Capacity::new(view).place(name, deployed.spec()).err().unwrap_or_default();
-            let each = refused.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
-            Some(Diagnosis::new(Code::AutoscaleLimited, cause, MAKE_ROOM).seen(each))
+            let rejections = Capacity::new(view).place(name, deployed.spec()).err().unwrap_or_default();
+            let node_reasons =
+                rejections.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
+            Some(Diagnosis::new(Code::AutoscaleLimited, cause, CAPACITY_FIX).seen(node_reasons))
         }
         ScalingConstraint::Min | ScalingConstraint::Stabilization | ScalingConstraint::Rollout => None,
     }
 }
 
 /// A replica on a drained node that waits for placement elsewhere, if the service has all its replicas.
-fn on_drained(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<(ReplicaId, NodeId)> {
+fn replica_on_drained_node(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<(ReplicaId, NodeId)> {
     let serving = || view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
     let is_drained = |node: &NodeId| view.state.nodes.get(node).is_some_and(|node| node.duty != Availability::Serve);
     let is_complete = deployed.rollout.is_none() && serving().count() >= deployed.wanted() as usize;
-    let mut on = serving().map(|(id, placement)| (id, placement.node)).filter(|_| is_complete);
-    on.find(|(_, node)| is_drained(node))
+    let mut replicas = serving().map(|(id, placement)| (id, placement.node)).filter(|_| is_complete);
+    replicas.find(|(_, node)| is_drained(node))
 }
 
 /// The service is serving, but a replica cannot be moved off its node.
@@ -179,8 +188,9 @@ fn undrainable(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         let Waiting::ForRoom { refused } = reason else { return None };
         Some(refused)
     })?;
-    let (id, from) = on_drained(view, name, deployed)?;
+    let (id, from) = replica_on_drained_node(view, name, deployed)?;
     let node = view.state.node_name(from);
+
     let others: BTreeMap<NodeId, NodeRejection> =
         refused.iter().filter(|(other, _)| **other != from).map(|(other, reason)| (*other, reason.clone())).collect();
     let reason = match deployed.spec().placement.node {
@@ -191,15 +201,16 @@ fn undrainable(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         None if others.is_empty() => {
             Diagnosis::new(Code::NoNode, "there is no other node", format!("add a node, or: orca undrain {node}"))
         }
-        None => no_room_for(view, &others),
+        None => unschedulable(view, &others),
     };
+
     let cause = format!("it serves, but {id} cannot leave {node}, which is drained: {}", reason.cause);
     Some(Diagnosis { cause, replica: Some(id), ..reason })
 }
 
 /// Diagnoses the worst replica. One that serves and fails ranks above one that is still starting.
 fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
-    let mut found: Vec<(u8, Diagnosis)> = Vec::new();
+    let mut diagnoses: Vec<(u8, Diagnosis)> = Vec::new();
     for (id, placement) in view.state.placements_of(name) {
         if !matches!(placement.state, PlacementState::Serve | PlacementState::Prepare) {
             continue;
@@ -207,28 +218,29 @@ fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Opt
         let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
         // The last report of an unreachable node may be stale.
         if view.inventory.is_silent(placement.node, view.now) {
-            found.push((9, silent(view, placement.node, id)));
+            diagnoses.push((9, node_unreachable(view, placement.node, id)));
         } else if let Some(report) = view.inventory.replica(placement.node, id) {
-            found.extend(replica(view, name, spec, id, report).map(|diagnosis| (severity(report), diagnosis)));
+            diagnoses.extend(replica(view, name, spec, id, report).map(|diagnosis| (severity(report), diagnosis)));
         } else if view.inventory.heard(placement.node).is_some() {
-            let late = not_taken(view, placement.node, placement.since);
-            let severity = if late.is_some() { 8 } else { 1 };
-            let mut diagnosis = late.unwrap_or_else(|| replica::under_way(name, id, Phase::Pending, None));
+            let unapplied = instruction_not_applied(view, placement.node, placement.since);
+            let severity = if unapplied.is_some() { 8 } else { 1 };
+            let mut diagnosis = unapplied.unwrap_or_else(|| replica::in_progress(name, id, Phase::Pending, None));
             diagnosis.replica = Some(id);
-            found.push((severity, diagnosis));
+            diagnoses.push((severity, diagnosis));
         }
     }
-    found.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
-    found.into_iter().next().map(|(_, diagnosis)| diagnosis)
+
+    diagnoses.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
+    diagnoses.into_iter().next().map(|(_, diagnosis)| diagnosis)
 }
 
 /// A replica that is stuck shutting down. No replacement can start while it holds a volume, and nothing is removed.
-fn stuck(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
     view.state.placements_of(name).find_map(|(id, placement)| {
         let mut diagnosis = match placement.state {
             PlacementState::Serve | PlacementState::Prepare | PlacementState::Once { .. } => return None,
-            PlacementState::Drain { since, at } => undrained(view, id, since, at)?,
-            PlacementState::Stop { erase } => unstopped(view, name, deployed, id, placement, erase)?,
+            PlacementState::Drain { since, at } => stuck_draining(view, id, since, at)?,
+            PlacementState::Stop { erase } => stuck_stopping(view, name, deployed, id, placement, erase)?,
         };
         diagnosis.replica = Some(id);
         Some(diagnosis)
@@ -236,21 +248,22 @@ fn stuck(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diag
 }
 
 /// The replica is draining, but a reachable proxy has not applied that change.
-fn undrained(view: View<'_>, id: ReplicaId, since: Generation, at: Timestamp) -> Option<Diagnosis> {
+fn stuck_draining(view: View<'_>, id: ReplicaId, since: Generation, at: Timestamp) -> Option<Diagnosis> {
     let mut nodes = view.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(node, _)| *node);
-    let mut late = nodes.find_map(|node| {
-        let seen = view.inventory.observed(node)?;
-        if seen.acknowledged.1 >= since || view.inventory.is_silent(node, view.now) {
+    let mut diagnosis = nodes.find_map(|node| {
+        let observed = view.inventory.observed(node)?;
+        if observed.acknowledged.1 >= since || view.inventory.is_silent(node, view.now) {
             return None;
         }
-        not_taken(view, node, at)
+        instruction_not_applied(view, node, at)
     })?;
-    late.cause = format!("{id} cannot be removed until every proxy stops sending it requests: {}", late.cause);
-    Some(late)
+    diagnosis.cause =
+        format!("{id} cannot be removed until every proxy stops sending it requests: {}", diagnosis.cause);
+    Some(diagnosis)
 }
 
 /// The replica should stop, but its node cannot stop it or has not received the instruction.
-fn unstopped(
+fn stuck_stopping(
     view: View<'_>,
     name: &ServiceName,
     deployed: &Deployed,
@@ -259,17 +272,18 @@ fn unstopped(
     erase: bool,
 ) -> Option<Diagnosis> {
     if view.inventory.is_silent(placement.node, view.now) {
-        return Some(silent(view, placement.node, id));
+        return Some(node_unreachable(view, placement.node, id));
     }
+
     let report = view.inventory.replica(placement.node, id);
     if let Some(report) = report
-        && let Some(trouble) = &report.trouble
+        && let Some(error) = &report.trouble
         // Errors from before the stop instruction do not prevent the stop.
         && report.phase == Phase::Stopping
-        && trouble.at >= report.since
+        && error.at >= report.since
     {
         let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
-        let mut diagnosis = match &trouble.cause {
+        let mut diagnosis = match &error.cause {
             Cause::VolumeBusy { volume, by } if erase => replica::volume_in_use(view, volume, *by),
             // The usual message for this cause describes a start.
             Cause::Refused { reason } => Diagnosis::new(
@@ -277,40 +291,44 @@ fn unstopped(
                 reason.clone(),
                 "read the log of its node's Docker engine; Orca keeps trying",
             ),
-            cause => replica::caused(view, name, spec, report, cause),
+            cause => replica::diagnose_cause(view, name, spec, report, cause),
         };
         diagnosis.cause = match erase {
             true => format!("{id} and its volumes cannot be removed: {}", diagnosis.cause),
             false => format!("{id} should stop, but cannot be stopped: {}", diagnosis.cause),
         };
-        diagnosis.evidence.extend(replica::next_try(trouble));
+        diagnosis.evidence.extend(replica::next_try(error));
         return Some(diagnosis);
     }
+
     if report.is_some_and(|report| matches!(report.phase, Phase::Stopping | Phase::Gone)) {
         return None;
     }
+
     // The time of the instruction is not stored, so only a fault reported by the node distinguishes this from a short
     // delay.
-    let fault = view.inventory.observed(placement.node)?.facts.fault.as_ref()?;
-    let fault = checkpoint_error(view, placement.node, fault);
+    let error = view.inventory.observed(placement.node)?.facts.fault.as_ref()?;
+    let diagnosis = checkpoint_error(view, placement.node, error);
     Some(Diagnosis {
-        cause: format!("{id} should stop, but its node has not applied this instruction: {}", fault.cause),
-        ..fault
+        cause: format!("{id} should stop, but its node has not applied this instruction: {}", diagnosis.cause),
+        ..diagnosis
     })
 }
 
 /// A reachable node still follows its previous instructions after enough time to apply the new ones.
-fn not_taken(view: View<'_>, node: NodeId, told: Timestamp) -> Option<Diagnosis> {
-    let seen = view.inventory.observed(node)?;
-    if let Some(fault) = &seen.facts.fault {
-        return Some(checkpoint_error(view, node, fault));
+fn instruction_not_applied(view: View<'_>, node: NodeId, sent_at: Timestamp) -> Option<Diagnosis> {
+    let observed = view.inventory.observed(node)?;
+    if let Some(error) = &observed.facts.fault {
+        return Some(checkpoint_error(view, node, error));
     }
-    let late = view.now.since(told);
-    if late < TAKEN_WITHIN {
+
+    let elapsed = view.now.since(sent_at);
+    if elapsed < APPLY_TIMEOUT {
         return None;
     }
+
     let name = view.state.node_name(node);
-    let cause = format!("{name} has not applied an instruction sent {} s ago", late.as_secs());
+    let cause = format!("{name} has not applied an instruction sent {} s ago", elapsed.as_secs());
     Some(Diagnosis::new(Code::GoalNotTaken, cause, format!("read the log of `orca server` on {name}")))
 }
 
@@ -327,11 +345,11 @@ pub fn disk_hangs(directory: &Path, hangs_for: Duration) -> Diagnosis {
 }
 
 /// A node does not start work that it cannot record in its checkpoint.
-fn checkpoint_error(view: View<'_>, node: NodeId, fault: &str) -> Diagnosis {
+fn checkpoint_error(view: View<'_>, node: NodeId, error: &str) -> Diagnosis {
     let name = view.state.node_name(node);
     let cause = format!("{name} starts nothing new, because it cannot save its instructions to disk");
     let fix = format!("free space on the disk of {name}'s data directory, or correct the directory's permissions");
-    Diagnosis::new(Code::GoalNotTaken, cause, fix).seen([fault.to_owned()])
+    Diagnosis::new(Code::GoalNotTaken, cause, fix).seen([error.to_owned()])
 }
 
 /// Ranks a replica's state by severity.
@@ -347,7 +365,7 @@ fn severity(report: &ReplicaReport) -> u8 {
 }
 
 /// An update that is being rolled back. It is reported even though the old revision is healthy.
-fn going_back(deployed: &Deployed) -> Option<Diagnosis> {
+fn rolling_back(deployed: &Deployed) -> Option<Diagnosis> {
     let rollout = deployed.rollout.as_ref()?;
     match &rollout.direction {
         Direction::Back { why } if !why.asked => {
@@ -358,11 +376,11 @@ fn going_back(deployed: &Deployed) -> Option<Diagnosis> {
 }
 
 /// The latest recent failure of a serving service: an exit or an abandoned update.
-fn last_mishap(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
-    match (given_up(deployed), restless(view, name, deployed)) {
-        (Some((ended, _)), Some((exited, restless))) if exited > ended => Some(restless),
-        (Some((_, given_up)), _) => Some(given_up),
-        (None, restless) => restless.map(|(_, restless)| restless),
+fn recent_failure(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    match (abandoned_update(deployed), recent_exit(view, name, deployed)) {
+        (Some((ended_at, _)), Some((exited_at, exit))) if exited_at > ended_at => Some(exit),
+        (Some((_, update)), _) => Some(update),
+        (None, exit) => exit.map(|(_, diagnosis)| diagnosis),
     }
 }
 
@@ -374,20 +392,21 @@ fn schedule_failed(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis>
         RunOutcome::Unknown { reason } => Some((cron, last, "ended with an unknown result", reason)),
         RunOutcome::Done | RunOutcome::Skipped { .. } => None,
     });
-    let (cron, LastRun { due, replica, .. }, how, reason) = failed.max_by_key(|(_, last, ..)| last.due)?;
-    let on = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
-    let logs = replica.map_or_else(|| name.to_string(), |replica| format!("{name}/{replica}"));
+    let (cron, LastRun { due, replica, .. }, outcome, reason) = failed.max_by_key(|(_, last, ..)| last.due)?;
+
+    let on_replica = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
+    let log_source = replica.map_or_else(|| name.to_string(), |replica| format!("{name}/{replica}"));
     let mut diagnosis = Diagnosis::new(
         Code::ScheduleFailed,
-        format!("it serves, but the last run of its schedule `{cron}` {how}: {reason}"),
-        format!("read its output: orca logs {logs}"),
+        format!("it serves, but the last run of its schedule `{cron}` {outcome}: {reason}"),
+        format!("read its output: orca logs {log_source}"),
     );
     diagnosis.replica = *replica;
-    Some(diagnosis.seen([format!("it was due {}{on}", due.to_minute())]))
+    Some(diagnosis.seen([format!("it was due {}{on_replica}", due.to_minute())]))
 }
 
 /// The failure of the last update, with its end time.
-fn given_up(deployed: &Deployed) -> Option<(Timestamp, Diagnosis)> {
+fn abandoned_update(deployed: &Deployed) -> Option<(Timestamp, Diagnosis)> {
     let last = deployed.receipts.back()?;
     let failure = last.failure.as_ref()?;
     if failure.asked || last.outcome.is_done() || deployed.rollout.is_some() {
@@ -411,10 +430,11 @@ fn rolled_back(cause: String, failure: &RolloutFailure) -> Diagnosis {
 /// The service is ready but was recently denied memory, which all modules of a node share.
 fn short_of_memory(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     view.state.nodes.keys().find_map(|node| {
-        let seen = view.inventory.observed(*node)?;
-        let memory = seen.facts.module_memory.as_ref()?;
+        let observed = view.inventory.observed(*node)?;
+        let memory = observed.facts.module_memory.as_ref()?;
         // Both times come from the node's clock.
-        let refused = memory.refused.get(name).filter(|refused| seen.at.since(refused.last) < MEMORY_SHORT_FOR)?;
+        let refused = memory.refused.get(name).filter(|refused| observed.at.since(refused.last) < MEMORY_SHORT_FOR)?;
+
         let node = view.state.node_name(*node);
         let cause = format!(
             "it is ready, but some of its requests are refused: the modules on {node} have used up the {} of memory \
@@ -431,11 +451,13 @@ fn short_of_memory(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
 }
 
 /// All replicas are ready, but most responses are errors.
-fn erring(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+fn high_error_rate(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     let window = view.recent.get(name)?;
     let spec = view.state.services.get(name)?.spec();
-    let asked_of_replicas = |count: u64| count.saturating_sub(window.unserved);
-    let (requests, errors) = (asked_of_replicas(window.requests), asked_of_replicas(window.errors));
+    // Requests that never reached a replica are not the service's errors.
+    let requests = window.requests.saturating_sub(window.unserved);
+    let errors = window.errors.saturating_sub(window.unserved);
+
     (errors >= ERRORS_MIN && errors * 2 >= requests).then(|| {
         let key = if spec.is_module() { "timeout_secs" } else { "response_timeout_secs" };
         Diagnosis::new(
@@ -447,55 +469,64 @@ fn erring(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
 }
 
 /// All replicas are ready, but recent responses of one could not be forwarded, or only in part.
-fn unfit(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn invalid_responses(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
     let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
-    let found = serving.filter_map(|(id, placement)| {
-        let mut faults = ResponseDefects::default();
-        for (_, seen) in view.inventory.all() {
-            let recent = seen
-                .traffic
-                .faults
-                .get(&id)
-                .filter(|faults| view.now.since(faults.last) < ResponseDefects::FORGOTTEN_AFTER);
-            recent.into_iter().for_each(|seen| faults.add(seen));
-        }
+    let candidates = serving.filter_map(|(id, placement)| {
+        let defects = recent_defects(view, id);
         // An exiting process loses a few responses, while a faulty one sends invalid responses repeatedly.
-        let is_wrong = |fault: &ResponseDefect| match fault {
-            ResponseDefect::NoResponse | ResponseDefect::Late | ResponseDefect::HeadCut | ResponseDefect::BodyCut => {
-                false
-            }
-            ResponseDefect::Syntax
-            | ResponseDefect::SpaceBeforeColon
-            | ResponseDefect::HeadTooLarge
-            | ResponseDefect::Length
-            | ResponseDefect::LengthAndEncoding
-            | ResponseDefect::Encoding
-            | ResponseDefect::Switch
-            | ResponseDefect::Chunk => true,
-        };
-        let worst = faults.counts.iter().max_by_key(|(fault, count)| (is_wrong(fault), **count));
-        let (fault, count) = worst.map(|(fault, count)| (*fault, *count))?;
-        let is_telling = is_wrong(&fault) || count >= ERRORS_MIN;
-        is_telling.then_some((count, id, placement, fault, faults))
+        let worst = defects.counts.iter().max_by_key(|(defect, count)| (is_protocol_violation(**defect), **count));
+        let (defect, count) = worst.map(|(defect, count)| (*defect, *count))?;
+        let is_significant = is_protocol_violation(defect) || count >= ERRORS_MIN;
+        is_significant.then_some((count, id, placement, defect, defects))
     });
-    let (count, id, placement, fault, faults) = found.max_by_key(|(count, ..)| *count)?;
+    let (count, id, placement, defect, defects) = candidates.max_by_key(|(count, ..)| *count)?;
+
     let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
     let responses = if count == 1 { "a response".to_owned() } else { format!("{count} responses") };
-    let is_partial = matches!(fault, ResponseDefect::BodyCut | ResponseDefect::Chunk);
-    let refused = if is_partial { "reached clients incomplete" } else { "could not be passed on" };
-    let cause = format!("it is ready, but {responses} of {name}/{id} {refused}: {fault}");
-    let mut diagnosis = Diagnosis::new(Code::BadResponse, cause, fault_fix(fault, name, spec));
+    let is_partial = matches!(defect, ResponseDefect::BodyCut | ResponseDefect::Chunk);
+    let effect = if is_partial { "reached clients incomplete" } else { "could not be passed on" };
+    let cause = format!("it is ready, but {responses} of {name}/{id} {effect}: {defect}");
+
+    let mut diagnosis = Diagnosis::new(Code::BadResponse, cause, defect_fix(defect, name, spec));
     diagnosis.replica = Some(id);
-    let others = faults.counts.iter().filter(|(other, _)| **other != fault);
+    let others = defects.counts.iter().filter(|(other, _)| **other != defect);
     let others = others.map(|(other, count)| match count {
         1 => format!("also once: {other}"),
         _ => format!("also {count} times: {other}"),
     });
-    Some(diagnosis.seen([format!("last seen {}", faults.last.to_minute())]).seen(others))
+    Some(diagnosis.seen([format!("last seen {}", defects.last.to_minute())]).seen(others))
 }
 
-fn fault_fix(fault: ResponseDefect, name: &ServiceName, spec: &Service) -> String {
-    match fault {
+/// The recent response defects of a replica, summed over all proxies.
+fn recent_defects(view: View<'_>, id: ReplicaId) -> ResponseDefects {
+    let mut total = ResponseDefects::default();
+    for (_, observed) in view.inventory.all() {
+        if let Some(defects) = observed.traffic.faults.get(&id)
+            && view.now.since(defects.last) < ResponseDefects::FORGOTTEN_AFTER
+        {
+            total.add(defects);
+        }
+    }
+    total
+}
+
+/// Whether the response was malformed, as opposed to missing, late or truncated.
+fn is_protocol_violation(defect: ResponseDefect) -> bool {
+    match defect {
+        ResponseDefect::NoResponse | ResponseDefect::Late | ResponseDefect::HeadCut | ResponseDefect::BodyCut => false,
+        ResponseDefect::Syntax
+        | ResponseDefect::SpaceBeforeColon
+        | ResponseDefect::HeadTooLarge
+        | ResponseDefect::Length
+        | ResponseDefect::LengthAndEncoding
+        | ResponseDefect::Encoding
+        | ResponseDefect::Switch
+        | ResponseDefect::Chunk => true,
+    }
+}
+
+fn defect_fix(defect: ResponseDefect, name: &ServiceName, spec: &Service) -> String {
+    match defect {
         ResponseDefect::NoResponse | ResponseDefect::HeadCut | ResponseDefect::BodyCut => {
             format!("find out why it closes connections: orca logs {name} --tail 50")
         }
@@ -526,7 +557,7 @@ fn fault_fix(fault: ResponseDefect, name: &ServiceName, spec: &Service) -> Strin
 }
 
 /// The service that replaces this one does not become ready.
-fn hands_over(name: &ServiceName, waiting: &Waiting) -> Option<Diagnosis> {
+fn route_handover(name: &ServiceName, waiting: &Waiting) -> Option<Diagnosis> {
     let Waiting::ForTaker { route, service } = waiting else { return None };
     let cause = format!("it is being removed, and answers {} until {service} is ready to take over", route.0);
     let fix = format!(
@@ -537,34 +568,37 @@ fn hands_over(name: &ServiceName, waiting: &Waiting) -> Option<Diagnosis> {
 }
 
 /// Another service claimed one of this service's routes first.
-fn unrouted(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
     if deployed.rollout.is_some() || deployed.wanted() == 0 {
         return None;
     }
-    let held = deployed.spec().routes.iter().find_map(|route| {
-        let holder = view.state.routes.get(&RouteKey(route.clone())).filter(|holder| *holder != name)?;
-        Some((route, holder, view.state.services.get(holder)?))
+    let conflict = deployed.spec().routes.iter().find_map(|route| {
+        let owner = view.state.routes.get(&RouteKey(route.clone())).filter(|owner| *owner != name)?;
+        Some((route, owner, view.state.services.get(owner)?))
     });
-    let (route, holder, other) = held?;
+
+    let (route, owner, other) = conflict?;
     if !other.claims(route) {
-        let cause = format!("{route} is answered by {holder}, its previous owner, until this service is ready");
+        let cause = format!("{route} is answered by {owner}, its previous owner, until this service is ready");
         return Some(Diagnosis::new(Code::RouteHeld, cause, format!("orca logs {name}")));
     }
-    let cause = format!("{route} is answered by {holder}, which had it first and still claims it");
+    let cause = format!("{route} is answered by {owner}, which had it first and still claims it");
     Some(Diagnosis::new(
         Code::RouteHeld,
         cause,
-        format!("remove the route from {holder} or from {name}, and deploy again"),
+        format!("remove the route from {owner} or from {name}, and deploy again"),
     ))
 }
 
-/// Clients of that node are refused, or reach another process.
+/// An exposed port is not open on a node, so its clients are refused or reach another process.
 fn port_closed(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
     let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.observed(*id)?)));
-    let mut closed =
-        nodes.flat_map(|(node, seen)| seen.facts.closed_ports.iter().map(move |(port, why)| (node, port, why)));
-    let (node, port, why) = closed.find(|(_, port, _)| deployed.spec().expose.contains_key(*port))?;
-    let cause = format!("{port} is not open on node {}: {why}", node.name);
+    let mut closed = nodes.flat_map(|(node, observed)| {
+        observed.facts.closed_ports.iter().map(move |(port, reason)| (node, port, reason))
+    });
+    let (node, port, reason) = closed.find(|(_, port, _)| deployed.spec().expose.contains_key(*port))?;
+
+    let cause = format!("{port} is not open on node {}: {reason}", node.name);
     let fix = format!("change `expose` of {name} to another port and deploy it, or free this one on {}", node.name);
     Some(Diagnosis::new(Code::PortClosed, cause, fix))
 }
@@ -572,20 +606,24 @@ fn port_closed(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Optio
 /// Some clients are rejected by the service's configured limits.
 fn port_limited(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
     let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.observed(*id)?)));
-    let mut over = nodes.flat_map(|(node, seen)| {
-        // Both times come from the node's clock.
-        let over = |traffic: &PortTraffic| traffic.over_limit(seen.at, PORT_LIMITED_FOR);
-        seen.facts.ports.iter().filter_map(move |(port, traffic)| Some((node, *port, over(traffic)?)))
-    });
-    let (node, port, (limit, count)) = over.find(|(_, port, _)| deployed.spec().expose.contains_key(port))?;
+    let mut limited =
+        nodes.flat_map(|(node, observed)| {
+            // Both times come from the node's clock.
+            observed.facts.ports.iter().filter_map(move |(port, traffic)| {
+                Some((node, *port, traffic.over_limit(observed.at, PORT_LIMITED_FOR)?))
+            })
+        });
+    let (node, port, (limit, count)) = limited.find(|(_, port, _)| deployed.spec().expose.contains_key(port))?;
+
     let cause = format!("it serves, but clients of {port} on node {} send more than its `{limit}` allows", node.name);
     let fix = format!("if they should be served, raise `{limit}` in the `rate_limit` of {name}, and deploy it");
     let count = format!("{count} packets were dropped for this since the port was exposed");
     Some(Diagnosis::new(Code::PortLimited, cause, fix).seen([count]))
 }
 
-/// A container's DNS resolver is fixed at creation. This makes no difference with a single node.
-fn nearsighted(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+/// A container resolves only the services on its own node, because it was created before the node's DNS resolver
+/// started and a container's resolver is fixed at creation. This makes no difference with a single node.
+fn local_only_dns(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     if view.state.nodes.len() < 2 {
         return None;
     }
@@ -600,26 +638,27 @@ fn nearsighted(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
 }
 
 /// All replicas were ready when their node's engine last responded, and the probes indicate that they still are.
-fn unwatched(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+fn engine_unreachable(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
     serving.into_iter().find_map(|(id, placement)| {
         // Only a container has an address.
         view.inventory.replica(placement.node, id)?.service_address()?;
-        let away = replica::engine_away(view, id)?;
-        let cause = format!("it serves, but {}: a container that exits now is not restarted", away.cause);
-        Some(Diagnosis { cause, ..away })
+        let outage = replica::engine_outage(view, id)?;
+        let cause = format!("it serves, but {}: a container that exits now is not restarted", outage.cause);
+        Some(Diagnosis { cause, ..outage })
     })
 }
 
 /// All replicas are ready, but one exited recently. Also returns the time of the exit.
-fn restless(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<(Timestamp, Diagnosis)> {
+fn recent_exit(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<(Timestamp, Diagnosis)> {
     let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
     let exits = serving.filter_map(|(id, placement)| {
         let report = view.inventory.replica(placement.node, id)?;
-        let exit = report.last_exit.as_ref().filter(|exit| view.now.since(exit.at) < RESTLESS_FOR)?;
+        let exit = report.last_exit.as_ref().filter(|exit| view.now.since(exit.at) < EXIT_REPORTED_FOR)?;
         Some((exit.at, id, placement, report, exit))
     });
     let (at, id, placement, report, exit) = exits.max_by_key(|(at, ..)| *at)?;
+
     let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
     let mut diagnosis = replica::exited(view, name, spec, id, report, exit);
     let times = match report.restarts {
@@ -632,14 +671,14 @@ fn restless(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<(
 }
 
 fn ordinal(number: u32) -> String {
-    let ending = match (number % 10, number % 100) {
+    let suffix = match (number % 10, number % 100) {
         (_, 11..=13) => "th",
         (1, _) => "st",
         (2, _) => "nd",
         (3, _) => "rd",
         _ => "th",
     };
-    format!("{number}{ending}")
+    format!("{number}{suffix}")
 }
 
 /// A replica's diagnosis as the reason for abandoning a revision.
@@ -650,31 +689,24 @@ fn replica_failure(
     id: ReplicaId,
     report: Option<&ReplicaReport>,
 ) -> RolloutFailure {
-    // The replica is ready now, but has exited too often.
-    let exits =
-        |report: &ReplicaReport| Some(replica::exited(view, name, spec, id, report, report.last_exit.as_ref()?));
-    // A start in progress is not a cause. Neither is an unanswered probe of a process that was never ready and has
-    // exited before, since it is about to exit again.
-    let is_about_to_exit = |report: &ReplicaReport, found: &Diagnosis| {
-        let is_silent = matches!(found.code, Code::ProbeFailing | Code::NotListening);
-        let ended = report.last_exit.as_ref().is_some_and(|exit| exit.ending == ExitReason::Own);
-        is_silent && ended && report.ready_after_ms.is_none()
-    };
-    let found = |report| {
-        replica(view, name, spec, id, report)
-            .filter(|found| found.code != Code::Starting && !is_about_to_exit(report, found))
-    };
-    let diagnosis = report.and_then(|report| found(report).or_else(|| exits(report)));
+    let diagnosis = report.and_then(|report| {
+        // A start in progress is not a cause.
+        let current = replica(view, name, spec, id, report)
+            .filter(|diagnosis| diagnosis.code != Code::Starting && !is_about_to_exit(report, diagnosis));
+        // The replica may be ready now, but have exited too often.
+        current.or_else(|| Some(replica::exited(view, name, spec, id, report, report.last_exit.as_ref()?)))
+    });
     let diagnosis = diagnosis.unwrap_or_else(|| {
         let timeout = spec.deploy.ready_timeout.as_secs();
         let cause = format!("it was not ready after {timeout} s");
         // A replica that its node never picked up has no logs.
         let placement = view.state.placements.get(&id).filter(|_| report.is_none());
-        match placement.and_then(|placement| not_taken(view, placement.node, placement.since)) {
-            Some(late) => Diagnosis { cause: format!("{cause}: {}", late.cause), ..late },
+        match placement.and_then(|placement| instruction_not_applied(view, placement.node, placement.since)) {
+            Some(unapplied) => Diagnosis { cause: format!("{cause}: {}", unapplied.cause), ..unapplied },
             None => Diagnosis::new(Code::Late, cause, "read its logs, or raise `ready_timeout_secs`"),
         }
     });
+
     let mut evidence = diagnosis.evidence;
     if let Some(report) = report
         && report.phase != Phase::Ready
@@ -685,21 +717,33 @@ fn replica_failure(
     RolloutFailure { cause: diagnosis.cause, evidence, fix: diagnosis.fix, asked: false }
 }
 
+/// Whether the diagnosis is a failed probe of a process that was never ready and has exited before. Such a process is
+/// about to exit again, so the probe is not the cause.
+fn is_about_to_exit(report: &ReplicaReport, diagnosis: &Diagnosis) -> bool {
+    let is_unresponsive = matches!(diagnosis.code, Code::ProbeFailing | Code::NotListening);
+    let has_exited = report.last_exit.as_ref().is_some_and(|exit| exit.ending == ExitReason::Own);
+    is_unresponsive && has_exited && report.ready_after_ms.is_none()
+}
+
 /// No node could take a replica in time. `refused` has each node's current reason.
 pub fn no_room(view: View<'_>, refused: Option<&BTreeMap<NodeId, NodeRejection>>) -> RolloutFailure {
     let diagnosis = match refused {
-        Some(refused) => no_room_for(view, refused),
+        Some(refused) => unschedulable(view, refused),
         None => Diagnosis::new(Code::Late, "its replicas were not placed in time", "deploy again"),
     };
     RolloutFailure { cause: diagnosis.cause, evidence: diagnosis.evidence, fix: diagnosis.fix, asked: false }
 }
 
-fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Waiting) -> Option<Diagnosis> {
+fn diagnose_waiting(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Waiting) -> Option<Diagnosis> {
     match waiting {
-        Waiting::ForRoom { refused } => on_drained(view, name, deployed).is_none().then(|| no_room_for(view, refused)),
+        Waiting::ForRoom { refused } => {
+            replica_on_drained_node(view, name, deployed).is_none().then(|| unschedulable(view, refused))
+        }
         Waiting::ForDependency { service } => {
-            let other = ServiceName::new(name.project.clone(), service.clone());
-            if let Some(awaited) = view.state.awaited_revision(name, deployed).filter(|it| it.service == service) {
+            let dependency = ServiceName::new(name.project.clone(), service.clone());
+            if let Some(awaited) =
+                view.state.awaited_revision(name, deployed).filter(|awaited| awaited.service == service)
+            {
                 let revision = awaited.revision;
                 let cause = match awaited.is_rolled_back {
                     true => format!("it depends on `{service}`, whose {revision} was rolled back"),
@@ -707,17 +751,18 @@ fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Wait
                         format!("it depends on `{service}`, and waits until {revision} of that service is rolled out")
                     }
                 };
-                return Some(Diagnosis::new(Code::Dependency, cause, format!("orca status {other}")));
+                return Some(Diagnosis::new(Code::Dependency, cause, format!("orca status {dependency}")));
             }
-            let Some(its) = unready(view, &other, &[]) else {
+
+            let Some(diagnosis) = unready(view, &dependency, &[]) else {
                 let cause = format!("it waits for `{service}`, which it depends on, to be ready");
-                return Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {other}")));
+                return Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {dependency}")));
             };
             Some(Diagnosis {
                 code: Code::Dependency,
-                cause: format!("it depends on `{service}`, which is not ready: {}", its.cause),
-                evidence: its.evidence,
-                fix: its.fix.or_else(|| Some(format!("orca why {other}"))),
+                cause: format!("it depends on `{service}`, which is not ready: {}", diagnosis.cause),
+                evidence: diagnosis.evidence,
+                fix: diagnosis.fix.or_else(|| Some(format!("orca why {dependency}"))),
                 replica: None,
             })
         }
@@ -732,25 +777,29 @@ fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Wait
                 .state
                 .placements_of(name)
                 .filter_map(|(id, placement)| Some(view.inventory.replica(placement.node, id)?.since));
-            let told = ready.chain(deployed.rollout.as_ref().map(|rollout| rollout.started)).max()?;
-            let late = view.state.nodes.keys().find_map(|node| {
+            let changed_at = ready.chain(deployed.rollout.as_ref().map(|rollout| rollout.started)).max()?;
+            let unapplied = view.state.nodes.keys().find_map(|node| {
                 let (sent, _) = view.sent.get(node)?;
-                let behind = view.inventory.observed(*node)?.acknowledged.0 < *sent;
-                (behind && !view.inventory.is_silent(*node, view.now)).then(|| not_taken(view, *node, told))?
+                let is_behind = view.inventory.observed(*node)?.acknowledged.0 < *sent;
+                (is_behind && !view.inventory.is_silent(*node, view.now))
+                    .then(|| instruction_not_applied(view, *node, changed_at))?
             })?;
-            Some(Diagnosis { cause: format!("waiting for the proxies to apply new routes: {}", late.cause), ..late })
+            Some(Diagnosis {
+                cause: format!("waiting for the proxies to apply new routes: {}", unapplied.cause),
+                ..unapplied
+            })
         }
         Waiting::ForImageCopy { error } => error.as_ref().map(|error| {
             let cause = format!("its image is in no registry, and cannot be copied to a second node: {error}");
             Diagnosis::new(Code::ImageMissing, cause, "correct the cause; Orca retries the copy")
         }),
-        Waiting::ForAttempt { number } => attempt::waits(view, name, deployed, *number),
+        Waiting::ForAttempt { number } => attempt::diagnose_wait(view, name, deployed, *number),
         Waiting::ForStop { replica } => {
             let writer = &view.state.placements.get(replica).filter(|placement| placement.service != *name)?.service;
             let cause = format!("it starts after {replica} of the removed service {writer} has released their volume");
             Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {writer}")))
         }
-        // `worst_replica` and `stuck` report these.
+        // `worst_replica` and `stuck_replica` report these.
         Waiting::ForReady { .. }
         | Waiting::ForDrain { .. }
         | Waiting::ForVolume { .. }
@@ -762,22 +811,24 @@ fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Wait
 }
 
 /// The fix for nodes with insufficient capacity.
-const MAKE_ROOM: &str = "lower [service.resources], stop something, or add a node";
+const CAPACITY_FIX: &str = "lower [service.resources], stop something, or add a node";
 
 /// Names the specific reason if all nodes reject the replica for the same one.
-fn no_room_for(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
-    let each = refused.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
-    let home = refused.values().find_map(|reason| {
+fn unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
+    let node_reasons = refused.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
+    let volume_node = refused.values().find_map(|reason| {
         let NodeRejection::VolumeElsewhere { on } = reason else { return None };
         Some((on, "its volumes are on"))
     });
-    let pin = refused.values().find_map(|reason| {
+    let pinned_node = refused.values().find_map(|reason| {
         let NodeRejection::Pinned { to } = reason else { return None };
         Some((to, "it is pinned to"))
     });
-    if let Some((node, why)) = home.or(pin) {
-        return no_room_at(view, node, why, refused).seen(each);
+
+    if let Some((node, constraint)) = volume_node.or(pinned_node) {
+        return unschedulable_on_node(view, node, constraint, refused).seen(node_reasons);
     }
+
     // An unreachable node might be suitable.
     let mut reasons = refused.values().filter(|reason| **reason != NodeRejection::NotHeard);
     let Some(first) = reasons.next() else {
@@ -785,31 +836,33 @@ fn no_room_for(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> Dia
             0 => "there is no node it could run on".to_owned(),
             _ => "every node it could run on is unreachable".to_owned(),
         };
-        return Diagnosis::new(Code::NoNode, cause, "bring a node back; `orca nodes` lists them").seen(each);
+        return Diagnosis::new(Code::NoNode, cause, "bring a node back; `orca nodes` lists them").seen(node_reasons);
     };
-    let alike = |reason: &NodeRejection| std::mem::discriminant(reason) == std::mem::discriminant(first);
-    if !reasons.all(alike) {
+
+    let is_same_kind = |reason: &NodeRejection| std::mem::discriminant(reason) == std::mem::discriminant(first);
+    if !reasons.all(is_same_kind) {
         let cause = format!("none of the {} nodes can take it, each for a different reason", refused.len());
-        let each = refused.iter().map(|(node, reason)| {
+        let node_reasons = refused.iter().map(|(node, reason)| {
             let node = view.state.node_name(*node);
             let step = reason.next_step(&node).map(|step| format!(" ({step})")).unwrap_or_default();
             format!("{node}: {reason}{step}")
         });
-        return Diagnosis::new(Code::NoRoom, cause, MAKE_ROOM).seen(each);
+        return Diagnosis::new(Code::NoRoom, cause, CAPACITY_FIX).seen(node_reasons);
     }
+
     let diagnosis = match first {
-        NodeRejection::Label { key, wanted, .. } => Diagnosis::new(
+        NodeRejection::Label { key, wanted: required, .. } => Diagnosis::new(
             Code::NoSuchLabel,
-            format!("no node has the label {key} = `{wanted}`, which it requires"),
+            format!("no node has the label {key} = `{required}`, which it requires"),
             format!(
-                "correct `labels` in [service.placement], or start a node with `orca server --label {key}={wanted}`"
+                "correct `labels` in [service.placement], or start a node with `orca server --label {key}={required}`"
             ),
         ),
-        NodeRejection::Memory { wanted, .. } => {
-            Diagnosis::new(Code::NoRoom, format!("no node has {wanted} of unreserved memory"), MAKE_ROOM)
+        NodeRejection::Memory { wanted: required, .. } => {
+            Diagnosis::new(Code::NoRoom, format!("no node has {required} of unreserved memory"), CAPACITY_FIX)
         }
-        NodeRejection::Cpu { wanted, .. } => {
-            Diagnosis::new(Code::NoRoom, format!("no node has {wanted} unreserved CPUs"), MAKE_ROOM)
+        NodeRejection::Cpu { wanted: required, .. } => {
+            Diagnosis::new(Code::NoRoom, format!("no node has {required} unreserved CPUs"), CAPACITY_FIX)
         }
         NodeRejection::Gpu(shortage) => return gpu::unavailable(view, shortage.wanted, refused),
         NodeRejection::Drained => Diagnosis::new(
@@ -823,9 +876,9 @@ fn no_room_for(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> Dia
             "install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with \
              `orca doctor`",
         ),
-        NodeRejection::Architecture { wanted, has } => Diagnosis::new(
+        NodeRejection::Architecture { wanted: required, has } => Diagnosis::new(
             Code::ImageMissing,
-            format!("its image is for {wanted}, and no node of that architecture can take it"),
+            format!("its image is for {required}, and no node of that architecture can take it"),
             format!("make a node of that architecture available, or build the image with `--platform linux/{has}`"),
         ),
         NodeRejection::ImageElsewhere { image, on } => Diagnosis::new(
@@ -837,17 +890,25 @@ fn no_room_for(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> Dia
             unreachable!("left out above")
         }
     };
-    diagnosis.seen(each)
+
+    diagnosis.seen(node_reasons)
 }
 
-/// The service is restricted to one node because of `why`, so that node's rejection is the cause.
-fn no_room_at(view: View<'_>, node: &str, why: &str, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
+/// The service is restricted to one node because of `constraint`, so that node's rejection is the cause.
+fn unschedulable_on_node(
+    view: View<'_>,
+    node: &str,
+    constraint: &str,
+    refused: &BTreeMap<NodeId, NodeRejection>,
+) -> Diagnosis {
     let has_data = refused.values().any(|reason| matches!(reason, NodeRejection::VolumeElsewhere { .. }));
-    if view.state.nodes.values().any(|known| known.name == node && known.witness) {
-        let cause = format!("{why} node `{node}`, which is a witness and runs no services");
+
+    if view.state.nodes.values().any(|candidate| candidate.name == node && candidate.witness) {
+        let cause = format!("{constraint} node `{node}`, which is a witness and runs no services");
         return Diagnosis::new(Code::NoSuchNode, cause, "set `node` in [service.placement] to another node");
     }
-    if !view.state.nodes.values().any(|known| known.name == node) {
+
+    if !view.state.nodes.values().any(|candidate| candidate.name == node) {
         if has_data {
             return Diagnosis::new(
                 Code::VolumeElsewhere,
@@ -858,16 +919,17 @@ fn no_room_at(view: View<'_>, node: &str, why: &str, refused: &BTreeMap<NodeId, 
         let names = view.state.nodes.values().map(|node| format!("`{}`", node.name)).collect::<Vec<_>>().join(", ");
         return Diagnosis::new(
             Code::NoSuchNode,
-            format!("{why} node `{node}`, which does not exist"),
+            format!("{constraint} node `{node}`, which does not exist"),
             format!("correct `node` in [service.placement]; known nodes: {names}"),
         );
     }
-    let there = refused.iter().find(|(id, _)| view.state.node_name(**id) == *node).map(|(_, reason)| reason);
-    let cause = |reason: &NodeRejection| format!("{why} node `{node}`, which cannot take it: {reason}");
-    match there {
+
+    let rejection = refused.iter().find(|(id, _)| view.state.node_name(**id) == *node).map(|(_, reason)| reason);
+    let cause = |reason: &NodeRejection| format!("{constraint} node `{node}`, which cannot take it: {reason}");
+    match rejection {
         Some(NodeRejection::NotHeard) | None => Diagnosis::new(
             Code::NodeSilent,
-            format!("{why} node `{node}`, which is unreachable"),
+            format!("{constraint} node `{node}`, which is unreachable"),
             match has_data {
                 true => "bring that node back: no other node has their data",
                 false => "bring that node back, or correct `node` in [service.placement]",
@@ -909,10 +971,10 @@ pub(crate) fn is_cut_from_leader(view: View<'_>, node: NodeId) -> bool {
     view.inventory.silence(node, view.now) >= PROBES_CURRENT_AFTER && view.is_reached_by_peer(node)
 }
 
-fn silent(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
+fn node_unreachable(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
     let name = view.state.node_name(node);
     let cause = format!("{name} is unreachable, so the state of {id} is unknown");
-    let mut silent = match is_cut_from_leader(view, node) {
+    let mut diagnosis = match is_cut_from_leader(view, node) {
         true => Diagnosis::new(
             Code::NodeSilent,
             format!("{name} is running but has no connection to the leader, so the state of {id} is unknown"),
@@ -920,10 +982,11 @@ fn silent(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
         ),
         false => Diagnosis::new(Code::NodeSilent, cause, "check that machine; `orca nodes` shows its last report"),
     };
-    silent.replica = Some(id);
-    silent
+    diagnosis.replica = Some(id);
+    diagnosis
 }
 
+/// Describes the result of a failed probe.
 pub fn saw_words(saw: &ProbeFailure) -> String {
     match saw {
         ProbeFailure::Refused => "connection refused".to_owned(),

@@ -14,18 +14,21 @@ pub fn claims(text: &str, count: usize) -> Vec<Claim> {
             }
             continue;
         }
-        for mut sentence in sentences(line) {
+
+        for mut sentence in split_sentences(line) {
             // A citation after the full stop belongs to the preceding sentence.
             while let Some(last) = claims.last_mut()
-                && let Some((numbers, rest)) = leading(sentence)
+                && let Some((numbers, rest)) = strip_leading_citation(sentence)
             {
                 last.cite(&numbers, count);
                 sentence = rest;
             }
-            let (text, numbers) = split(sentence);
+
+            let (text, numbers) = extract_citations(sentence);
             if !text.chars().any(char::is_alphanumeric) {
                 continue;
             }
+
             let mut claim = Claim { text, cites: Vec::new(), unfounded: true, ends_paragraph: false };
             claim.cite(&numbers, count);
             claims.push(claim);
@@ -38,41 +41,43 @@ pub fn claims(text: &str, count: usize) -> Vec<Claim> {
 }
 
 /// A full stop ends a sentence if it is followed by a space and no lowercase letter.
-fn sentences(line: &str) -> Vec<&str> {
-    let mut found = Vec::new();
+fn split_sentences(line: &str) -> Vec<&str> {
+    let mut sentences = Vec::new();
     let mut start = 0;
-    for (at, c) in line.char_indices() {
-        let after = &line[at + c.len_utf8()..];
-        let ends = matches!(c, '.' | '!' | '?')
+    for (index, c) in line.char_indices() {
+        let after = &line[index + c.len_utf8()..];
+        let ends_sentence = matches!(c, '.' | '!' | '?')
             && after.starts_with(' ')
             && !after.trim_start().starts_with(|next: char| next.is_lowercase());
-        if ends {
-            found.push(&line[start..at + c.len_utf8()]);
-            start = at + c.len_utf8();
+        if ends_sentence {
+            sentences.push(&line[start..index + c.len_utf8()]);
+            start = index + c.len_utf8();
         }
     }
-    found.push(&line[start..]);
-    found.into_iter().map(str::trim).filter(|sentence| !sentence.is_empty()).collect()
+
+    sentences.push(&line[start..]);
+    sentences.into_iter().map(str::trim).filter(|sentence| !sentence.is_empty()).collect()
 }
 
-/// The numbers that a text begins with, and the rest.
-fn leading(text: &str) -> Option<(Vec<u32>, &str)> {
+/// Returns the numbers of the citation at the start of `text`, and the remaining text.
+fn strip_leading_citation(text: &str) -> Option<(Vec<u32>, &str)> {
     let (inner, rest) = text.strip_prefix('[')?.split_once(']')?;
     let numbers: Option<Vec<u32>> = inner.split(',').map(|part| part.trim().parse().ok()).collect();
     Some((numbers?, rest.trim_start()))
 }
 
 /// The text without `[3]` and `[1, 4]`, and the numbers in them.
-fn split(sentence: &str) -> (String, Vec<u32>) {
-    let (mut text, mut numbers) = (String::new(), Vec::new());
+fn extract_citations(sentence: &str) -> (String, Vec<u32>) {
+    let mut text = String::new();
+    let mut numbers = Vec::new();
     let mut rest = sentence;
     while let Some(open) = rest.find('[') {
         let inner = &rest[open + 1..];
-        let cited = inner.find(']').and_then(|close| {
+        let citation = inner.find(']').and_then(|close| {
             let list: Option<Vec<u32>> = inner[..close].split(',').map(|part| part.trim().parse().ok()).collect();
             Some((list?, &inner[close + 1..]))
         });
-        match cited {
+        match citation {
             Some((list, after)) => {
                 text.push_str(rest[..open].trim_end());
                 numbers.extend(list);
@@ -84,6 +89,7 @@ fn split(sentence: &str) -> (String, Vec<u32>) {
             }
         }
     }
+
     text.push_str(rest);
     (text.trim().to_owned(), numbers)
 }
@@ -93,15 +99,15 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(text: &str, expect: &[(&str, &[u32], bool)]) {
+    fn check(text: &str, expected: &[(&str, &[u32], bool)]) {
         let claims = claims(text, 3);
-        let seen: Vec<(&str, &[u32], bool)> =
+        let actual: Vec<(&str, &[u32], bool)> =
             claims.iter().map(|claim| (claim.text.as_str(), claim.cites.as_slice(), claim.unfounded)).collect();
-        assert_eq!(seen, expect);
+        assert_eq!(actual, expected);
     }
 
     #[test]
-    fn a_claim_is_founded_on_what_it_cites_if_that_exists() {
+    fn a_claim_is_supported_only_if_it_cites_existing_evidence() {
         check(
             "The api is down [1]. Its database ran out of disk [2, 3]. You were hacked [7]. I think so.",
             &[
@@ -122,7 +128,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn whatever_a_model_writes_is_taken_apart(text in "[\\[\\]a-zA-Z0-9,. \\né]{0,80}") {
+        fn arbitrary_text_yields_only_valid_citations(text in "[\\[\\]a-zA-Z0-9,. \\né]{0,80}") {
             for claim in claims(&text, 3) {
                 assert_eq!(claim.unfounded, claim.cites.is_empty());
                 assert!(claim.cites.iter().all(|number| (1..=3).contains(number)));

@@ -30,7 +30,7 @@ const DIAGNOSES_MAX: usize = 6;
 pub struct Facts {
     /// Wall-clock time, like all other times here.
     pub now: Timestamp,
-    pub services: BTreeMap<ServiceName, Known>,
+    pub services: BTreeMap<ServiceName, ServiceFacts>,
     pub nodes: Vec<NodeStatus>,
     /// Oldest first.
     pub events: Vec<Arc<Event>>,
@@ -42,26 +42,26 @@ pub struct Facts {
     pub health: Health,
 }
 
-/// One service.
+/// The status, diagnoses and relevant settings of one service.
 #[derive(Debug, Clone)]
-pub struct Known {
+pub struct ServiceFacts {
     pub status: ServiceStatus,
-    /// Worst first.
-    pub wrong: Vec<Diagnosis>,
+    /// Its diagnoses, worst first.
+    pub diagnoses: Vec<Diagnosis>,
     pub port: Option<u16>,
     pub memory: Option<Memory>,
     pub hosts: BTreeSet<String>,
-    /// Its dependencies: the services in `depends_on` and those that its variables name as a host.
-    pub needs: BTreeSet<ServiceName>,
+    /// The services in `depends_on` and those that its variables name as a host.
+    pub dependencies: BTreeSet<ServiceName>,
     /// The secrets that it refers to.
-    pub secrets: BTreeMap<SecretName, Given>,
+    pub secrets: BTreeMap<SecretName, SecretVersion>,
     /// The proxy's configured rejection rules: the HTTP status, the key, and a description of the setting.
-    pub refusals: Vec<(u16, &'static str, String)>,
+    pub rejection_rules: Vec<(u16, &'static str, String)>,
 }
 
-/// The present value of a secret.
+/// When and by whom a secret's current value was set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Given {
+pub struct SecretVersion {
     pub at: Timestamp,
     pub by: String,
     /// Whether the secret had a different value before.
@@ -76,39 +76,40 @@ pub struct Line {
 }
 
 impl Facts {
-    /// The caller adds log lines, findings and health. `sees` is called for each project, and once for items without a
-    /// project.
+    /// The caller adds log lines, findings and health. `can_read` is called for each project, and once for items
+    /// without a project.
     pub fn of(
         view: View<'_>,
         waiting: &BTreeMap<ServiceName, Vec<Waiting>>,
-        sees: impl Fn(Option<&Label>) -> bool,
+        can_read: impl Fn(Option<&Label>) -> bool,
     ) -> Facts {
         let status = status::status(view, waiting);
-        let services = status.services.into_iter().filter(|service| sees(Some(&service.name.project)));
+        let services = status.services.into_iter().filter(|service| can_read(Some(&service.name.project)));
         let services = services.filter_map(|status| {
             let name = status.name.clone();
             let spec = view.state.services.get(&name)?.spec();
             let waiting = waiting.get(&name).map_or(&[][..], Vec::as_slice);
-            let mut needs = needs(view.state, &name, spec);
-            needs.retain(|need| sees(Some(&need.project)));
-            let known = Known {
-                wrong: why::every(view, &name, waiting, DIAGNOSES_MAX),
+            let mut dependencies = find_dependencies(view.state, &name, spec);
+            dependencies.retain(|dependency| can_read(Some(&dependency.project)));
+            let service = ServiceFacts {
+                diagnoses: why::every(view, &name, waiting, DIAGNOSES_MAX),
                 port: spec.port,
                 memory: spec.resources.memory,
                 hosts: hosts(spec),
-                needs,
+                dependencies,
                 secrets: secrets(view.state, &name.project, spec),
-                refusals: refusals(&spec.edge),
+                rejection_rules: rejection_rules(&spec.edge),
                 status,
             };
-            Some((name, known))
+            Some((name, service))
         });
-        let is_seen = |event: &&Arc<Event>| sees(event.service.as_ref().map(|service| &service.project));
+
+        let is_visible = |event: &&Arc<Event>| can_read(event.service.as_ref().map(|service| &service.project));
         Facts {
             now: status.at,
             services: services.collect(),
             nodes: status.nodes,
-            events: view.state.events.iter().filter(is_seen).cloned().collect(),
+            events: view.state.events.iter().filter(is_visible).cloned().collect(),
             lines: BTreeMap::new(),
             findings: Vec::new(),
             health: Health::default(),
@@ -116,21 +117,21 @@ impl Facts {
     }
 
     /// Whether the service has a problem worth reporting.
-    pub fn is_unwell(&self, name: &ServiceName) -> bool {
-        self.services.get(name).is_some_and(|known| known.is_unwell() || known.lacks_backup())
+    pub fn is_unhealthy(&self, name: &ServiceName) -> bool {
+        self.services.get(name).is_some_and(|service| service.is_unhealthy() || service.lacks_backup())
     }
 }
 
-impl Known {
-    pub fn is_unwell(&self) -> bool {
-        let matters = |found: &Diagnosis| {
+impl ServiceFacts {
+    pub fn is_unhealthy(&self) -> bool {
+        let is_problem = |diagnosis: &Diagnosis| {
             // After a reboot, the state below shows whether the service has recovered.
             !matches!(
-                found.code,
+                diagnosis.code,
                 Code::Starting | Code::Nearsighted | Code::Stopped | Code::Removing | Code::EndedWithEngine
             )
         };
-        self.wrong.iter().any(matters)
+        self.diagnoses.iter().any(is_problem)
             || match self.status.state {
                 ServiceState::Running
                 | ServiceState::Starting
@@ -157,19 +158,21 @@ impl Known {
     }
 }
 
-fn refusals(edge: &Edge) -> Vec<(u16, &'static str, String)> {
-    let networks = |networks: &BTreeSet<IpNet>| networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+fn rejection_rules(edge: &Edge) -> Vec<(u16, &'static str, String)> {
+    let join_networks =
+        |networks: &BTreeSet<IpNet>| networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let rate = edge.rate_limit.map(|limit| {
         let RateLimit { requests_per_second, burst } = limit;
         let text = format!("each client may send {requests_per_second} requests a second, and {burst} at once");
         (429, "rate_limit", text)
     });
-    let body = edge.max_body.map(|most| (413, "max_body", format!("the body of a request may have {most}")));
+    let body = edge.max_body.map(|limit| (413, "max_body", format!("the body of a request may have {limit}")));
     let login = (!edge.basic_auth.is_empty()).then(|| (401, "basic_auth", "clients have to log in".to_owned()));
-    let allow = (403, "allow", format!("only clients from {} may pass", networks(&edge.allow)));
-    let deny = (403, "deny", format!("clients from {} may not pass", networks(&edge.deny)));
+
+    let allow = (403, "allow", format!("only clients from {} may pass", join_networks(&edge.allow)));
+    let deny = (403, "deny", format!("clients from {} may not pass", join_networks(&edge.deny)));
     let addresses = [(&edge.deny, deny), (&edge.allow, allow)].into_iter().filter(|(list, _)| !list.is_empty());
-    [rate, body, login].into_iter().flatten().chain(addresses.map(|(_, refusal)| refusal)).collect()
+    [rate, body, login].into_iter().flatten().chain(addresses.map(|(_, rule)| rule)).collect()
 }
 
 fn hosts(spec: &Service) -> BTreeSet<String> {
@@ -180,21 +183,23 @@ fn hosts(spec: &Service) -> BTreeSet<String> {
     hosts.collect()
 }
 
-fn needs(state: &State, name: &ServiceName, spec: &Service) -> BTreeSet<ServiceName> {
-    let of_project = |label: &Label| ServiceName::new(name.project.clone(), label.clone());
-    let mut needs: BTreeSet<ServiceName> = spec.depends_on.iter().map(of_project).collect();
+fn find_dependencies(state: &State, name: &ServiceName, spec: &Service) -> BTreeSet<ServiceName> {
+    let in_same_project = |label: &Label| ServiceName::new(name.project.clone(), label.clone());
+    let mut dependencies: BTreeSet<ServiceName> = spec.depends_on.iter().map(in_same_project).collect();
+
     // A variable may still contain a host name after its secrets are removed.
-    let literal = |value: &Template| value.resolve(|_| Some(String::new())).unwrap_or_default();
-    for value in spec.env.values().map(literal) {
+    let without_secrets = |value: &Template| value.resolve(|_| Some(String::new())).unwrap_or_default();
+    for value in spec.env.values().map(without_secrets) {
         let hosts = value.split(['/', '@', ',', ' ']).filter_map(|part| part.split(':').next());
-        needs.extend(hosts.filter_map(|host| service_at(state, name, host)));
+        dependencies.extend(hosts.filter_map(|host| resolve_host(state, name, host)));
     }
-    needs.remove(name);
-    needs
+
+    dependencies.remove(name);
+    dependencies
 }
 
 /// The service that a container of `from` reaches by this name.
-fn service_at(state: &State, from: &ServiceName, host: &str) -> Option<ServiceName> {
+fn resolve_host(state: &State, from: &ServiceName, host: &str) -> Option<ServiceName> {
     let (service, project) = match host.split_once('.') {
         Some((service, project)) => (service, Label::new(project).ok()?),
         None => (host, from.project.clone()),
@@ -203,9 +208,11 @@ fn service_at(state: &State, from: &ServiceName, host: &str) -> Option<ServiceNa
     state.services.contains_key(&name).then_some(name)
 }
 
-fn secrets(state: &State, project: &Label, spec: &Service) -> BTreeMap<SecretName, Given> {
-    let found = spec.secrets().into_iter().filter_map(|name| state.secret(project, name));
-    let given =
-        |record: &SecretRecord| Given { at: record.at, by: record.by.to_string(), is_changed: record.version > 1 };
-    found.map(|(name, record)| (name, given(record))).collect()
+fn secrets(state: &State, project: &Label, spec: &Service) -> BTreeMap<SecretName, SecretVersion> {
+    let records = spec.secrets().into_iter().filter_map(|name| state.secret(project, name));
+    records.map(|(name, record)| (name, current_version(record))).collect()
+}
+
+fn current_version(record: &SecretRecord) -> SecretVersion {
+    SecretVersion { at: record.at, by: record.by.to_string(), is_changed: record.version > 1 }
 }

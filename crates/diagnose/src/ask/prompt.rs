@@ -25,9 +25,10 @@ pub fn evidence(answer: &Answer) -> String {
     // Writing to a String cannot fail.
     for evidence in &answer.evidence {
         let at = evidence.at.map(|at| format!("{}, ", at.to_minute())).unwrap_or_default();
-        let about = evidence.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
-        let _ = writeln!(text, "[{}] {at}{about}{}", evidence.number, evidence.text);
+        let service_prefix = evidence.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
+        let _ = writeln!(text, "[{}] {at}{service_prefix}{}", evidence.number, evidence.text);
     }
+
     text += "\nLikely causes, found by rules, most likely first:\n";
     for cause in &answer.causes {
         let numbers: Vec<String> = cause.evidence.iter().map(ToString::to_string).collect();

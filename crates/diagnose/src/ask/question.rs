@@ -8,12 +8,12 @@ use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::spec::Host;
 use orca_model::time::Timestamp;
 
-use super::facts::{Facts, Known};
+use super::facts::{Facts, ServiceFacts};
 use crate::line::is_file;
 
 /// The maximum number of bytes of a question that are parsed.
 pub const QUESTION_LENGTH_MAX: usize = 2_000;
-/// Shorter words are not taken for a misspelt name.
+/// The minimum length of a word that is treated as a misspelt name.
 const MISSPELT_MIN: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -76,7 +76,7 @@ const TOPICS: &[(Topic, &[&str])] = &[
 ];
 
 /// Words for a service's role, and the names of images with that role.
-const TRADES: &[(&[&str], &[&str])] = &[
+const ROLES: &[(&[&str], &[&str])] = &[
     (
         &["database", "datenbank", "databases", "données", "donnees", "sql", "db"],
         &["postgres", "mysql", "mariadb", "mongo", "cockroach", "timescale", "mssql"],
@@ -89,12 +89,12 @@ const TRADES: &[(&[&str], &[&str])] = &[
 const STATUSES: &[(&str, u16)] = &[("unauthorized", 401), ("forbidden", 403), ("blocked", 403), ("throttled", 429)];
 
 /// Words that directly precede the subject of a question: "why is api down", "what about api".
-const ASKS_ABOUT: &[&str] = &[
+const SUBJECT_MARKERS: &[&str] = &[
     "about", "can", "cant", "couldn", "did", "didn", "didnt", "does", "doesn", "doesnt", "est", "geht", "has", "is",
     "isn", "isnt", "ist", "läuft", "startet", "was", "wasn", "with", "won", "wont",
 ];
 /// Words that start a question.
-const BEGINS: &[&str] = &["how", "pourquoi", "s", "warum", "wieso", "what", "whats", "why", "whys", "wrong"];
+const QUESTION_WORDS: &[&str] = &["how", "pourquoi", "s", "warum", "wieso", "what", "whats", "why", "whys", "wrong"];
 /// Words that may precede a name.
 const ARTICLES: &[&str] = &["a", "das", "der", "die", "la", "le", "mein", "meine", "my", "our", "s", "t", "the"];
 /// Words that are too short to be names, or that refer to everything.
@@ -103,7 +103,7 @@ const PRONOUNS: &[&str] = &[
 ];
 
 /// Words for actions, and the event kinds that record them. An empty list means all kinds.
-const DEEDS: &[(&[&str], &[EventKind])] = &[
+const ACTIONS: &[(&[&str], &[EventKind])] = &[
     (
         &["deployed", "released", "updated", "upgraded", "ausgerollt", "déployé"],
         &[EventKind::Deployed, EventKind::Promoted, EventKind::RolledBack],
@@ -117,10 +117,10 @@ const DEEDS: &[(&[&str], &[EventKind])] = &[
     ),
     (&["changed", "changes", "geändert", "edited", "touched", "changé"], &[]),
 ];
-/// A question about the last of these is also a history question.
-const LAST_DEEDS: &[&str] = &["change", "deploy", "deployment", "deployments", "deploys", "release"];
+/// Nouns that make a question about history when they accompany a word such as "last": "what was the last deploy".
+const ACTION_NOUNS: &[&str] = &["change", "deploy", "deployment", "deployments", "deploys", "release"];
 /// Prefixes of words that indicate a problem.
-const TROUBLES: &[&str] = &[
+const PROBLEM_PREFIXES: &[&str] = &[
     "500", "502", "503", "504", "broke", "cant", "crash", "doesn", "down", "error", "fail", "fehler", "going", "hang",
     "isn", "kaputt", "offline", "slow", "stuck", "warum", "why", "wont", "wrong",
 ];
@@ -128,7 +128,7 @@ const HOUR: u64 = 3_600_000;
 const DAY: u64 = 24 * HOUR;
 
 /// Words that are never a misspelt name.
-const COMMON: &[&str] = &[
+const COMMON_WORDS: &[&str] = &[
     "what",
     "when",
     "where",
@@ -287,122 +287,118 @@ impl Question {
     pub fn read(text: &str, facts: &Facts) -> Question {
         let text = text[..text.floor_char_boundary(QUESTION_LENGTH_MAX)].to_lowercase();
         let mut question = Question::default();
-        let is_part = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
-        let words = text.split(|c| !is_part(c)).map(|word| word.trim_matches(['.', '-', '/']));
+        let is_word_char = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
+        let words = text.split(|c| !is_word_char(c)).map(|word| word.trim_matches(['.', '-', '/']));
         let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+
         for word in &words {
-            question.read_name(word, facts);
+            question.match_name(word, facts);
         }
         // "the status page" is `status-page`.
         for pair in words.windows(2) {
-            question.read_name(&pair.join("-"), facts);
+            question.match_name(&pair.join("-"), facts);
         }
-        question.keep_project(&words);
-        question.topics = TOPICS.iter().filter(|(_, known)| begins(&words, known)).map(|(topic, _)| *topic).collect();
-        let named = STATUSES.iter().filter(|(word, _)| words.contains(word)).map(|(_, status)| *status);
+        question.narrow_to_named_project(&words);
+
+        question.topics = TOPICS
+            .iter()
+            .filter(|(_, prefixes)| has_word_with_prefix(&words, prefixes))
+            .map(|(topic, _)| *topic)
+            .collect();
+        let named_statuses = STATUSES.iter().filter(|(word, _)| words.contains(word)).map(|(_, status)| *status);
         let numbers =
             words.iter().filter_map(|word| word.parse::<u16>().ok()).filter(|status| (400..600).contains(status));
-        question.statuses = numbers.chain(named).collect();
-        question.history = history(&words, facts.now);
+        question.statuses = numbers.chain(named_statuses).collect();
+        question.history = parse_history(&words, facts.now);
         if question.names_something() {
             return question;
         }
-        question.read_hosts(&words, facts);
+
+        question.match_catch_all_hosts(&words, facts);
         if question.names_something() || !question.unknown_hosts.is_empty() {
             return question;
         }
+
         // No name matches exactly. The word may be a misspelling, part of a name, or a service's role.
-        let names = || facts.services.iter();
-        for word in words.iter().filter(|word| word.chars().count() >= MISSPELT_MIN && !COMMON.contains(word)) {
-            let misspelt = names().filter(|(name, _)| is_misspelt(word, name.service.as_str()));
-            question.services.extend(misspelt.map(|(name, _)| name.clone()));
+        for word in words.iter().filter(|word| word.chars().count() >= MISSPELT_MIN && !COMMON_WORDS.contains(word)) {
+            let misspelt = facts.services.keys().filter(|name| is_misspelt(word, name.service.as_str()));
+            question.services.extend(misspelt.cloned());
         }
         if question.services.is_empty() {
-            question.read_trades(&words, facts);
+            question.match_roles(&words, facts);
         }
         if question.services.is_empty() {
             // A project name selects all of its services.
-            let is_in = |name: &&ServiceName| words.contains(&name.project.as_str());
-            question.services = facts.services.keys().filter(is_in).cloned().collect();
+            question.services =
+                facts.services.keys().filter(|name| words.contains(&name.project.as_str())).cloned().collect();
         }
         if question.services.is_empty() {
-            let called = |word: &&str| word.len() >= 3 && is_strange(word);
-            let is_part_of = |word: &str, (name, known): &(&ServiceName, &Known)| {
-                name.service.hyphenated().split('-').any(|part| part == word) || program(&known.status.source) == word
-            };
-            for word in words.iter().copied().filter(called) {
-                let meant = names().filter(|named| is_part_of(word, named));
-                question.services.extend(meant.map(|(name, _)| name.clone()));
+            for word in words.iter().copied().filter(|word| word.len() >= 3 && may_be_name(word)) {
+                let matching = facts.services.iter().filter(|(name, service)| is_partial_name(name, service, word));
+                question.services.extend(matching.map(|(name, _)| name.clone()));
             }
         }
+
         if question.services.is_empty() && question.history.is_none() {
-            question.unknown = unknown(&words);
+            question.unknown = unknown_names(&words);
         }
         question
     }
 
     /// "The api of north" and "north api" exclude the api of project south.
-    fn keep_project(&mut self, words: &[&str]) {
-        let is_service = |word: &str| self.services.iter().any(|name| is(&name.service, word));
+    fn narrow_to_named_project(&mut self, words: &[&str]) {
+        let is_service = |word: &str| self.services.iter().any(|name| label_matches(&name.service, word));
         let projects: Vec<&str> = words.iter().copied().filter(|word| !is_service(word)).collect();
-        let is_within = |name: &ServiceName| projects.iter().any(|word| is(&name.project, word));
-        if self.services.iter().any(is_within) {
-            self.services.retain(is_within);
+        let is_in_named_project = |name: &ServiceName| projects.iter().any(|word| label_matches(&name.project, word));
+        if self.services.iter().any(is_in_named_project) {
+            self.services.retain(is_in_named_project);
         }
     }
 
     /// Handles domains that no service lists. A service may serve all hosts.
-    fn read_hosts(&mut self, words: &[&str], facts: &Facts) {
+    fn match_catch_all_hosts(&mut self, words: &[&str], facts: &Facts) {
         let hosts = words.iter().filter_map(|word| word.split('/').next()).filter(|host| is_domain(host));
         let hosts: BTreeSet<String> = hosts.map(str::to_owned).collect();
         if hosts.is_empty() {
             return;
         }
-        let answers_all = |known: &&Known| known.status.routes.iter().any(|route| route.starts_with('/'));
-        self.services = facts.services.values().filter(answers_all).map(|known| known.status.name.clone()).collect();
+
+        let serves_all_hosts =
+            |service: &&ServiceFacts| service.status.routes.iter().any(|route| route.starts_with('/'));
+        self.services =
+            facts.services.values().filter(serves_all_hosts).map(|service| service.status.name.clone()).collect();
         match self.services.is_empty() {
             true => self.unknown_hosts = hosts,
             false => self.hosts = hosts,
         }
     }
 
-    fn read_name(&mut self, word: &str, facts: &Facts) {
-        // `api`, `shop/api`, `shop/api/r12`.
-        let is_called = |name: &&ServiceName| {
-            let mut parts = word.split('/');
-            let (first, second) = (parts.next().unwrap_or_default(), parts.next());
-            match second {
-                Some(service) if is(&name.project, first) => is(&name.service, service),
-                Some(replica) => is(&name.service, first) && replica.starts_with('r'),
-                None => is(&name.service, first) || is_full_name(name, first),
-            }
-        };
-        let named: Vec<&ServiceName> = facts.services.keys().filter(is_called).collect();
-        self.services.extend(named.into_iter().cloned());
+    fn match_name(&mut self, word: &str, facts: &Facts) {
+        self.services.extend(facts.services.keys().filter(|name| names_service(name, word)).cloned());
         self.nodes.extend(facts.nodes.iter().filter(|node| node.name.to_lowercase() == word).map(|node| node.id));
+
         let host = word.split('/').next().unwrap_or_default();
         if host.contains('.') {
-            let answers = |known: &&Known| {
-                known.hosts.iter().any(|known| {
-                    known == host || host.strip_suffix(known.as_str()).is_some_and(|front| front.ends_with('.'))
-                })
-            };
-            let answering: Vec<ServiceName> =
-                facts.services.values().filter(answers).map(|known| known.status.name.clone()).collect();
-            if !answering.is_empty() {
+            let serving: Vec<ServiceName> = facts
+                .services
+                .values()
+                .filter(|service| serves_host(service, host))
+                .map(|service| service.status.name.clone())
+                .collect();
+            if !serving.is_empty() {
                 self.hosts.insert(host.to_owned());
             }
-            self.services.extend(answering);
+            self.services.extend(serving);
         }
     }
 
-    fn read_trades(&mut self, words: &[&str], facts: &Facts) {
-        for (called, images) in TRADES {
-            if !words.iter().any(|word| called.contains(word)) {
+    fn match_roles(&mut self, words: &[&str], facts: &Facts) {
+        for (role_words, images) in ROLES {
+            if !words.iter().any(|word| role_words.contains(word)) {
                 continue;
             }
-            let does = |known: &&Known| images.iter().any(|image| known.status.source.contains(image));
-            self.services.extend(facts.services.values().filter(does).map(|known| known.status.name.clone()));
+            let has_role = |service: &&ServiceFacts| images.iter().any(|image| service.status.source.contains(image));
+            self.services.extend(facts.services.values().filter(has_role).map(|service| service.status.name.clone()));
         }
     }
 
@@ -416,106 +412,151 @@ impl Question {
             return self.services.clone();
         }
         if !self.nodes.is_empty() {
-            let is_there =
-                |known: &&Known| known.status.replicas.iter().any(|replica| self.nodes.contains(&replica.node));
-            return facts.services.values().filter(is_there).map(|known| known.status.name.clone()).collect();
+            let runs_on_named_node = |service: &&ServiceFacts| {
+                service.status.replicas.iter().any(|replica| self.nodes.contains(&replica.node))
+            };
+            return facts
+                .services
+                .values()
+                .filter(runs_on_named_node)
+                .map(|service| service.status.name.clone())
+                .collect();
         }
-        facts.services.keys().filter(|name| facts.is_unwell(name)).cloned().collect()
+        facts.services.keys().filter(|name| facts.is_unhealthy(name)).cloned().collect()
     }
 }
 
-fn is(label: &Label, word: &str) -> bool {
+/// Matches `api`, `shop/api` and `shop/api/r12`.
+fn names_service(name: &ServiceName, word: &str) -> bool {
+    let mut parts = word.split('/');
+    let first = parts.next().unwrap_or_default();
+    match parts.next() {
+        Some(service) if label_matches(&name.project, first) => label_matches(&name.service, service),
+        Some(replica) => label_matches(&name.service, first) && replica.starts_with('r'),
+        None => label_matches(&name.service, first) || is_full_name(name, first),
+    }
+}
+
+/// Whether `word` is one hyphen-separated part of the service's name, or the name of its image.
+fn is_partial_name(name: &ServiceName, service: &ServiceFacts, word: &str) -> bool {
+    name.service.hyphenated().split('-').any(|part| part == word) || image_name(&service.status.source) == word
+}
+
+/// Whether `host` is one of the service's domains, or a subdomain of one.
+fn serves_host(service: &ServiceFacts, host: &str) -> bool {
+    service
+        .hosts
+        .iter()
+        .any(|domain| domain == host || host.strip_suffix(domain.as_str()).is_some_and(|prefix| prefix.ends_with('.')))
+}
+
+fn label_matches(label: &Label, word: &str) -> bool {
     Label::new(word).is_ok_and(|word| word == *label)
 }
 
 /// Matches the container names `shop-api` and `shop_api`, and the host name `api.shop`.
 fn is_full_name(name: &ServiceName, word: &str) -> bool {
-    word.match_indices(['-', '_', '.']).any(|(at, between)| {
-        let (front, back) = (&word[..at], &word[at + between.len()..]);
-        is(&name.project, front) && is(&name.service, back)
-            || between == "." && is(&name.service, front) && is(&name.project, back)
+    word.match_indices(['-', '_', '.']).any(|(index, separator)| {
+        let before = &word[..index];
+        let after = &word[index + separator.len()..];
+        label_matches(&name.project, before) && label_matches(&name.service, after)
+            || separator == "." && label_matches(&name.service, before) && label_matches(&name.project, after)
     })
 }
 
-fn begins(words: &[&str], beginnings: &[&str]) -> bool {
-    words.iter().any(|word| beginnings.iter().any(|beginning| word.starts_with(beginning)))
+fn has_word_with_prefix(words: &[&str], prefixes: &[&str]) -> bool {
+    words.iter().any(|word| prefixes.iter().any(|prefix| word.starts_with(prefix)))
 }
 
 fn is_domain(word: &str) -> bool {
-    let end = word.rsplit('.').next().unwrap_or_default();
+    let top_level = word.rsplit('.').next().unwrap_or_default();
     word.contains('.')
-        && end.len() >= 2
-        && end.chars().all(|c| c.is_ascii_alphabetic())
+        && top_level.len() >= 2
+        && top_level.chars().all(|c| c.is_ascii_alphabetic())
         && !is_file(word)
         && matches!(word.parse(), Ok(Host::Exact(_)))
 }
 
 /// `postgres` of `docker.io/library/postgres:17`.
-fn program(source: &str) -> &str {
+fn image_name(source: &str) -> &str {
     let name = source.rsplit('/').next().unwrap_or(source);
     name.split([':', '@']).next().unwrap_or(name)
 }
 
 /// Whether a word has no known meaning and may therefore be a name.
-fn is_strange(word: &str) -> bool {
-    let all = [ASKS_ABOUT, BEGINS, ARTICLES, PRONOUNS, COMMON, TROUBLES];
-    let is_trade = TRADES.iter().any(|(called, _)| called.contains(&word));
-    let is_topic = TOPICS.iter().any(|(_, beginnings)| begins(&[word], beginnings));
-    !is_trade && !is_topic && !all.iter().any(|known| known.contains(&word)) && word.parse::<f64>().is_err()
+fn may_be_name(word: &str) -> bool {
+    let vocabularies = [SUBJECT_MARKERS, QUESTION_WORDS, ARTICLES, PRONOUNS, COMMON_WORDS, PROBLEM_PREFIXES];
+    let is_role = ROLES.iter().any(|(role_words, _)| role_words.contains(&word));
+    let is_topic = TOPICS.iter().any(|(_, prefixes)| has_word_with_prefix(&[word], prefixes));
+    !is_role
+        && !is_topic
+        && !vocabularies.iter().any(|vocabulary| vocabulary.contains(&word))
+        && word.parse::<f64>().is_err()
 }
 
 /// The subjects of the question that are not common words. Most subjects are not names: "orders are not being
 /// processed".
-fn unknown(words: &[&str]) -> BTreeSet<String> {
+fn unknown_names(words: &[&str]) -> BTreeSet<String> {
     const WORDS_MAX: usize = 3;
-    if words.len() <= WORDS_MAX && words.iter().all(|word| word.len() >= 3 && is_strange(word)) {
+    if words.len() <= WORDS_MAX && words.iter().all(|word| word.len() >= 3 && may_be_name(word)) {
         return words.iter().map(|word| (*word).to_owned()).collect();
     }
-    let asked = words.iter().enumerate().find_map(|(at, word)| {
-        let begins = at == 0 || BEGINS.contains(&words[at - 1]);
-        let mut after = words[at + 1..].iter().filter(|word| !ARTICLES.contains(word));
-        let next = after.next().filter(|_| begins && ASKS_ABOUT.contains(word))?;
-        (next.len() >= 2 && !ASKS_ABOUT.contains(next)).then_some(*next)
+
+    let subject = words.iter().enumerate().find_map(|(index, word)| {
+        let starts_question = index == 0 || QUESTION_WORDS.contains(&words[index - 1]);
+        let mut after = words[index + 1..].iter().filter(|word| !ARTICLES.contains(word));
+        let next = after.next().filter(|_| starts_question && SUBJECT_MARKERS.contains(word))?;
+        (next.len() >= 2 && !SUBJECT_MARKERS.contains(next)).then_some(*next)
     });
-    asked.into_iter().filter(|word| is_strange(word)).map(str::to_owned).collect()
+    subject.into_iter().filter(|word| may_be_name(word)).map(str::to_owned).collect()
 }
 
 /// Recognizes "what changed yesterday" or "who deployed api", unless the question also mentions a problem.
-fn history(words: &[&str], now: Timestamp) -> Option<History> {
-    let has = |known: &[&str]| words.iter().any(|word| known.contains(word));
+fn parse_history(words: &[&str], now: Timestamp) -> Option<History> {
+    let mentions = |keywords: &[&str]| words.iter().any(|word| keywords.contains(word));
     // "Was" is a question word only in German.
-    let asks = has(&["who", "what", "when", "wer", "wann", "qui", "quand"]) || words.first() == Some(&"was");
-    let deeds: Vec<&[EventKind]> = DEEDS.iter().filter(|(said, _)| has(said)).map(|(_, kinds)| *kinds).collect();
-    let is_last = has(&["last", "latest", "recent", "letzte", "letzten"]) && has(LAST_DEEDS);
-    if !asks || deeds.is_empty() && !is_last || begins(words, TROUBLES) || has(&["but", "not", "nicht"]) {
+    let is_question =
+        mentions(&["who", "what", "when", "wer", "wann", "qui", "quand"]) || words.first() == Some(&"was");
+    let actions: Vec<&[EventKind]> =
+        ACTIONS.iter().filter(|(verbs, _)| mentions(verbs)).map(|(_, kinds)| *kinds).collect();
+    let is_about_latest = mentions(&["last", "latest", "recent", "letzte", "letzten"]) && mentions(ACTION_NOUNS);
+    if !is_question
+        || actions.is_empty() && !is_about_latest
+        || has_word_with_prefix(words, PROBLEM_PREFIXES)
+        || mentions(&["but", "not", "nicht"])
+    {
         return None;
     }
+
     // These words refer to user actions only if the question asks "who".
-    if has(&["working", "restarted", "redémarré"]) && !has(&["who", "wer", "qui"]) {
+    if mentions(&["working", "restarted", "redémarré"]) && !mentions(&["who", "wer", "qui"]) {
         return None;
     }
+
     let today = now.0 - now.0 % DAY;
     let (from, until) = match () {
-        () if has(&["yesterday", "gestern", "hier"]) => (today.saturating_sub(DAY), today),
-        () if has(&["today", "heute", "aujourd"]) => (today, now.0),
-        () if has(&["hour", "stunde", "heure"]) => (now.0.saturating_sub(HOUR), now.0),
-        () if has(&["night", "nacht", "nuit"]) => (now.0.saturating_sub(DAY), now.0),
-        () if has(&["week", "woche", "semaine"]) => (now.0.saturating_sub(7 * DAY), now.0),
+        () if mentions(&["yesterday", "gestern", "hier"]) => (today.saturating_sub(DAY), today),
+        () if mentions(&["today", "heute", "aujourd"]) => (today, now.0),
+        () if mentions(&["hour", "stunde", "heure"]) => (now.0.saturating_sub(HOUR), now.0),
+        () if mentions(&["night", "nacht", "nuit"]) => (now.0.saturating_sub(DAY), now.0),
+        () if mentions(&["week", "woche", "semaine"]) => (now.0.saturating_sub(7 * DAY), now.0),
         () => (0, now.0),
     };
+
     let secrets = [EventKind::SecretSet, EventKind::SecretRemoved, EventKind::SecretsRotated];
-    let kinds = match begins(words, &["secret", "password", "passwort"]) {
+    let kinds = match has_word_with_prefix(words, &["secret", "password", "passwort"]) {
         true => secrets.to_vec(),
         // "changed" selects all kinds, even if other actions are named.
-        false if deeds.iter().any(|kinds| kinds.is_empty()) => Vec::new(),
-        false if deeds.is_empty() => DEEDS[0].1.to_vec(),
-        false => deeds.concat(),
+        false if actions.iter().any(|kinds| kinds.is_empty()) => Vec::new(),
+        false if actions.is_empty() => ACTIONS[0].1.to_vec(),
+        false => actions.concat(),
     };
+
     Some(History { from: Timestamp(from), until: Timestamp(until), kinds })
 }
 
 /// Allows one typo, or two in a long word.
 fn is_misspelt(word: &str, name: &str) -> bool {
-    let slips = if name.len() >= 8 { 2 } else { 1 };
-    name.len() >= MISSPELT_MIN && strsim::osa_distance(word, name) <= slips
+    let typos_max = if name.len() >= 8 { 2 } else { 1 };
+    name.len() >= MISSPELT_MIN && strsim::osa_distance(word, name) <= typos_max
 }

@@ -20,27 +20,24 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         let due = last_before(schedule, inputs.view.wall() - RUN_TIME)?;
         last_before(schedule, due)
     });
-    let problem = |subject: &str, failure: Option<&str>, last: Option<Timestamp>| {
-        let (code, cause) = match (failure, last.zip(overdue_before)) {
-            (Some(failure), _) => (BACKUP_FAILED, format!("the backup of {subject} failed: {}", failure.trim())),
-            (None, Some((last, limit))) if last < limit => {
-                (BACKUP_OVERDUE, format!("the backup of {subject} has missed at least two scheduled runs"))
-            }
-            (None, _) => return None,
-        };
-        let newest = last.map(|at| format!("the newest backup is from {}", at.to_minute()));
-        let fix = "correct the cause, then run `orca backup create`".to_owned();
-        Some(HealthFinding { evidence: newest.into_iter().collect(), ..warning(code, subject, cause, fix) })
-    };
+
     let mut check = Check::new("backups", "no backup has failed or is overdue");
     let own = &state.backups.state;
-    check.findings.extend(problem("the cluster's state", own.trouble(), own.last.as_ref().map(|last| last.at)));
+    check.findings.extend(backup_finding(
+        "the cluster's state",
+        own.trouble(),
+        own.last.as_ref().map(|last| last.at),
+        overdue_before,
+    ));
     if own.last.is_none() {
         check.unknown = Some("there is no backup of the cluster's state yet; run `orca backup create`".to_owned());
     }
+
     for (volume, record) in &state.backups.volumes {
         let last = record.last.as_ref().map(|last| last.at);
-        let Some(finding) = problem(&format!("volume {volume}"), record.trouble(), last) else { continue };
+        let Some(finding) = backup_finding(&format!("volume {volume}"), record.trouble(), last, overdue_before) else {
+            continue;
+        };
         let in_project = state.services.keys().filter(|name| name.project == volume.project);
         let services: Vec<ServiceName> =
             in_project.filter(|name| state.backed_up_volumes(name).contains(volume)).cloned().collect();
@@ -49,4 +46,24 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         }
     }
     Some(check)
+}
+
+/// Reports a failed backup, or one whose `last` success precedes `overdue_before`.
+fn backup_finding(
+    subject: &str,
+    failure: Option<&str>,
+    last: Option<Timestamp>,
+    overdue_before: Option<Timestamp>,
+) -> Option<HealthFinding> {
+    let (code, cause) = match (failure, last.zip(overdue_before)) {
+        (Some(failure), _) => (BACKUP_FAILED, format!("the backup of {subject} failed: {}", failure.trim())),
+        (None, Some((last, limit))) if last < limit => {
+            (BACKUP_OVERDUE, format!("the backup of {subject} has missed at least two scheduled runs"))
+        }
+        (None, _) => return None,
+    };
+
+    let newest = last.map(|at| format!("the newest backup is from {}", at.to_minute()));
+    let fix = "correct the cause, then run `orca backup create`".to_owned();
+    Some(HealthFinding { evidence: newest.into_iter().collect(), ..warning(code, subject, cause, fix) })
 }

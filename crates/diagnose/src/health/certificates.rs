@@ -13,9 +13,11 @@ const WARN_BEFORE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let wall = inputs.view.wall();
     let mut check = Check::new("certificates", "no node certificate or user-provided certificate expires soon");
+
     for (id, node) in &inputs.view.state.nodes {
         let name = &node.name;
-        let Some(NodeCertificate { renew_at, not_after }) = inputs.symptoms_of(*id).and_then(|seen| seen.certificate)
+        let Some(NodeCertificate { renew_at, not_after }) =
+            inputs.symptoms_of(*id).and_then(|symptoms| symptoms.certificate)
         else {
             check.unknown = Some(format!("{name} has not reported its certificate"));
             continue;
@@ -31,6 +33,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             });
         }
     }
+
     for (name, not_after) in inputs.own_certificates.iter().filter(|(name, _)| inputs.includes(name)) {
         let Some(not_after) = *not_after else {
             check.unknown = Some(format!("the certificate of {name} cannot be read"));
@@ -39,6 +42,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         if not_after.since(wall) >= WARN_BEFORE {
             continue;
         }
+
         let is_expired = wall >= not_after;
         let (code, verb) =
             if is_expired { (Code::CertificateExpired, "expired") } else { (Code::CertificateNotRenewed, "expires") };

@@ -115,6 +115,7 @@ impl Check {
         if matches!(inputs.scope, Scope::Cluster) {
             return self;
         }
+
         let before = self.findings.len();
         self.findings.retain_mut(|finding| {
             finding.services.retain(|service| inputs.includes(service));

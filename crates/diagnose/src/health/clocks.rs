@@ -13,14 +13,21 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let mut check = Check::new("clocks", "every clock is within 5 s of the leader's");
     // Without symptoms, only the difference at the node's start is known.
     let unmeasured = Symptoms::default();
+
     for (id, node) in &inputs.view.state.nodes {
         let name = &node.name;
-        let Some((seen, heard)) = inventory.observed(*id).zip(inventory.heard(*id)).filter(|_| inputs.reports(*id))
+        let Some((observed, reported_at)) =
+            inventory.observed(*id).zip(inventory.heard(*id)).filter(|_| inputs.reports(*id))
         else {
             check.unknown = Some(format!("no current report from {name}"));
             continue;
         };
-        let skew = seen.symptoms.as_deref().unwrap_or(&unmeasured).clock_skew_ms(seen.at, inventory.clock().at(heard));
+
+        let skew = observed
+            .symptoms
+            .as_deref()
+            .unwrap_or(&unmeasured)
+            .clock_skew_ms(observed.at, inventory.clock().at(reported_at));
         if skew.unsigned_abs() > SKEW_MAX_MS {
             let direction = if skew > 0 { "ahead of" } else { "behind" };
             let cause = format!("the clock of {name} is {} s {direction} the leader's", skew.unsigned_abs() / 1000);

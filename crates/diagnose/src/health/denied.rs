@@ -15,6 +15,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let state = inputs.view.state;
     let mut check = Check::new("calls between projects", "no calls are denied repeatedly");
     check.unknown = inputs.unmeasured();
+
     let mut denied: BTreeMap<(&Label, &ServiceName), (u64, BTreeSet<ServiceName>)> = BTreeMap::new();
     for (node, symptoms) in inputs.symptoms() {
         for (project, caller) in &symptoms.callers {
@@ -25,6 +26,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             }
         }
     }
+
     for ((project, target), (calls, callers)) in denied {
         if calls < CALLS_MIN || state.services.get(target).is_none_or(|deployed| deployed.spec().internal) {
             continue;
@@ -36,6 +38,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             values.filter_map(|value| value.resolve(|_| Some(String::new())).ok()).any(|value| value.contains(&host))
         };
         let named: Vec<ServiceName> = callers.iter().filter(names_target).cloned().collect();
+
         let cause = format!("calls from project {project} to {target} are denied, because it is in another project");
         let fix = format!("to allow them, set `internal = true` on {target}, and deploy");
         check.findings.push(HealthFinding {

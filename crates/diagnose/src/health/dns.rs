@@ -14,11 +14,14 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let state = inputs.view.state;
     let mut check = Check::new("DNS", "the resolver responds in every project network");
     check.unknown = inputs.unmeasured();
+
     for (node, symptoms) in inputs.symptoms() {
         let name = state.node_name(node);
-        let (mut services, mut reason) = (Vec::new(), None);
-        let is_container = |service: &ServiceName| state.services.get(service).is_some_and(|it| !it.spec().is_module());
-        for service in inputs.served_on(node).into_iter().filter(|it| inputs.includes(it) && is_container(it)) {
+        let mut services = Vec::new();
+        let mut reason = None;
+        let is_container =
+            |service: &ServiceName| state.services.get(service).is_some_and(|deployed| !deployed.spec().is_module());
+        for service in inputs.served_on(node).into_iter().filter(|name| inputs.includes(name) && is_container(name)) {
             match symptoms.resolver.get(&service.project) {
                 Some(ResolverCheck::Resolved) => continue,
                 Some(ResolverCheck::TimedOut) => reason = Some("it timed out"),
@@ -34,6 +37,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             }
             services.push(service);
         }
+
         if let Some(reason) = reason {
             let cause = format!("containers on {name} cannot resolve names: the node's resolver does not respond");
             let fix = format!(
@@ -47,6 +51,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
                 ..warning(Code::DnsFailing, &name, cause, fix)
             });
         }
+
         check.findings.extend(upstream(&name, symptoms));
         check.findings.extend(unstable_names(inputs, node));
     }

@@ -35,8 +35,8 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
                 let is_unwritable = [" ledger", " files"].iter().any(|part| result.subject.ends_with(*part));
                 let code = if is_unwritable { HOST_UNWRITABLE } else { HOST };
                 let finding = warning(code, &result.subject, cause, result.fix.unwrap_or_default());
-                match check.findings.iter_mut().find(|known| known.key == finding.key) {
-                    Some(known) => known.evidence.push(finding.cause),
+                match check.findings.iter_mut().find(|existing| existing.key == finding.key) {
+                    Some(existing) => existing.evidence.push(finding.cause),
                     None => check.findings.push(HealthFinding { nodes: vec![node.name.clone()], ..finding }),
                 }
             }

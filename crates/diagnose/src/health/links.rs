@@ -19,33 +19,37 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     if workers.len() < 2 {
         return None;
     }
-    let is_steady = |node: NodeId| {
+
+    let is_stable = |node: NodeId| {
         inputs.reports(node)
             && !view.inventory.is_restarting(node)
             && inputs.symptoms_of(node).is_none_or(|symptoms| symptoms.observed_secs >= FAILING_FOR.as_secs())
     };
+
     let mut check = Check::new("mesh links", "every node reaches every other node");
     let mut failing: BTreeMap<(NodeId, NodeId), Vec<(NodeId, &PeerLink)>> = BTreeMap::new();
     for &from in &workers {
-        let seen = view.inventory.observed(from).filter(|_| inputs.reports(from));
+        let observed = view.inventory.observed(from).filter(|_| inputs.reports(from));
         for &to in workers.iter().filter(|to| **to != from) {
-            let link = seen.and_then(|seen| seen.facts.peers.iter().find(|link| link.node == to));
+            let link = observed.and_then(|observed| observed.facts.peers.iter().find(|link| link.node == to));
             match link.map(|link| (link, &link.status)) {
                 Some((_, LinkStatus::Reachable)) => {}
                 Some((link, LinkStatus::Unreachable { since, .. }))
-                    if view.now.since(*since) >= FAILING_FOR && is_steady(from) && is_steady(to) =>
+                    if view.now.since(*since) >= FAILING_FOR && is_stable(from) && is_stable(to) =>
                 {
                     failing.entry((from.min(to), from.max(to))).or_default().push((from, link));
                 }
                 Some(_) | None => {
                     check.unknown.get_or_insert_with(|| {
-                        let (from, to) = (view.state.node_name(from), view.state.node_name(to));
+                        let from = view.state.node_name(from);
+                        let to = view.state.node_name(to);
                         format!("no conclusive probe from {from} to {to}")
                     });
                 }
             }
         }
     }
+
     check.findings = failing.into_iter().map(|(pair, links)| blocked(inputs, pair, &links)).collect();
     Some(check)
 }
@@ -53,10 +57,13 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
 /// One finding for both directions.
 fn blocked(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerLink)]) -> HealthFinding {
     let view = inputs.view;
-    let (mut services, mut ports, mut evidence) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    let mut services = BTreeSet::new();
+    let mut ports = BTreeSet::new();
+    let mut evidence = Vec::new();
     let mut has_failures = false;
     for &(from, link) in links {
-        let (source, target) = (view.state.node_name(from), view.state.node_name(link.node));
+        let source = view.state.node_name(from);
+        let target = view.state.node_name(link.node);
         ports.extend([link.address.port(), link.local_port]);
         if let LinkStatus::Unreachable { since, failure } = &link.status {
             let result = match failure {
@@ -66,7 +73,8 @@ fn blocked(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerL
             let since = view.inventory.clock().at(*since).to_second();
             evidence.push(format!("probes from {source} to {target} at {} fail since {since}: {result}", link.address));
         }
-        let mut fails = false;
+
+        let mut has_failed_requests = false;
         for service in inputs.served_on(link.node).into_iter().filter(|service| inputs.includes(service)) {
             let placements = view.state.placements_of(&service);
             let serving = placements.filter(|(id, placement)| view.serving_report(*id, placement).is_some());
@@ -74,19 +82,23 @@ fn blocked(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerL
             if !nodes.contains(&link.node) {
                 continue;
             }
-            let seen = inputs.symptoms_of(from).and_then(|symptoms| symptoms.services.get(&service));
-            let failed = seen.is_some_and(|seen| seen.failures.last_minute + connections(seen, is_connect_failure) > 0);
-            fails |= failed;
+            let symptoms = inputs.symptoms_of(from).and_then(|symptoms| symptoms.services.get(&service));
+            let failed = symptoms
+                .is_some_and(|symptoms| symptoms.failures.last_minute + connections(symptoms, is_connect_failure) > 0);
+            has_failed_requests |= failed;
             if failed || nodes.len() == 1 {
                 services.insert(service);
             }
         }
-        if fails {
+
+        if has_failed_requests {
             evidence.push(format!("requests through {source} to services on {target} failed in the last minute"));
         }
-        has_failures |= fails;
+        has_failures |= has_failed_requests;
     }
-    let (first, second) = (view.state.node_name(pair.0), view.state.node_name(pair.1));
+
+    let first = view.state.node_name(pair.0);
+    let second = view.state.node_name(pair.1);
     let subject = format!("{first}:{second}");
     let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(" and ");
     let cause = format!("{first} and {second} are running, but the mesh link between them fails on UDP port {ports}");
@@ -94,6 +106,7 @@ fn blocked(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerL
         "allow UDP port {ports} between {first} and {second} in both directions, in the host firewalls and at the \
          provider; `sudo orca doctor` on each node checks ufw and firewalld"
     );
+
     HealthFinding {
         severity: severity(has_failures),
         services: services.into_iter().collect(),

@@ -28,21 +28,25 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
 }
 
 fn unreachable(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> HealthFinding {
-    let (view, name) = (inputs.view, &node.name);
-    let kept: BTreeSet<&ServiceName> = view.state.kept_on(id).collect();
+    let view = inputs.view;
+    let name = &node.name;
+    let with_volumes: BTreeSet<&ServiceName> = view.state.kept_on(id).collect();
     let placed = view.state.placements.values().filter(|placement| placement.node == id);
-    let services: BTreeSet<&ServiceName> = placed.map(|placement| &placement.service).chain(kept.clone()).collect();
+    let services: BTreeSet<&ServiceName> =
+        placed.map(|placement| &placement.service).chain(with_volumes.clone()).collect();
     let is_down = |service: &&ServiceName| {
         view.state.services.get(service).is_some_and(|deployed| deployed.wanted() > 0)
             && view.state.placements_of(service).all(|(id, placement)| view.serving_report(id, placement).is_none())
     };
+
     let mut evidence = vec![match view.inventory.contact(id) {
         Some(at) => format!("{name} last reported at {}", view.inventory.clock().at(at).to_second()),
         None => format!("{name} has not reported to this leader"),
     }];
-    if kept.iter().any(|service| inputs.includes(service)) {
+    if with_volumes.iter().any(|service| inputs.includes(service)) {
         evidence.push(format!("services with volumes on {name} cannot move to another node"));
     }
+
     let finding = if is_cut_from_leader(view, id) {
         let leader = inputs.replication.map(|report| format!(" {}", view.state.node_name(report.leader)));
         let leader = leader.unwrap_or_default();
@@ -57,6 +61,7 @@ fn unreachable(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> HealthFinding {
         );
         warning(NODE_UNREACHABLE, name, format!("node {name} is unreachable"), fix)
     };
+
     HealthFinding {
         severity: severity(services.iter().any(is_down)),
         services: services.into_iter().cloned().collect(),

@@ -12,15 +12,18 @@ use super::check::{Check, Inputs, warning};
 const UNCERTAIN_FOR: Duration = Duration::from_secs(15 * 60);
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
-    let (view, state) = (inputs.view, inputs.view.state);
+    let view = inputs.view;
+    let state = inputs.view.state;
     targets(&state.settings).next()?;
+
     let mut check = Check::new("notifications", "no receiver has a backlog of failed deliveries");
     for target in targets(&state.settings) {
         let prefix = format!("events cannot be sent to {target}: ");
         let mut failures = state.events.iter().rev().filter(|event| event.kind == EventKind::NotifyFailed);
         let Some(failure) = failures.find(|event| event.text.starts_with(&prefix)) else { continue };
-        let Some(done) = state.notified.get(&target.key()) else { continue };
-        let backlog = Delivery::after(*done).poll(state, target, view.now, view.wall());
+        let Some(delivered) = state.notified.get(&target.key()) else { continue };
+
+        let backlog = Delivery::after(*delivered).poll(state, target, view.now, view.wall());
         let at = failure.at.to_minute();
         if backlog.first().is_some_and(|oldest| oldest.index < failure.index) {
             let fix = "correct the receiver or its entry in cluster.toml, then run `orca notify test`".to_owned();
@@ -28,7 +31,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
                 evidence: vec![format!("deliveries fail since {at}")],
                 ..warning("notification-failed", target, failure.text.clone(), fix)
             });
-        } else if *done < failure.index && view.wall().since(failure.at) < UNCERTAIN_FOR {
+        } else if *delivered < failure.index && view.wall().since(failure.at) < UNCERTAIN_FOR {
             check.unknown = Some(format!("a delivery to {target} failed at {at}; `orca notify test` checks it"));
         }
     }

@@ -14,21 +14,23 @@ use super::{hosts, replication};
 /// The diagnosis of a service: its `own`, unless a finding explains that. The other findings become evidence.
 pub fn diagnosis(health: &Health, service: &ServiceName, own: Option<Diagnosis>) -> Option<Diagnosis> {
     let others = health.findings.iter().filter(|finding| !finding.is_service_diagnosis());
-    let mut found: Vec<(Code, &HealthFinding)> = others
+    let mut findings: Vec<(Code, &HealthFinding)> = others
         .filter_map(|finding| Some((finding.diagnosis_code()?, finding)))
         .filter(|(code, finding)| *code == Code::DiskHangs || finding.services.contains(service))
         .collect();
+
     let own_code = own.as_ref().map(|own| own.code);
     let replaces = |(code, _): &(Code, &HealthFinding)| match own_code {
         None => true,
         Some(Code::Errors | Code::BadResponse) => matches!(code, Code::DiskHangs | Code::LinkBlocked),
         Some(_) => *code == Code::DiskHangs,
     };
+
     let prefix = format!("{service}: ");
     let cause = |finding: &HealthFinding| finding.cause.strip_prefix(&prefix).unwrap_or(&finding.cause).to_owned();
-    let mut diagnosis = match found.iter().position(replaces) {
-        Some(at) => {
-            let (code, finding) = found.remove(at);
+    let mut diagnosis = match findings.iter().position(replaces) {
+        Some(index) => {
+            let (code, finding) = findings.remove(index);
             let fix = finding.fix.clone();
             Diagnosis { code, cause: cause(finding), evidence: Vec::new(), fix, replica: None }
                 .seen(finding.evidence.iter().cloned())
@@ -36,7 +38,8 @@ pub fn diagnosis(health: &Health, service: &ServiceName, own: Option<Diagnosis>)
         }
         None => own?,
     };
-    diagnosis.evidence.extend(found.iter().map(|(_, finding)| Evidence::Seen(format!("also: {}", cause(finding)))));
+
+    diagnosis.evidence.extend(findings.iter().map(|(_, finding)| Evidence::Seen(format!("also: {}", cause(finding)))));
     Some(diagnosis)
 }
 
@@ -49,8 +52,9 @@ pub fn doctor(health: &Health) -> Vec<Finding> {
         CheckOutcome::Unknown => Some(Finding::unknown(&check.name, &check.detail)),
         CheckOutcome::Failed => None,
     });
+
     let findings =
-        health.findings.iter().filter(|it| ![REPLICATION, HOST, HOST_UNWRITABLE].contains(&it.code.as_str()));
+        health.findings.iter().filter(|finding| ![REPLICATION, HOST, HOST_UNWRITABLE].contains(&finding.code.as_str()));
     let findings = findings.map(|finding| {
         let fix = finding.fix.clone().unwrap_or_else(|| "orca status".to_owned());
         Finding { ok: !fails_doctor(finding), ..Finding::note(subject(finding), &finding.cause, fix) }

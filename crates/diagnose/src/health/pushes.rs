@@ -18,6 +18,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         (hook.name.as_str(), &hook.progress, service)
     });
     let polled = webhooks.polled.iter().map(|polled| (POLLED, &polled.progress, None));
+
     let mut check = Check::new("pushes", "no repository has a failed last push");
     for (name, progress, service) in hooks.chain(polled) {
         let Some(last) = progress.last.as_ref().filter(|last| last.ending == PushOutcome::Failed) else { continue };

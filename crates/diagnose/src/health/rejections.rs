@@ -21,11 +21,13 @@ const LOOPS_MIN: u64 = 3;
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let mut check = Check::new("proxy rules", "the proxy rejects few or no requests");
     check.unknown = inputs.unmeasured();
+
     let nodes = inputs.symptoms();
     for (name, _) in inputs.services() {
-        let seen: Vec<_> = nodes.iter().filter_map(|(_, symptoms)| symptoms.services.get(name)).collect();
-        let requests: u64 = seen.iter().map(|seen| seen.requests.last_minute).sum();
-        let loops = seen.iter().filter_map(|seen| seen.rejections.get(&Rejection::RedirectLoop));
+        let per_node: Vec<_> = nodes.iter().filter_map(|(_, symptoms)| symptoms.services.get(name)).collect();
+        let requests: u64 = per_node.iter().map(|symptoms| symptoms.requests.last_minute).sum();
+
+        let loops = per_node.iter().filter_map(|symptoms| symptoms.rejections.get(&Rejection::RedirectLoop));
         let loops: u64 = loops.map(|count| count.last_minute).sum();
         if loops >= LOOPS_MIN {
             let cause = format!(
@@ -39,8 +41,9 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
                 ..warning(Code::RequestsRejected, format!("{name}:421"), cause, fix.to_owned())
             });
         }
+
         for (reason, status, setting, count_min, percent_min) in RULES {
-            let counts = seen.iter().filter_map(|seen| seen.rejections.get(&reason));
+            let counts = per_node.iter().filter_map(|symptoms| symptoms.rejections.get(&reason));
             let rejected: u64 = counts.map(|count| count.last_minute).sum();
             if rejected < count_min || rejected * 100 < requests * percent_min {
                 continue;

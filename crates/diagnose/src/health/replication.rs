@@ -18,11 +18,12 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let Some(report) = inputs.replication else {
         return Check { unknown: Some("the leader has no replication report".to_owned()), ..check };
     };
+
     let is_new_term = view.now.since(view.inventory.began()) < ELECTION_GRACE;
     for server in &report.servers {
         let Some((cause, fix)) = server_problem(server) else { continue };
-        let is_away = view.inventory.is_restarting(server.node) || !inputs.reports(server.node);
-        if is_new_term || (is_away && !inputs.is_unreachable(server.node)) {
+        let is_offline = view.inventory.is_restarting(server.node) || !inputs.reports(server.node);
+        if is_new_term || (is_offline && !inputs.is_unreachable(server.node)) {
             check.unknown = Some(format!("waiting for a response from {}", server.name));
             continue;
         }
@@ -35,7 +36,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     check
 }
 
-/// The problem and its fix.
+/// Returns the replication problem of a server and its fix, if it has one.
 pub fn server_problem(server: &ServerReplication) -> Option<(String, String)> {
     let name = &server.name;
     let see_log = format!("check that Orca is running on {name}, and see its log");
@@ -47,12 +48,13 @@ pub fn server_problem(server: &ServerReplication) -> Option<(String, String)> {
     if server.is_rejoining {
         return Some((format!("{name} lost its store or has an older copy, and has not rejoined yet"), see_log));
     }
+
     if !server.votes || server.replicates() {
         return None;
     }
     let cause = match server.silent {
         Some(_) if server.responds() => format!("it is {} entries behind", server.lag),
-        Some(silent) => format!("it has not responded for {} s", silent.as_secs()),
+        Some(elapsed) => format!("it has not responded for {} s", elapsed.as_secs()),
         None => "it has not responded to this leader".to_owned(),
     };
     Some((format!("voter {name} does not replicate: {cause}"), see_log))

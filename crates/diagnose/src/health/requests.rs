@@ -18,21 +18,28 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
     let view = inputs.view;
     let mut check = Check::new("requests", "few or no requests failed in the last minute");
     check.unknown = inputs.unmeasured();
+
     let nodes = inputs.symptoms();
     for (name, _) in inputs.services().into_iter().filter(|(_, deployed)| deployed.wanted() > 0) {
         let is_settled = has_served_for_the_window(inputs, name);
-        let (mut failed, mut total, mut through, mut evidence) = (0, 0, Vec::new(), Vec::new());
+        let mut failed = 0;
+        let mut total = 0;
+        let mut failing_nodes = Vec::new();
+        let mut evidence = Vec::new();
         for (node, symptoms) in &nodes {
-            let Some(seen) = symptoms.services.get(name) else { continue };
-            let (failures, all) = (failures(seen, is_settled), seen.requests.last_minute + connections(seen, |_| true));
-            (failed, total) = (failed + failures, total + all);
+            let Some(service) = symptoms.services.get(name) else { continue };
+            let failures = count_failures(service, is_settled);
+            let attempts = service.requests.last_minute + connections(service, |_| true);
+            failed += failures;
+            total += attempts;
             if failures > 0 {
                 let node = view.state.node_name(*node);
-                evidence.push(format!("{failures} of {all} failed through {node}"));
-                evidence.extend(proxy_errors(&node, seen));
-                through.push(node);
+                evidence.push(format!("{failures} of {attempts} failed through {node}"));
+                evidence.extend(proxy_errors(&node, service));
+                failing_nodes.push(node);
             }
         }
+
         if failed < FAILURES_MIN || failed * 100 < total * PERCENT_MIN {
             continue;
         }
@@ -41,12 +48,13 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
             check.failed = Some(symptom);
             continue;
         }
+
         let cause = format!("{symptom}; the cause is unknown");
         let fix = format!("read its log: orca logs {name} --tail 50");
         check.findings.push(HealthFinding {
             severity: severity(failed * 2 >= total),
             services: vec![name.clone()],
-            nodes: through,
+            nodes: failing_nodes,
             evidence,
             ..warning(Code::Errors, name, cause, fix)
         });
@@ -61,18 +69,18 @@ fn has_served_for_the_window(inputs: &Inputs<'_>, name: &ServiceName) -> bool {
 }
 
 /// Until the service has settled, failures to reach a replica belong to an outage that has ended or has its own finding.
-fn failures(seen: &ServiceSymptoms, is_settled: bool) -> u64 {
-    let rejected = |reason: Rejection| seen.rejections.get(&reason).map_or(0, |count| count.last_minute);
-    let requests = seen.failures.last_minute.saturating_sub(rejected(Rejection::Stopped));
+fn count_failures(symptoms: &ServiceSymptoms, is_settled: bool) -> u64 {
+    let rejected = |reason: Rejection| symptoms.rejections.get(&reason).map_or(0, |count| count.last_minute);
+    let requests = symptoms.failures.last_minute.saturating_sub(rejected(Rejection::Stopped));
     if is_settled {
-        return requests + connections(seen, is_connect_failure);
+        return requests + connections(symptoms, is_connect_failure);
     }
     requests.saturating_sub(rejected(Rejection::NoReplica) + rejected(Rejection::ConnectFailed))
-        + connections(seen, |result| result == ConnectResult::TimedOut)
+        + connections(symptoms, |result| result == ConnectResult::TimedOut)
 }
 
-fn proxy_errors(node: &str, seen: &ServiceSymptoms) -> Vec<String> {
-    let errors = seen.rejections.iter().filter(|(_, count)| count.last_minute > 0).filter_map(|(reason, count)| {
+fn proxy_errors(node: &str, symptoms: &ServiceSymptoms) -> Vec<String> {
+    let errors = symptoms.rejections.iter().filter(|(_, count)| count.last_minute > 0).filter_map(|(reason, count)| {
         let reason = match reason {
             Rejection::NoReplica => "no replica was available",
             Rejection::ConnectFailed => "the connection to the replica failed",

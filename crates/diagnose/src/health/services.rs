@@ -16,16 +16,18 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
         if view.state.placements_of(name).any(|(_, placement)| view.inventory.heard(placement.node).is_none()) {
             check.unknown = Some(format!("a node of {name} has not reported yet"));
         }
+
         // The full status is expensive, and most services need none.
         let Some(diagnosis) = why::why(view, name, waiting) else { continue };
         let service = status::service(view, name, deployed, waiting);
-        if is_intended_or_over(&service, diagnosis.code) {
+        if is_intended_or_recovered(&service, diagnosis.code) {
             continue;
         }
         if is_in_progress(inputs, &service, diagnosis.code) {
             check.unknown = Some(format!("{name} is not ready yet"));
             continue;
         }
+
         let explains = |cause: &&HealthFinding| match diagnosis.code {
             Code::NodeSilent => [NODE_UNREACHABLE, NODE_CUT_OFF].contains(&cause.code.as_str()),
             Code::Errors | Code::BadResponse => cause.diagnosis_code() == Some(Code::LinkBlocked),
@@ -40,7 +42,7 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
 }
 
 /// A state that a user requested, or a single exit after which the service has recovered.
-fn is_intended_or_over(service: &ServiceStatus, code: Code) -> bool {
+fn is_intended_or_recovered(service: &ServiceStatus, code: Code) -> bool {
     match code {
         Code::Stopped | Code::Removing => true,
         Code::Exited | Code::EndedWithEngine | Code::RemovedOutside => {
@@ -71,15 +73,16 @@ fn is_in_progress(inputs: &Inputs<'_>, service: &ServiceStatus, code: Code) -> b
 fn finding(service: &ServiceStatus, diagnosis: Diagnosis) -> HealthFinding {
     let name = &service.name;
     let is_down = service.wanted > 0 && service.ready == 0;
-    let fails = matches!(diagnosis.code, Code::Errors | Code::CertificateExpired | Code::ModuleMemory);
+    let fails_requests = matches!(diagnosis.code, Code::Errors | Code::CertificateExpired | Code::ModuleMemory);
     let replica = service.replicas.iter().filter(|replica| Some(replica.id) == diagnosis.replica);
     let text = |evidence: Evidence| match evidence {
         Evidence::Seen(line) | Evidence::Printed(line) => line,
     };
+
     HealthFinding {
         key: HealthFinding::service_key(name),
         code: diagnosis.code.to_string(),
-        severity: severity(is_down || fails),
+        severity: severity(is_down || fails_requests),
         services: vec![name.clone()],
         nodes: replica.map(|replica| replica.node_name.clone()).collect(),
         cause: format!("{name}: {}", diagnosis.cause),

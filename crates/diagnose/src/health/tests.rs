@@ -58,7 +58,7 @@ struct World {
     reports: BTreeMap<NodeId, Observed>,
     recent: BTreeMap<ServiceName, Window>,
     /// The seconds since the last report of n2.
-    silence: u64,
+    unreported_secs: u64,
     replication: ReplicationReport,
     disk: DiskProbe,
     certificates: BTreeMap<ServiceName, Option<Timestamp>>,
@@ -70,11 +70,12 @@ impl World {
             state: State::default(),
             reports: BTreeMap::new(),
             recent: BTreeMap::new(),
-            silence: 0,
+            unreported_secs: 0,
             replication: ReplicationReport { leader: N1, term: 1, voters: 2, servers: Vec::new() },
             disk: DiskProbe::Responds,
             certificates: BTreeMap::new(),
         };
+
         for (node, peer, name) in [(N1, N2, "n1"), (N2, N1, "n2")] {
             world.apply(Command::Admit(NewNode::server(name, "", SealingPublicKey(Opaque(vec![])))));
             let certificate = Some(NodeCertificate { renew_at: NOW + HOUR, not_after: NOW + HOUR * 9 });
@@ -86,6 +87,7 @@ impl World {
             report.facts.peers =
                 vec![PeerLink { node: peer, address, local_port: 6881, status: LinkStatus::Reachable }];
             world.reports.insert(node, report);
+
             world.replication.servers.push(ServerReplication {
                 node,
                 name: name.to_owned(),
@@ -96,6 +98,7 @@ impl World {
                 state_mismatch: None,
             });
         }
+
         world.deploy(&name("shop/db"), DB, N2);
         world.deploy(&name("blog/web"), ReplicaId(2), N1);
         world
@@ -112,14 +115,17 @@ impl World {
 
     fn deploy_with(&mut self, name: &ServiceName, replica: ReplicaId, node: NodeId, keys: &str) {
         let text = format!("[[service]]\nname = \"{}\"\nimage = \"app:1\"\nport = 80\n{keys}", name.service);
-        let read = toml::project(&SourceFile { name: "service.toml".to_owned(), text }, &name.project).unwrap();
-        self.apply(Command::PutServices(PutServices::replacing(read)));
+        let parsed = toml::project(&SourceFile { name: "service.toml".to_owned(), text }, &name.project).unwrap();
+        self.apply(Command::PutServices(PutServices::replacing(parsed)));
+
         let deployed = self.state.services.get_mut(name).unwrap();
-        let (revision, since) = (deployed.target, ago(600));
+        let revision = deployed.target;
+        let since = ago(600);
         (deployed.rollout, deployed.settled) = (None, Some(revision));
         let placement =
             Placement { service: name.clone(), revision, node, since, state: PlacementState::Serve, gpus: Vec::new() };
         self.state.placements.insert(replica, placement);
+
         let report = ReplicaReport::bare(name.clone(), revision, Phase::Ready, since);
         self.report(node).replicas.insert(replica, Arc::new(report));
         let counters = ReplicaSymptoms { throttling: Some(Throttling::default()), oom_kills: Some(count(0)) };
@@ -147,9 +153,9 @@ impl World {
     /// The requests to `shop/db` through n1.
     fn traffic(&mut self, requests: u64, failures: u64) -> &mut ServiceSymptoms {
         self.recent.insert(name("shop/db"), Window { requests, errors: failures, ..Window::default() });
-        let seen = self.symptoms(N1).services.entry(name("shop/db")).or_default();
-        (seen.requests, seen.failures) = (count(requests), count(failures));
-        seen
+        let symptoms = self.symptoms(N1).services.entry(name("shop/db")).or_default();
+        (symptoms.requests, symptoms.failures) = (count(requests), count(failures));
+        symptoms
     }
 
     fn block(&mut self, from: NodeId, seconds: u64) {
@@ -162,10 +168,11 @@ impl World {
         let mut inventory = Inventory::new(ago(600));
         inventory.read_clock(NOW, NOW);
         for (node, report) in &self.reports {
-            inventory.record(*node, report.clone(), ago(if *node == N2 { self.silence } else { 0 }));
+            inventory.record(*node, report.clone(), ago(if *node == N2 { self.unreported_secs } else { 0 }));
         }
         let sent = BTreeMap::new();
         let view = View { state: &self.state, inventory: &inventory, sent: &sent, recent: &self.recent, now: NOW };
+
         let health = evaluate(&Inputs {
             view,
             waiting: &BTreeMap::new(),
@@ -188,7 +195,7 @@ impl World {
     }
 
     #[track_caller]
-    fn finds(&self, expected: &[&str]) {
+    fn assert_findings(&self, expected: &[&str]) {
         let findings = self.health().findings;
         let keys: Vec<&str> = findings.iter().map(|finding| finding.key.as_str()).collect();
         assert_eq!(keys, expected, "{findings:#?}");
@@ -218,7 +225,7 @@ fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
     let path = PeerPath { kind: PeerPathKind::Mesh, reason: Some("UDP port 6885 is blocked".to_owned()) };
     world.report(N2).facts.network.peers = [(N1, path.clone()), (NodeId(99), path.clone())].into();
     world.db().address = "10.225.1.2:0".parse().ok();
-    world.finds(&[]);
+    world.assert_findings(&[]);
 
     let mut inventory = Inventory::new(NOW);
     inventory.record(N2, world.reports[&N2].clone(), NOW);
@@ -234,10 +241,10 @@ fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
 fn a_blocked_link_and_its_errors_are_one_finding_that_only_the_affected_project_sees() {
     let mut world = World::new();
     world.block(N1, 3);
-    world.finds(&[]);
+    world.assert_findings(&[]);
     world.block(N1, 20);
     world.traffic(60, 60);
-    world.finds(&["link-blocked:n1:n2"]);
+    world.assert_findings(&["link-blocked:n1:n2"]);
     let diagnosis = world.why();
     assert_eq!(diagnosis.code, Code::LinkBlocked);
     assert_eq!(diagnosis.cause, "n1 and n2 are running, but the mesh link between them fails on UDP port 6881");
@@ -248,32 +255,32 @@ fn a_blocked_link_and_its_errors_are_one_finding_that_only_the_affected_project_
     assert_eq!(visible("shop").findings.len(), 1);
     assert!(visible("blog").findings.is_empty() && !format!("{:?}", visible("blog")).contains("shop"));
     world.block(N2, 20);
-    world.finds(&["link-blocked:n1:n2"]);
+    world.assert_findings(&["link-blocked:n1:n2"]);
 }
 
 #[test]
 fn a_node_is_unreachable_after_a_delay_and_cut_off_if_a_peer_reaches_it() {
     let mut world = World::new();
-    world.silence = 3;
-    world.finds(&[]);
-    world.silence = 30;
-    world.finds(&["node-cut-off:n2"]);
+    world.unreported_secs = 3;
+    world.assert_findings(&[]);
+    world.unreported_secs = 30;
+    world.assert_findings(&["node-cut-off:n2"]);
     assert!(world.why().cause.starts_with("n2 is running but has no connection to the leader"));
     world.block(N1, 30);
-    world.finds(&["node-unreachable:n2"]);
+    world.assert_findings(&["node-unreachable:n2"]);
 }
 
 #[test]
 fn errors_without_a_known_cause_are_reported_with_evidence() {
     let mut world = World::new();
     world.traffic(1000, 12);
-    world.finds(&[]);
+    world.assert_findings(&[]);
     world.traffic(100, 20);
-    world.finds(&["errors:shop/db"]);
+    world.assert_findings(&["errors:shop/db"]);
     assert_eq!(world.why().cause, "20 of 100 requests and connections failed in the last minute; the cause is unknown");
     assert_eq!(world.health().findings[0].evidence, ["20 of 100 failed through n1"]);
     world.traffic(100, 90);
-    world.finds(&["service:shop/db"]);
+    world.assert_findings(&["service:shop/db"]);
 }
 
 #[test]
@@ -282,19 +289,20 @@ fn a_start_and_the_failures_of_an_outage_that_has_ended_are_not_findings() {
     world.traffic(50, 50).rejections.insert(Rejection::NoReplica, count(50));
     world.recent.clear();
     world.db().since = ago(5);
-    world.finds(&[]);
+    world.assert_findings(&[]);
     world.db().phase = Phase::Starting;
-    world.finds(&[]);
+    world.assert_findings(&[]);
 }
 
 #[test]
 fn a_power_failure_is_not_blamed_on_the_application() {
     let mut world = World::new();
-    let (last_lines, ending) = (Vec::new(), ExitReason::Own);
+    let last_lines = Vec::new();
+    let ending = ExitReason::Own;
     world.db().last_exit = Some(Exit { at: ago(60), code: 255, out_of_memory: false, after_ms: 1, last_lines, ending });
     world.report(N2).traffic.started = ago(58);
     assert_eq!(world.why().code, Code::EndedWithEngine);
-    world.finds(&[]);
+    world.assert_findings(&[]);
     world.report(N2).traffic.started = ago(600);
     assert_eq!(world.why().code, Code::Exited);
 
@@ -318,7 +326,7 @@ fn rejections_throttling_and_denied_calls_are_findings_only_above_their_threshol
         let throttling = Some(Throttling { periods: count(600), throttled: count(amount) });
         symptoms.replicas.get_mut(&DB).unwrap().throttling = throttling;
         symptoms.callers.entry(Label::new("shop").unwrap()).or_default().denied.insert(name("blog/web"), count(amount));
-        world.finds(expected);
+        world.assert_findings(expected);
     }
 }
 
@@ -331,14 +339,14 @@ fn refusals_at_a_connection_limit_are_a_finding_for_routed_services() {
         world.deploy_with(&name("site/web"), ReplicaId(3), N2, "domain = 'site.test'");
         world.symptoms(N1).refused.insert(reason.to_owned(), count(1));
 
-        world.finds(&[&format!("requests-rejected:n1:{reason}")]);
+        world.assert_findings(&[&format!("requests-rejected:n1:{reason}")]);
         let health = world.health();
         assert_eq!(health.findings[0].severity, severity);
         assert_eq!(health.findings[0].services, [name("site/web")]);
         assert!(present::diagnosis(&health, &name("site/web"), None).unwrap().cause.contains("connection limit"));
 
         world.symptoms(N1).refused.insert(reason.to_owned(), Count { last_minute: 0, last_5_minutes: 1 });
-        world.finds(&[]);
+        world.assert_findings(&[]);
     }
 }
 
@@ -347,7 +355,7 @@ fn repeated_redirect_loops_are_a_finding() {
     for (amount, expected) in [(1, &[][..]), (3, &["requests-rejected:shop/db:421"])] {
         let mut world = World::new();
         world.traffic(500, 0).rejections.insert(Rejection::RedirectLoop, count(amount));
-        world.finds(expected);
+        world.assert_findings(expected);
     }
 }
 
@@ -355,34 +363,43 @@ fn repeated_redirect_loops_are_a_finding() {
 fn unstable_names_are_a_finding_where_services_of_a_project_share_the_node() {
     let mut world = World::new();
     world.report(N2).facts.network.unstable_names = Some("cannot add the nftables rules".to_owned());
-    world.finds(&[]);
+    world.assert_findings(&[]);
 
     world.deploy(&name("shop/web"), ReplicaId(3), N2);
-    world.finds(&["names-unstable:n2"]);
+    world.assert_findings(&["names-unstable:n2"]);
 }
 
 #[test]
 fn each_symptom_of_a_node_has_its_finding() {
-    let finds = |change: fn(&mut World), key: &str| {
+    let assert_findings = |change: fn(&mut World), key: &str| {
         let mut world = World::new();
         change(&mut world);
-        world.finds(&[key]);
+        world.assert_findings(&[key]);
     };
-    finds(|it| it.symptoms(N2).resolver.values_mut().for_each(|it| *it = ResolverCheck::TimedOut), "dns-failing:n2");
-    finds(
-        |it| it.symptoms(N2).upstream_dns = [(UpstreamResult::Unreachable, count(10))].into(),
+    assert_findings(
+        |world| world.symptoms(N2).resolver.values_mut().for_each(|check| *check = ResolverCheck::TimedOut),
+        "dns-failing:n2",
+    );
+    assert_findings(
+        |world| world.symptoms(N2).upstream_dns = [(UpstreamResult::Unreachable, count(10))].into(),
         "upstream-dns-failing:n2",
     );
-    finds(|it| it.symptoms(N2).replicas.get_mut(&DB).unwrap().oom_kills = Some(count(1)), "out-of-memory:shop/db");
-    finds(|it| it.symptoms(N2).wall_ahead_ms = -90_000, "clock-skew:n2");
-    finds(
-        |it| it.symptoms(N2).certificate = Some(NodeCertificate { renew_at: NOW - HOUR, not_after: NOW + HOUR }),
+    assert_findings(
+        |world| world.symptoms(N2).replicas.get_mut(&DB).unwrap().oom_kills = Some(count(1)),
+        "out-of-memory:shop/db",
+    );
+    assert_findings(|world| world.symptoms(N2).wall_ahead_ms = -90_000, "clock-skew:n2");
+    assert_findings(
+        |world| world.symptoms(N2).certificate = Some(NodeCertificate { renew_at: NOW - HOUR, not_after: NOW + HOUR }),
         "node-certificate-expiring:n2",
     );
-    finds(|it| it.certificates = [(name("shop/db"), Some(NOW + HOUR))].into(), "own-certificate:shop/db");
-    finds(|it| it.replication.servers[1].lag = 500, "replication:n2");
-    finds(|it| it.report(N2).facts.disk_available = Memory(1 << 20), "host:node n2 disk");
-    finds(|it| it.disk = DiskProbe::Hangs(disk_hangs("/data".as_ref(), HOUR)), "disk-hangs:leader");
+    assert_findings(
+        |world| world.certificates = [(name("shop/db"), Some(NOW + HOUR))].into(),
+        "own-certificate:shop/db",
+    );
+    assert_findings(|world| world.replication.servers[1].lag = 500, "replication:n2");
+    assert_findings(|world| world.report(N2).facts.disk_available = Memory(1 << 20), "host:node n2 disk");
+    assert_findings(|world| world.disk = DiskProbe::Hangs(disk_hangs("/data".as_ref(), HOUR)), "disk-hangs:leader");
 }
 
 #[test]
@@ -392,11 +409,11 @@ fn a_backup_is_reported_when_it_fails_or_misses_two_runs() {
     assert_eq!(world.health().checks_with(CheckOutcome::Unknown), "backups");
     let backup = |at| Some(StateBackup { id: String::new(), cluster: String::new(), at, bytes: 0, added: 0 });
     world.state.backups.state.last = backup(NOW - HOUR * 20);
-    world.finds(&[]);
+    world.assert_findings(&[]);
     world.state.backups.state.last = backup(NOW - HOUR * 72);
-    world.finds(&["backup-overdue:the cluster's state"]);
+    world.assert_findings(&["backup-overdue:the cluster's state"]);
     world.state.backups.state.failure = Some(BackupFailure { at: NOW, why: "no space".to_owned() });
-    world.finds(&["backup-failed:the cluster's state"]);
+    world.assert_findings(&["backup-failed:the cluster's state"]);
 }
 
 #[test]
@@ -407,7 +424,7 @@ fn a_failed_push_is_reported_until_one_succeeds() {
     for (ending, expected) in [(PushOutcome::Failed, &["push-failed:gitops"][..]), (PushOutcome::Done, &[])] {
         let last = Some(Handled { at: NOW, commit: None, ending, outcome: String::new() });
         world.state.webhooks.polled.as_mut().unwrap().progress.last = last;
-        world.finds(expected);
+        world.assert_findings(expected);
     }
 }
 
@@ -415,7 +432,7 @@ fn a_failed_push_is_reported_until_one_succeeds() {
 fn a_receiver_is_reported_until_its_backlog_is_delivered() {
     let mut world = World::new();
     world.configure("[observability]\nloki_endpoint = \"http://127.0.0.1:3100\"\n");
-    let (key, shown) = targets(&world.state.settings).map(|it| (it.key(), it.to_string())).next().unwrap();
+    let (key, label) = targets(&world.state.settings).map(|target| (target.key(), target.to_string())).next().unwrap();
     let failure = Event {
         index: (99, 0),
         at: NOW,
@@ -424,11 +441,12 @@ fn a_receiver_is_reported_until_its_backlog_is_delivered() {
         kind: EventKind::NotifyFailed,
         service: None,
         replica: None,
-        text: format!("events cannot be sent to {shown}: connection refused"),
+        text: format!("events cannot be sent to {label}: connection refused"),
     };
+
     world.state.events.push_back(Arc::new(failure));
     world.state.notified.insert(key.clone(), (0, 0));
-    world.finds(&[&format!("notification-failed:{shown}")]);
+    world.assert_findings(&[&format!("notification-failed:{label}")]);
     world.state.notified.insert(key, (99, 0));
-    world.finds(&[]);
+    world.assert_findings(&[]);
 }

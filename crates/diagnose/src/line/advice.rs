@@ -4,7 +4,7 @@ use orca_model::diagnosis::Code;
 use orca_model::id::ServiceName;
 
 use super::text::quoted;
-use super::{Peer, Reading};
+use super::{LineError, Peer};
 
 /// Another service that the writer of a line can connect to.
 #[derive(Debug, Clone)]
@@ -44,36 +44,36 @@ impl Reachable {
         format!("{}{}", self.host(from), port_suffix(self.port))
     }
 
-    fn is_called(&self, from: &ServiceName, host: &str) -> bool {
+    fn has_host_name(&self, from: &ServiceName, host: &str) -> bool {
         let qualified = format!("{}.{}", self.name.service.hyphenated(), self.name.project.hyphenated());
         host == self.host(from) || host == qualified
     }
 }
 
-/// Explains `line`, which `name` wrote and which was classified as `reading`.
-pub fn advice(name: &ServiceName, others: &[Reachable], reading: &Reading, line: &str) -> Advice {
+/// Explains `line`, which `name` wrote and which was classified as `error`.
+pub fn advice(name: &ServiceName, others: &[Reachable], error: &LineError, line: &str) -> Advice {
     let line = quoted(line);
-    match reading {
-        Reading::Unreachable(peer) => unreachable(name, others, peer),
-        Reading::NoSuchHost(peer) => no_such_host(name, others, peer),
-        Reading::Dropped(_) => Advice::new(
+    match error {
+        LineError::Unreachable(peer) => unreachable(name, others, peer),
+        LineError::NoSuchHost(peer) => no_such_host(name, others, peer),
+        LineError::Dropped(_) => Advice::new(
             None,
             format!("a server closed its connection: {line}"),
             "check whether that server restarted (`orca status`), and whether both sides agree on TLS",
         ),
-        Reading::LoginRefused => Advice::new(
+        LineError::LoginRefused => Advice::new(
             Some(82),
             format!("its user name or password is refused: {line}"),
             "use the credentials that the server has, or change them on the server: a database image reads its user \
              and password variables only while its volume is empty",
         ),
-        Reading::NoDatabase(database) => Advice::new(
+        LineError::NoDatabase(database) => Advice::new(
             Some(90),
             format!("it connects to the database `{database}`, which does not exist on the server"),
             "correct the name in its variables, or create the database: a database image creates one only while its \
              volume is empty",
         ),
-        Reading::Unset(variable) => Advice::new(
+        LineError::Unset(variable) => Advice::new(
             Some(87),
             format!("it requires the variable {variable}, which is missing or empty"),
             format!(
@@ -82,18 +82,18 @@ pub fn advice(name: &ServiceName, others: &[Reachable], reading: &Reading, line:
                 name.project
             ),
         ),
-        Reading::NoPackage(package) => Advice::new(
+        LineError::NoPackage(package) => Advice::new(
             Some(89),
             format!("it loads `{package}`, which is missing from its image"),
             "install or copy it when the image is built (production installs omit development dependencies), and \
              check that no volume hides it",
         ),
-        Reading::OldLibrary(version) => Advice::new(
+        LineError::OldLibrary(version) => Advice::new(
             Some(91),
             format!("the C library of its image is too old: the binary needs {version}"),
             "build the binary in the image that runs it, or base the image on a newer release of its distribution",
         ),
-        Reading::OtherVersion { of, now } => {
+        LineError::OtherVersion { of, now } => {
             let now = now.as_ref().map(|now| format!(" and cannot be read by version {now}")).unwrap_or_default();
             Advice::new(
                 Some(94),
@@ -104,47 +104,47 @@ pub fn advice(name: &ServiceName, others: &[Reachable], reading: &Reading, line:
                 ),
             )
         }
-        Reading::TooManyClients => Advice::new(
+        LineError::TooManyClients => Advice::new(
             Some(87),
             "the database accepts no more connections: its clients have reached the limit",
             "give each replica a smaller connection pool (pool size times replicas must stay below the limit), or \
              raise the limit of the database (`max_connections`)",
         ),
-        Reading::Heap => Advice::new(
+        LineError::Heap => Advice::new(
             Some(90),
             "it ran out of memory: its runtime's heap limit, which is separate from the container's, was reached",
             "raise it (Node.js: NODE_OPTIONS=--max-old-space-size=MiB; Java: -XX:MaxRAMPercentage) together with \
              `memory` in [service.resources], or reduce its memory use",
         ),
-        Reading::TooManyFiles => Advice::new(
+        LineError::TooManyFiles => Advice::new(
             Some(85),
             "it reached its limit on open files and connections",
             "raise `ulimits = { nofile = 65535 }`, or find the files that it does not close",
         ),
-        Reading::Throttled => Advice::new(
+        LineError::Throttled => Advice::new(
             Some(72),
             "a service that it calls limits its request rate (429)",
             "send fewer requests, or get a higher limit from the provider",
         ),
-        Reading::PeerCertificate => Advice::new(
+        LineError::PeerCertificate => Advice::new(
             Some(84),
             format!("it does not trust the TLS certificate of a server that it calls: {line}"),
             "add the server's CA to the image (ca-certificates), or renew the certificate if it has expired",
         ),
-        Reading::Schema => Advice::new(
+        LineError::Schema => Advice::new(
             Some(72),
             format!("its database does not have the tables that this version expects: {line}"),
             "run the migrations of this version: `release.command` runs them before each deploy",
         ),
-        Reading::Startup { code, cause, fix } => {
+        LineError::Startup { code, cause, fix } => {
             Advice { code: Some(*code), ..Advice::new(Some(88), cause.as_str(), fix.as_str()) }
         }
-        Reading::Rule(rule) => {
+        LineError::Rule(rule) => {
             let cause = match rule.code {
                 None | Some(Code::PermissionDenied) => format!("{}: {line}", rule.cause),
                 Some(_) => rule.cause.to_owned(),
             };
-            let weight = if reading.is_vague() { 68 } else { 78 };
+            let weight = if error.is_vague() { 68 } else { 78 };
             Advice {
                 code: rule.code,
                 ..Advice::new(Some(weight), cause, rule.fix.replace("{name}", &name.to_string()))
@@ -158,25 +158,27 @@ fn port_suffix(port: Option<u16>) -> String {
 }
 
 fn unreachable(name: &ServiceName, others: &[Reachable], peer: &Peer) -> Advice {
-    const COMPARE: &str = "compare the host and port in its variables with the services that `orca status` lists";
+    const GENERIC_FIX: &str = "compare the host and port in its variables with the services that `orca status` lists";
     let port = port_suffix(peer.port);
     let Some(host) = peer.host.as_deref() else {
-        return Advice::new(None, "it cannot connect to a server that it needs", COMPARE);
+        return Advice::new(None, "it cannot connect to a server that it needs", GENERIC_FIX);
     };
-    if peer.is_itself() {
-        let fix = match intended(name, others, None, peer.port) {
+
+    if peer.is_own_container() {
+        let fix = match intended_service(name, others, None, peer.port) {
             Some(other) => format!("use the name of the service: {}", other.address(name)),
             None => "use the name of a service of its project as the host, such as `db`".to_owned(),
         };
         let cause = format!("it connects to {host}{port}, which is its own container and not another service");
         return Advice::new(Some(90), cause, fix);
     }
+
     // Drivers often print the address to which the name resolved.
     let is_address = host.parse::<std::net::IpAddr>().is_ok();
     let is_down_at_port =
         |other: &&Reachable| is_address && !other.is_ready && other.port.is_some() && other.port == peer.port;
-    let called = others.iter().find(|other| other.is_called(name, host));
-    match called.or_else(|| others.iter().find(is_down_at_port)) {
+    let named = others.iter().find(|other| other.has_host_name(name, host));
+    match named.or_else(|| others.iter().find(is_down_at_port)) {
         Some(other) if !other.is_ready => not_ready(other),
         Some(other) if peer.port.is_some() && other.port.is_some() && peer.port != other.port => Advice::new(
             Some(89),
@@ -188,7 +190,7 @@ fn unreachable(name: &ServiceName, others: &[Reachable], peer: &Peer) -> Advice 
             format!("it could not connect to {}, which is ready now", other.name),
             format!("add `{}` to `depends_on`, or make it retry the connection", other.name.service),
         ),
-        None => Advice::new(None, format!("it cannot connect to {host}{port}"), COMPARE),
+        None => Advice::new(None, format!("it cannot connect to {host}{port}"), GENERIC_FIX),
     }
 }
 
@@ -198,12 +200,12 @@ fn not_ready(other: &Reachable) -> Advice {
 }
 
 fn no_such_host(name: &ServiceName, others: &[Reachable], peer: &Peer) -> Advice {
-    const NAMES: &str = "correct the host in its variables: use SERVICE within the project, or SERVICE.PROJECT for a \
-                         service of another project that has `internal = true`";
+    const GENERIC_FIX: &str = "correct the host in its variables: use SERVICE within the project, or SERVICE.PROJECT \
+                               for a service of another project that has `internal = true`";
     let Some(host) = peer.host.as_deref() else {
-        return Advice::new(Some(72), "it connects to a host whose name does not resolve", NAMES);
+        return Advice::new(Some(72), "it connects to a host whose name does not resolve", GENERIC_FIX);
     };
-    match others.iter().find(|other| other.is_called(name, host)) {
+    match others.iter().find(|other| other.has_host_name(name, host)) {
         Some(other) if !other.is_ready => return not_ready(other),
         Some(other) => {
             let cause = format!("it could not resolve `{host}`, although {} is ready now", other.name);
@@ -212,35 +214,41 @@ fn no_such_host(name: &ServiceName, others: &[Reachable], peer: &Peer) -> Advice
         }
         None => {}
     }
+
     let cause = format!("it connects to the host `{host}`, which does not resolve");
-    match intended(name, others, Some(host), peer.port) {
+    match intended_service(name, others, Some(host), peer.port) {
         Some(other) => Advice::new(
             Some(90),
             format!("{cause}; the host name of {} is `{}`", other.name, other.host(name)),
             format!("use {} in its variables or configuration", other.address(name)),
         ),
-        None => Advice::new(Some(85), format!("{cause}: no service of project {} has that name", name.project), NAMES),
+        None => {
+            Advice::new(Some(85), format!("{cause}: no service of project {} has that name", name.project), GENERIC_FIX)
+        }
     }
 }
 
 /// The service that was probably intended: by its exact name in another project, its port, a similar name or its image.
-fn intended<'a>(
+fn intended_service<'a>(
     name: &ServiceName,
     others: &'a [Reachable],
     host: Option<&str>,
     port: Option<u16>,
 ) -> Option<&'a Reachable> {
-    let part = host.and_then(|host| host.split('.').next()).unwrap_or_default().to_lowercase();
-    let own = || others.iter().filter(|other| other.name.project == name.project);
+    let first_label = host.and_then(|host| host.split('.').next()).unwrap_or_default().to_lowercase();
+    let same_project = || others.iter().filter(|other| other.name.project == name.project);
     let is_similar = |other: &&Reachable| {
         let label = other.name.service.hyphenated();
-        label.contains(&part) || label.len() > 2 && part.contains(label) || other.image.contains(&part)
+        label.contains(&first_label)
+            || label.len() > 2 && first_label.contains(label)
+            || other.image.contains(&first_label)
     };
+
     // A name such as api.example.com is outside the cluster.
     let is_external = host.is_some_and(|host| host.matches('.').count() > 1) && matches!(port, None | Some(80 | 443));
-    let exact = others.iter().find(|other| other.name.service.hyphenated() == part);
+    let exact = others.iter().find(|other| other.name.service.hyphenated() == first_label);
     exact
-        .or_else(|| own().find(|other| port.is_some() && other.port == port))
-        .or_else(|| own().filter(|_| part.len() >= 2).find(is_similar))
+        .or_else(|| same_project().find(|other| port.is_some() && other.port == port))
+        .or_else(|| same_project().filter(|_| first_label.len() >= 2).find(is_similar))
         .filter(|_| !is_external)
 }

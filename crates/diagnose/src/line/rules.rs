@@ -18,14 +18,14 @@ impl Rule {
         Rule { patterns, code: None, cause, fix }
     }
 
-    const fn coded(self, code: Code) -> Rule {
+    const fn with_code(self, code: Code) -> Rule {
         Rule { code: Some(code), ..self }
     }
 }
 
 /// The first of `rules` that matches a line in lower case.
-pub fn find(rules: &'static [Rule], low: &str) -> Option<&'static Rule> {
-    let matches = |pattern: &str| pattern.split('*').try_fold(low, |rest, part| Some(rest.split_once(part)?.1));
+pub fn find(rules: &'static [Rule], lowercase: &str) -> Option<&'static Rule> {
+    let matches = |pattern: &str| pattern.split('*').try_fold(lowercase, |rest, part| Some(rest.split_once(part)?.1));
     rules.iter().find(|rule| rule.patterns.split('|').any(|pattern| matches(pattern).is_some()))
 }
 
@@ -54,7 +54,7 @@ pub const SPECIFIC: &[Rule] = &[
         "the port it tries to listen on is in use",
         "make it listen on another port, or stop the process that uses this one",
     )
-    .coded(Code::PortTaken),
+    .with_code(Code::PortTaken),
     Rule::new(
         "cannot assign requested address*bind|bind*cannot assign requested address|listen eaddrnotavail",
         "it tries to listen on an address that its container does not have",
@@ -65,13 +65,13 @@ pub const SPECIFIC: &[Rule] = &[
         "it writes to a file system that is read-only",
         "make it write to a volume without `read_only`, or to /tmp",
     )
-    .coded(Code::ReadOnly),
+    .with_code(Code::ReadOnly),
     Rule::new(
         "shared memory segment*no space left",
         "its shared memory (/dev/shm) is full",
         "raise `shm_size` for this service",
     )
-    .coded(Code::DiskFull),
+    .with_code(Code::DiskFull),
     Rule::new(
         "limit for number of file watchers|inotify*limit",
         "it reached the node's limit on file watchers",
@@ -82,26 +82,26 @@ pub const SPECIFIC: &[Rule] = &[
         "a disk it writes to is full",
         "free space there; `docker system df` on the node shows how much images and volumes use",
     )
-    .coded(Code::DiskFull),
+    .with_code(Code::DiskFull),
     Rule::new(
         "permission denied for |permission denied to create|must be owner of|command denied to user|\
          access denied for user*to database|not authorized on * to execute",
         "its database user lacks a privilege",
         "grant the privilege as the database's administrator (GRANT), or make this user the owner of the database",
     )
-    .coded(Code::PermissionDenied),
+    .with_code(Code::PermissionDenied),
     Rule::new(
         "bind*permission denied|listen eacces|listen tcp*permission denied",
         "it was denied permission to listen on its port",
         "make it listen on a port above 1023, and set `port` accordingly",
     )
-    .coded(Code::PermissionDenied),
+    .with_code(Code::PermissionDenied),
     Rule::new(
         "sh: *permission denied|exec: *permission denied",
         "it was denied permission to run or write a file from a script",
         "make the file executable in the image (chmod +x), or give the container's `user` access to it",
     )
-    .coded(Code::PermissionDenied),
+    .with_code(Code::PermissionDenied),
     Rule::new(
         "permission denied|eacces:|eacces'|eacces)|eacces |\
          accessdeniedexception|unauthorizedaccessexception|has wrong ownership|\
@@ -110,7 +110,7 @@ pub const SPECIFIC: &[Rule] = &[
         "it was denied permission to access a file",
         "set `user` to the owner of the files, or change their owner (chown) in the image or the volume",
     )
-    .coded(Code::PermissionDenied),
+    .with_code(Code::PermissionDenied),
     Rule::new(
         "disallowedhost|invalid http_host|blocked host|invalid host header|blocked request*host|untrusted host|\
          untrusted domain|host * is not trusted|invalid hostname",

@@ -2,28 +2,31 @@
 
 use orca_model::diagnosis::Code;
 
-use super::Reading;
+use super::LineError;
 
-pub fn read(line: &str) -> Option<Reading> {
+pub fn read(line: &str) -> Option<LineError> {
     init(line).or_else(|| process_one(line)).or_else(|| loader(line))
 }
 
 /// Recognizes the errors of s6, runit, busybox, OpenRC and systemd when they do not run as PID 1.
-fn process_one(line: &str) -> Option<Reading> {
-    const ONE: [&str; 6] = ["pid 1", "pid1", "pid=1", "process 1", "process no 1", "process id 1"];
-    const DEMANDS: [&str; 9] =
+fn process_one(line: &str) -> Option<LineError> {
+    const PID_ONE: [&str; 6] = ["pid 1", "pid1", "pid=1", "process 1", "process no 1", "process id 1"];
+    const REQUIREMENTS: [&str; 9] =
         ["must", "only", "need", "has to", "have to", "should be", "require", "expect", "not running as"];
     /// systemd assumes that it is a user instance when it is not PID 1.
     const SYSTEMD: [&str; 2] = ["trying to run as user instance", "has not been booted with systemd as init"];
+
     let line = line.to_lowercase();
     // tini and others only warn and continue.
     let is_warning = line.contains("warn");
-    let names_one = ONE.iter().any(|one| {
-        line.match_indices(one).any(|(at, one)| !line[at + one.len()..].starts_with(|c: char| c.is_ascii_digit()))
+    let mentions_pid_one = PID_ONE.iter().any(|phrase| {
+        line.match_indices(phrase)
+            .any(|(index, phrase)| !line[index + phrase.len()..].starts_with(|c: char| c.is_ascii_digit()))
     });
-    let demands = DEMANDS.iter().any(|word| line.contains(word));
+    let is_requirement = REQUIREMENTS.iter().any(|word| line.contains(word));
     let is_systemd = SYSTEMD.iter().any(|words| line.contains(words));
-    (!is_warning && (names_one && demands || is_systemd)).then(|| Reading::Startup {
+
+    (!is_warning && (mentions_pid_one && is_requirement || is_systemd)).then(|| LineError::Startup {
         code: Code::NotProcessOne,
         cause: "it must be process 1 of its container, but is not".to_owned(),
         fix: "set `init = false` for this service: by default Docker's small init is process 1".to_owned(),
@@ -31,7 +34,7 @@ fn process_one(line: &str) -> Option<Reading> {
 }
 
 /// The container's init process, when it cannot start the command: `[FATAL tini (7)] exec /app failed: …`.
-fn init(line: &str) -> Option<Reading> {
+fn init(line: &str) -> Option<LineError> {
     let (_, rest) = line.strip_prefix("[FATAL tini (")?.split_once("exec ")?;
     let (command, reason) = rest.split_once(" failed: ")?;
     let (code, cause, fix) = match reason {
@@ -50,17 +53,17 @@ fn init(line: &str) -> Option<Reading> {
         }
         other => (Code::NoSuchCommand, format!("`{command}` cannot be run: {other}"), "correct `command`"),
     };
-    Some(Reading::Startup { code, cause, fix: fix.to_owned() })
+    Some(LineError::Startup { code, cause, fix: fix.to_owned() })
 }
 
 /// `app: error while loading shared libraries: libx.so.1: cannot open shared object file: …`, or musl's
 /// `Error loading shared library libx.so.1: No such file or directory (needed by /app)`.
-fn loader(line: &str) -> Option<Reading> {
+fn loader(line: &str) -> Option<LineError> {
     let (_, rest) = line
         .split_once("error while loading shared libraries: ")
         .or_else(|| line.split_once("Error loading shared library "))?;
     let library = rest.split(':').next()?;
-    Some(Reading::Startup {
+    Some(LineError::Startup {
         code: Code::MissingLibrary,
         cause: format!("it needs the library {library}, which is not in the image"),
         fix: format!("install the package that has {library} in the image"),

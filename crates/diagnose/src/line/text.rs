@@ -2,16 +2,16 @@
 
 use orca_model::report::excerpt::is_frame;
 
-/// The lowest [`telling`] score of a line that reports an error.
+/// The lowest [`error_score`] of a line that reports an error.
 pub const ERROR: u8 = 2;
 /// Characters of a line that a cause quotes.
 const QUOTED_MAX: usize = 240;
 const MASK: &str = "***";
 
 /// How likely a line is to state the cause: 0 for a stack frame, 4 for an exception with its message.
-pub fn telling(line: &str) -> u8 {
+pub fn error_score(line: &str) -> u8 {
     const FATAL: [&str; 8] = ["fatal", "panic", "emerg", "critical", "uncaught", "unhandled", "cannot", "could not"];
-    const FAILS: [&str; 12] = [
+    const FAILURE: [&str; 12] = [
         "error",
         "exception",
         "failed",
@@ -26,14 +26,15 @@ pub fn telling(line: &str) -> u8 {
         "\"s\":\"f\"",
     ];
     const EXCEPTION: [&str; 6] = ["Error: ", "Exception: ", "Error)", "Caused by: ", "panic: ", "panicked at "];
-    let low = line.to_lowercase();
-    let has = |words: &[&str]| words.iter().any(|word| low.contains(word));
+
+    let lowercase = line.to_lowercase();
+    let mentions = |words: &[&str]| words.iter().any(|word| lowercase.contains(word));
     match () {
         () if line.trim().is_empty() || is_noise(line) => 0,
-        () if is_epilogue(&low) || is_advisory(line) => 1,
+        () if is_epilogue(&lowercase) || is_advisory(line) => 1,
         () if EXCEPTION.iter().any(|marker| line.contains(marker)) => 4,
-        () if has(&FATAL) => 3,
-        () if has(&FAILS) => ERROR,
+        () if mentions(&FATAL) => 3,
+        () if mentions(&FAILURE) => ERROR,
         () => 1,
     }
 }
@@ -51,15 +52,15 @@ pub fn is_noise(line: &str) -> bool {
 /// A warning or an informational message, after which a process usually continues.
 pub fn is_advisory(line: &str) -> bool {
     const LEVELS: [&str; 7] = ["warn", "warning", "deprecationwarning", "info", "notice", "note", "debug"];
-    let low = line.to_lowercase();
-    let words = low.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| word.len() > 3);
+    let lowercase = line.to_lowercase();
+    let words = lowercase.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| word.len() > 3);
     let mut levels = words.take(4).filter(|word| LEVELS.contains(word) || matches!(*word, "error" | "fatal"));
     // PHP reports a failed call as a warning, and PHP-FPM forwards errors as notices.
-    levels.next().is_some_and(|level| LEVELS.contains(&level)) && !low.contains("php")
+    levels.next().is_some_and(|level| LEVELS.contains(&level)) && !lowercase.contains("php")
 }
 
 /// A launcher's or supervisor's report that the process failed, without the reason.
-fn is_epilogue(low: &str) -> bool {
+fn is_epilogue(lowercase: &str) -> bool {
     const EPILOGUES: [&str; 17] = [
         "npm err",
         "elifecycle",
@@ -79,7 +80,7 @@ fn is_epilogue(low: &str) -> bool {
         "unhandled 'error' event",
         "emitted 'error' event",
     ];
-    EPILOGUES.iter().any(|words| low.contains(words))
+    EPILOGUES.iter().any(|words| lowercase.contains(words))
 }
 
 /// The line without color sequences and control characters, and with credentials masked.
@@ -94,6 +95,7 @@ pub fn clean(line: &str) -> String {
             c => plain.push(c),
         }
     }
+
     let words: Vec<String> = plain.split(' ').map(mask_url).collect();
     mask_values(words.join(" "))
 }
@@ -113,14 +115,16 @@ fn mask_url(word: &str) -> String {
 fn mask_values(mut line: String) -> String {
     const KEYS: [&str; 7] = ["password", "passwd", "pwd", "secret", "token", "_key", "apikey"];
     const SEPARATORS: [&str; 9] = ["=\"", "='", "=", "\":\"", "\": \"", "': '", ": '", ": \"", " = "];
-    let low = line.to_ascii_lowercase();
-    let ends = KEYS.iter().flat_map(|key| low.match_indices(key).map(|(at, key)| at + key.len()));
-    let values = ends.filter_map(|end| {
-        let separator = SEPARATORS.iter().find(|separator| low[end..].starts_with(**separator))?;
+
+    let lowercase = line.to_ascii_lowercase();
+    let key_ends = KEYS.iter().flat_map(|key| lowercase.match_indices(key).map(|(index, key)| index + key.len()));
+    let values = key_ends.filter_map(|end| {
+        let separator = SEPARATORS.iter().find(|separator| lowercase[end..].starts_with(**separator))?;
         Some((end + separator.len(), separator.ends_with(['"', '\''])))
     });
-    let bearers = low.match_indices("bearer ").map(|(at, word)| (at + word.len(), false));
+    let bearers = lowercase.match_indices("bearer ").map(|(index, word)| (index + word.len(), false));
     let mut values: Vec<(usize, bool)> = values.chain(bearers).collect();
+
     // From the end, so that a replacement does not move the remaining offsets.
     values.sort_unstable();
     for (start, is_quoted) in values.into_iter().rev() {

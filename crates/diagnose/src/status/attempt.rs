@@ -4,13 +4,27 @@ use orca_cluster::attempts::next_try;
 use orca_cluster::view::View;
 use orca_model::id::ServiceName;
 use orca_model::state::Deployed;
+use orca_model::state::attempt::Attempt;
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
 
 pub fn attempts(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> ServiceAttempts {
     let clock = view.inventory.clock();
     let spec = deployed.spec();
     let due = deployed.schedules.values().filter_map(|record| record.next).min();
-    let attempt = |attempt: &orca_model::state::attempt::Attempt| AttemptStatus {
+
+    ServiceAttempts {
+        service: name.clone(),
+        job: spec.job.is_some(),
+        schedule: spec.schedules.first().filter(|_| spec.job.is_some()).map(|schedule| schedule.cron.clone()),
+        retry: next_try(deployed).map(|at| clock.at(at)),
+        next: due.filter(|_| spec.job.is_some()),
+        attempts: deployed.attempts.all.iter().map(|attempt| attempt_status(view, attempt)).collect(),
+    }
+}
+
+fn attempt_status(view: View<'_>, attempt: &Attempt) -> AttemptStatus {
+    let clock = view.inventory.clock();
+    AttemptStatus {
         number: attempt.number,
         purpose: attempt.purpose.clone(),
         revision: attempt.revision,
@@ -25,13 +39,5 @@ pub fn attempts(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Serv
         }),
         ended: attempt.ended.as_ref().map(|ended| clock.at(ended.at)),
         result: attempt.ended.as_ref().map(|ended| ended.result.clone()),
-    };
-    ServiceAttempts {
-        service: name.clone(),
-        job: spec.job.is_some(),
-        schedule: spec.schedules.first().filter(|_| spec.job.is_some()).map(|schedule| schedule.cron.clone()),
-        retry: next_try(deployed).map(|at| clock.at(at)),
-        next: due.filter(|_| spec.job.is_some()),
-        attempts: deployed.attempts.all.iter().map(attempt).collect(),
     }
 }

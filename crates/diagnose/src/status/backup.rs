@@ -12,18 +12,18 @@ use orca_model::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
 
 fn volume_backup(state: &State, volume: VolumeName) -> VolumeBackup {
     let prepared = writers(state, &volume).any(|(_, deployed)| deployed.spec().before_backup().is_some());
-    let skipped = skipped(state, &volume);
+    let skipped = skip_reason(state, &volume);
     let mut record = state.backups.volumes.get(&volume).cloned().unwrap_or_default();
     record.failure = record.failure.filter(|_| skipped.is_none());
     VolumeBackup { volume, prepared, skipped, record }
 }
 
-fn skipped(state: &State, volume: &VolumeName) -> Option<String> {
+fn skip_reason(state: &State, volume: &VolumeName) -> Option<String> {
     if writers(state, volume).any(|(name, _)| state.backed_up_volumes(name).contains(volume)) {
         return None;
     }
     let (name, deployed) = writers(state, volume).next()?;
-    let declared = deployed.spec().volumes.iter().find(|own| declared_name(name, &own.source) == *volume)?;
+    let declared = deployed.spec().volumes.iter().find(|mount| declared_name(name, &mount.source) == *volume)?;
     Some(match (&declared.source, declared.backup) {
         (VolumeSource::Host(host), None) => format!("{host} is a host path; set `backup = true` on the volume"),
         (VolumeSource::Host(host), Some(true)) => format!("{host} is not a directory that only one replica writes to"),
@@ -32,7 +32,7 @@ fn skipped(state: &State, volume: &VolumeName) -> Option<String> {
 }
 
 /// The volumes that a service writes to, and its writable host paths even if they have no record.
-fn written(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec<VolumeName> {
+fn writable_volumes(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec<VolumeName> {
     let mut volumes = state.volumes_of(name);
     for volume in deployed.spec().volumes.iter().filter(|volume| !volume.read_only) {
         let declared = declared_name(name, &volume.source);
@@ -45,7 +45,7 @@ fn written(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec<Volume
 
 fn writers<'a>(state: &'a State, volume: &'a VolumeName) -> impl Iterator<Item = (&'a ServiceName, &'a Deployed)> {
     let in_project = state.services.iter().filter(move |(name, _)| name.project == volume.project);
-    in_project.filter(move |(name, deployed)| written(state, name, deployed).contains(volume))
+    in_project.filter(move |(name, deployed)| writable_volumes(state, name, deployed).contains(volume))
 }
 
 /// The backup status of one service. Empty if the cluster has no backups configured.
@@ -53,17 +53,18 @@ pub fn of_service(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec
     if state.settings.backup.is_none() {
         return Vec::new();
     }
-    written(state, name, deployed).into_iter().map(|volume| volume_backup(state, volume)).collect()
+    writable_volumes(state, name, deployed).into_iter().map(|volume| volume_backup(state, volume)).collect()
 }
 
 /// Every volume that is backed up or has snapshots in the repository.
 pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
     let volumes = state.services.keys().flat_map(|name| state.backed_up_volumes(name));
-    let mut found: BTreeMap<VolumeName, Vec<Snapshot>> = volumes.map(|volume| (volume, Vec::new())).collect();
+    let mut by_volume: BTreeMap<VolumeName, Vec<Snapshot>> = volumes.map(|volume| (volume, Vec::new())).collect();
     for snapshot in snapshots {
-        found.entry(snapshot.volume.clone()).or_default().push(snapshot);
+        by_volume.entry(snapshot.volume.clone()).or_default().push(snapshot);
     }
-    let told = found.into_iter().map(|(volume, mut snapshots)| {
+
+    let statuses = by_volume.into_iter().map(|(volume, mut snapshots)| {
         snapshots.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.at));
         snapshots.dedup();
         VolumeBackups {
@@ -73,23 +74,24 @@ pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
             snapshots,
         }
     });
-    told.collect()
+    statuses.collect()
 }
 
 /// The state backups of this cluster, followed by those of every other cluster in the repository.
 pub fn states(state: &State, backups: Vec<StateBackup>) -> Vec<StateBackups> {
     let name = state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default();
-    let mut found: BTreeMap<String, Vec<StateBackup>> = BTreeMap::new();
+    let mut by_cluster: BTreeMap<String, Vec<StateBackup>> = BTreeMap::new();
     for backup in backups {
-        found.entry(backup.cluster.clone()).or_default().push(backup);
+        by_cluster.entry(backup.cluster.clone()).or_default().push(backup);
     }
-    let own = found.remove(&name).unwrap_or_default();
-    let others = found.into_iter().map(|(cluster, backups)| (cluster, Record::default(), backups));
+
+    let own = by_cluster.remove(&name).unwrap_or_default();
+    let others = by_cluster.into_iter().map(|(cluster, backups)| (cluster, Record::default(), backups));
     let all = [(name, state.backups.state.clone(), own)].into_iter().chain(others);
-    let told = all.map(|(cluster, record, mut backups)| {
+    let statuses = all.map(|(cluster, record, mut backups)| {
         backups.sort_by_key(|backup| std::cmp::Reverse(backup.at));
         backups.dedup_by_key(|backup| backup.at);
         StateBackups { cluster, record, backups }
     });
-    told.collect()
+    statuses.collect()
 }

@@ -17,7 +17,7 @@ pub fn https_routes(state: &State, spec: &Service) -> Vec<String> {
     let own = certificate::own_hosts(services.map(|deployed| deployed.spec()));
     let is_issued = |name: &String| state.certificates.hosts.get(name).is_some_and(|record| record.issued.is_some());
     let is_covered = |name: String| is_issued(&name) || wildcard_of(&name).is_some_and(|wildcard| is_issued(&wildcard));
-    let is_certified = |host: &Host| own.contains(host) || written(host).is_some_and(is_covered);
+    let is_certified = |host: &Host| own.contains(host) || display_name(host).is_some_and(is_covered);
     let routes = spec.routes.iter().filter(|route| spec.edge.tls != Tls::Off && is_certified(&route.host));
     routes.map(ToString::to_string).collect()
 }
@@ -25,6 +25,7 @@ pub fn https_routes(state: &State, spec: &Service) -> Vec<String> {
 pub fn certificates(state: &State) -> Vec<CertificateStatus> {
     let services = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
     let own = certificate::own_hosts(services().map(|(_, deployed)| deployed.spec()));
+
     let mut hosts: BTreeMap<Host, Vec<ServiceName>> = BTreeMap::new();
     for (name, deployed) in services().filter(|(_, deployed)| deployed.spec().edge.tls != Tls::Off) {
         let subject = |host: &Host| {
@@ -39,33 +40,39 @@ pub fn certificates(state: &State) -> Vec<CertificateStatus> {
         let host = certificate::protected_wildcard(state, domain).unwrap_or_else(|| Host::Exact(domain.clone()));
         hosts.entry(host).or_default();
     }
-    let status = |(host, services): (Host, Vec<ServiceName>)| {
-        let name = written(&host)?;
-        let untrusted = certificate::untrusted(&state.settings, &host).filter(|_| !own.contains(&host));
-        let origin = match &host {
-            host if own.contains(host) => Origin::Own,
-            host if untrusted.is_none() && certificate::can_order(&state.settings, host) => Origin::Acme,
-            Host::Exact(_) | Host::Wildcard(_) | Host::Any => Origin::Edge,
-        };
-        let record = state.certificates.hosts.get(&name).filter(|_| origin == Origin::Acme);
-        let issued = record.and_then(|record| record.issued.as_ref());
-        Some(CertificateStatus {
-            origin,
-            untrusted,
-            services,
-            issuer: issued.map(|issued| issued.issuer.clone()),
-            not_after: issued.map(|issued| issued.not_after),
-            order_at: certificate::order_at(state, &name, Timestamp(u64::MAX)).filter(|_| origin == Origin::Acme),
-            ordering: record.is_some_and(|record| record.order.is_some()),
-            failure: record.and_then(|record| record.failures.back().cloned()),
-            host: name,
-        })
+
+    hosts.into_iter().filter_map(|(host, services)| host_status(state, &host, own.contains(&host), services)).collect()
+}
+
+/// `is_own` is whether a service provides the host's certificate. Returns `None` for a route that matches all hosts.
+fn host_status(state: &State, host: &Host, is_own: bool, services: Vec<ServiceName>) -> Option<CertificateStatus> {
+    let name = display_name(host)?;
+    let untrusted = certificate::untrusted(&state.settings, host).filter(|_| !is_own);
+    let origin = if is_own {
+        Origin::Own
+    } else if untrusted.is_none() && certificate::can_order(&state.settings, host) {
+        Origin::Acme
+    } else {
+        Origin::Edge
     };
-    hosts.into_iter().filter_map(status).collect()
+
+    let record = state.certificates.hosts.get(&name).filter(|_| origin == Origin::Acme);
+    let issued = record.and_then(|record| record.issued.as_ref());
+    Some(CertificateStatus {
+        origin,
+        untrusted,
+        services,
+        issuer: issued.map(|issued| issued.issuer.clone()),
+        not_after: issued.map(|issued| issued.not_after),
+        order_at: certificate::order_at(state, &name, Timestamp(u64::MAX)).filter(|_| origin == Origin::Acme),
+        ordering: record.is_some_and(|record| record.order.is_some()),
+        failure: record.and_then(|record| record.failures.back().cloned()),
+        host: name,
+    })
 }
 
 /// The host in display form. `None` for a route that matches all hosts.
-fn written(host: &Host) -> Option<String> {
+fn display_name(host: &Host) -> Option<String> {
     match host {
         Host::Exact(name) => Some(name.clone()),
         Host::Wildcard(name) => Some(format!("*.{name}")),

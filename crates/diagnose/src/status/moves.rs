@@ -8,19 +8,19 @@ use orca_model::state::moves::{Move, MovePhase};
 use orca_model::status::moves::{MoveState, MoveStatus};
 
 pub fn moves(view: View<'_>) -> Vec<MoveStatus> {
-    let all = view.state.moves.iter().flat_map(|(service, moves)| moves.iter().map(move |one| (service, one)));
-    all.map(|(service, one)| status(view, service, one)).collect()
+    let all = view.state.moves.iter().flat_map(|(service, moves)| moves.iter().map(move |record| (service, record)));
+    all.map(|(service, record)| status(view, service, record)).collect()
 }
 
-fn status(view: View<'_>, service: &ServiceName, one: &Move) -> MoveStatus {
+fn status(view: View<'_>, service: &ServiceName, record: &Move) -> MoveStatus {
     let is_unready = |id: ReplicaId| {
         view.state.placements.get(&id).is_some_and(|placement| placement.state == PlacementState::Serve)
-            && view.inventory.replica(one.to, id).is_some_and(|report| report.phase != Phase::Ready)
+            && view.inventory.replica(record.to, id).is_some_and(|report| report.phase != Phase::Ready)
     };
-    let (state, successor, reason) = match one.phase {
+    let (state, successor, reason) = match record.phase {
         MovePhase::Pending => (MoveState::Pending, None, None),
         MovePhase::Starting { successor } => (MoveState::Starting, Some(successor), None),
-        MovePhase::Done { successor } if view.state.placements.contains_key(&one.replica) => {
+        MovePhase::Done { successor } if view.state.placements.contains_key(&record.replica) => {
             (MoveState::Draining, Some(successor), None)
         }
         MovePhase::Done { successor } if is_unready(successor) => {
@@ -29,6 +29,8 @@ fn status(view: View<'_>, service: &ServiceName, one: &Move) -> MoveStatus {
         MovePhase::Done { successor } => (MoveState::Done, Some(successor), None),
         MovePhase::Failed { ref reason } => (MoveState::Failed, None, Some(reason.clone())),
     };
-    let (from, to) = (view.state.node_name(one.from), view.state.node_name(one.to));
-    MoveStatus { replica: one.replica, service: service.clone(), from, to, state, successor, reason }
+
+    let from = view.state.node_name(record.from);
+    let to = view.state.node_name(record.to);
+    MoveStatus { replica: record.replica, service: service.clone(), from, to, state, successor, reason }
 }

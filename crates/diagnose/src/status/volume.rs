@@ -6,7 +6,8 @@ use orca_model::status::volume::PinnedBy;
 
 pub fn pinned_by(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec<PinnedBy> {
     let pins = state.detected_volumes(name, deployed.spec()).filter_map(|(volume, record)| {
-        let (path, hint) = (record.kind.path()?.to_owned(), record.kind.undo_hint()?);
+        let path = record.kind.path()?.to_owned();
+        let hint = record.kind.undo_hint()?;
         Some(PinnedBy { volume: volume.clone(), path, node: state.node_name(record.node), hint })
     });
     pins.collect()

@@ -7,43 +7,54 @@ use orca_model::status::volume::{ListedCopy, ListedVolume, StoredAt};
 use orca_model::volume::{Location, RetainedCopy, RetainedReason, VolumeRecord};
 
 pub fn list(state: &State) -> Vec<ListedVolume> {
-    let stored = |node: NodeId, location: &Location| StoredAt {
-        node: state.node_name(node),
-        node_id: node,
-        node_removed: !state.nodes.contains_key(&node),
-        location: location.clone(),
-    };
-    let copy = |copy: &RetainedCopy| ListedCopy {
-        stored: stored(copy.node, &copy.location),
+    state.volumes.iter().map(|(name, record)| listed_volume(state, name, record)).collect()
+}
+
+fn listed_volume(state: &State, name: &VolumeName, record: &VolumeRecord) -> ListedVolume {
+    let retained = record.retained.iter().map(|copy| retained_copy(state, copy));
+    ListedVolume {
+        name: name.clone(),
+        id: record.id,
+        kind: record.kind.clone(),
+        stored: stored_at(state, record.node, &record.location),
+        status: record.status,
+        generation: record.generation,
+        services: state.services_mounting(name),
+        created: record.created,
+        retained: retained.chain(incomplete_copy(state, name)).collect(),
+    }
+}
+
+fn retained_copy(state: &State, copy: &RetainedCopy) -> ListedCopy {
+    ListedCopy {
+        stored: stored_at(state, copy.node, &copy.location),
         status: copy.reason,
         generation: copy.generation,
         since: Some(copy.since),
         expires: copy.expires,
         deleting: copy.deleting,
-    };
-    let incomplete = |name: &VolumeName| {
-        let active = state.active_move()?;
-        let destination = active.destinations.get(name)?;
-        let (stored, generation) = (stored(active.to, &destination.location), destination.generation);
-        Some(ListedCopy {
-            stored,
-            status: RetainedReason::Incomplete,
-            generation,
-            since: None,
-            expires: None,
-            deleting: false,
-        })
-    };
-    let volume = |(name, record): (&VolumeName, &VolumeRecord)| ListedVolume {
-        name: name.clone(),
-        id: record.id,
-        kind: record.kind.clone(),
-        stored: stored(record.node, &record.location),
-        status: record.status,
-        generation: record.generation,
-        services: state.services_mounting(name),
-        created: record.created,
-        retained: record.retained.iter().map(copy).chain(incomplete(name)).collect(),
-    };
-    state.volumes.iter().map(volume).collect()
+    }
+}
+
+/// The copy that the active move is still writing, if it includes this volume.
+fn incomplete_copy(state: &State, name: &VolumeName) -> Option<ListedCopy> {
+    let active = state.active_move()?;
+    let destination = active.destinations.get(name)?;
+    Some(ListedCopy {
+        stored: stored_at(state, active.to, &destination.location),
+        status: RetainedReason::Incomplete,
+        generation: destination.generation,
+        since: None,
+        expires: None,
+        deleting: false,
+    })
+}
+
+fn stored_at(state: &State, node: NodeId, location: &Location) -> StoredAt {
+    StoredAt {
+        node: state.node_name(node),
+        node_id: node,
+        node_removed: !state.nodes.contains_key(&node),
+        location: location.clone(),
+    }
 }

@@ -7,34 +7,39 @@ use orca_model::id::ServiceName;
 use orca_model::state::attempt::{Attempt, AttemptPurpose, AttemptResult};
 use orca_model::state::{Deployed, Evidence, RolloutFailure};
 
-fn failed(code: Code, failure: RolloutFailure) -> Diagnosis {
+fn to_diagnosis(code: Code, failure: RolloutFailure) -> Diagnosis {
     let RolloutFailure { cause, evidence, fix, asked: _ } = failure;
     Diagnosis { code, cause, evidence, fix, replica: None }
 }
 
 /// Diagnoses a service or job that is held up by this attempt.
-pub fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, number: u64) -> Option<Diagnosis> {
+pub fn diagnose_wait(view: View<'_>, name: &ServiceName, deployed: &Deployed, number: u64) -> Option<Diagnosis> {
     let attempt = deployed.attempts.get(number)?;
     if attempt.ended.is_some() {
         let failure = release_failure(name, deployed, attempt)?;
         let cause = format!("nothing of {} was started: {}", attempt.revision, failure.cause);
         let fix = Some(format!("correct it and deploy it, or try it again: orca restart {name}"));
-        return Some(failed(Code::ReleaseFailed, RolloutFailure { cause, fix, ..failure }));
+        return Some(to_diagnosis(Code::ReleaseFailed, RolloutFailure { cause, fix, ..failure }));
     }
+
     let replica = attempt.replica?;
     let placement = view.state.placements.get(&replica)?;
     let node = view.state.node_name(placement.node);
-    let what = attempt.in_words();
+    let description = attempt.in_words();
     if view.inventory.is_silent(placement.node, view.now) {
-        let cause = format!("{what} was running on {node}, which is unreachable: whether it has ended is unknown");
+        let cause =
+            format!("{description} was running on {node}, which is unreachable: whether it has ended is unknown");
         let fix = format!("bring the node back; only if it is gone for good: orca node rm {node} --force");
         return Some(Diagnosis { replica: Some(replica), ..Diagnosis::new(Code::NodeSilent, cause, fix) });
     }
+
     (attempt.purpose == AttemptPurpose::Release).then(|| {
         let seconds = view.now.since(placement.since).as_secs();
         let mut diagnosis = Diagnosis::new(
             Code::Starting,
-            format!("{what} has been running on {node} for {seconds} s; new replicas start when it has ended well"),
+            format!(
+                "{description} has been running on {node} for {seconds} s; new replicas start when it has ended well"
+            ),
             format!("read its log: orca logs {name}/{replica}"),
         );
         diagnosis.replica = Some(replica);
@@ -44,9 +49,9 @@ pub fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, number: u6
 
 /// A job whose last run failed, and is not tried again.
 pub fn last_run(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
-    let is_over = !deployed.attempts.going().any(Attempt::is_run) && next_try(deployed).is_none();
-    let failure = run_failure(name, deployed).filter(|_| is_over)?;
-    Some(failed(Code::JobFailed, failure))
+    let is_final = !deployed.attempts.going().any(Attempt::is_run) && next_try(deployed).is_none();
+    let failure = run_failure(name, deployed).filter(|_| is_final)?;
+    Some(to_diagnosis(Code::JobFailed, failure))
 }
 
 /// Why a release command makes its deploy fail.

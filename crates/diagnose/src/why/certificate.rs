@@ -15,17 +15,18 @@ use orca_model::time::Timestamp;
 
 /// How long a renewal may be overdue before its failure is reported. Certificates are renewed weeks before expiry, and
 /// most failures are transient. A short-lived certificate gets a quarter of the time between renewal and expiry.
-const RENEWAL_LATE: Duration = Duration::from_secs(24 * 60 * 60);
+const RENEWAL_GRACE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// An expired certificate, which browsers reject regardless of the service's response.
 pub(super) fn expired(view: View<'_>, project: &Label, deployed: &Deployed) -> Option<Diagnosis> {
     let wall = view.wall();
-    let over = records(view, project, deployed).into_iter().filter_map(|(host, record)| {
+    let expired = records(view, project, deployed).into_iter().filter_map(|(host, record)| {
         let issued = record.issued.as_ref().filter(|issued| issued.not_after <= wall)?;
         Some((issued.not_after, host, record))
     });
-    let (ended, host, record) = over.min_by_key(|(ended, ..)| *ended)?;
-    let cause = format!("browsers refuse to open {host}: its certificate expired {}", ended.to_minute());
+    let (expired_at, host, record) = expired.min_by_key(|(expired_at, ..)| *expired_at)?;
+
+    let cause = format!("browsers refuse to open {host}: its certificate expired {}", expired_at.to_minute());
     let failure = record.last_failure();
     let fix = match failure {
         _ if view.state.settings.acme_email.is_none() => {
@@ -35,6 +36,7 @@ pub(super) fn expired(view: View<'_>, project: &Label, deployed: &Deployed) -> O
         Some(failure) => fix(view, host, failure),
         None => format!("correct the clock if it is not {}; then: orca certs retry {host}", wall.to_minute()),
     };
+
     Some(Diagnosis::new(Code::CertificateExpired, cause, fix).seen(evidence(view, record)))
 }
 
@@ -45,15 +47,18 @@ pub(super) fn failing(view: View<'_>, project: &Label, deployed: &Deployed) -> O
     if let Some(diagnosis) = blocked_by_staging(view, project, deployed) {
         return Some(diagnosis);
     }
-    let late = |issued: &Issued| issued.renew_at + RENEWAL_LATE.min(issued.not_after.since(issued.renew_at) / 4);
+
+    let overdue_at = |issued: &Issued| issued.renew_at + RENEWAL_GRACE.min(issued.not_after.since(issued.renew_at) / 4);
     let failing = records(view, project, deployed).into_iter().filter_map(|(host, record)| {
         let failure = record.last_failure()?;
-        let theirs = record.issued.as_ref().filter(|issued| issued.directory == view.state.settings.acme_directory());
-        theirs.is_none_or(|issued| late(issued) <= wall).then_some((host, record, failure))
+        let from_current_ca =
+            record.issued.as_ref().filter(|issued| issued.directory == view.state.settings.acme_directory());
+        from_current_ca.is_none_or(|issued| overdue_at(issued) <= wall).then_some((host, record, failure))
     });
     // A host without a certificate is more urgent than one whose certificate is still valid.
-    let ends = |record: &HostCertificate| record.issued.as_ref().map(|issued| issued.not_after);
-    let (host, record, failure) = failing.min_by_key(|(_, record, _)| ends(record))?;
+    let expiry = |record: &HostCertificate| record.issued.as_ref().map(|issued| issued.not_after);
+    let (host, record, failure) = failing.min_by_key(|(_, record, _)| expiry(record))?;
+
     let problem = failure.problem;
     let (code, cause) = match &record.issued {
         None => (
@@ -87,31 +92,34 @@ fn blocked_by_staging(view: View<'_>, project: &Label, deployed: &Deployed) -> O
 
 /// The records of the certificates that are ordered for the service's hosts.
 fn records<'a>(view: View<'a>, project: &Label, deployed: &Deployed) -> Vec<(&'a str, &'a HostCertificate)> {
-    let (state, spec) = (view.state, deployed.spec());
+    let state = view.state;
+    let spec = deployed.spec();
     let routes = spec.routes.iter().filter(|_| spec.edge.tls == Tls::Auto);
     let mut names: Vec<String> = routes.map(|route| subject(state, project, &route.host).to_string()).collect();
     names.dedup();
-    let found = names.iter().filter_map(|name| state.certificates.hosts.get_key_value(name));
-    found.map(|(name, record)| (name.as_str(), record)).collect()
+    let entries = names.iter().filter_map(|name| state.certificates.hosts.get_key_value(name));
+    entries.map(|(name, record)| (name.as_str(), record)).collect()
 }
 
 fn evidence(view: View<'_>, record: &HostCertificate) -> Vec<String> {
     let failure = record.last_failure();
-    let seen = failure.filter(|failure| !failure.detail.is_empty());
-    let seen = seen.map(|failure| format!("{}: {}", failure.at.to_minute(), failure.detail));
-    let next = match record.order_at(view.state.settings.acme_directory(), Timestamp(u64::MAX)) {
+    let detail = failure.filter(|failure| !failure.detail.is_empty());
+    let detail = detail.map(|failure| format!("{}: {}", failure.at.to_minute(), failure.detail));
+    let next_order = match record.order_at(view.state.settings.acme_directory(), Timestamp(u64::MAX)) {
         _ if view.state.settings.acme_email.is_none() => None,
         None => Some("a new order is under way".to_owned()),
         Some(at) if at <= view.wall() => Some("the next try begins now".to_owned()),
         Some(at) => Some(format!("next try {}", at.to_minute())),
     };
-    let port = failure.filter(|failure| failure.problem == Problem::Connection).and_then(|_| other_port(view));
-    seen.into_iter().chain(port).chain(next).collect()
+    let port = failure.filter(|failure| failure.problem == Problem::Connection).and_then(|_| wrong_proxy_port(view));
+
+    detail.into_iter().chain(port).chain(next_order).collect()
 }
 
 /// Reports that no proxy listens on the port that CAs use for validation.
-fn other_port(view: View<'_>) -> Option<String> {
-    let mut ports = view.inventory.all().flat_map(|(_, seen)| &seen.facts.proxy).map(std::net::SocketAddr::port);
+fn wrong_proxy_port(view: View<'_>) -> Option<String> {
+    let mut ports =
+        view.inventory.all().flat_map(|(_, observed)| &observed.facts.proxy).map(std::net::SocketAddr::port);
     let first = ports.next()?;
     let is_elsewhere = first != 80 && ports.all(|port| port != 80);
     is_elsewhere.then(|| format!("the proxy listens on port {first}, and the authority connects to port 80"))
@@ -124,6 +132,7 @@ fn fix(view: View<'_>, host: &str, failure: &CertificateFailure) -> String {
     let quote = if host.starts_with('*') { "'" } else { "" };
     let retry = format!("then: orca certs retry {quote}{host}{quote}");
     let dead = reachability::dead_nodes(view.state, &[], &failure.detail);
+
     match failure.problem {
         Problem::Connection | Problem::WrongAnswer if !dead.is_empty() => {
             format!("{host} points to a node that is down: start {}, or remove the DNS record; {retry}", dead.join(" and "))
@@ -212,14 +221,14 @@ mod tests {
     }
 
     #[track_caller]
-    fn missing(problem: Problem, detail: &str, expect: &Expect) {
+    fn check_missing(problem: Problem, detail: &str, expect: &Expect) {
         world(HostCertificate { failures: [failed(problem, detail)].into(), ..HostCertificate::default() })
-            .says(expect);
+            .assert_diagnosis(expect);
     }
 
     #[test]
-    fn what_keeps_a_host_from_a_certificate_is_told_with_the_fix() {
-        missing(
+    fn each_issuance_problem_is_reported_with_its_fix() {
+        check_missing(
             Problem::Dns,
             "NXDOMAIN looking up A for shop.example.com",
             &expect![[r#"
@@ -229,7 +238,7 @@ mod tests {
               fix: create an A or AAAA record for shop.example.com with the public address of n1; then: orca certs retry shop.example.com
         "#]],
         );
-        missing(
+        check_missing(
             Problem::Connection,
             "203.0.113.7: timeout during connect",
             &expect![[r#"
@@ -239,7 +248,7 @@ mod tests {
               fix: open ports 80 and 443 to the internet, also at your provider, and check that shop.example.com has only the addresses of this cluster; then: orca certs retry shop.example.com
         "#]],
         );
-        missing(
+        check_missing(
             Problem::WrongAnswer,
             "the key authorization is wrong: got \"<html>\"",
             &expect![[r#"
@@ -249,7 +258,7 @@ mod tests {
                   fix: make shop.example.com point only to this cluster (A and AAAA records), and let a proxy or CDN in front pass on /.well-known/acme-challenge/; then: orca certs retry shop.example.com
             "#]],
         );
-        missing(
+        check_missing(
             Problem::Caa,
             "CAA record for example.com prevents issuance",
             &expect![[r#"
@@ -259,7 +268,7 @@ mod tests {
               fix: allow `letsencrypt.org` in the CAA records of shop.example.com and the domains above it; then: orca certs retry shop.example.com
         "#]],
         );
-        missing(
+        check_missing(
             Problem::RateLimited,
             "too many certificates already issued",
             &expect![[r#"
@@ -269,7 +278,7 @@ mod tests {
                   fix: nothing to do: Orca tries again when the authority allows it; for experiments, set `acme_directory` to its staging environment
             "#]],
         );
-        missing(
+        check_missing(
             Problem::Unreachable,
             "connection refused",
             &expect![[r#"
@@ -279,7 +288,7 @@ mod tests {
                   fix: find out why the control node cannot reach it (`curl https://acme-v02.api.letsencrypt.org/directory`); Orca keeps trying
             "#]],
         );
-        missing(
+        check_missing(
             Problem::Untrusted,
             "certificate not valid yet",
             &expect![[r#"
@@ -289,7 +298,7 @@ mod tests {
                   fix: correct the control node's clock if it is not 2026-12-18 21:00 UTC; for an authority of your own, make the control node trust its root certificate; then: orca certs retry shop.example.com
             "#]],
         );
-        missing(
+        check_missing(
             Problem::Rejected,
             "policy forbids issuing for name",
             &expect![[r#"
@@ -299,15 +308,15 @@ mod tests {
                   fix: use another domain, or give `tls` your own certificate
             "#]],
         );
-        missing(Problem::Interrupted, "", &expect!["nothing"]);
+        check_missing(Problem::Interrupted, "", &expect!["nothing"]);
     }
 
     #[test]
-    fn a_proxy_on_another_port_is_named_where_nobody_can_connect() {
+    fn a_connection_failure_mentions_a_proxy_that_is_not_on_port_80() {
         let mut world =
             world(HostCertificate { failures: [failed(Problem::Connection, "")].into(), ..HostCertificate::default() });
         world.observed.facts.proxy = vec!["0.0.0.0:8080".parse().unwrap()];
-        world.says(&expect![[r#"
+        world.assert_diagnosis(&expect![[r#"
             certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority cannot connect to this name
               the proxy listens on port 8080, and the authority connects to port 80
               next try 2026-12-19 21:00 UTC
@@ -318,27 +327,29 @@ mod tests {
     #[test]
     fn an_expired_certificate_comes_before_one_that_is_missing() {
         let failures = [failed(Problem::Caa, "CAA record for example.com prevents issuance")];
-        let over = HostCertificate {
+        let expired = HostCertificate {
             issued: Some(issued(NOW - DAY, NOW - 30 * DAY)),
             failures: failures.into(),
             ..HostCertificate::default()
         };
-        let mut world = world(over.clone());
-        world.says(&expect![[r#"
+        let mut world = world(expired.clone());
+        world.assert_diagnosis(&expect![[r#"
             certificate-expired: browsers refuse to open shop.example.com: its certificate expired 2026-12-17 21:00 UTC
               2026-12-18 20:00 UTC: CAA record for example.com prevents issuance
               next try 2026-12-19 21:00 UTC
               fix: allow `letsencrypt.org` in the CAA records of shop.example.com and the domains above it; then: orca certs retry shop.example.com
         "#]]);
+
         world.state.settings.acme_email = None;
-        world.says(&expect![[r#"
+        world.assert_diagnosis(&expect![[r#"
             certificate-expired: browsers refuse to open shop.example.com: its certificate expired 2026-12-17 21:00 UTC
               2026-12-18 20:00 UTC: CAA record for example.com prevents issuance
               fix: set `acme_email` under [cluster] in cluster.toml and deploy it: without it no certificate is renewed
         "#]]);
+
         world.state.settings.acme_email = Some("ops@example.com".to_owned());
-        world.state.certificates.hosts.insert(HOST.to_owned(), HostCertificate { failures: [].into(), ..over });
-        world.says(&expect![[r#"
+        world.state.certificates.hosts.insert(HOST.to_owned(), HostCertificate { failures: [].into(), ..expired });
+        world.assert_diagnosis(&expect![[r#"
             certificate-expired: browsers refuse to open shop.example.com: its certificate expired 2026-12-17 21:00 UTC
               the next try begins now
               fix: correct the clock if it is not 2026-12-18 21:00 UTC; then: orca certs retry shop.example.com
@@ -355,8 +366,8 @@ mod tests {
                 ..HostCertificate::default()
             })
         };
-        renewing(NOW - DAY / 2).says(&expect!["nothing"]);
-        renewing(NOW - 2 * DAY).says(&expect![[r#"
+        renewing(NOW - DAY / 2).assert_diagnosis(&expect!["nothing"]);
+        renewing(NOW - 2 * DAY).assert_diagnosis(&expect![[r#"
             certificate-not-renewed: it serves, but the certificate of shop.example.com expires 2027-01-07 21:00 UTC and cannot be renewed: the certificate authority does not respond
               2026-12-18 20:00 UTC: connection refused
               next try 2026-12-19 21:00 UTC
@@ -365,18 +376,18 @@ mod tests {
     }
 
     #[test]
-    fn a_trusted_certificate_that_staging_keeps_from_renewal_is_reported() {
+    fn a_renewal_blocked_by_a_staging_ca_is_reported() {
         let issued = Some(issued(NOW + 20 * DAY, NOW - DAY));
         let mut world = world(HostCertificate { issued, ..HostCertificate::default() });
         world.state.settings.acme_directory = Some("https://acme-staging-v02.api.letsencrypt.org/directory".to_owned());
-        world.says(&expect![[r#"
+        world.assert_diagnosis(&expect![[r#"
             certificate-not-renewed: it serves, but the certificate of shop.example.com expires 2027-01-07 21:00 UTC and is not renewed: `acme_directory` is a staging environment
               fix: remove `acme_directory` from cluster.toml or set a production CA, and deploy it
         "#]]);
     }
 
     #[test]
-    fn who_brings_a_certificate_has_none_ordered() {
+    fn a_service_without_automatic_tls_gets_no_certificate_diagnosis() {
         let mut world = world(HostCertificate {
             failures: [failed(Problem::Dns, "NXDOMAIN")].into(),
             ..HostCertificate::default()
@@ -384,6 +395,6 @@ mod tests {
         let deployed = world.api();
         let record = deployed.revisions.get_mut(&deployed.target).unwrap();
         record.spec.edge.tls = Tls::Off;
-        world.says(&expect!["nothing"]);
+        world.assert_diagnosis(&expect!["nothing"]);
     }
 }

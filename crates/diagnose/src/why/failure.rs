@@ -16,7 +16,7 @@ pub fn explain_failure(view: View<'_>, name: &ServiceName, cause: FailureCause<'
     match cause {
         FailureCause::Replica { spec, id, report } => replica_failure(view, name, spec, id, report),
         FailureCause::Start { spec, report, cause } => {
-            failure(replica::caused(view, name, spec, report, cause).cause, None)
+            failure(replica::diagnose_cause(view, name, spec, report, cause).cause, None)
         }
         FailureCause::NoReadyReplica => {
             let reason = unready(view, name, &[]).map(|diagnosis| format!(": {}", diagnosis.cause));

@@ -9,24 +9,25 @@ use orca_model::report::waiting::NodeRejection;
 use orca_model::resource::GpuRequest;
 
 /// Every reachable node has rejected the replica because of its GPU request.
-pub(super) fn unavailable(view: View<'_>, wanted: GpuRequest, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
+pub(super) fn unavailable(view: View<'_>, request: GpuRequest, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
     let is_in_use =
         refused.values().any(|reason| matches!(reason, NodeRejection::Gpu(shortage) if shortage.is_in_use()));
     let (cause, fix) = match is_in_use {
         true => (
-            format!("it needs {wanted}, and the suitable GPUs are assigned to other replicas"),
+            format!("it needs {request}, and the suitable GPUs are assigned to other replicas"),
             "stop a service that has a GPU (`orca nodes` lists the replicas), or add a GPU; a canary or a blue-green \
              update needs spare GPUs, and a rolling update does not",
         ),
         false => (
-            format!("no node has {wanted}"),
+            format!("no node has {request}"),
             "correct `gpu` in [service.resources], or install the GPU's driver; `orca nodes` lists the GPUs",
         ),
     };
-    let each = refused.iter().map(|(node, reason)| {
-        let error = view.inventory.observed(*node).and_then(|seen| seen.facts.gpu_error.as_ref());
+
+    let node_reasons = refused.iter().map(|(node, reason)| {
+        let error = view.inventory.observed(*node).and_then(|observed| observed.facts.gpu_error.as_ref());
         let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
         format!("{}: {reason}{error}", view.state.node_name(*node))
     });
-    Diagnosis::new(Code::NoRoom, cause, fix).seen(each)
+    Diagnosis::new(Code::NoRoom, cause, fix).seen(node_reasons)
 }

@@ -11,7 +11,7 @@ use orca_model::report::replica::Phase;
 use orca_model::spec::{Service, Source};
 use orca_model::state::Evidence;
 
-use crate::line::{self, Advice, ERROR, Reachable, Reading};
+use crate::line::{self, Advice, ERROR, LineError, Reachable};
 
 /// The line that best explains a failure.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct Decisive {
     pub at: usize,
     text: String,
     /// `None` for an error that no rule recognizes.
-    reading: Option<Reading>,
+    error: Option<LineError>,
 }
 
 /// Whether the diagnosis is a symptom that the service's recent log lines may explain.
@@ -47,14 +47,17 @@ pub fn with_logs(view: View<'_>, name: &ServiceName, mut diagnosis: Diagnosis, l
     });
     let printed: Vec<String> = printed.collect();
     let source = if printed.is_empty() { lines } else { printed.as_slice() };
-    let (Some(deployed), Some(found)) = (view.state.services.get(name), decisive(source)) else { return diagnosis };
-    let advice = found.explain(name, deployed.spec(), &reachable(view, name));
+
+    let (Some(deployed), Some(decisive_line)) = (view.state.services.get(name), decisive(source)) else {
+        return diagnosis;
+    };
+    let advice = decisive_line.explain(name, deployed.spec(), &reachable(view, name));
     diagnosis.cause = format!("{}; according to its log, {}", diagnosis.cause, advice.cause);
-    if found.is_recognized() {
+    if decisive_line.is_recognized() {
         diagnosis.fix = Some(advice.fix);
     }
     if printed.is_empty() {
-        diagnosis.evidence.push(Evidence::Printed(line::clean(&lines[found.at])));
+        diagnosis.evidence.push(Evidence::Printed(line::clean(&lines[decisive_line.at])));
     }
     diagnosis
 }
@@ -67,40 +70,42 @@ pub fn decisive(lines: &[String]) -> Option<Decisive> {
     if let Some(started) = messages.iter().rposition(|(_, text)| is_success(text)) {
         messages.drain(..started);
     }
-    let rated = messages.into_iter().filter_map(|(at, text)| {
-        let (reading, score) = (line::read(&text), line::telling(&text));
-        let rank = match &reading {
+
+    let ranked = messages.into_iter().filter_map(|(at, text)| {
+        let error = line::read(&text);
+        let score = line::error_score(&text);
+        let rank = match &error {
             // Clients log the connection attempts that they will retry as warnings.
-            Some(Reading::Unreachable(_) | Reading::NoSuchHost(_) | Reading::LoginRefused)
+            Some(LineError::Unreachable(_) | LineError::NoSuchHost(_) | LineError::LoginRefused)
                 if line::is_advisory(&text) =>
             {
                 (0, 0)
             }
             Some(_) if line::is_advisory(&text) => return None,
-            Some(reading) if reading.is_vague() => (2, 0),
+            Some(error) if error.is_vague() => (2, 0),
             Some(_) => (3, 0),
             None if score >= ERROR => (1, score),
             None => return None,
         };
-        Some((rank, Decisive { at, text, reading }))
+        Some((rank, Decisive { at, text, error }))
     });
-    rated.max_by_key(|(rank, _)| *rank).map(|(_, found)| found)
+    ranked.max_by_key(|(rank, _)| *rank).map(|(_, candidate)| candidate)
 }
 
 /// The cleaned lines with their indexes. A message that spans two lines is joined.
 fn messages(lines: &[String]) -> Vec<(usize, String)> {
     let cleaned = lines.iter().map(|text| line::clean(text).trim().to_owned()).enumerate();
     let cleaned: Vec<(usize, String)> = cleaned.filter(|(_, text)| !text.is_empty() && !line::is_noise(text)).collect();
-    let joined = cleaned.iter().enumerate().map(|(index, (at, text))| {
+    let joined = cleaned.iter().enumerate().map(|(index, (line_index, text))| {
         let text = match cleaned.get(index + 1) {
             // Pydantic prints the name of a setting on a line of its own.
             Some((_, next)) if next.to_lowercase().starts_with("field required") => {
                 format!("variable {} is required", text.to_uppercase())
             }
-            Some((_, next)) if text.ends_with(':') && line::telling(text) >= ERROR => format!("{text} {next}"),
+            Some((_, next)) if text.ends_with(':') && line::error_score(text) >= ERROR => format!("{text} {next}"),
             Some(_) | None => text.clone(),
         };
-        (*at, text)
+        (*line_index, text)
     });
     joined.collect()
 }
@@ -108,8 +113,8 @@ fn messages(lines: &[String]) -> Vec<(usize, String)> {
 fn is_success(text: &str) -> bool {
     const SUCCESS: [&str; 5] =
         ["ready to accept connections", "startup complete", "successfully connected", "connected to ", "listening on"];
-    let low = text.to_lowercase();
-    SUCCESS.iter().any(|words| low.contains(words)) && !low.contains('?') && line::telling(text) < ERROR
+    let lowercase = text.to_lowercase();
+    SUCCESS.iter().any(|words| lowercase.contains(words)) && !lowercase.contains('?') && line::error_score(text) < ERROR
 }
 
 /// The other services of the project, and the internal services of other projects.
@@ -132,25 +137,26 @@ pub fn reachable(view: View<'_>, name: &ServiceName) -> Vec<Reachable> {
 
 impl Decisive {
     pub fn is_recognized(&self) -> bool {
-        self.reading.is_some()
+        self.error.is_some()
     }
 
     /// Whether the line reports an error, as opposed to a warning.
     pub fn is_error(&self) -> bool {
-        line::telling(&self.text) >= ERROR
+        line::error_score(&self.text) >= ERROR
     }
 
     pub fn explain(&self, name: &ServiceName, spec: &Service, others: &[Reachable]) -> Advice {
-        let Some(reading) = &self.reading else {
+        let Some(error) = &self.error else {
             let cause = format!("it failed with an error that Orca does not recognize: {}", line::quoted(&self.text));
             let fix = format!("read the lines around this error: orca logs {name} --tail 200");
             return Advice { code: None, cause, fix, weight: None };
         };
-        let mut advice = line::advice(name, others, reading, &self.text);
-        if let Reading::Unreachable(peer) | Reading::NoSuchHost(peer) = reading {
+
+        let mut advice = line::advice(name, others, error, &self.text);
+        if let LineError::Unreachable(peer) | LineError::NoSuchHost(peer) = error {
             let hosts = match peer.host.as_deref() {
-                Some(host) if !peer.is_itself() => vec![host],
-                None if matches!(reading, Reading::NoSuchHost(_)) => Vec::new(),
+                Some(host) if !peer.is_own_container() => vec![host],
+                None if matches!(error, LineError::NoSuchHost(_)) => Vec::new(),
                 Some(_) | None => vec!["localhost", "127.0.0.1"],
             };
             match variable_with(spec, &hosts) {
@@ -163,6 +169,7 @@ impl Decisive {
                 Some(_) | None => {}
             }
         }
+
         if advice.code == Some(Code::NotProcessOne) && spec.init == Some(false) {
             "`init = false` is already set: make the image's entry point start it with `exec`"
                 .clone_into(&mut advice.fix);
@@ -173,9 +180,9 @@ impl Decisive {
 
 /// The name of a variable whose value contains one of the hosts. Values are never shown.
 fn variable_with<'a>(spec: &'a Service, hosts: &[&str]) -> Option<&'a str> {
-    let found = spec.env.iter().find(|(_, value)| {
+    let entry = spec.env.iter().find(|(_, value)| {
         let value = value.resolve(|_| Some(String::new())).unwrap_or_default();
         value.split(['/', '@', ',', ' ', '=', ';', ':']).any(|part| hosts.contains(&part))
     });
-    found.map(|(variable, _)| variable.as_str())
+    entry.map(|(variable, _)| variable.as_str())
 }

@@ -16,7 +16,7 @@ const SLOW_PROBES_MIN: u32 = 3;
 
 /// The node's observation of a probe.
 #[derive(Debug, Clone, Copy)]
-pub struct Seen<'a> {
+pub struct ProbeObservation<'a> {
     pub purpose: ProbeKind,
     pub check: &'a str,
     pub saw: &'a ProbeFailure,
@@ -29,7 +29,7 @@ pub struct Seen<'a> {
     pub address: Option<SocketAddr>,
 }
 
-impl Seen<'_> {
+impl ProbeObservation<'_> {
     /// The display name of the probe.
     fn probe(&self) -> &'static str {
         match self.purpose {
@@ -46,7 +46,7 @@ impl Seen<'_> {
     }
 
     /// The state that a passing probe indicates.
-    fn good(&self) -> &'static str {
+    fn passing_state(&self) -> &'static str {
         match self.purpose {
             ProbeKind::Readiness => "ready",
             ProbeKind::Liveness => "alive",
@@ -54,31 +54,37 @@ impl Seen<'_> {
     }
 }
 
-pub fn failing(spec: &Service, seen: Seen<'_>) -> Diagnosis {
-    let Seen { check, saw, tries, for_ms, .. } = seen;
-    let span = format!("{:.1} s", for_ms as f64 / 1000.0);
-    let probe = match seen.purpose {
+pub fn failing(spec: &Service, observation: ProbeObservation<'_>) -> Diagnosis {
+    let ProbeObservation { check, saw, tries, for_ms, .. } = observation;
+    let duration = format!("{:.1} s", for_ms as f64 / 1000.0);
+    let probe = match observation.purpose {
         ProbeKind::Readiness => spec.readiness.as_ref(),
         ProbeKind::Liveness => spec.liveness.as_ref(),
     };
+
     let mut diagnosis = match probe {
-        None if check == CHECK_OF_IMAGE => of_image(seen),
-        Some(Probe { check: Check::Exec(_), timeout, .. }) => command(seen, timeout.as_secs()),
+        None if check == CHECK_OF_IMAGE => diagnose_image_check(observation),
+        Some(Probe { check: Check::Exec(_), timeout, .. }) => diagnose_command(observation, timeout.as_secs()),
         Some(Probe { check: Check::Http(path), timeout, http: request, .. }) => {
             let host = request.host.as_deref().or_else(|| spec.probe_host());
-            socket(spec, seen).unwrap_or_else(|| http(seen, path, timeout.as_secs(), host))
+            diagnose_listener(spec, observation)
+                .unwrap_or_else(|| diagnose_http(observation, path, timeout.as_secs(), host))
         }
-        Some(Probe { check: Check::Grpc, .. }) => socket(spec, seen).unwrap_or_else(|| grpc(seen)),
+        Some(Probe { check: Check::Grpc, .. }) => {
+            diagnose_listener(spec, observation).unwrap_or_else(|| diagnose_grpc(observation))
+        }
         Some(Probe { check: Check::Tcp | Check::OfImage, .. }) | None => {
-            socket(spec, seen).unwrap_or_else(|| tcp(seen))
+            diagnose_listener(spec, observation).unwrap_or_else(|| diagnose_tcp(observation))
         }
     };
-    if seen.unready {
+
+    if observation.unready {
         diagnosis.cause = format!("it is no longer ready: {}", diagnosis.cause);
     }
+
     let times = if tries == 1 { "1 try".to_owned() } else { format!("{tries} tries") };
-    let asked = format!("{check} -> {}, {times} in {span}", saw_words(saw));
-    diagnosis.evidence.insert(0, Evidence::Seen(asked));
+    let attempts = format!("{check} -> {}, {times} in {duration}", saw_words(saw));
+    diagnosis.evidence.insert(0, Evidence::Seen(attempts));
     if let ProbeFailure::Exit { output, .. } = saw
         && !output.is_empty()
     {
@@ -136,11 +142,13 @@ pub fn start_timeout_evidence(
 }
 
 /// Diagnoses a process that does not listen on the probed address.
-fn socket(spec: &Service, seen: Seen<'_>) -> Option<Diagnosis> {
-    if !matches!(seen.saw, ProbeFailure::Refused | ProbeFailure::TimedOut) {
+fn diagnose_listener(spec: &Service, observation: ProbeObservation<'_>) -> Option<Diagnosis> {
+    if !matches!(observation.saw, ProbeFailure::Refused | ProbeFailure::TimedOut) {
         return None;
     }
-    let (port, sockets) = (spec.port?, seen.listening?);
+
+    let port = spec.port?;
+    let sockets = observation.listening?;
     let on_port: Vec<&SocketAddr> = sockets.iter().filter(|socket| socket.port() == port).collect();
     if let Some(first) = on_port.first() {
         return on_port.iter().all(|socket| socket.ip().is_loopback()).then(|| {
@@ -151,6 +159,7 @@ fn socket(spec: &Service, seen: Seen<'_>) -> Option<Diagnosis> {
             )
         });
     }
+
     let Some(other) = sockets.first() else {
         return Some(Diagnosis::new(
             Code::NotListening,
@@ -158,6 +167,7 @@ fn socket(spec: &Service, seen: Seen<'_>) -> Option<Diagnosis> {
             "read its logs: it may be waiting for something; if it starts slowly, raise `ready_timeout_secs`",
         ));
     };
+
     let mut ports: Vec<u16> = sockets.iter().map(SocketAddr::port).collect();
     ports.dedup();
     let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
@@ -168,18 +178,24 @@ fn socket(spec: &Service, seen: Seen<'_>) -> Option<Diagnosis> {
     ))
 }
 
-fn http(seen: Seen<'_>, path: &str, timeout: u64, host: Option<&str>) -> Diagnosis {
-    let Seen { check, saw, .. } = seen;
-    let (probe, table, good) = (seen.probe(), seen.table(), seen.good());
+fn diagnose_http(observation: ProbeObservation<'_>, path: &str, timeout: u64, host: Option<&str>) -> Diagnosis {
+    let ProbeObservation { check, saw, .. } = observation;
+    let probe = observation.probe();
+    let table = observation.table();
+    let passing_state = observation.passing_state();
+
     match saw {
         ProbeFailure::Status(404) => Diagnosis::new(
             Code::ProbeStatus,
             format!("its {probe} requests {path}, and the service answers 404: the path does not exist"),
-            format!("correct the path in {table} or `health`, or make the service answer 200 there when it is {good}"),
+            format!(
+                "correct the path in {table} or `health`, or make the service answer 200 there when it is \
+                 {passing_state}"
+            ),
         ),
         // Responses to an unknown `Host`: 400 from Django, 403 from Rails, 421 from multi-host servers.
         ProbeFailure::Status(status @ (400 | 403 | 421)) => {
-            let address = seen.address.map(|address| address.to_string());
+            let address = observation.address.map(|address| address.to_string());
             let sent = match host.or(address.as_deref()) {
                 Some(host) => format!("`Host: {host}`"),
                 None => "its address as `Host`".to_owned(),
@@ -199,56 +215,59 @@ fn http(seen: Seen<'_>, path: &str, timeout: u64, host: Option<&str>) -> Diagnos
         ProbeFailure::Status(status) => Diagnosis::new(
             Code::ProbeStatus,
             format!("its {probe} gets status {status}: {check}"),
-            format!("read its logs to find out why it is not {good}; it must answer 200 to 399 when it is"),
+            format!("read its logs to find out why it is not {passing_state}; it must answer 200 to 399 when it is"),
         ),
         ProbeFailure::TimedOut => Diagnosis::new(
             Code::ProbeTimeout,
             format!("it accepts connections, but does not answer {check} within {timeout} s"),
             format!("read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` in {table}"),
         ),
-        ProbeFailure::Refused | ProbeFailure::Exit { .. } | ProbeFailure::Error(_) => tcp(seen),
+        ProbeFailure::Refused | ProbeFailure::Exit { .. } | ProbeFailure::Error(_) => diagnose_tcp(observation),
     }
 }
 
 /// Diagnoses the image's own health check, which is not in the service file.
-fn of_image(seen: Seen<'_>) -> Diagnosis {
-    const OWN: &str = "or give the service a `readiness` probe, which replaces this check";
-    match seen.saw {
+fn diagnose_image_check(observation: ProbeObservation<'_>) -> Diagnosis {
+    const ALTERNATIVE: &str = "or give the service a `readiness` probe, which replaces this check";
+    match observation.saw {
         ProbeFailure::TimedOut => Diagnosis::new(
             Code::ProbeTimeout,
             "the HEALTHCHECK of its image does not finish within the timeout that the image sets",
-            format!("read its logs to find out what blocks it, {OWN}"),
+            format!("read its logs to find out what blocks it, {ALTERNATIVE}"),
         ),
         ProbeFailure::Exit { code, .. } => Diagnosis::new(
             Code::ProbeExit,
             format!("the HEALTHCHECK of its image fails with exit code {code}"),
-            format!("read its logs to find out why it is not healthy, {OWN}"),
+            format!("read its logs to find out why it is not healthy, {ALTERNATIVE}"),
         ),
         ProbeFailure::Refused | ProbeFailure::Status(_) | ProbeFailure::Error(_) => Diagnosis::new(
             Code::ProbeCommand,
-            format!("the HEALTHCHECK of its image cannot be run: {}", saw_words(seen.saw)),
-            format!("correct it in the image, {OWN}"),
+            format!("the HEALTHCHECK of its image cannot be run: {}", saw_words(observation.saw)),
+            format!("correct it in the image, {ALTERNATIVE}"),
         ),
     }
 }
 
-fn grpc(seen: Seen<'_>) -> Diagnosis {
-    let cause = format!("its gRPC health check fails: {}", saw_words(seen.saw));
+fn diagnose_grpc(observation: ProbeObservation<'_>) -> Diagnosis {
+    let cause = format!("its gRPC health check fails: {}", saw_words(observation.saw));
     Diagnosis::new(
         Code::ProbeGrpc,
         cause,
-        format!("serve grpc.health.v1.Health on that port, or use `path` or `tcp` in {}", seen.table()),
+        format!("serve grpc.health.v1.Health on that port, or use `path` or `tcp` in {}", observation.table()),
     )
 }
 
-fn tcp(seen: Seen<'_>) -> Diagnosis {
-    let cause = format!("its {} fails: {} -> {}", seen.probe(), seen.check, saw_words(seen.saw));
+fn diagnose_tcp(observation: ProbeObservation<'_>) -> Diagnosis {
+    let cause = format!("its {} fails: {} -> {}", observation.probe(), observation.check, saw_words(observation.saw));
     Diagnosis::new(Code::ProbeFailing, cause, "read its logs to find out why it does not answer")
 }
 
-fn command(seen: Seen<'_>, timeout: u64) -> Diagnosis {
-    let Seen { check, saw, .. } = seen;
-    let (probe, table, good) = (seen.probe(), seen.table(), seen.good());
+fn diagnose_command(observation: ProbeObservation<'_>, timeout: u64) -> Diagnosis {
+    let ProbeObservation { check, saw, .. } = observation;
+    let probe = observation.probe();
+    let table = observation.table();
+    let passing_state = observation.passing_state();
+
     match saw {
         ProbeFailure::TimedOut => Diagnosis::new(
             Code::ProbeTimeout,
@@ -258,7 +277,9 @@ fn command(seen: Seen<'_>, timeout: u64) -> Diagnosis {
         ProbeFailure::Exit { code, .. } => Diagnosis::new(
             Code::ProbeExit,
             format!("the command of its {probe} exits with code {code}: {check}"),
-            format!("run it with `orca exec` to see its output; it must exit with 0 when the service is {good}"),
+            format!(
+                "run it with `orca exec` to see its output; it must exit with 0 when the service is {passing_state}"
+            ),
         ),
         ProbeFailure::Refused | ProbeFailure::Status(_) | ProbeFailure::Error(_) => Diagnosis::new(
             Code::ProbeCommand,

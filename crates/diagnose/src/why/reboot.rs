@@ -16,13 +16,16 @@ const DISCOVERED_WITHIN: Duration = Duration::from_secs(10);
 /// SIGTERM or SIGKILL before the node's next start.
 pub fn stopped_with_machine(view: View<'_>, id: ReplicaId, exit: &Exit) -> Option<Diagnosis> {
     let placement = view.state.placements.get(&id)?;
-    let seen = view.inventory.observed(placement.node).filter(|seen| seen.traffic.started != Timestamp::default())?;
-    let (uptime, age) = (seen.at.since(seen.traffic.started), view.now.since(exit.at));
+    let observed =
+        view.inventory.observed(placement.node).filter(|observed| observed.traffic.started != Timestamp::default())?;
+    let uptime = observed.at.since(observed.traffic.started);
+    let age = view.now.since(exit.at);
     let is_from_before_start = match exit.code {
         255 => age + DISCOVERED_WITHIN >= uptime && view.now.since(placement.since) > uptime + REPORT_INTERVAL,
         137 | 143 => age > uptime + REPORT_INTERVAL,
         _ => false,
     };
+
     (exit.ending == ExitReason::Own && !exit.out_of_memory && is_from_before_start).then(|| {
         let node = view.state.node_name(placement.node);
         let cause = format!("it stopped when {node} or its Docker engine went down, as in a reboot or power failure");

@@ -29,45 +29,48 @@ pub fn replica(
 ) -> Option<Diagnosis> {
     if report.phase == Phase::Ready && report.on_trial {
         // The replica is ready according to its previous probe.
-        let trouble = report.trouble.as_ref()?;
-        let mut diagnosis = caused(view, name, spec, report, &trouble.cause);
+        let error = report.trouble.as_ref()?;
+        let mut diagnosis = diagnose_cause(view, name, spec, report, &error.cause);
         diagnosis.cause = format!("it serves, but fails its changed probe: {}", diagnosis.cause);
         diagnosis.replica = Some(id);
         return Some(diagnosis);
     }
+
     if matches!(report.phase, Phase::Ready | Phase::Stopping | Phase::Gone) {
         return None;
     }
-    let Some(trouble) = &report.trouble else {
-        return Some(under_way(name, id, report.phase, report.pulling));
+    let Some(error) = &report.trouble else {
+        return Some(in_progress(name, id, report.phase, report.pulling));
     };
-    let mut diagnosis = match (&trouble.cause, &report.last_exit) {
+
+    let mut diagnosis = match (&error.cause, &report.last_exit) {
         // An engine outage does not explain the failure if the container responds or is probed through the engine.
         (Cause::ProbeFailing { saw: saw @ (ProbeFailure::Refused | ProbeFailure::TimedOut), .. }, _)
             if report.service_address().is_some()
-                && let Some(away) = engine_away(view, id) =>
+                && let Some(outage) = engine_outage(view, id) =>
         {
-            let cause = format!("{}, and neither does its container, which probably stopped with Docker", away.cause);
-            Diagnosis { cause, ..away }.seen([format!("its probe: {}", saw_words(saw))])
+            let cause = format!("{}, and neither does its container, which probably stopped with Docker", outage.cause);
+            Diagnosis { cause, ..outage }.seen([format!("its probe: {}", saw_words(saw))])
         }
         (Cause::Exited | Cause::Vanished, Some(exit)) => exited(view, name, spec, id, report, exit),
-        (Cause::ProbeFailing { for_ms, .. }, Some(exit)) if ends_again(report, exit, *for_ms) => {
+        (Cause::ProbeFailing { for_ms, .. }, Some(exit)) if is_about_to_exit_again(report, exit, *for_ms) => {
             exited(view, name, spec, id, report, exit)
         }
-        (cause, _) => caused(view, name, spec, report, cause),
+        (cause, _) => diagnose_cause(view, name, spec, report, cause),
     };
+
     diagnosis.evidence.extend(probe::start_timeout_evidence(view, name, spec, report));
-    diagnosis.evidence.extend(next_try(trouble));
+    diagnosis.evidence.extend(next_try(error));
     diagnosis.replica = Some(id);
     Some(diagnosis)
 }
 
 /// The replica has no problem but is not ready yet.
-pub fn under_way(name: &ServiceName, id: ReplicaId, phase: Phase, pulling: Option<Pulling>) -> Diagnosis {
-    let doing = pulling.map_or_else(|| phase_word(phase).to_owned(), |pulling| pulling.to_string());
+pub fn in_progress(name: &ServiceName, id: ReplicaId, phase: Phase, pulling: Option<Pulling>) -> Diagnosis {
+    let activity = pulling.map_or_else(|| phase_word(phase).to_owned(), |pulling| pulling.to_string());
     Diagnosis {
         code: Code::Starting,
-        cause: format!("{name}/{id} is {doing}"),
+        cause: format!("{name}/{id} is {activity}"),
         evidence: Vec::new(),
         fix: None,
         replica: Some(id),
@@ -75,7 +78,7 @@ pub fn under_way(name: &ServiceName, id: ReplicaId, phase: Phase, pulling: Optio
 }
 
 /// The container's engine does not respond.
-pub fn engine_away(view: View<'_>, id: ReplicaId) -> Option<Diagnosis> {
+pub fn engine_outage(view: View<'_>, id: ReplicaId) -> Option<Diagnosis> {
     let node = view.state.placements.get(&id)?.node;
     let Engine::Unreachable { reason } = &view.inventory.observed(node)?.facts.containers else { return None };
     let node = view.state.node_name(node);
@@ -86,7 +89,7 @@ pub fn engine_away(view: View<'_>, id: ReplicaId) -> Option<Diagnosis> {
 }
 
 /// A crash-looping replica is unready between exits, but the exits are the real problem.
-fn ends_again(report: &ReplicaReport, exit: &Exit, probed_ms: u64) -> bool {
+fn is_about_to_exit_again(report: &ReplicaReport, exit: &Exit, probed_ms: u64) -> bool {
     // After a start that timed out, the failing probe is the more specific cause.
     if matches!(exit.ending, ExitReason::NotAlive { start_timeout_secs: Some(_), .. }) {
         return false;
@@ -94,12 +97,18 @@ fn ends_again(report: &ReplicaReport, exit: &Exit, probed_ms: u64) -> bool {
     report.failures > 0 && report.phase == Phase::Starting && probed_ms < exit.after_ms + OUTLIVED_MS
 }
 
-pub fn next_try(trouble: &ReplicaError) -> Option<Evidence> {
-    let delay = trouble.retry_at?.since(trouble.at).as_secs();
+pub fn next_try(error: &ReplicaError) -> Option<Evidence> {
+    let delay = error.retry_at?.since(error.at).as_secs();
     (delay > 0).then(|| Evidence::Seen(format!("next try after {delay} s")))
 }
 
-pub fn caused(view: View<'_>, name: &ServiceName, spec: &Service, report: &ReplicaReport, cause: &Cause) -> Diagnosis {
+pub fn diagnose_cause(
+    view: View<'_>,
+    name: &ServiceName,
+    spec: &Service,
+    report: &ReplicaReport,
+    cause: &Cause,
+) -> Diagnosis {
     match cause {
         Cause::NoEngine { reason } => Diagnosis::new(
             Code::NoEngine,
@@ -111,7 +120,7 @@ pub fn caused(view: View<'_>, name: &ServiceName, spec: &Service, report: &Repli
         Cause::ImageMissing { image, present: true } => Diagnosis::new(
             Code::ImageMissing,
             format!("the registry has no image {image} to pull; the node still has its copy"),
-            keeps_copy(name),
+            local_copy_fix(name),
         ),
         Cause::ImageMissing { image, present: false } => Diagnosis::new(
             Code::ImageMissing,
@@ -163,7 +172,10 @@ pub fn caused(view: View<'_>, name: &ServiceName, spec: &Service, report: &Repli
         ),
         Cause::VolumeBusy { volume, by } => Diagnosis::new(
             Code::VolumeBusy,
-            format!("volume {volume} is in use by {}, and only one replica may use it at a time", holder(view, *by)),
+            format!(
+                "volume {volume} is in use by {}, and only one replica may use it at a time",
+                replica_name(view, *by)
+            ),
             "it starts when the other replica has stopped; services that run at the same time need separate volumes",
         ),
         Cause::VolumeMissing { location } => super::volume::not_found(view, name, spec, location),
@@ -175,10 +187,10 @@ pub fn caused(view: View<'_>, name: &ServiceName, spec: &Service, report: &Repli
         .seen([reason.clone()]),
         Cause::Refused { reason } => {
             // For a host path, the node includes the fix in the reason.
-            let known = reason.split_once("; ").filter(|_| reason.starts_with("the host path "));
-            let otherwise = "correct the setting that the reason names; if it is right, check the engine with `orca \
-                             doctor`";
-            let (reason, fix) = known.unwrap_or((reason, otherwise));
+            let with_fix = reason.split_once("; ").filter(|_| reason.starts_with("the host path "));
+            let default_fix = "correct the setting that the reason names; if it is right, check the engine with `orca \
+                               doctor`";
+            let (reason, fix) = with_fix.unwrap_or((reason, default_fix));
             Diagnosis::new(Code::Refused, format!("it cannot be started: {reason}"), fix)
         }
         Cause::Unreadable { container, reason } => Diagnosis::new(
@@ -190,10 +202,11 @@ pub fn caused(view: View<'_>, name: &ServiceName, spec: &Service, report: &Repli
         )
         .seen([reason.clone()]),
         Cause::ModuleInvalid { reason, passing: _ } => {
-            let (what, fix) = reason.split_once("; ").unwrap_or_else(|| (reason, module_fix(reason)));
+            let (problem, fix) = reason.split_once("; ").unwrap_or_else(|| (reason, module_fix(reason)));
             // The details follow ": ". Interface names contain a colon without a space.
-            let (what, details) = what.split_once(": ").map_or((what, None), |(what, more)| (what, Some(more)));
-            Diagnosis::new(Code::ModuleInvalid, format!("its module cannot be run: {what}"), fix)
+            let (problem, details) =
+                problem.split_once(": ").map_or((problem, None), |(problem, more)| (problem, Some(more)));
+            Diagnosis::new(Code::ModuleInvalid, format!("its module cannot be run: {problem}"), fix)
                 .seen(details.map(str::to_owned))
         }
         Cause::ModuleMissing { digest } => Diagnosis::new(
@@ -220,7 +233,7 @@ pub fn caused(view: View<'_>, name: &ServiceName, spec: &Service, report: &Repli
             ),
         ),
         Cause::ProbeFailing { purpose, check, saw, tries, for_ms, listening } => {
-            let seen = probe::Seen {
+            let observation = probe::ProbeObservation {
                 purpose: *purpose,
                 check,
                 saw,
@@ -230,14 +243,14 @@ pub fn caused(view: View<'_>, name: &ServiceName, spec: &Service, report: &Repli
                 unready: report.phase == Phase::Unready,
                 address: report.service_address(),
             };
-            probe::failing(spec, seen)
+            probe::failing(spec, observation)
         }
     }
 }
 
 /// A volume that should be erased but is still used by a container.
 pub fn volume_in_use(view: View<'_>, volume: &str, by: ReplicaId) -> Diagnosis {
-    let holder = holder(view, by);
+    let holder = replica_name(view, by);
     let cause = format!("volume {volume} is in use by {holder}");
     let fix = match view.state.placements.get(&by) {
         Some(placement) => format!("if the volume's data may be deleted: orca stop {}", placement.service),
@@ -246,7 +259,7 @@ pub fn volume_in_use(view: View<'_>, volume: &str, by: ReplicaId) -> Diagnosis {
     Diagnosis::new(Code::VolumeBusy, cause, fix)
 }
 
-fn holder(view: View<'_>, id: ReplicaId) -> String {
+fn replica_name(view: View<'_>, id: ReplicaId) -> String {
     match view.state.placements.get(&id) {
         Some(placement) => format!("{}/{id}", placement.service),
         None => id.to_string(),
@@ -254,7 +267,7 @@ fn holder(view: View<'_>, id: ReplicaId) -> String {
 }
 
 /// The fix for an image that could not be pulled again but is present on the node.
-fn keeps_copy(name: &ServiceName) -> String {
+fn local_copy_fix(name: &ServiceName) -> String {
     format!("to use the node's copy, such as an image built there: orca restart {name}")
 }
 
@@ -283,15 +296,17 @@ fn pull_failed(name: &ServiceName, image: &str, reason: &str, present: bool) -> 
     ];
     let host = image.split_once('/').map(|(host, _)| host).filter(|host| host.contains(['.', ':']));
     let host = host.unwrap_or("docker.io");
+
     if present {
-        let is_away = UNREACHABLE.iter().any(|words| reason.contains(words));
-        let (code, how) = match is_away {
+        let is_unreachable = UNREACHABLE.iter().any(|words| reason.contains(words));
+        let (code, problem) = match is_unreachable {
             true => (Code::RegistryUnreachable, format!("the node cannot reach registry {host} to pull {image} again")),
             false => (Code::PullFailed, format!("image {image} could not be pulled again")),
         };
-        let cause = format!("{how}; the node still has its copy");
-        return Diagnosis::new(code, cause, keeps_copy(name)).seen([reason.to_owned()]);
+        let cause = format!("{problem}; the node still has its copy");
+        return Diagnosis::new(code, cause, local_copy_fix(name)).seen([reason.to_owned()]);
     }
+
     if UNREACHABLE.iter().any(|words| reason.contains(words)) {
         return Diagnosis::new(
             Code::RegistryUnreachable,
@@ -300,6 +315,7 @@ fn pull_failed(name: &ServiceName, image: &str, reason: &str, present: bool) -> 
         )
         .seen([reason.to_owned()]);
     }
+
     let fix = match is_rate_limit(reason) {
         true => format!("wait until the rate limit of {host} resets, or log in with [service.registry]"),
         false => format!("check the image at {host}; Orca keeps trying"),
@@ -348,14 +364,16 @@ pub fn exited(
     {
         return rebooted;
     }
+
     let times = match report.failures {
         failures if failures >= CRASH_LOOP_AFTER => format!(", {failures} times in a row (crash-looping)"),
         _ => String::new(),
     };
     // The output of a process that was killed from outside does not explain its exit.
-    let is_own = exit.ending == ExitReason::Own && !exit.out_of_memory && !matches!(exit.code, 137 | 143);
-    let found = is_own.then(|| decisive(&exit.last_lines)).flatten();
-    let found = found.filter(|found| exit.code != 0 || found.is_recognized() && found.is_error());
+    let is_own_exit = exit.ending == ExitReason::Own && !exit.out_of_memory && !matches!(exit.code, 137 | 143);
+    let decisive_line = is_own_exit.then(|| decisive(&exit.last_lines)).flatten();
+    let decisive_line = decisive_line.filter(|line| exit.code != 0 || line.is_recognized() && line.is_error());
+
     let mut diagnosis = match &exit.ending {
         ExitReason::Removed => removed(name),
         ExitReason::NotAlive { check, saw, start_timeout_secs: None } => not_alive(check, &saw_words(saw), &times),
@@ -365,22 +383,23 @@ pub fn exited(
             "read its logs to find out what blocks its start; if it is only slow, raise `ready_timeout_secs`",
         ),
         ExitReason::WithEngine => ended_with_engine(),
-        ExitReason::Own => ended(view, name, spec, exit, found.as_ref(), &times),
+        ExitReason::Own => describe_own_exit(view, name, spec, exit, decisive_line.as_ref(), &times),
     };
+
     if !matches!(exit.ending, ExitReason::Removed | ExitReason::WithEngine) {
-        quote(&mut diagnosis.evidence, exit, found.map(|found| found.at));
+        quote_last_lines(&mut diagnosis.evidence, exit, decisive_line.map(|line| line.at));
     }
     diagnosis.replica = Some(id);
     diagnosis
 }
 
 /// Describes a normal exit, a signal or an OOM kill. `times` gives the number of consecutive exits in a crash loop.
-fn ended(
+fn describe_own_exit(
     view: View<'_>,
     name: &ServiceName,
     spec: &Service,
     exit: &Exit,
-    found: Option<&Decisive>,
+    decisive_line: Option<&Decisive>,
     times: &str,
 ) -> Diagnosis {
     if exit.out_of_memory {
@@ -400,23 +419,26 @@ fn ended(
             fix,
         );
     }
-    let loops = !times.is_empty();
-    let code = if loops { Code::CrashLooping } else { Code::Exited };
-    let how = match (signal_name(exit.code), loops) {
+
+    let is_crash_looping = !times.is_empty();
+    let code = if is_crash_looping { Code::CrashLooping } else { Code::Exited };
+    let summary = match (signal_name(exit.code), is_crash_looping) {
         (Some(signal), true) => format!("it is killed by {signal} (exit code {})", exit.code),
         (Some(signal), false) => format!("it was killed by {signal} (exit code {})", exit.code),
         (None, true) => format!("it exits with code {}", exit.code),
         (None, false) => format!("it exited with code {}", exit.code),
     };
-    let how = format!("{how} after {:.1} s{times}", exit.after_ms as f64 / 1000.0);
-    if let Some(found) = found {
-        let advice = found.explain(name, spec, &reachable(view, name));
-        return Diagnosis::new(advice.code.unwrap_or(code), format!("{how}: {}", advice.cause), advice.fix);
+    let summary = format!("{summary} after {:.1} s{times}", exit.after_ms as f64 / 1000.0);
+
+    if let Some(decisive_line) = decisive_line {
+        let advice = decisive_line.explain(name, spec, &reachable(view, name));
+        return Diagnosis::new(advice.code.unwrap_or(code), format!("{summary}: {}", advice.cause), advice.fix);
     }
     if exit.code == 0 {
-        let cause = format!("{how}: the command succeeded, but a service must keep running");
+        let cause = format!("{summary}: the command succeeded, but a service must keep running");
         return Diagnosis::new(code, cause, foreground_fix(spec, exit));
     }
+
     let fix = match exit.code {
         126 => "the command is not executable: check its file mode and the image's architecture".to_owned(),
         127 => "a command it ran was not found: check its last lines, and the programs in the image".to_owned(),
@@ -434,7 +456,7 @@ fn ended(
         }
         _ => format!("read its last lines for the reason; more with `orca logs {name}`"),
     };
-    Diagnosis::new(code, how, fix)
+    Diagnosis::new(code, summary, fix)
 }
 
 /// The next step for a command that exits with 0, usually because it starts a daemon.
@@ -457,9 +479,9 @@ fn foreground_fix(spec: &Service, exit: &Exit) -> String {
 }
 
 /// Quotes the last lines, preceded by the line at index `decisive` if it is an earlier one.
-fn quote(evidence: &mut Vec<Evidence>, exit: &Exit, decisive: Option<usize>) {
+fn quote_last_lines(evidence: &mut Vec<Evidence>, exit: &Exit, decisive: Option<usize>) {
     let skipped = exit.last_lines.len().saturating_sub(LINES_QUOTED);
-    let lines = exit.last_lines.iter().enumerate().filter(|(at, _)| *at >= skipped || Some(*at) == decisive);
+    let lines = exit.last_lines.iter().enumerate().filter(|(index, _)| *index >= skipped || Some(*index) == decisive);
     evidence.extend(lines.map(|(_, line)| Evidence::Printed(clean(line))));
     if exit.last_lines.is_empty() {
         evidence.push(Evidence::Seen("it wrote nothing".to_owned()));

@@ -51,7 +51,7 @@ fn name(service: &str) -> ServiceName {
 }
 
 impl World {
-    pub(super) fn new(more: &str) -> World {
+    pub(super) fn new(extra_toml: &str) -> World {
         let mut world = World {
             state: State::default(),
             observed: Observed::default(),
@@ -60,6 +60,7 @@ impl World {
             sent: DesiredStateVersion::default(),
             wall: NOW,
         };
+
         let node = Node {
             name: "n1".to_owned(),
             address: "10.0.0.1:6880".to_owned(),
@@ -72,15 +73,17 @@ impl World {
             witness: false,
         };
         world.state.nodes.insert(N1, node);
-        world.add("api", R7, more);
+        world.add("api", R7, extra_toml);
         world
     }
 
-    fn add(&mut self, service: &str, replica: ReplicaId, more: &str) {
-        let text = format!("[[service]]\nname = \"{service}\"\nimage = \"myorg/{service}:1\"\nport = 8080\n{more}");
+    fn add(&mut self, service: &str, replica: ReplicaId, extra_toml: &str) {
+        let text =
+            format!("[[service]]\nname = \"{service}\"\nimage = \"myorg/{service}:1\"\nport = 8080\n{extra_toml}");
         let file = SourceFile { name: "service.toml".to_owned(), text };
-        let read = project(&file, &Label::new("shop").unwrap());
-        let spec = read.unwrap_or_else(|problems| panic!("{problems:?}")).services.into_values().next().unwrap();
+        let parsed = project(&file, &Label::new("shop").unwrap());
+        let spec = parsed.unwrap_or_else(|problems| panic!("{problems:?}")).services.into_values().next().unwrap();
+
         let revision = Revision(1);
         let record = RevisionRecord {
             spec,
@@ -97,6 +100,7 @@ impl World {
             scaled: false,
             promoted: false,
         };
+
         let deployed = Deployed {
             revisions: [(revision, record)].into(),
             target: revision,
@@ -113,6 +117,7 @@ impl World {
             maintenance: false,
             autoscaled: None,
         };
+
         self.state.services.insert(name(service), deployed);
         let state = PlacementState::Serve;
         let placement = Placement { service: name(service), revision, node: N1, since: NOW, state, gpus: Vec::new() };
@@ -138,12 +143,12 @@ impl World {
         self.state.placements.get_mut(&R7).unwrap()
     }
 
-    pub(super) fn with<T>(&self, look: impl FnOnce(View<'_>) -> T) -> T {
+    pub(super) fn with<T>(&self, inspect: impl FnOnce(View<'_>) -> T) -> T {
         let mut inventory = Inventory::new(NOW);
         inventory.record(N1, self.observed.clone(), NOW);
         inventory.read_clock(self.wall, NOW);
         let sent = BTreeMap::from([(N1, (self.sent, Generation::default()))]);
-        look(View { state: &self.state, inventory: &inventory, sent: &sent, recent: &self.recent, now: NOW })
+        inspect(View { state: &self.state, inventory: &inventory, sent: &sent, recent: &self.recent, now: NOW })
     }
 
     fn why(&self) -> Option<Diagnosis> {
@@ -151,13 +156,13 @@ impl World {
     }
 
     #[track_caller]
-    pub(super) fn says(&self, expect: &Expect) {
-        expect.assert_eq(&text(self.why()));
+    pub(super) fn assert_diagnosis(&self, expect: &Expect) {
+        expect.assert_eq(&render(self.why()));
     }
 }
 
-fn text(found: Option<Diagnosis>) -> String {
-    let Some(Diagnosis { code, cause, evidence, fix, replica: _ }) = found else { return "nothing".to_owned() };
+fn render(diagnosis: Option<Diagnosis>) -> String {
+    let Some(Diagnosis { code, cause, evidence, fix, replica: _ }) = diagnosis else { return "nothing".to_owned() };
     let code = serde_json::to_string(&code).unwrap();
     let mut text = format!("{}: {cause}\n", code.trim_matches('"'));
     for line in evidence {
@@ -169,10 +174,10 @@ fn text(found: Option<Diagnosis>) -> String {
 
 /// r7 reports `cause` in `phase`.
 #[track_caller]
-fn troubled(more: &str, phase: Phase, cause: Cause, expect: &Expect) {
-    let mut world = World::new(more);
+fn check_error(extra_toml: &str, phase: Phase, cause: Cause, expect: &Expect) {
+    let mut world = World::new(extra_toml);
     world.report("api", R7, phase).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
-    world.says(expect);
+    world.assert_diagnosis(expect);
 }
 
 fn exit(code: i64, lines: &[&str]) -> Exit {
@@ -188,12 +193,12 @@ fn exit(code: i64, lines: &[&str]) -> Exit {
 
 /// r7 has exited `failures` times in a row and waits for its next start.
 #[track_caller]
-fn exits(more: &str, failures: u32, exit: Exit, expect: &Expect) {
-    let mut world = World::new(more);
+fn check_exit(extra_toml: &str, failures: u32, exit: Exit, expect: &Expect) {
+    let mut world = World::new(extra_toml);
     let report = world.report("api", R7, Phase::BackOff);
     (report.failures, report.last_exit) = (failures, Some(exit));
     report.trouble = Some(ReplicaError { at: NOW, cause: Cause::Exited, retry_at: Some(NOW + Duration::from_secs(4)) });
-    world.says(expect);
+    world.assert_diagnosis(expect);
 }
 
 fn probe(saw: ProbeFailure, listening: Option<&[&str]>) -> Cause {
@@ -220,14 +225,14 @@ fn rolled_back(ended: Timestamp) -> Receipt {
         before: Window::default(),
         during: Window::default(),
         after: None,
-        failure: Some(given_up()),
+        failure: Some(rollout_failure()),
         gap_ms: None,
         was_ready: false,
         tally: TrafficBaseline::default(),
     }
 }
 
-fn given_up() -> RolloutFailure {
+fn rollout_failure() -> RolloutFailure {
     RolloutFailure {
         cause: "it exits with code 1 after 0.3 s".to_owned(),
         evidence: vec![Evidence::Printed("no DATABASE_URL".to_owned())],
@@ -237,10 +242,10 @@ fn given_up() -> RolloutFailure {
 }
 
 #[test]
-fn the_host_that_was_sent_is_named_where_it_may_be_why_a_probe_is_refused() {
-    let refused = |more: &str, status, expect: &Expect| {
-        let more = format!("readiness.path = \"/healthz\"\n{more}");
-        troubled(&more, Phase::Starting, probe(ProbeFailure::Status(status), None), expect);
+fn a_rejected_probe_reports_the_host_header_that_was_sent() {
+    let refused = |extra_toml: &str, status, expect: &Expect| {
+        let extra_toml = format!("readiness.path = \"/healthz\"\n{extra_toml}");
+        check_error(&extra_toml, Phase::Starting, probe(ProbeFailure::Status(status), None), expect);
     };
     refused(
         "domain = \"shop.test\"\n",
@@ -269,11 +274,12 @@ fn the_host_that_was_sent_is_named_where_it_may_be_why_a_probe_is_refused() {
           fix: make it accept that host, or set `host` in [service.readiness] to one that it accepts, unless the path requires a login
     "#]],
     );
+
     let mut world = World::new("readiness.path = \"/healthz\"\n");
     let report = world.report("api", R7, Phase::Starting);
     report.address = Some("172.18.0.2:8080".parse().unwrap());
     report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(400), None), retry_at: None });
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         probe-status: its readiness probe is refused with status 400: GET /healthz was sent with `Host: 172.18.0.2:8080`
           GET /healthz -> status 400, 14 tries in 10.0 s
           fix: make it accept that host, or set `host` in [service.readiness] to one that it accepts
@@ -287,7 +293,7 @@ fn a_variable_that_is_too_long_is_named_with_its_size() {
         bytes: 140_004,
         max: 131_071,
     };
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         Cause::TooLong(too_long),
@@ -299,9 +305,9 @@ fn a_variable_that_is_too_long_is_named_with_its_size() {
 }
 
 #[test]
-fn an_init_that_is_not_process_1_is_told_how_to_be() {
+fn an_init_that_is_not_process_1_is_reported_with_the_fix() {
     let s6 = ["s6-overlay-suexec: fatal: can only run as pid 1"];
-    exits(
+    check_exit(
         "",
         1,
         exit(100, &s6),
@@ -312,7 +318,7 @@ fn an_init_that_is_not_process_1_is_told_how_to_be() {
               fix: set `init = false` for this service: by default Docker's small init is process 1
         "#]],
     );
-    exits(
+    check_exit(
         "init = false\n",
         1,
         exit(100, &s6),
@@ -326,7 +332,7 @@ fn an_init_that_is_not_process_1_is_told_how_to_be() {
 }
 
 #[test]
-fn the_check_of_the_image_is_told_with_what_it_printed() {
+fn a_failing_image_healthcheck_is_reported_with_its_output() {
     let check = |saw| Cause::ProbeFailing {
         purpose: ProbeKind::Readiness,
         check: orca_cluster::reconciler::health::CHECK_OF_IMAGE.to_owned(),
@@ -336,7 +342,7 @@ fn the_check_of_the_image_is_told_with_what_it_printed() {
         listening: None,
     };
     let failed = ProbeFailure::Exit { code: 1, output: "no database".to_owned() };
-    troubled(
+    check_error(
         "",
         Phase::Unready,
         check(failed),
@@ -347,7 +353,7 @@ fn the_check_of_the_image_is_told_with_what_it_printed() {
               fix: read its logs to find out why it is not healthy, or give the service a `readiness` probe, which replaces this check
         "#]],
     );
-    troubled(
+    check_error(
         "",
         Phase::Starting,
         check(ProbeFailure::TimedOut),
@@ -357,7 +363,7 @@ fn the_check_of_the_image_is_told_with_what_it_printed() {
               fix: read its logs to find out what blocks it, or give the service a `readiness` probe, which replaces this check
         "#]],
     );
-    troubled(
+    check_error(
         "",
         Phase::Starting,
         check(ProbeFailure::Error("\"curl\": executable file not found in $PATH".to_owned())),
@@ -370,40 +376,43 @@ fn the_check_of_the_image_is_told_with_what_it_printed() {
 }
 
 #[test]
-fn nothing_is_wrong_with_what_is_as_asked() {
-    World::new("").says(&expect!["nothing"]);
+fn a_healthy_service_has_no_diagnosis() {
+    World::new("").assert_diagnosis(&expect!["nothing"]);
 }
 
 #[test]
-fn what_a_person_asked_for_comes_first() {
+fn a_requested_stop_takes_precedence_over_replica_progress() {
     let mut world = World::new("");
     world.report("api", R7, Phase::Pulling).pulling = Some(Pulling { bytes: 12_400_000, total: Some(80_100_000) });
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         starting: shop/api/r7 is pulling 12.4 of 80.1 MB
           fix: none
     "#]]);
+
     world.report("api", R7, Phase::Starting);
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         starting: shop/api/r7 is starting
           fix: none
     "#]]);
+
     world.api().stopped = true;
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         stopped: it was stopped by `orca stop`
           fix: orca start shop/api
     "#]]);
+
     world.state.backups.stopped.insert(name("api"));
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         stopped: its volumes are being replaced by a backup
           fix: wait until the restore ends: it starts again automatically
     "#]]);
 }
 
 #[test]
-fn images() {
+fn image_errors_are_diagnosed() {
     let image = "reg.example/api:1".to_owned();
     let missing = Cause::ImageMissing { image: image.clone(), present: false };
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         missing,
@@ -412,8 +421,9 @@ fn images() {
           fix: correct `image`, or push the image; if it is private, add [service.registry]
     "#]],
     );
+
     let denied = Cause::ImageDenied { image: image.clone() };
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         denied.clone(),
@@ -422,9 +432,10 @@ fn images() {
           fix: set `username` and `password` in [service.registry], with the password as a secret
     "#]],
     );
-    let known = "[service.registry]\nusername = \"u\"\npassword = \"${secrets.P}\"";
-    troubled(
-        known,
+
+    let credentials = "[service.registry]\nusername = \"u\"\npassword = \"${secrets.P}\"";
+    check_error(
+        credentials,
         Phase::BackOff,
         denied,
         &expect![[r#"
@@ -432,8 +443,9 @@ fn images() {
           fix: correct the credentials, and check that the account may read that image
     "#]],
     );
+
     let reason = "dial tcp: lookup reg.example: no such host".to_owned();
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         Cause::PullFailed { image: image.clone(), reason: reason.clone(), present: true },
@@ -443,7 +455,7 @@ fn images() {
           fix: to use the node's copy, such as an image built there: orca restart shop/api
     "#]],
     );
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         Cause::ImageGone { image: image.clone(), digest: format!("sha256:{}", "1".repeat(64)) },
@@ -452,7 +464,7 @@ fn images() {
           fix: restore that image, or run the current reg.example/api:1: orca redeploy shop/api
     "#]],
     );
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         Cause::ImageMissing { image: image.clone(), present: true },
@@ -461,7 +473,7 @@ fn images() {
           fix: to use the node's copy, such as an image built there: orca restart shop/api
     "#]],
     );
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         Cause::PullFailed { image: image.clone(), reason, present: false },
@@ -471,8 +483,9 @@ fn images() {
           fix: check the registry's name, and the node's network and DNS; Orca keeps trying
     "#]],
     );
+
     let reason = "toomanyrequests: slow down".to_owned();
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         Cause::PullFailed { image: image.clone(), reason, present: false },
@@ -481,8 +494,9 @@ fn images() {
           fix: wait until the rate limit of reg.example resets, or log in with [service.registry]
     "#]],
     );
+
     let wrong = Cause::WrongArchitecture { image, has: "arm64".to_owned(), needs: "amd64".to_owned() };
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         wrong,
@@ -494,10 +508,10 @@ fn images() {
 }
 
 #[test]
-fn what_keeps_it_from_starting() {
+fn start_errors_are_diagnosed() {
     let reason = "no such file in the image; looked in /bin/serve, /usr/bin/serve".to_owned();
     let command = Cause::NoSuchCommand { command: "serve".to_owned(), reason };
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         command,
@@ -507,8 +521,9 @@ fn what_keeps_it_from_starting() {
           fix: correct `command` or the image's entry point; the program must exist and be executable
     "#]],
     );
+
     let engine = Cause::NoEngine { reason: "nothing listens on /run/docker.sock".to_owned() };
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         engine,
@@ -518,7 +533,7 @@ fn what_keeps_it_from_starting() {
           fix: install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with `orca doctor`
     "#]],
     );
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         Cause::SecretMissing { name: "DB_URL".to_owned() },
@@ -527,8 +542,9 @@ fn what_keeps_it_from_starting() {
           fix: orca secrets set DB_URL --project shop
     "#]],
     );
+
     let taken = Cause::PortTaken { port: 53, by: "dnsmasq (process 812)".to_owned() };
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         taken,
@@ -537,8 +553,9 @@ fn what_keeps_it_from_starting() {
           fix: stop that process, or use another port
     "#]],
     );
+
     let busy = Cause::VolumeBusy { volume: "shop/data".to_owned(), by: R7 };
-    troubled(
+    check_error(
         "",
         Phase::Creating,
         busy,
@@ -547,7 +564,7 @@ fn what_keeps_it_from_starting() {
           fix: it starts when the other replica has stopped; services that run at the same time need separate volumes
     "#]],
     );
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         Cause::DiskFull { reason: "no space left on device".to_owned() },
@@ -557,7 +574,7 @@ fn what_keeps_it_from_starting() {
           fix: free space there (`docker system df` shows how much images and volumes use)
     "#]],
     );
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         Cause::Refused { reason: "invalid mount".to_owned() },
@@ -566,8 +583,9 @@ fn what_keeps_it_from_starting() {
           fix: correct the setting that the reason names; if it is right, check the engine with `orca doctor`
     "#]],
     );
+
     let reason = "RWLayer of container 0123456789ab is unexpectedly nil".to_owned();
-    troubled(
+    check_error(
         "",
         Phase::Pending,
         Cause::Unreadable { container: "0123456789ab".to_owned(), reason },
@@ -577,7 +595,7 @@ fn what_keeps_it_from_starting() {
           fix: Orca keeps asking the engine; if this does not change, run on the node: docker rm --force 0123456789ab
     "#]],
     );
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         Cause::Vanished,
@@ -586,8 +604,10 @@ fn what_keeps_it_from_starting() {
           fix: find out what runs `docker rm` or a clean-up on the node; to stop the service for good: orca stop shop/api
     "#]],
     );
-    let (network, container) = ("orca-shop".to_owned(), "orca-shop-api-r1".to_owned());
-    troubled(
+
+    let network = "orca-shop".to_owned();
+    let container = "orca-shop-api-r1".to_owned();
+    check_error(
         "",
         Phase::Unready,
         Cause::Disconnected { network, container },
@@ -599,10 +619,10 @@ fn what_keeps_it_from_starting() {
 }
 
 #[test]
-fn modules() {
+fn module_errors_are_diagnosed() {
     let invalid = |reason: &str| Cause::ModuleInvalid { reason: reason.to_owned(), passing: false };
     let core = "the module is a core module, not a component; build it as a component: `wasm-tools component new`";
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         invalid(core),
@@ -612,7 +632,7 @@ fn modules() {
     "#]],
     );
     let import = "the module imports `acme:pay/api@1.0.0`, which Orca does not provide: component imports instance";
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         invalid(import),
@@ -622,7 +642,7 @@ fn modules() {
           fix: build it without that import: Orca provides WASI 0.2 and wasi:http
     "#]],
     );
-    troubled(
+    check_error(
         "",
         Phase::BackOff,
         Cause::ModuleMissing { digest: "abcd".to_owned() },
@@ -635,8 +655,8 @@ fn modules() {
 }
 
 #[test]
-fn exits_are_told_by_how_they_were() {
-    exits(
+fn each_kind_of_exit_has_its_own_diagnosis() {
+    check_exit(
         "",
         1,
         exit(1, &["connecting", "no DATABASE_URL"]),
@@ -648,7 +668,7 @@ fn exits_are_told_by_how_they_were() {
           fix: read its last lines for the reason; more with `orca logs shop/api`
     "#]],
     );
-    exits(
+    check_exit(
         "",
         4,
         exit(1, &["no DATABASE_URL"]),
@@ -659,7 +679,7 @@ fn exits_are_told_by_how_they_were() {
           fix: read its last lines for the reason; more with `orca logs shop/api`
     "#]],
     );
-    exits(
+    check_exit(
         "",
         3,
         exit(0, &[]),
@@ -670,7 +690,7 @@ fn exits_are_told_by_how_they_were() {
           fix: keep its command in the foreground; for a job that ends, use a module with a schedule
     "#]],
     );
-    exits(
+    check_exit(
         "",
         1,
         exit(139, &[]),
@@ -681,7 +701,7 @@ fn exits_are_told_by_how_they_were() {
           fix: the program crashed, because of a bug or a wrong build; read its logs: orca logs shop/api
     "#]],
     );
-    exits(
+    check_exit(
         "",
         1,
         exit(137, &[]),
@@ -692,7 +712,7 @@ fn exits_are_told_by_how_they_were() {
           fix: something on the node kills it, but not for its memory: find out what (`docker events`, `journalctl -k`)
     "#]],
     );
-    exits(
+    check_exit(
         "[service.resources]\nmemory = \"512Mi\"",
         3,
         Exit { out_of_memory: true, ..exit(137, &[]) },
@@ -703,7 +723,7 @@ fn exits_are_told_by_how_they_were() {
           fix: raise `memory` in [service.resources], or make it use less
     "#]],
     );
-    exits(
+    check_exit(
         "",
         1,
         Exit { out_of_memory: true, ..exit(137, &[]) },
@@ -714,7 +734,7 @@ fn exits_are_told_by_how_they_were() {
           fix: set `memory` in [service.resources] to reserve memory for it, or make it use less
     "#]],
     );
-    exits(
+    check_exit(
         "",
         1,
         exit(1, &["listen tcp :80: bind: address already in use"]),
@@ -725,12 +745,13 @@ fn exits_are_told_by_how_they_were() {
           fix: make it listen on another port, or stop the process that uses this one
     "#]],
     );
+
     let ending = ExitReason::NotAlive {
         check: "GET /healthz".to_owned(),
         saw: ProbeFailure::TimedOut,
         start_timeout_secs: None,
     };
-    exits(
+    check_exit(
         "",
         3,
         Exit { ending, ..exit(143, &["got signal 15"]) },
@@ -741,7 +762,7 @@ fn exits_are_told_by_how_they_were() {
           fix: read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` or `failure_threshold`
     "#]],
     );
-    exits(
+    check_exit(
         "",
         2,
         Exit { ending: ExitReason::Removed, ..exit(137, &["bye"]) },
@@ -754,15 +775,15 @@ fn exits_are_told_by_how_they_were() {
 }
 
 #[test]
-fn an_engine_that_is_away_or_was_is_told_of() {
+fn a_current_or_past_engine_outage_is_reported() {
     let mut world = World::new("");
     let mut unreachable = |reason: &str| {
         world.observed.facts.containers = Engine::Unreachable { reason: reason.to_owned() };
-        text(world.why())
+        render(world.why())
     };
     assert_eq!(unreachable("connection refused"), "nothing", "a module needs no engine");
     world.report("api", R7, Phase::Ready).address = Some("172.18.0.2:8080".parse().unwrap());
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         engine-away: it serves, but Docker on n1 does not answer: a container that exits now is not restarted
           connection refused
           fix: on n1: systemctl start docker
@@ -771,14 +792,14 @@ fn an_engine_that_is_away_or_was_is_told_of() {
     let report = world.report("api", R7, Phase::Unready);
     report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(503), None), retry_at: None });
     report.address = Some("172.18.0.2:8080".parse().unwrap());
-    assert!(!text(world.why()).starts_with("engine-away"), "it answers");
+    assert!(!render(world.why()).starts_with("engine-away"), "it answers");
     let report = world.report("api", R7, Phase::Unready);
     report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
-    assert!(!text(world.why()).starts_with("engine-away"), "a module needs no engine");
+    assert!(!render(world.why()).starts_with("engine-away"), "a module needs no engine");
     world.report("api", R7, Phase::Unready).address = Some("172.18.0.2:8080".parse().unwrap());
     world.reported(R7).trouble =
         Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         engine-away: Docker on n1 does not answer, and neither does its container, which probably stopped with Docker
           connection refused
           its probe: no answer in time
@@ -789,7 +810,7 @@ fn an_engine_that_is_away_or_was_is_told_of() {
     let exit = Exit { ending: ExitReason::WithEngine, ..exit(143, &["got signal 15"]) };
     let report = world.report("api", R7, Phase::Ready);
     (report.restarts, report.last_exit) = (1, Some(exit));
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         ended-with-engine: it serves, but was restarted 12 s ago: it stopped when Docker on its node was stopped or restarted
           fix: none if this was intended; `"live-restore": true` in /etc/docker/daemon.json keeps containers running without Docker
     "#]]);
@@ -800,20 +821,22 @@ fn a_start_that_will_exit_again_is_not_blamed_on_its_probe() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Starting);
     (report.failures, report.last_exit) = (2, Some(exit(1, &["no DATABASE_URL"])));
-    let trouble = |for_ms| {
-        let (check, saw) = ("connect to port 8080".to_owned(), ProbeFailure::Refused);
+    let probe_error = |for_ms| {
+        let check = "connect to port 8080".to_owned();
+        let saw = ProbeFailure::Refused;
         let purpose = ProbeKind::Readiness;
         let cause = Cause::ProbeFailing { purpose, check, saw, tries: 2, for_ms, listening: None };
         Some(ReplicaError { at: NOW, cause, retry_at: None })
     };
-    report.trouble = trouble(100);
-    world.says(&expect![[r#"
+    report.trouble = probe_error(100);
+    world.assert_diagnosis(&expect![[r#"
         exited: it exited with code 1 after 0.3 s
           log: no DATABASE_URL
           fix: read its last lines for the reason; more with `orca logs shop/api`
     "#]]);
-    world.reported(R7).trouble = trouble(20_000);
-    world.says(&expect![[r#"
+
+    world.reported(R7).trouble = probe_error(20_000);
+    world.assert_diagnosis(&expect![[r#"
         probe-failing: its readiness probe fails: connect to port 8080 -> connection refused
           connect to port 8080 -> connection refused, 2 tries in 20.0 s
           fix: read its logs to find out why it does not answer
@@ -821,25 +844,26 @@ fn a_start_that_will_exit_again_is_not_blamed_on_its_probe() {
 }
 
 #[test]
-fn it_serves_again_and_that_it_did_not_is_told_for_a_while() {
+fn an_exit_is_reported_for_a_while_after_recovery() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Ready);
     (report.restarts, report.last_exit) = (2, Some(exit(1, &["no DATABASE_URL"])));
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         exited: it serves, but was restarted 12 s ago, for the 2nd time: it exited with code 1 after 0.3 s
           log: no DATABASE_URL
           fix: read its last lines for the reason; more with `orca logs shop/api`
     "#]]);
+
     let long_ago = Timestamp(NOW.0 - 601_000);
     world.reported(R7).last_exit = Some(Exit { at: long_ago, ..exit(1, &[]) });
-    world.says(&expect!["nothing"]);
+    world.assert_diagnosis(&expect!["nothing"]);
 }
 
 #[test]
-fn where_it_listens_is_the_cause_of_a_refused_probe() {
+fn a_refused_probe_is_explained_by_the_listening_address() {
     let http = "[service.readiness]\npath = \"/healthz\"";
     let refused = |sockets: &[&str]| probe(ProbeFailure::Refused, Some(sockets));
-    troubled(
+    check_error(
         http,
         Phase::Starting,
         refused(&["127.0.0.1:8080"]),
@@ -849,7 +873,7 @@ fn where_it_listens_is_the_cause_of_a_refused_probe() {
           fix: make it listen on 0.0.0.0:8080 or [::]:8080
     "#]],
     );
-    troubled(
+    check_error(
         http,
         Phase::Starting,
         refused(&["0.0.0.0:3000", "[::]:3000"]),
@@ -859,7 +883,7 @@ fn where_it_listens_is_the_cause_of_a_refused_probe() {
           fix: set `port = 3000`, or make it listen on 8080
     "#]],
     );
-    troubled(
+    check_error(
         http,
         Phase::Starting,
         refused(&[]),
@@ -869,7 +893,7 @@ fn where_it_listens_is_the_cause_of_a_refused_probe() {
           fix: read its logs: it may be waiting for something; if it starts slowly, raise `ready_timeout_secs`
     "#]],
     );
-    troubled(
+    check_error(
         http,
         Phase::Starting,
         refused(&["0.0.0.0:8080"]),
@@ -879,7 +903,7 @@ fn where_it_listens_is_the_cause_of_a_refused_probe() {
           fix: read its logs to find out why it does not answer
     "#]],
     );
-    troubled(
+    check_error(
         http,
         Phase::Starting,
         probe(ProbeFailure::Refused, None),
@@ -892,10 +916,10 @@ fn where_it_listens_is_the_cause_of_a_refused_probe() {
 }
 
 #[test]
-fn what_a_probe_got_is_the_cause_otherwise() {
+fn other_probe_failures_are_explained_by_the_result() {
     let http = "[service.readiness]\npath = \"/healthz\"\ntimeout_secs = 2";
-    let up: &[&str] = &["0.0.0.0:8080"];
-    troubled(
+    let sockets: &[&str] = &["0.0.0.0:8080"];
+    check_error(
         http,
         Phase::Starting,
         probe(ProbeFailure::Status(404), None),
@@ -905,7 +929,7 @@ fn what_a_probe_got_is_the_cause_otherwise() {
           fix: correct the path in [service.readiness] or `health`, or make the service answer 200 there when it is ready
     "#]],
     );
-    troubled(
+    check_error(
         http,
         Phase::Starting,
         probe(ProbeFailure::Status(401), None),
@@ -915,7 +939,7 @@ fn what_a_probe_got_is_the_cause_otherwise() {
               fix: use a path that requires no login, or send credentials with `headers` in [service.readiness]
         "#]],
     );
-    troubled(
+    check_error(
         http,
         Phase::Starting,
         probe(ProbeFailure::Status(503), None),
@@ -925,7 +949,7 @@ fn what_a_probe_got_is_the_cause_otherwise() {
           fix: read its logs to find out why it is not ready; it must answer 200 to 399 when it is
     "#]],
     );
-    troubled(
+    check_error(
         http,
         Phase::Unready,
         probe(ProbeFailure::Status(503), None),
@@ -935,19 +959,20 @@ fn what_a_probe_got_is_the_cause_otherwise() {
           fix: read its logs to find out why it is not ready; it must answer 200 to 399 when it is
     "#]],
     );
-    troubled(
+    check_error(
         http,
         Phase::Starting,
-        probe(ProbeFailure::TimedOut, Some(up)),
+        probe(ProbeFailure::TimedOut, Some(sockets)),
         &expect![[r#"
         probe-timeout: it accepts connections, but does not answer GET /healthz within 2 s
           GET /healthz -> no answer in time, 14 tries in 10.0 s
           fix: read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` in [service.readiness]
     "#]],
     );
+
     let exec = "[service.readiness]\nexec = [\"pg_isready\"]\ntimeout_secs = 2";
     let output = "no response".to_owned();
-    troubled(
+    check_error(
         exec,
         Phase::Starting,
         probe(ProbeFailure::Exit { code: 2, output }, None),
@@ -958,32 +983,34 @@ fn what_a_probe_got_is_the_cause_otherwise() {
           fix: run it with `orca exec` to see its output; it must exit with 0 when the service is ready
     "#]],
     );
-    troubled(
+    check_error(
         exec,
         Phase::Starting,
-        probe(ProbeFailure::TimedOut, Some(up)),
+        probe(ProbeFailure::TimedOut, Some(sockets)),
         &expect![[r#"
         probe-timeout: the command of its readiness probe does not finish within 2 s: GET /healthz
           GET /healthz -> no answer in time, 14 tries in 10.0 s
           fix: raise `timeout_secs` in [service.readiness], or make the command finish sooner
     "#]],
     );
-    let gone = ProbeFailure::Error("\"pg_isready\": executable file not found in $PATH".to_owned());
-    troubled(
+
+    let not_found = ProbeFailure::Error("\"pg_isready\": executable file not found in $PATH".to_owned());
+    check_error(
         exec,
         Phase::Starting,
-        probe(gone, None),
+        probe(not_found, None),
         &expect![[r#"
         probe-command: the command of its readiness probe cannot be run in the container: "pg_isready": executable file not found in $PATH
           GET /healthz -> "pg_isready": executable file not found in $PATH, 14 tries in 10.0 s
           fix: correct `exec` in [service.readiness]: name a program in the image, then its arguments
     "#]],
     );
-    let foreign = ProbeFailure::Error("it does not speak HTTP/2, which gRPC needs".to_owned());
-    troubled(
+
+    let not_http2 = ProbeFailure::Error("it does not speak HTTP/2, which gRPC needs".to_owned());
+    check_error(
         "[service.readiness]\ngrpc = true",
         Phase::Starting,
-        probe(foreign, None),
+        probe(not_http2, None),
         &expect![[r#"
         probe-grpc: its gRPC health check fails: it does not speak HTTP/2, which gRPC needs
           GET /healthz -> it does not speak HTTP/2, which gRPC needs, 14 tries in 10.0 s
@@ -993,14 +1020,15 @@ fn what_a_probe_got_is_the_cause_otherwise() {
 }
 
 #[test]
-fn a_probe_that_was_changed_under_a_ready_replica_is_told() {
+fn a_changed_probe_that_fails_on_a_ready_replica_is_reported() {
     let mut world = World::new("[service.readiness]\npath = \"/healthz\"");
     let report = world.report("api", R7, Phase::Ready);
     report.on_trial = true;
-    world.says(&expect!["nothing"]);
-    let trouble = ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(404), None), retry_at: None };
-    world.reported(R7).trouble = Some(trouble);
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect!["nothing"]);
+
+    let error = ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(404), None), retry_at: None };
+    world.reported(R7).trouble = Some(error);
+    world.assert_diagnosis(&expect![[r#"
         probe-status: it serves, but fails its changed probe: its readiness probe requests /healthz, and the service answers 404: the path does not exist
           GET /healthz -> status 404, 14 tries in 10.0 s
           fix: correct the path in [service.readiness] or `health`, or make the service answer 200 there when it is ready
@@ -1008,14 +1036,16 @@ fn a_probe_that_was_changed_under_a_ready_replica_is_told() {
 }
 
 #[test]
-fn a_liveness_probe_that_was_changed_is_called_one() {
+fn a_changed_liveness_probe_is_reported_as_a_liveness_probe() {
     let mut world = World::new("[service.liveness]\npath = \"/alive\"");
     let report = world.report("api", R7, Phase::Ready);
     report.on_trial = true;
-    let (purpose, check, saw) = (ProbeKind::Liveness, "GET /alive".to_owned(), ProbeFailure::Status(404));
+    let purpose = ProbeKind::Liveness;
+    let check = "GET /alive".to_owned();
+    let saw = ProbeFailure::Status(404);
     let cause = Cause::ProbeFailing { purpose, check, saw, tries: 3, for_ms: 3_000, listening: None };
     report.trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         probe-status: it serves, but fails its changed probe: its liveness probe requests /alive, and the service answers 404: the path does not exist
           GET /alive -> status 404, 3 tries in 3.0 s
           fix: correct the path in [service.liveness] or `health`, or make the service answer 200 there when it is alive
@@ -1023,16 +1053,17 @@ fn a_liveness_probe_that_was_changed_is_called_one() {
 }
 
 #[test]
-fn of_a_replica_on_a_silent_node_nothing_is_known() {
+fn a_replica_on_an_unreachable_node_has_an_unknown_phase() {
     let world = World::new("");
     let status = |now| {
         let mut inventory = Inventory::new(NOW);
         inventory.record(N1, world.observed.clone(), NOW);
-        let (sent, recent) = (BTreeMap::new(), BTreeMap::new());
+        let sent = BTreeMap::new();
+        let recent = BTreeMap::new();
         let view = View { state: &world.state, inventory: &inventory, sent: &sent, recent: &recent, now };
         let status = crate::status::service(view, &name("api"), &world.state.services[&name("api")], &[]);
         let phase = serde_json::to_string(&status.replicas[0].phase).unwrap();
-        format!("{:?}, {} ready, {phase}\n{}", status.state, status.ready, text(status.why))
+        format!("{:?}, {} ready, {phase}\n{}", status.state, status.ready, render(status.why))
     };
     expect![[r#"
         Running, 1 ready, "ready"
@@ -1047,7 +1078,7 @@ fn of_a_replica_on_a_silent_node_nothing_is_known() {
 }
 
 #[test]
-fn requests_that_are_refused_for_want_of_memory_are_told_while_that_is_fresh() {
+fn requests_refused_for_lack_of_memory_are_reported_while_recent() {
     use orca_model::report::module_memory::{ModuleMemoryUse, RefusedMemory};
     let mut world = World::new("");
     let refused = RefusedMemory { count: 12, last: world.observed.at };
@@ -1055,25 +1086,27 @@ fn requests_that_are_refused_for_want_of_memory_are_told_while_that_is_fresh() {
         let refused = BTreeMap::from([(name(service), refused)]);
         Some(ModuleMemoryUse { total: Memory(96 << 20), used: Memory(90 << 20), refused })
     };
+
     world.observed.facts.module_memory = memory("other");
-    assert_eq!(text(world.why()), "nothing");
+    assert_eq!(render(world.why()), "nothing");
     world.observed.facts.module_memory = memory("api");
     expect![[r#"
         module-memory: it is ready, but some of its requests are refused: the modules on n1 have used up the 96Mi of memory they share
           12 of its requests were refused for this since the server on n1 started
           fix: raise `orca server --module-memory` on n1, or lower `max_concurrent` or the memory of a service
     "#]]
-    .assert_eq(&text(world.why()));
+    .assert_eq(&render(world.why()));
+
     world.observed.at = world.observed.at + Duration::from_secs(60);
-    assert_eq!(text(world.why()), "nothing");
+    assert_eq!(render(world.why()), "nothing");
 }
 
 #[test]
-fn errors_are_told_where_most_requests_end_in_one() {
+fn errors_are_reported_if_most_requests_fail() {
     let mut world = World::new("");
     let mut window = |requests, errors| {
         world.recent.insert(name("api"), Window { requests, errors, ..Window::default() });
-        text(world.why())
+        render(world.why())
     };
     assert_eq!(window(4, 4), "nothing");
     assert_eq!(window(1000, 499), "nothing");
@@ -1082,58 +1115,63 @@ fn errors_are_told_where_most_requests_end_in_one() {
           fix: read its log: orca logs shop/api --tail 50; a 504 means that it took longer than `response_timeout_secs`
     "#]]
     .assert_eq(&window(40, 37));
+
     // Requests rejected while the service had no replica do not count against its current replicas.
     world.recent.insert(name("api"), Window { requests: 40, errors: 37, unserved: 36, ..Window::default() });
-    assert_eq!(text(world.why()), "nothing");
+    assert_eq!(render(world.why()), "nothing");
 }
 
 #[test]
-fn responses_that_cannot_be_passed_on_are_told_with_what_is_wrong_with_them() {
-    let seen = |more: &str, ago: u64, counts: &[(ResponseDefect, u64)]| {
-        let mut world = World::new(more);
-        let faults = ResponseDefects { counts: counts.iter().copied().collect(), last: Timestamp(NOW.0 - ago) };
-        world.observed.traffic.faults.insert(R7, faults);
-        text(world.why())
+fn invalid_responses_are_reported_with_their_defect() {
+    let diagnose = |extra_toml: &str, ago: u64, counts: &[(ResponseDefect, u64)]| {
+        let mut world = World::new(extra_toml);
+        let defects = ResponseDefects { counts: counts.iter().copied().collect(), last: Timestamp(NOW.0 - ago) };
+        world.observed.traffic.faults.insert(R7, defects);
+        render(world.why())
     };
-    assert_eq!(seen("", 0, &[(ResponseDefect::NoResponse, 4)]), "nothing");
-    assert_eq!(seen("", 11 * 60_000, &[(ResponseDefect::Length, 6)]), "nothing");
+
+    assert_eq!(diagnose("", 0, &[(ResponseDefect::NoResponse, 4)]), "nothing");
+    assert_eq!(diagnose("", 11 * 60_000, &[(ResponseDefect::Length, 6)]), "nothing");
     expect![[r#"
         bad-response: it is ready, but 6 responses of shop/api/r7 could not be passed on: its Content-Length is not a single number
           last seen 1970-01-01 00:16 UTC
           also 60 times: it ended in the middle of its body
           fix: make it state the body length exactly once: one Content-Length, or `Transfer-Encoding: chunked`
-    "#]].assert_eq(&seen("", 0, &[(ResponseDefect::Length, 6), (ResponseDefect::BodyCut, 60)]));
+    "#]].assert_eq(&diagnose("", 0, &[(ResponseDefect::Length, 6), (ResponseDefect::BodyCut, 60)]));
     expect![[r#"
         bad-response: it is ready, but 6 responses of shop/api/r7 could not be passed on: the connection closed before the response started
           last seen 1970-01-01 00:16 UTC
           fix: find out why it closes connections: orca logs shop/api --tail 50
-    "#]].assert_eq(&seen("", 0, &[(ResponseDefect::NoResponse, 6)]));
+    "#]].assert_eq(&diagnose("", 0, &[(ResponseDefect::NoResponse, 6)]));
     expect![[r#"
         bad-response: it is ready, but a response of shop/api/r7 could not be passed on: its header is larger than `response_head_max`
           last seen 1970-01-01 00:16 UTC
           fix: send fewer or smaller header fields (usually cookies), or raise `response_head_max` (now 128Ki)
-    "#]].assert_eq(&seen("response_head_max = \"128Ki\"\n", 0, &[(ResponseDefect::HeadTooLarge, 1)]));
-    let no_http = |more| seen(more, 0, &[(ResponseDefect::Syntax, 1)]);
+    "#]].assert_eq(&diagnose("response_head_max = \"128Ki\"\n", 0, &[(ResponseDefect::HeadTooLarge, 1)]));
+
+    let no_http = |extra_toml| diagnose(extra_toml, 0, &[(ResponseDefect::Syntax, 1)]);
     assert!(no_http("").contains("set `protocol = \"h2c\"`"));
     assert!(no_http("protocol = \"h2c\"\n").contains("remove `protocol = \"h2c\"`"));
     expect![[r#"
         bad-response: it is ready, but 135 responses of shop/api/r7 reached clients incomplete: it ended in the middle of its body
           last seen 1970-01-01 00:16 UTC
           fix: find out why it closes connections: orca logs shop/api --tail 50
-    "#]].assert_eq(&seen("", 0, &[(ResponseDefect::BodyCut, 135)]));
+    "#]].assert_eq(&diagnose("", 0, &[(ResponseDefect::BodyCut, 135)]));
 }
 
 #[test]
-fn no_node_will_do() {
+fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
     let check = |reasons: &[NodeRejection], expect: Expect| {
         let mut world = World::new("");
         world.state.placements.clear();
-        let refused = reasons.iter().enumerate().map(|(at, reason)| (NodeId(at as u64 + 1), reason.clone())).collect();
+        let refused =
+            reasons.iter().enumerate().map(|(index, reason)| (NodeId(index as u64 + 1), reason.clone())).collect();
         world.waiting = vec![Waiting::ForRoom { refused }];
-        world.says(&expect);
+        world.assert_diagnosis(&expect);
     };
     let gib = |n: u64| Memory(n << 30);
     let memory = |free| NodeRejection::Memory { wanted: gib(8), free: gib(free), total: gib(16) };
+
     check(
         &[memory(2), memory(3)],
         expect![[r#"
@@ -1168,6 +1206,7 @@ fn no_node_will_do() {
               fix: bring that node back, or correct `node` in [service.placement]
         "#]],
     );
+
     let elsewhere = NodeRejection::VolumeElsewhere { on: "n1".to_owned() };
     check(
         &[NodeRejection::NotHeard, elsewhere.clone()],
@@ -1196,6 +1235,7 @@ fn no_node_will_do() {
           fix: allow `n1` in [service.placement]: no other node has their data
     "#]],
     );
+
     let label = NodeRejection::Label { key: "zone".to_owned(), wanted: "eu".to_owned(), has: Some("us".to_owned()) };
     check(
         std::slice::from_ref(&label),
@@ -1214,6 +1254,7 @@ fn no_node_will_do() {
           fix: lower [service.resources], stop something, or add a node
     "#]],
     );
+
     let no_engine = NodeRejection::NoEngine { reason: "no such file".to_owned() };
     check(
         &[NodeRejection::Drained, NodeRejection::NotHeard],
@@ -1268,6 +1309,7 @@ fn no_node_will_do() {
           fix: to start with empty volumes, remove the service (`orca rm`) and deploy it again
     "#]],
     );
+
     let image = NodeRejection::ImageElsewhere { image: "app:dev".to_owned(), on: vec!["n3".to_owned()] };
     check(
         &[image.clone(), image],
@@ -1301,27 +1343,28 @@ fn a_dependency_is_named_with_its_own_cause() {
     world.state.placements.clear();
     world.add("db", ReplicaId(8), "");
     world.waiting = vec![Waiting::ForDependency { service: Label::new("db").unwrap() }];
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         dependency: it waits for `db`, which it depends on, to be ready
           fix: orca why shop/db
     "#]]);
+
     let report = world.report("db", ReplicaId(8), Phase::BackOff);
     report.trouble =
         Some(ReplicaError { at: NOW, cause: Cause::SecretMissing { name: "PW".to_owned() }, retry_at: None });
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         dependency: it depends on `db`, which is not ready: secret PW, which it needs, is not set
           fix: orca secrets set PW --project shop
     "#]]);
 }
 
 #[test]
-fn an_update_that_was_given_up_is_told_until_the_next() {
+fn an_abandoned_update_is_reported_until_the_next_one() {
     let mut world = World::new("");
     let rollout = Rollout {
         to: Revision(2),
         from: Some(Revision(1)),
         started: NOW,
-        direction: Direction::Back { why: given_up() },
+        direction: Direction::Back { why: rollout_failure() },
         promoted: false,
         from_zero: false,
         baseline: None,
@@ -1332,14 +1375,15 @@ fn an_update_that_was_given_up_is_told_until_the_next() {
         verification: None,
     };
     world.api().rollout = Some(rollout);
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         rolled-back: v2 was abandoned: it exits with code 1 after 0.3 s
           log: no DATABASE_URL
           fix: the reason is in its last lines
     "#]]);
+
     world.api().rollout = None;
     world.api().receipts.push_back(rolled_back(NOW));
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         rolled-back: it serves v1, because v2 was abandoned: it exits with code 1 after 0.3 s
           log: no DATABASE_URL
           fix: the reason is in its last lines
@@ -1347,19 +1391,19 @@ fn an_update_that_was_given_up_is_told_until_the_next() {
 }
 
 #[test]
-fn a_service_that_is_scaled_to_zero_says_so() {
+fn a_service_that_is_scaled_to_zero_is_reported() {
     let mut world = World::new("");
     let target = world.api().target;
     world.api().revisions.get_mut(&target).unwrap().spec.replicas = 0;
     world.state.placements = Default::default();
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         stopped: it is scaled to 0 replicas, so nothing serves its requests
           fix: orca scale shop/api 1
     "#]]);
 }
 
 #[test]
-fn what_exits_before_it_is_ready_is_given_up_for_its_exit() {
+fn an_exit_before_readiness_is_the_cause_of_the_rollout_failure() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Starting);
     (report.failures, report.last_exit) = (2, Some(exit(9, &["no licence"])));
@@ -1372,29 +1416,30 @@ fn what_exits_before_it_is_ready_is_given_up_for_its_exit() {
 }
 
 #[test]
-fn that_it_is_under_way_is_no_reason_to_give_it_up() {
+fn a_start_in_progress_is_not_the_cause_of_a_rollout_failure() {
     let mut world = World::new("");
     world.report("api", R7, Phase::Starting);
-    let late = world.with(|view| {
+    let failure = world.with(|view| {
         let spec = view.state.services[&name("api")].spec();
         replica_failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
     });
-    assert_eq!(late.cause, "it was not ready after 120 s");
-    assert_eq!(lines(&late), "r7 has been starting for 8 s");
-    assert_eq!(late.fix.unwrap(), "read its logs, or raise `ready_timeout_secs`");
+    assert_eq!(failure.cause, "it was not ready after 120 s");
+    assert_eq!(evidence_text(&failure), "r7 has been starting for 8 s");
+    assert_eq!(failure.fix.unwrap(), "read its logs, or raise `ready_timeout_secs`");
 }
 
-fn lines(failure: &RolloutFailure) -> String {
+fn evidence_text(failure: &RolloutFailure) -> String {
     failure.evidence.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }
 
 #[test]
-fn a_revision_is_given_up_for_the_cause_and_how_long_it_took() {
+fn a_rollout_failure_states_the_cause_and_the_duration() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Starting);
     report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(500), None), retry_at: None });
     let failure = world.with(|view| {
-        let (id, spec) = (name("api"), view.state.services[&name("api")].spec());
+        let id = name("api");
+        let spec = view.state.services[&name("api")].spec();
         replica_failure(view, &id, spec, R7, view.inventory.replica(N1, R7))
     });
     expect![[r#"
@@ -1402,7 +1447,8 @@ fn a_revision_is_given_up_for_the_cause_and_how_long_it_took() {
         GET /healthz -> status 500, 14 tries in 10.0 s
         r7 has been starting for 8 s
     "#]]
-    .assert_eq(&format!("{}\n{}\n", failure.cause, lines(&failure)));
+    .assert_eq(&format!("{}\n{}\n", failure.cause, evidence_text(&failure)));
+
     let none = world.with(|view| no_room(view, Some(&BTreeMap::new())));
     expect!["there is no node it could run on"].assert_eq(&none.cause);
 }
@@ -1413,48 +1459,53 @@ fn routes_are_named_as_they_are_written() {
     let route = world.api().spec().routes.first().unwrap().clone();
     world.add("old", ReplicaId(8), "routes = [\"/x/*\"]");
     world.state.routes.insert(RouteKey(route.clone()), name("old"));
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         route-held: /x/* is answered by shop/old, which had it first and still claims it
           fix: remove the route from shop/old or from shop/api, and deploy again
     "#]]);
+
     world.api().removal = Some(Removal { volumes: false, hands_over: true });
     world.waiting = vec![Waiting::ForTaker { route: RouteKey(route), service: name("old") }];
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         removing: it is being removed, and answers /x/* until shop/old is ready to take over
           fix: orca why shop/old; to keep it, put `api` back into the files and deploy; to remove it now: orca rm shop/api
     "#]]);
 }
 
 #[test]
-fn what_cannot_be_stopped_is_named_though_nothing_serves() {
+fn a_replica_that_cannot_be_stopped_is_reported_although_none_serves() {
     let mut world = World::new("");
     world.placement().state = PlacementState::Stop { erase: false };
     world.waiting = vec![Waiting::ForStop { replica: R7 }];
-    world.says(&expect!["nothing"]);
+    world.assert_diagnosis(&expect!["nothing"]);
+
     let reason = "nothing listens on /run/docker.sock".to_owned();
     let report = world.report("api", R7, Phase::Stopping);
     // The error predates the stop instruction.
     let before = Timestamp(report.since.0 - 1);
     report.trouble = Some(ReplicaError { at: before, cause: Cause::Exited, retry_at: None });
-    world.says(&expect!["nothing"]);
+    world.assert_diagnosis(&expect!["nothing"]);
+
     let report = world.report("api", R7, Phase::Stopping);
     let retry_at = Some(NOW + Duration::from_secs(4));
     report.trouble = Some(ReplicaError { at: NOW, cause: Cause::NoEngine { reason }, retry_at });
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         no-engine: r7 should stop, but cannot be stopped: it is a container, but no Docker engine answers on its node
           nothing listens on /run/docker.sock
           next try after 4 s
           fix: install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with `orca doctor`
     "#]]);
+
     let cause = Cause::Refused { reason: "device or resource busy".to_owned() };
     world.report("api", R7, Phase::Stopping).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         refused: r7 should stop, but cannot be stopped: device or resource busy
           fix: read the log of its node's Docker engine; Orca keeps trying
     "#]]);
+
     world.report("api", R7, Phase::Ready);
     world.observed.facts.fault = Some("no space left on device".to_owned());
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         goal-not-taken: r7 should stop, but its node has not applied this instruction: n1 starts nothing new, because it cannot save its instructions to disk
           no space left on device
           fix: free space on the disk of n1's data directory, or correct the directory's permissions
@@ -1462,65 +1513,71 @@ fn what_cannot_be_stopped_is_named_though_nothing_serves() {
 }
 
 #[test]
-fn a_removal_that_goes_nowhere_says_why() {
+fn a_stuck_removal_is_reported_with_its_cause() {
     let mut world = World::new("");
     world.add("other", ReplicaId(8), "");
     world.api().removal = Some(Removal { volumes: true, hands_over: false });
     world.placement().state = PlacementState::Stop { erase: true };
     world.report("api", R7, Phase::Stopping);
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         removing: it is being removed
           fix: wait until its replicas have stopped
     "#]]);
+
     let cause = Cause::VolumeBusy { volume: "shop/data".to_owned(), by: ReplicaId(8) };
     world.report("api", R7, Phase::Stopping).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         volume-busy: r7 and its volumes cannot be removed: volume shop/data is in use by shop/other/r8
           fix: if the volume's data may be deleted: orca stop shop/other
     "#]]);
 }
 
 #[test]
-fn a_node_that_does_not_do_what_it_was_told_is_named() {
+fn a_node_that_does_not_apply_an_instruction_is_named() {
     let mut world = World::new("");
     world.observed.replicas.clear();
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         starting: shop/api/r7 is pending
           fix: none
     "#]]);
+
     world.placement().since = Timestamp(NOW.0 - 12_000);
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         goal-not-taken: n1 has not applied an instruction sent 12 s ago
           fix: read the log of `orca server` on n1
     "#]]);
+
     world.observed.facts.fault = Some("no space left on device".to_owned());
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         goal-not-taken: n1 starts nothing new, because it cannot save its instructions to disk
           no space left on device
           fix: free space on the disk of n1's data directory, or correct the directory's permissions
     "#]]);
-    let late =
+
+    let failure =
         world.with(|view| replica_failure(view, &name("api"), view.state.services[&name("api")].spec(), R7, None));
     expect!["it was not ready after 120 s: n1 starts nothing new, because it cannot save its instructions to disk"]
-        .assert_eq(&late.cause);
+        .assert_eq(&failure.cause);
 }
 
 #[test]
-fn a_proxy_that_does_not_take_over_new_tables_is_named() {
+fn a_proxy_that_does_not_apply_new_routes_is_named() {
     let mut world = World::new("");
     let at = Timestamp(NOW.0 - 40_000);
     world.placement().state = PlacementState::Drain { since: Generation(5), at };
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         goal-not-taken: r7 cannot be removed until every proxy stops sending it requests: n1 has not applied an instruction sent 40 s ago
           fix: read the log of `orca server` on n1
     "#]]);
+
     world.observed.acknowledged.1 = Generation(5);
-    world.says(&expect!["nothing"]);
+    world.assert_diagnosis(&expect!["nothing"]);
+
     world.placement().state = PlacementState::Serve;
     world.waiting = vec![Waiting::ForProxies];
-    world.says(&expect!["nothing"]);
+    world.assert_diagnosis(&expect!["nothing"]);
     world.sent = DesiredStateVersion { term: 1, count: 2 };
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         goal-not-taken: waiting for the proxies to apply new routes: n1 has not applied an instruction sent 9 s ago
           fix: read the log of `orca server` on n1
     "#]]);
@@ -1529,49 +1586,52 @@ fn a_proxy_that_does_not_take_over_new_tables_is_named() {
 #[test]
 fn a_schedule_whose_last_run_failed_is_named() {
     let mut world = World::new("");
-    let mut ended = |ending| {
+    let mut diagnose_after = |ending| {
         let last = Some(LastRun { due: Timestamp(600_000), replica: Some(R7), ending });
         let record = ScheduleRecord { last, ..ScheduleRecord::default() };
         world.api().schedules.insert("*/10 * * * *".to_owned(), record);
-        text(world.why())
+        render(world.why())
     };
-    assert_eq!(ended(RunOutcome::Done), "nothing");
+    assert_eq!(diagnose_after(RunOutcome::Done), "nothing");
     expect![[r#"
         schedule-failed: it serves, but the last run of its schedule `*/10 * * * *` failed: it exited with code 3
           it was due 1970-01-01 00:10 UTC on r7
           fix: read its output: orca logs shop/api/r7
     "#]]
-    .assert_eq(&ended(RunOutcome::Failed { reason: "it exited with code 3".to_owned() }));
+    .assert_eq(&diagnose_after(RunOutcome::Failed { reason: "it exited with code 3".to_owned() }));
+
     // It does not depend on any scheduled run.
     world.waiting = vec![Waiting::ForDependency { service: Label::new("api").unwrap() }];
-    assert!(!text(world.why()).contains("schedule"), "only that it is not ready keeps others");
+    assert!(!render(world.why()).contains("schedule"), "only unreadiness blocks a dependant");
 }
 
 #[test]
-fn of_an_exit_and_a_rollback_the_later_one_is_told() {
+fn the_later_of_an_exit_and_a_rollback_is_reported() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Ready);
     (report.restarts, report.last_exit) = (1, Some(exit(137, &[])));
     world.api().receipts.push_back(rolled_back(NOW));
-    assert!(text(world.why()).starts_with("rolled-back: it serves v1, because v2 was abandoned"));
+    assert!(render(world.why()).starts_with("rolled-back: it serves v1, because v2 was abandoned"));
+
     world.api().receipts = [rolled_back(Timestamp(NOW.0 - 60_000))].into();
-    assert!(text(world.why()).starts_with("exited: it serves, but was restarted 12 s ago"));
+    assert!(render(world.why()).starts_with("exited: it serves, but was restarted 12 s ago"));
 }
 
 #[test]
-fn clients_over_a_limit_of_the_service_are_told_of_while_they_are() {
+fn clients_over_a_port_limit_are_reported_while_recent() {
     let mut world = World::new("expose = [\"5432/tcp\"]\nrate_limit = { packets_per_second = 100 }\n");
     let drops = BTreeMap::from([(DropReason::OverPacketLimit, 1234)]);
     let traffic = PortTraffic { drops, limited: Some(NOW), ..PortTraffic::default() };
     world.observed.facts.ports.insert("5432/tcp".to_owned().try_into().unwrap(), traffic);
     world.observed.at = Timestamp(NOW.0 + 59_000);
-    world.says(&expect![[r#"
+    world.assert_diagnosis(&expect![[r#"
         port-limited: it serves, but clients of 5432/tcp on node n1 send more than its `packets_per_second` allows
           1234 packets were dropped for this since the port was exposed
           fix: if they should be served, raise `packets_per_second` in the `rate_limit` of shop/api, and deploy it
     "#]]);
+
     world.observed.at = Timestamp(NOW.0 + 60_000);
-    world.says(&expect!["nothing"]);
+    world.assert_diagnosis(&expect!["nothing"]);
 }
 
 #[test]
@@ -1592,6 +1652,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
         retained: Vec::new(),
     };
     world.state.volumes.insert(volume.clone(), record);
+
     let last = Snapshot {
         id: "0123456789abcdef".to_owned(),
         volume: volume.clone(),
@@ -1604,13 +1665,14 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
         origin: None,
     };
     world.state.backups.volumes.entry(volume).or_default().last = Some(last);
+
     let other = Node { name: "n2".to_owned(), ..world.state.nodes[&N1].clone() };
     world.state.nodes.insert(NodeId(2), other);
     world.waiting = vec![Waiting::ForNode { node: N1, last_heard: None }];
-    assert!(!text(world.why()).contains("backup"), "the node may only be slow");
+    assert!(!render(world.why()).contains("backup"), "the node may only be slow");
 
     world.state.nodes.get_mut(&N1).unwrap().dead = true;
-    let shown = text(world.why());
-    assert!(shown.contains("its newest backup is 01234567"), "{shown}");
-    assert!(shown.contains("orca node rm n1 --force, then orca backup restore shop/api --node n2"), "{shown}");
+    let diagnosis = render(world.why());
+    assert!(diagnosis.contains("its newest backup is 01234567"), "{diagnosis}");
+    assert!(diagnosis.contains("orca node rm n1 --force, then orca backup restore shop/api --node n2"), "{diagnosis}");
 }

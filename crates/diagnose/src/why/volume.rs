@@ -35,18 +35,21 @@ pub(super) fn not_found(view: View<'_>, name: &ServiceName, spec: &Service, loca
 }
 
 /// Adds the newest backup and the commands that restore it, if the service waits for a dead node that has its volume.
-pub(super) fn with_restore(view: View<'_>, name: &ServiceName, deployed: &Deployed, found: Diagnosis) -> Diagnosis {
+pub(super) fn with_restore(view: View<'_>, name: &ServiceName, deployed: &Deployed, diagnosis: Diagnosis) -> Diagnosis {
     let state = view.state;
     let backed_up = state.mounted_volumes(name, deployed.spec()).find_map(|(volume, record)| {
         let node = state.nodes.get(&record.node).filter(|node| node.dead)?;
         Some((node, state.backups.volumes.get(volume)?.last.as_ref()?))
     });
-    let Some((node, last)) = backed_up.filter(|_| found.code == Code::NodeSilent) else { return found };
-    let (old, new) = (&node.name, restore_target(view, name));
+    let Some((node, snapshot)) = backed_up.filter(|_| diagnosis.code == Code::NodeSilent) else { return diagnosis };
+
+    let dead_node = &node.name;
+    let target = restore_target(view, name);
     let fix = format!(
-        "bring {old} back; only if it is lost: orca node rm {old} --force, then orca backup restore {name} --node {new}"
+        "bring {dead_node} back; only if it is lost: orca node rm {dead_node} --force, then orca backup restore \
+         {name} --node {target}"
     );
-    Diagnosis { fix: Some(fix), ..found }.seen([newest_backup(view, last)])
+    Diagnosis { fix: Some(fix), ..diagnosis }.seen([newest_backup(view, snapshot)])
 }
 
 /// Why the deletion of a copy of this volume fails, if it does.
@@ -70,6 +73,7 @@ fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &Vo
         let deleting = || Diagnosis::new(Code::VolumeMissing, format!("its volume {volume} is being deleted"), fix);
         return undeletable(view, volume).unwrap_or_else(deleting);
     }
+
     let (cause, node) = match state.nodes.get(&record.node).filter(|_| record.status != VolumeStatus::Lost) {
         Some(node) => {
             (format!("its volume {volume} is missing: {} has no {}", node.name, record.location), node.name.as_str())
@@ -78,19 +82,21 @@ fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &Vo
             (format!("its volume {volume} was on a node that is no longer in the cluster"), restore_target(view, name))
         }
     };
+
     let restore = format!("orca backup restore {name} --node {node}");
-    let empty = format!("to start with an empty volume: orca volume rm {volume}");
-    let (backup, fix) = match (state.backups.volumes.get(volume).and_then(|it| it.last.as_ref()), &record.location) {
-        (Some(last), _) => (newest_backup(view, last), format!("{restore}; or, {empty}")),
-        (None, Location::Host(path)) if record.status == VolumeStatus::Missing => {
-            ("no backup of it is recorded".to_owned(), format!("mount or restore {path} on {node}"))
-        }
-        (None, _) if state.settings.backup.is_some() => (
-            "no backup of it is recorded, but the repository may have one".to_owned(),
-            format!("orca backup list {name}, then {restore}; or, {empty}"),
-        ),
-        (None, _) => ("it has no backup".to_owned(), empty),
-    };
+    let start_empty = format!("to start with an empty volume: orca volume rm {volume}");
+    let (backup, fix) =
+        match (state.backups.volumes.get(volume).and_then(|backups| backups.last.as_ref()), &record.location) {
+            (Some(last), _) => (newest_backup(view, last), format!("{restore}; or, {start_empty}")),
+            (None, Location::Host(path)) if record.status == VolumeStatus::Missing => {
+                ("no backup of it is recorded".to_owned(), format!("mount or restore {path} on {node}"))
+            }
+            (None, _) if state.settings.backup.is_some() => (
+                "no backup of it is recorded, but the repository may have one".to_owned(),
+                format!("orca backup list {name}, then {restore}; or, {start_empty}"),
+            ),
+            (None, _) => ("it has no backup".to_owned(), start_empty),
+        };
     Diagnosis::new(Code::VolumeMissing, cause, fix).seen([backup])
 }
 

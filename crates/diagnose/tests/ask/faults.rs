@@ -14,12 +14,12 @@ use orca_model::spec::Settings;
 use orca_model::state::Availability;
 use orca_model::time::Timestamp;
 
-use super::world::{Way, World, exit, out_of_memory, service};
+use super::world::{Behavior, World, exit, out_of_memory, service};
 
 pub struct Fault {
     pub name: &'static str,
     pub question: &'static str,
-    pub make: fn() -> World,
+    pub build: fn() -> World,
     /// The first cause has all of these in its text or its fix.
     pub words: &'static [&'static str],
 }
@@ -73,23 +73,23 @@ pub fn shop() -> World {
     let mut world = World::new(&["n1", "n2", "n3"]);
     world.secret("shop/DB_PASSWORD");
     world.deploy("shop", SHOP);
-    world.hours(50);
+    world.advance_hours(50);
     world
 }
 
-/// The file with `from` replaced by `to`.
-fn changed(from: &str, to: &str) -> String {
+/// [`SHOP`] with `from` replaced by `to`.
+fn shop_with(from: &str, to: &str) -> String {
     assert!(SHOP.contains(from), "{from}");
     SHOP.replace(from, to)
 }
 
 /// One service alone on one node.
-pub fn alone(text: &str, name: &str, way: Way) -> World {
+pub fn single_node(text: &str, name: &str, behavior: Behavior) -> World {
     let mut world = World::new(&["srv1"]);
-    world.will(name, way);
+    world.set_next_behavior(name, behavior);
     let (project, _) = name.split_once('/').unwrap();
     world.deploy(project, text);
-    world.minutes(10);
+    world.advance_minutes(10);
     world
 }
 
@@ -107,7 +107,7 @@ fn probe(check: &str, saw: ProbeFailure, listening: Option<&[&str]>) -> Cause {
 
 const DAY: u64 = 24 * 3600 * 1000;
 
-fn certified(world: &mut World, host: &str, not_after: Option<u64>, failure: Option<(Problem, &str)>) {
+fn set_certificate(world: &mut World, host: &str, not_after: Option<u64>, failure: Option<(Problem, &str)>) {
     let now = world.now;
     let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
     let key = SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value };
@@ -128,7 +128,7 @@ fn certified(world: &mut World, host: &str, not_after: Option<u64>, failure: Opt
     });
     let host_record = HostCertificate { issued, order: None, failures: failures.into_iter().collect(), asked: false };
     world.change_state(|state| _ = state.certificates.hosts.insert(host.to_owned(), host_record));
-    world.pass(3);
+    world.advance_secs(3);
 }
 
 pub const FAULTS: &[Fault] = &[
@@ -136,12 +136,13 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a tag that was never pushed",
         question: "my new worker doesn't start",
-        make: || {
+        build: || {
             let mut world = shop();
             let image = "ghcr.io/acme/worker:1O".to_owned();
-            world.will("shop/worker", Way::Never(Cause::ImageMissing { image, present: false }));
-            world.deploy("shop", &changed("worker:9", "worker:1O"));
-            world.minutes(5);
+            world
+                .set_next_behavior("shop/worker", Behavior::CannotStart(Cause::ImageMissing { image, present: false }));
+            world.deploy("shop", &shop_with("worker:9", "worker:1O"));
+            world.advance_minutes(5);
             world
         },
         words: &["worker:1o", "registry"],
@@ -149,34 +150,35 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a private registry without a login",
         question: "warum startet billing nicht?",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"billing\"\nimage = \"registry.acme.dev/billing:3\"\nport = 80\n";
             let image = "registry.acme.dev/billing:3".to_owned();
-            alone(text, "office/billing", Way::Never(Cause::ImageDenied { image }))
+            single_node(text, "office/billing", Behavior::CannotStart(Cause::ImageDenied { image }))
         },
         words: &["login", "registry.acme.dev/billing:3"],
     },
     Fault {
         name: "Docker Hub's rate limit",
         question: "deploy is hanging, what is going on",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"proxy\"\nimage = \"traefik:3\"\nport = 80\n";
             let reason = "toomanyrequests: You have reached your unauthenticated pull rate limit".to_owned();
             let cause = Cause::PullFailed { image: "traefik:3".to_owned(), reason, present: false };
-            alone(text, "edge/proxy", Way::Never(cause))
+            single_node(text, "edge/proxy", Behavior::CannotStart(cause))
         },
         words: &["traefik:3", "rate limit"],
     },
     Fault {
         name: "built on an Apple machine",
         question: "api wont come up after i pushed from my macbook",
-        make: || {
+        build: || {
             let mut world = shop();
             let image = "ghcr.io/acme/api:42".to_owned();
-            let (has, needs) = ("arm64".to_owned(), "amd64".to_owned());
-            world.will("shop/api", Way::Never(Cause::WrongArchitecture { image, has, needs }));
-            world.deploy("shop", &changed("api:41", "api:42"));
-            world.minutes(5);
+            let has = "arm64".to_owned();
+            let needs = "amd64".to_owned();
+            world.set_next_behavior("shop/api", Behavior::CannotStart(Cause::WrongArchitecture { image, has, needs }));
+            world.deploy("shop", &shop_with("api:41", "api:42"));
+            world.advance_minutes(5);
             world
         },
         words: &["arm64", "amd64"],
@@ -185,36 +187,36 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a variable that nobody set",
         question: "why does payments keep crashing",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"payments\"\nimage = \"acme/payments:1\"\nport = 8000\n";
             let lines = ["  File \"/app/main.py\", line 12, in <module>", "KeyError: 'STRIPE_KEY'"];
-            alone(text, "shop/payments", Way::Exits(exit(1, &lines)))
+            single_node(text, "shop/payments", Behavior::Exits(exit(1, &lines)))
         },
         words: &["stripe_key"],
     },
     Fault {
         name: "a dependency missing from the image",
         question: "frontend restarts all the time",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"frontend\"\nimage = \"acme/frontend:1\"\nport = 3000\n";
             let lines = ["Error: Cannot find module 'express'", "Require stack:", "- /app/server.js"];
-            alone(text, "site/frontend", Way::Exits(exit(1, &lines)))
+            single_node(text, "site/frontend", Behavior::Exits(exit(1, &lines)))
         },
         words: &["express"],
     },
     Fault {
         name: "a database of a newer major version on old files",
         question: "database is down since i updated it",
-        make: || {
+        build: || {
             let mut world = shop();
             let lines = [
                 "FATAL:  database files are incompatible with server",
                 "DETAIL:  The data directory was initialized by PostgreSQL version 16, which is not compatible with \
                  this version 17.5.",
             ];
-            world.will("shop/db", Way::Exits(exit(1, &lines)));
-            world.deploy("shop", &changed("postgres:16", "postgres:17"));
-            world.minutes(1);
+            world.set_next_behavior("shop/db", Behavior::Exits(exit(1, &lines)));
+            world.deploy("shop", &shop_with("postgres:16", "postgres:17"));
+            world.advance_minutes(1);
             world
         },
         words: &["version", "16", "data"],
@@ -222,20 +224,20 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a command that is done",
         question: "Why does the importer not stay up?",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"importer\"\nimage = \"acme/importer:5\"\ncommand = [\"./import\"]\n";
-            alone(text, "data/importer", Way::Exits(exit(0, &["imported 1204 rows"])))
+            single_node(text, "data/importer", Behavior::Exits(exit(0, &["imported 1204 rows"])))
         },
         words: &["code 0", "keep"],
     },
     Fault {
         name: "a configuration that nginx refuses",
         question: "whats wrong with gateway",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"gateway\"\nimage = \"acme/gateway:2\"\nport = 80\nroutes = [\"/*\"]\n\n\
                         [[service]]\nname = \"backend\"\nimage = \"acme/backend:2\"\nport = 9000\n";
             let line = "nginx: [emerg] host not found in upstream \"app:9000\" in /etc/nginx/conf.d/default.conf:4";
-            alone(text, "site/gateway", Way::Exits(exit(1, &[line])))
+            single_node(text, "site/gateway", Behavior::Exits(exit(1, &[line])))
         },
         words: &["app", "backend"],
     },
@@ -243,10 +245,10 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "killed for its memory limit",
         question: "why is api donw",
-        make: || {
+        build: || {
             let mut world = shop();
-            world.turns("shop/api", Way::Exits(out_of_memory()));
-            world.minutes(8);
+            world.set_behavior("shop/api", Behavior::Exits(out_of_memory()));
+            world.advance_minutes(8);
             world
         },
         words: &["memory", "512mi"],
@@ -254,27 +256,27 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "the heap of Node.js",
         question: "renderer crashes under load",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"renderer\"\nimage = \"acme/renderer:8\"\nport = 3000\n";
             let lines = [
                 "<--- Last few GCs --->",
                 "FATAL ERROR: Reached heap limit Allocation failed - JavaScript heap out of memory",
             ];
-            alone(text, "site/renderer", Way::Exits(exit(134, &lines)))
+            single_node(text, "site/renderer", Behavior::Exits(exit(134, &lines)))
         },
         words: &["heap"],
     },
     Fault {
         name: "no node has the memory",
         question: "only some replicas of analytics are running, why?",
-        make: || {
+        build: || {
             let mut world = World::new(&["n1", "n2"]);
             let text = "[[service]]\nname = \"analytics\"\nimage = \"acme/analytics:1\"\nport = 80\nreplicas = 2\n\
                         [service.resources]\nmemory = \"9Gi\"\n";
             world.deploy("data", text);
-            world.minutes(10);
+            world.advance_minutes(10);
             world.apply(Command::Scale { service: service("data/analytics"), replicas: 4 });
-            world.minutes(10);
+            world.advance_minutes(10);
             world
         },
         words: &["9gi", "memory"],
@@ -283,32 +285,35 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "listening on loopback",
         question: "cannot reach dashboard",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"dashboard\"\nimage = \"acme/dash:1\"\nport = 8501\nroutes = [\"/*\"]\n";
             let cause = probe("connect to port 8501", ProbeFailure::Refused, Some(&["127.0.0.1:8501"]));
-            alone(text, "data/dashboard", Way::Unready(cause))
+            single_node(text, "data/dashboard", Behavior::Unready(cause))
         },
         words: &["127.0.0.1", "0.0.0.0"],
     },
     Fault {
         name: "listening on another port",
         question: "503 on blog.example.org",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"ghost\"\nimage = \"ghost:5\"\nport = 80\ndomain = \"blog.example.org\"\n";
             let cause = probe("connect to port 80", ProbeFailure::Refused, Some(&["0.0.0.0:2368"]));
-            alone(text, "blog/ghost", Way::Unready(cause))
+            single_node(text, "blog/ghost", Behavior::Unready(cause))
         },
         words: &["2368", "80"],
     },
     Fault {
         name: "a health path that does not exist",
         question: "new version of web never gets healthy",
-        make: || {
+        build: || {
             let mut world = shop();
-            world.will("shop/web", Way::Unready(probe("GET /status", ProbeFailure::Status(404), None)));
-            let text = changed("web:2.3", "web:2.4").replace("health = \"/\"", "health = \"/status\"");
+            world.set_next_behavior(
+                "shop/web",
+                Behavior::Unready(probe("GET /status", ProbeFailure::Status(404), None)),
+            );
+            let text = shop_with("web:2.3", "web:2.4").replace("health = \"/\"", "health = \"/status\"");
             world.deploy("shop", &text);
-            world.minutes(6);
+            world.advance_minutes(6);
             world
         },
         words: &["/status", "404"],
@@ -316,19 +321,19 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a liveness probe that kills",
         question: "search gets killed every few minutes",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"search\"\nimage = \"acme/search:1\"\nport = 7700\nhealth = \"/health\"\n";
-            let mut world = alone(text, "shop/search", Way::Well);
+            let mut world = single_node(text, "shop/search", Behavior::Healthy);
             let ending = ExitReason::NotAlive {
                 check: "GET /health".to_owned(),
                 saw: ProbeFailure::TimedOut,
                 start_timeout_secs: None,
             };
-            world.turns(
+            world.set_behavior(
                 "shop/search",
-                Way::Restarted(orca_model::report::replica::Exit { ending, ..exit(143, &["indexing"]) }),
+                Behavior::Restarted(orca_model::report::replica::Exit { ending, ..exit(143, &["indexing"]) }),
             );
-            world.pass(30);
+            world.advance_secs(30);
             world
         },
         words: &["liveness", "/health"],
@@ -336,15 +341,15 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "an exposed port that another program has",
         question: "DNS server not answering on port 53",
-        make: || {
+        build: || {
             let text =
                 "[[service]]\nname = \"pihole\"\nimage = \"pihole/pihole:2025\"\nport = 53\nexpose = [\"53/udp\"]\n";
-            let mut world = alone(text, "home/pihole", Way::Well);
+            let mut world = single_node(text, "home/pihole", Behavior::Healthy);
             let node = world.node("srv1");
             let port = "53/udp".to_owned().try_into().unwrap();
-            let why = "systemd-resolved (process 612) uses it".to_owned();
-            world.says(node).facts.closed_ports.insert(port, why);
-            world.pass(5);
+            let reason = "systemd-resolved (process 612) uses it".to_owned();
+            world.observed_mut(node).facts.closed_ports.insert(port, reason);
+            world.advance_secs(5);
             world
         },
         words: &["53/udp", "systemd-resolved"],
@@ -353,15 +358,15 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "the database's disk is full",
         question: "why is api down",
-        make: || {
+        build: || {
             let mut world = shop();
             let node = world.node_of("shop/db");
-            world.says(node).facts.disk_available = Memory(3 << 20);
+            world.observed_mut(node).facts.disk_available = Memory(3 << 20);
             let lines = ["PANIC:  could not write to file \"pg_wal/xlogtemp.31\": No space left on device"];
-            world.turns("shop/db", Way::Exits(exit(134, &lines)));
+            world.set_behavior("shop/db", Behavior::Exits(exit(134, &lines)));
             let refused = probe("GET /healthz", ProbeFailure::Status(503), None);
-            world.turns("shop/api", Way::Unready(refused));
-            world.minutes(3);
+            world.set_behavior("shop/api", Behavior::Unready(refused));
+            world.advance_minutes(3);
             world
         },
         words: &["db", "disk", "full"],
@@ -369,14 +374,17 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a node that cannot write its ledger",
         question: "deployed 10 minutes ago but still nothing happens",
-        make: || {
+        build: || {
             let mut world = World::new(&["n1"]);
             let node = world.node("n1");
-            world.says(node).facts.fault = Some("No space left on device (os error 28)".to_owned());
-            world.says(node).facts.disk_available = Memory(0);
-            world.will("shop/site", Way::Never(Cause::DiskFull { reason: "no space left on device".to_owned() }));
+            world.observed_mut(node).facts.fault = Some("No space left on device (os error 28)".to_owned());
+            world.observed_mut(node).facts.disk_available = Memory(0);
+            world.set_next_behavior(
+                "shop/site",
+                Behavior::CannotStart(Cause::DiskFull { reason: "no space left on device".to_owned() }),
+            );
             world.deploy("shop", "[[service]]\nname = \"site\"\nimage = \"acme/site:1\"\nport = 80\n");
-            world.minutes(1);
+            world.advance_minutes(1);
             world
         },
         words: &["disk", "space"],
@@ -385,12 +393,12 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a node is gone, and with it the database",
         question: "everything is down!!",
-        make: || {
+        build: || {
             let mut world = shop();
             let node = world.node_of("shop/db");
-            world.turns("shop/api", Way::Unready(probe("GET /healthz", ProbeFailure::Status(500), None)));
-            world.falls_silent(node);
-            world.minutes(4);
+            world.set_behavior("shop/api", Behavior::Unready(probe("GET /healthz", ProbeFailure::Status(500), None)));
+            world.disconnect(node);
+            world.advance_minutes(4);
             world
         },
         words: &["unreachable", "db"],
@@ -398,12 +406,12 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "api needs a database whose node is gone",
         question: "pourquoi api ne marche pas",
-        make: || {
+        build: || {
             let mut world = shop();
             let node = world.node_of("shop/db");
-            world.turns("shop/api", Way::Exits(exit(1, &["Error: connect EHOSTUNREACH 10.210.0.3:5432"])));
-            world.falls_silent(node);
-            world.minutes(4);
+            world.set_behavior("shop/api", Behavior::Exits(exit(1, &["Error: connect EHOSTUNREACH 10.210.0.3:5432"])));
+            world.disconnect(node);
+            world.advance_minutes(4);
             world
         },
         words: &["unreachable", "db"],
@@ -411,14 +419,14 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "pinned to a node that is drained",
         question: "why isn't grafana running",
-        make: || {
+        build: || {
             let mut world = World::new(&["n1", "n2", "n3"]);
             let node = world.node("n2");
             world.apply(Command::SetNodeDuty { node, duty: Availability::Drain });
             let text = "[[service]]\nname = \"grafana\"\nimage = \"grafana/grafana:12\"\nport = 3000\n\
                         [service.placement]\nnode = \"n2\"\n";
             world.deploy("ops", text);
-            world.minutes(1);
+            world.advance_minutes(1);
             world
         },
         words: &["n2", "drained", "undrain"],
@@ -427,12 +435,12 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "the engine of a node does not answer",
         question: "what happened to n3?",
-        make: || {
+        build: || {
             let mut world = shop();
             let node = world.node("n3");
             let reason = "connection refused on /run/docker.sock".to_owned();
-            world.says(node).facts.containers = Engine::Unreachable { reason };
-            world.pass(20);
+            world.observed_mut(node).facts.containers = Engine::Unreachable { reason };
+            world.advance_secs(20);
             world
         },
         words: &["docker", "n3"],
@@ -440,11 +448,11 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a clean-up script removes containers",
         question: "cache was gone for a moment",
-        make: || {
+        build: || {
             let mut world = shop();
             let removed = orca_model::report::replica::Exit { ending: ExitReason::Removed, ..exit(137, &[]) };
-            world.turns("shop/cache", Way::Restarted(removed));
-            world.pass(10);
+            world.set_behavior("shop/cache", Behavior::Restarted(removed));
+            world.advance_secs(10);
             world
         },
         words: &["removed", "other than orca"],
@@ -453,37 +461,39 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a database in its own container",
         question: "notes cant connect to its database",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"notes\"\nimage = \"acme/notes:1\"\nport = 8000\n\n\
                         [[service]]\nname = \"postgres\"\nimage = \"postgres:17\"\nport = 5432\n";
             let lines = ["Error: connect ECONNREFUSED 127.0.0.1:5432"];
-            alone(text, "home/notes", Way::Exits(exit(1, &lines)))
+            single_node(text, "home/notes", Behavior::Exits(exit(1, &lines)))
         },
         words: &["127.0.0.1", "postgres:5432"],
     },
     Fault {
         name: "a host name from another tool",
         question: "wiki is broken",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"wiki\"\nimage = \"acme/wiki:1\"\nport = 3000\n\n\
                         [[service]]\nname = \"db\"\nimage = \"mariadb:11\"\nport = 3306\n";
             let lines = ["getaddrinfo ENOTFOUND mysql.internal mysql.internal:3306"];
-            alone(text, "home/wiki", Way::Exits(exit(1, &lines)))
+            single_node(text, "home/wiki", Behavior::Exits(exit(1, &lines)))
         },
         words: &["mysql.internal", "db"],
     },
     Fault {
         name: "somebody stopped the cache",
         question: "lots of errors from the api",
-        make: || {
+        build: || {
             let mut world = shop();
-            world.gets("shop/api", false, 30, 0);
-            world.minutes(5);
+            world.set_load("shop/api", false, 30, 0);
+            world.advance_minutes(5);
             world.apply(Command::Stop { service: service("shop/cache") });
-            world.gets("shop/api", false, 30, 28);
-            world.minutes(4);
-            world
-                .prints("shop/api", &["redis: dial tcp: lookup cache on 127.0.0.11:53: no such host", "GET /cart 500"]);
+            world.set_load("shop/api", false, 30, 28);
+            world.advance_minutes(4);
+            world.add_log_lines(
+                "shop/api",
+                &["redis: dial tcp: lookup cache on 127.0.0.11:53: no such host", "GET /cart 500"],
+            );
             world
         },
         words: &["cache", "stopped"],
@@ -492,15 +502,15 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a secret that is not set on the nodes",
         question: "mailer does not work",
-        make: || {
+        build: || {
             let mut world = shop();
             world.secret("shop/SMTP_PASSWORD");
             let name = "SMTP_PASSWORD".to_owned();
-            world.will("shop/mailer", Way::Never(Cause::SecretMissing { name }));
+            world.set_next_behavior("shop/mailer", Behavior::CannotStart(Cause::SecretMissing { name }));
             let text = "[[service]]\nname = \"mailer\"\nimage = \"acme/mailer:1\"\n[service.env]\n\
                         PASSWORD = \"${secrets.SMTP_PASSWORD}\"\n";
             world.deploy("shop", text);
-            world.minutes(1);
+            world.advance_minutes(1);
             world
         },
         words: &["smtp_password", "not set"],
@@ -508,13 +518,16 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a password that was changed an hour ago",
         question: "api has been failing for an hour, what changed?",
-        make: || {
+        build: || {
             let mut world = shop();
             world.secret("shop/DB_PASSWORD");
-            world.minutes(2);
-            world.will("shop/api", Way::Exits(exit(1, &["FATAL: password authentication failed for user \"app\""])));
+            world.advance_minutes(2);
+            world.set_next_behavior(
+                "shop/api",
+                Behavior::Exits(exit(1, &["FATAL: password authentication failed for user \"app\""])),
+            );
             world.apply(Command::Restart { service: service("shop/api"), pull: false });
-            world.minutes(58);
+            world.advance_minutes(58);
             world
         },
         words: &["db_password", "changed"],
@@ -523,12 +536,12 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "an expired certificate",
         question: "browser says the connection is not private on shop.example.com",
-        make: || {
+        build: || {
             let mut world = shop();
             world.settings("[cluster]\nacme_email = \"ops@example.com\"\n");
-            let over = world.now.0 - 2 * DAY;
+            let expired_at = world.now.0 - 2 * DAY;
             let failure = (Problem::Connection, "203.0.113.7: timeout during connect (likely firewall problem)");
-            certified(&mut world, "shop.example.com", Some(over), Some(failure));
+            set_certificate(&mut world, "shop.example.com", Some(expired_at), Some(failure));
             world
         },
         words: &["certificate", "expired", "shop.example.com"],
@@ -536,12 +549,17 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a domain that does not point here",
         question: "https doesn't work on the new domain",
-        make: || {
+        build: || {
             let text =
                 "[[service]]\nname = \"landing\"\nimage = \"acme/landing:1\"\nport = 80\ndomain = \"acme.example\"\n";
-            let mut world = alone(text, "site/landing", Way::Well);
+            let mut world = single_node(text, "site/landing", Behavior::Healthy);
             world.settings("[cluster]\nacme_email = \"ops@example.com\"\n");
-            certified(&mut world, "acme.example", None, Some((Problem::Dns, "NXDOMAIN looking up A for acme.example")));
+            set_certificate(
+                &mut world,
+                "acme.example",
+                None,
+                Some((Problem::Dns, "NXDOMAIN looking up A for acme.example")),
+            );
             world
         },
         words: &["acme.example", "resolve", "record"],
@@ -549,7 +567,7 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "two services with one route",
         question: "www.example.net still shows the old site",
-        make: || {
+        build: || {
             let mut world = World::new(&["n1"]);
             let site = |name: &str| {
                 format!(
@@ -557,10 +575,10 @@ pub const FAULTS: &[Fault] = &[
                 )
             };
             world.deploy("old", &site("legacy"));
-            world.minutes(10);
+            world.advance_minutes(10);
             let other = site("relaunch").replace("www.example.net", "beta.example.net");
             world.deploy("new", &other);
-            world.minutes(5);
+            world.advance_minutes(5);
             // Simulates services that were deployed by a version that allowed this.
             world.change_state(|state| {
                 let deployed = state.services.get_mut(&service("new/relaunch")).unwrap();
@@ -576,7 +594,7 @@ pub const FAULTS: &[Fault] = &[
                     })
                     .collect();
             });
-            world.pass(2);
+            world.advance_secs(2);
             world
         },
         words: &["old/legacy", "www.example.net"],
@@ -585,14 +603,14 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "errors that came with a deploy",
         question: "we get 500s on shop.example.com since this afternoon",
-        make: || {
+        build: || {
             let mut world = shop();
-            world.gets("shop/web", false, 40, 0);
-            world.minutes(10);
-            world.gets("shop/web", true, 40, 31);
-            world.deploy("shop", &changed("web:2.3", "web:2.4"));
-            world.hours(3);
-            world.prints("shop/web", &["TypeError: Cannot read properties of undefined (reading 'price')"]);
+            world.set_load("shop/web", false, 40, 0);
+            world.advance_minutes(10);
+            world.set_load("shop/web", true, 40, 31);
+            world.deploy("shop", &shop_with("web:2.3", "web:2.4"));
+            world.advance_hours(3);
+            world.add_log_lines("shop/web", &["TypeError: Cannot read properties of undefined (reading 'price')"]);
             world
         },
         words: &["deploy", "v2", "rollback"],
@@ -600,12 +618,12 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a deploy that was taken back",
         question: "I deployed but the old version is still live",
-        make: || {
+        build: || {
             let mut world = shop();
             let lines = ["panic: template: cart.html:12: function \"money\" not defined"];
-            world.will("shop/web", Way::Exits(exit(2, &lines)));
-            world.deploy("shop", &changed("web:2.3", "web:2.4"));
-            world.minutes(8);
+            world.set_next_behavior("shop/web", Behavior::Exits(exit(2, &lines)));
+            world.deploy("shop", &shop_with("web:2.3", "web:2.4"));
+            world.advance_minutes(8);
             world
         },
         words: &["v2", "abandoned"],
@@ -613,14 +631,14 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a migration that fails",
         question: "orders deploy failed",
-        make: || {
+        build: || {
             let mut world = World::new(&["n1"]);
             let lines = ["ERROR: column \"total\" of relation \"orders\" already exists"];
-            world.will("shop/orders", Way::Exits(exit(1, &lines)));
+            world.set_next_behavior("shop/orders", Behavior::Exits(exit(1, &lines)));
             let text = "[[service]]\nname = \"orders\"\nimage = \"acme/orders:7\"\nport = 80\n\
                         [service.release]\ncommand = [\"./manage.py\", \"migrate\"]\n";
             world.deploy("shop", text);
-            world.minutes(5);
+            world.advance_minutes(5);
             world
         },
         words: &["migrate", "failed"],
@@ -628,16 +646,16 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a canary that nobody promotes",
         question: "rollout of checkout is stuck at 10%",
-        make: || {
+        build: || {
             let file = |tag: u32| {
                 format!(
                     "[[service]]\nname = \"checkout\"\nimage = \"acme/checkout:{tag}\"\nport = 80\nreplicas = 3\n\
                      domain = \"pay.example.com\"\n[service.deploy]\nstrategy = \"canary\"\n"
                 )
             };
-            let mut world = alone(&file(1), "shop/checkout", Way::Well);
+            let mut world = single_node(&file(1), "shop/checkout", Behavior::Healthy);
             world.deploy("shop", &file(2));
-            world.minutes(20);
+            world.advance_minutes(20);
             world
         },
         words: &["canary", "promote"],
@@ -646,15 +664,15 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "the nightly backup fails",
         question: "did the backup run last night?",
-        make: || {
+        build: || {
             let mut world = shop();
             let lines = ["pg_dump: error: aborting because of server version mismatch"];
-            world.will("shop/backup", Way::Exits(exit(1, &lines)));
+            world.set_next_behavior("shop/backup", Behavior::Exits(exit(1, &lines)));
             let text = "[[job]]\nname = \"backup\"\nimage = \"postgres:15\"\ncommand = [\"pg_dump\", \"-h\", \"db\"]\n\
                         schedule = \"0 3 * * *\"\n";
             world.deploy("shop", text);
             world.apply(Command::RunOnce { service: service("shop/backup"), command: vec![] });
-            world.minutes(10);
+            world.advance_minutes(10);
             world
         },
         words: &["backup", "failed", "version"],
@@ -663,12 +681,12 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "files that belong to another user",
         question: "prometheus keeps restarting",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"prometheus\"\nimage = \"prom/prometheus:3\"\nport = 9090\n\
                         [[service.volume]]\nname = \"tsdb\"\npath = \"/prometheus\"\n";
             let lines = ["level=ERROR msg=\"Error opening query log file\" file=/prometheus/queries.active \
                           err=\"open /prometheus/queries.active: permission denied\""];
-            alone(text, "ops/prometheus", Way::Exits(exit(2, &lines)))
+            single_node(text, "ops/prometheus", Behavior::Exits(exit(2, &lines)))
         },
         words: &["permission", "volume"],
     },
@@ -676,15 +694,15 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "players over the packet limit",
         question: "players get kicked from the game server",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"minecraft\"\nimage = \"itzg/minecraft-server:java21\"\nport = 25565\n\
                         expose = [\"25565/tcp\"]\nrate_limit = { packets_per_second = 100 }\n";
-            let mut world = alone(text, "games/minecraft", Way::Well);
+            let mut world = single_node(text, "games/minecraft", Behavior::Healthy);
             let limited = Some(Timestamp(world.now.0 + 4_000));
             let drops = BTreeMap::from([(DropReason::OverPacketLimit, 90_210)]);
             let traffic = PortTraffic { drops, limited, ..PortTraffic::default() };
-            world.says(NodeId(1)).facts.ports.insert("25565/tcp".to_owned().try_into().unwrap(), traffic);
-            world.pass(5);
+            world.observed_mut(NodeId(1)).facts.ports.insert("25565/tcp".to_owned().try_into().unwrap(), traffic);
+            world.advance_secs(5);
             world
         },
         words: &["packets_per_second", "25565"],
@@ -692,12 +710,14 @@ pub const FAULTS: &[Fault] = &[
     Fault {
         name: "a database that has no connection left",
         question: "api is slow and throws errors",
-        make: || {
+        build: || {
             let mut world = shop();
-            world.gets("shop/api", false, 50, 35);
-            world.minutes(5);
-            world
-                .prints("shop/api", &["ERROR pool: FATAL: sorry, too many clients already", "GET /orders 500 30001ms"]);
+            world.set_load("shop/api", false, 50, 35);
+            world.advance_minutes(5);
+            world.add_log_lines(
+                "shop/api",
+                &["ERROR pool: FATAL: sorry, too many clients already", "GET /orders 500 30001ms"],
+            );
             world
         },
         words: &["connections", "db"],

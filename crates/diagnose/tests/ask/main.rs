@@ -13,12 +13,12 @@ use faults::Fault;
 use orca_diagnose::ask::{Question, ask};
 use orca_model::diagnosis::answer::Answer;
 
-/// Out of forty.
-const RIGHT_MIN: usize = 38;
-/// Out of twelve.
-const OTHERS_RIGHT_MIN: usize = 9;
+/// The minimum number of the forty faults whose first cause must be correct.
+const CORRECT_MIN: usize = 38;
+/// The same minimum for the twelve other faults.
+const OTHERS_CORRECT_MIN: usize = 9;
 
-fn shown(answer: &Answer) -> String {
+fn render(answer: &Answer) -> String {
     let mut text = format!("{}\n", answer.summary);
     for cause in &answer.causes {
         writeln!(text, "  {}: {} {:?}", cause.confidence, cause.text, cause.evidence).unwrap();
@@ -32,11 +32,11 @@ fn shown(answer: &Answer) -> String {
 
 #[test]
 fn the_right_cause_of_forty_faults_comes_first() {
-    go_through(faults::FAULTS, RIGHT_MIN);
+    check_first_causes(faults::FAULTS, CORRECT_MIN);
 }
 
 #[test]
-fn what_a_question_names_is_found_however_it_is_written() {
+fn services_in_a_question_are_matched_despite_spelling_variations() {
     let facts = faults::shop().facts();
     for (text, services) in [
         ("is api/r3 ok?", &["shop/api"][..]),
@@ -59,36 +59,39 @@ fn what_a_question_names_is_found_however_it_is_written() {
 
 #[test]
 fn causes_of_other_faults_are_mostly_found_too() {
-    go_through(others::OTHERS, OTHERS_RIGHT_MIN);
+    check_first_causes(others::OTHERS, OTHERS_CORRECT_MIN);
 }
 
 #[test]
-fn what_users_were_told_wrongly_is_right() {
-    go_through(reported::REPORTED, reported::REPORTED.len());
+fn reported_misdiagnoses_stay_fixed() {
+    check_first_causes(reported::REPORTED, reported::REPORTED.len());
 }
 
-/// Prints the answer for each fault.
-fn go_through(faults: &[Fault], right_min: usize) {
+/// Prints the answer for each fault, and requires at least `correct_min` correct first causes.
+fn check_first_causes(faults: &[Fault], correct_min: usize) {
     let mut table = String::new();
-    let mut right = 0;
+    let mut correct = 0;
     for fault in faults {
-        let answer = ask(&(fault.make)().facts(), fault.question);
+        let answer = ask(&(fault.build)().facts(), fault.question);
         let first = answer.causes.first();
-        let said = first.map(|cause| format!("{}; {}", cause.text, cause.fix.as_deref().unwrap_or_default()));
-        let said = said.unwrap_or_default().to_lowercase();
-        let is_right = first.is_some() && fault.words.iter().all(|word| said.contains(word));
-        right += usize::from(is_right);
-        let mark = if is_right { "right" } else { "WRONG" };
+        let first_text = first.map(|cause| format!("{}; {}", cause.text, cause.fix.as_deref().unwrap_or_default()));
+        let first_text = first_text.unwrap_or_default().to_lowercase();
+        let is_correct = first.is_some() && fault.words.iter().all(|word| first_text.contains(word));
+        correct += usize::from(is_correct);
+
+        let mark = if is_correct { "right" } else { "WRONG" };
         writeln!(table, "{mark}  {}: {}", fault.name, fault.question).unwrap();
-        match is_right {
+        match is_correct {
             true => writeln!(table, "       {}", answer.summary).unwrap(),
-            false => writeln!(table, "{}", shown(&answer)).unwrap(),
+            false => writeln!(table, "{}", render(&answer)).unwrap(),
         }
+
         // Every cause must have evidence.
         for cause in &answer.causes {
             assert!(!cause.evidence.is_empty(), "{}: {}", fault.name, cause.text);
         }
     }
-    eprintln!("{table}{right} of {} right", faults.len());
-    assert!(right >= right_min, "{right} of {} right:\n{table}", faults.len());
+
+    eprintln!("{table}{correct} of {} right", faults.len());
+    assert!(correct >= correct_min, "{correct} of {} right:\n{table}", faults.len());
 }

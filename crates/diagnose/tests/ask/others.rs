@@ -4,62 +4,66 @@
 use orca_model::command::Command;
 use orca_model::report::replica::{Cause, ProbeFailure, ProbeKind};
 
-use super::faults::{Fault, alone, shop};
-use super::world::{Way, exit, out_of_memory, service};
+use super::faults::{Fault, shop, single_node};
+use super::world::{Behavior, exit, out_of_memory, service};
 
 pub const OTHERS: &[Fault] = &[
     Fault {
         name: "Redis wants a password",
         question: "chat users cant sign in",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"chat\"\nimage = \"acme/chat:3\"\nport = 3000\n";
-            alone(text, "talk/chat", Way::Exits(exit(1, &["ReplyError: NOAUTH Authentication required."])))
+            single_node(text, "talk/chat", Behavior::Exits(exit(1, &["ReplyError: NOAUTH Authentication required."])))
         },
         words: &["password", "refused"],
     },
     Fault {
         name: "Python lacks a package",
         question: "was ist mit ml los?",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"ml\"\nimage = \"acme/ml:3\"\nport = 8000\n";
             let lines = ["Traceback (most recent call last):", "ModuleNotFoundError: No module named 'torch'"];
-            alone(text, "lab/ml", Way::Exits(exit(1, &lines)))
+            single_node(text, "lab/ml", Behavior::Exits(exit(1, &lines)))
         },
         words: &["torch", "image"],
     },
     Fault {
         name: "a volume that another replica holds",
         question: "second database wont start",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"replica-db\"\nimage = \"postgres:17\"\nport = 5432\n";
             let cause = Cause::VolumeBusy { volume: "shop/data".to_owned(), by: orca_model::id::ReplicaId(77) };
-            alone(text, "shop/replica-db", Way::Never(cause))
+            single_node(text, "shop/replica-db", Behavior::CannotStart(cause))
         },
         words: &["volume", "in use"],
     },
     Fault {
         name: "a program without execute permission",
         question: "why's the exporter failing to start",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"exporter\"\nimage = \"acme/exporter:3\"\nport = 9100\n";
             let reason = "permission denied".to_owned();
-            alone(text, "ops/exporter", Way::Never(Cause::NoSuchCommand { command: "/run.sh".to_owned(), reason }))
+            single_node(
+                text,
+                "ops/exporter",
+                Behavior::CannotStart(Cause::NoSuchCommand { command: "/run.sh".to_owned(), reason }),
+            )
         },
         words: &["/run.sh", "executable"],
     },
     Fault {
         name: "a worker dies with its queue",
         question: "orders are not being processed",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"consumer\"\nimage = \"acme/consumer:3\"\ndepends_on = [\"queue\"]\n\n\
                         [[service]]\nname = \"queue\"\nimage = \"rabbitmq:4\"\nport = 5672\n";
-            let mut world = alone(text, "shop/consumer", Way::Well);
-            world.turns("shop/queue", Way::Exits(out_of_memory()));
-            world.turns(
+            let mut world = single_node(text, "shop/consumer", Behavior::Healthy);
+            world.set_behavior("shop/queue", Behavior::Exits(out_of_memory()));
+            world.set_behavior(
                 "shop/consumer",
-                Way::Exits(exit(1, &["dial tcp 10.210.0.4:5672: connect: connection refused"])),
+                Behavior::Exits(exit(1, &["dial tcp 10.210.0.4:5672: connect: connection refused"])),
             );
-            world.minutes(3);
+            world.advance_minutes(3);
             world
         },
         words: &["queue", "memory"],
@@ -67,26 +71,28 @@ pub const OTHERS: &[Fault] = &[
     Fault {
         name: "a health check that wants a login",
         question: "nextcloud stays in starting",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"nextcloud\"\nimage = \"nextcloud:31\"\nport = 80\nhealth = \"/status\"\n";
-            let (purpose, check, saw) = (ProbeKind::Readiness, "GET /status".to_owned(), ProbeFailure::Status(401));
+            let purpose = ProbeKind::Readiness;
+            let check = "GET /status".to_owned();
+            let saw = ProbeFailure::Status(401);
             let cause = Cause::ProbeFailing { purpose, check, saw, tries: 50, for_ms: 60_000, listening: None };
-            alone(text, "home/nextcloud", Way::Unready(cause))
+            single_node(text, "home/nextcloud", Behavior::Unready(cause))
         },
         words: &["401", "login"],
     },
     Fault {
         name: "a bug in the new version",
         question: "pricing broke after todays release",
-        make: || {
+        build: || {
             let text = |tag| format!("[[service]]\nname = \"pricing\"\nimage = \"acme/pricing:{tag}\"\nport = 80\n");
-            let mut world = alone(&text(1), "shop/pricing", Way::Well);
-            world.will(
+            let mut world = single_node(&text(1), "shop/pricing", Behavior::Healthy);
+            world.set_next_behavior(
                 "shop/pricing",
-                Way::Exits(exit(101, &["thread 'main' panicked at src/tax.rs:40:9: divide by zero"])),
+                Behavior::Exits(exit(101, &["thread 'main' panicked at src/tax.rs:40:9: divide by zero"])),
             );
             world.deploy("shop", &text(2));
-            world.minutes(15);
+            world.advance_minutes(15);
             world
         },
         words: &["v2", "abandoned"],
@@ -94,11 +100,11 @@ pub const OTHERS: &[Fault] = &[
     Fault {
         name: "somebody stopped it",
         question: "status page offline??",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"status-page\"\nimage = \"acme/status:3\"\nport = 80\n";
-            let mut world = alone(text, "ops/status-page", Way::Well);
+            let mut world = single_node(text, "ops/status-page", Behavior::Healthy);
             world.apply(Command::Stop { service: service("ops/status-page") });
-            world.minutes(5);
+            world.advance_minutes(5);
             world
         },
         words: &["stopped", "orca start"],
@@ -106,12 +112,12 @@ pub const OTHERS: &[Fault] = &[
     Fault {
         name: "migrations that nobody ran",
         question: "crm throws 500",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"crm\"\nimage = \"acme/crm:3\"\nport = 80\n";
-            let mut world = alone(text, "office/crm", Way::Well);
-            world.gets("office/crm", false, 20, 15);
-            world.minutes(3);
-            world.prints("office/crm", &["ERROR:  relation \"leads\" does not exist at character 15"]);
+            let mut world = single_node(text, "office/crm", Behavior::Healthy);
+            world.set_load("office/crm", false, 20, 15);
+            world.advance_minutes(3);
+            world.add_log_lines("office/crm", &["ERROR:  relation \"leads\" does not exist at character 15"]);
             world
         },
         words: &["leads", "migrations"],
@@ -119,35 +125,35 @@ pub const OTHERS: &[Fault] = &[
     Fault {
         name: "a library that Alpine lacks",
         question: "transcoder dead after switching base image",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"transcoder\"\nimage = \"acme/transcoder:3\"\n";
             let line =
                 "Error loading shared library libstdc++.so.6: No such file or directory (needed by /app/transcode)";
-            alone(text, "media/transcoder", Way::Exits(exit(127, &[line])))
+            single_node(text, "media/transcoder", Behavior::Exits(exit(127, &[line])))
         },
         words: &["libstdc++.so.6"],
     },
     Fault {
         name: "a mail provider that throttles",
         question: "newsletter keeps dying",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"newsletter\"\nimage = \"acme/newsletter:3\"\n";
-            alone(text, "shop/newsletter", Way::Exits(exit(1, &["smtp: 429 Too Many Requests, slow down"])))
+            single_node(text, "shop/newsletter", Behavior::Exits(exit(1, &["smtp: 429 Too Many Requests, slow down"])))
         },
         words: &["429"],
     },
     Fault {
         name: "the wrong port of a database",
         question: "reports can't talk to mysql",
-        make: || {
+        build: || {
             let mut world = shop();
             let text = "[[service]]\nname = \"reports\"\nimage = \"acme/reports:3\"\nport = 80\n";
-            world.will(
+            world.set_next_behavior(
                 "shop/reports",
-                Way::Exits(exit(1, &["could not connect to server: Connection refused (db:3306)"])),
+                Behavior::Exits(exit(1, &["could not connect to server: Connection refused (db:3306)"])),
             );
             world.deploy("shop", text);
-            world.minutes(2);
+            world.advance_minutes(2);
             world
         },
         words: &["3306", "5432"],

@@ -3,21 +3,21 @@
 use orca_model::backup::{BackupFailure, Record};
 use orca_model::command::Command;
 
-use super::faults::{Fault, alone, shop};
-use super::world::{Way, World, exit, out_of_memory, service};
+use super::faults::{Fault, shop, single_node};
+use super::world::{Behavior, World, exit, out_of_memory, service};
 
 /// A service that is unrelated to the question and has the most severe problem.
-fn other_trouble() -> World {
+fn unrelated_failure() -> World {
     let text = "[[service]]\nname = \"encoder\"\nimage = \"acme/encoder:1\"\n";
-    alone(text, "media/encoder", Way::Exits(out_of_memory()))
+    single_node(text, "media/encoder", Behavior::Exits(out_of_memory()))
 }
 
 fn two_apis() -> World {
     let text = "[[service]]\nname = \"api\"\nimage = \"acme/api:1\"\nport = 80\n";
-    let mut world = alone(text, "south/api", Way::Exits(out_of_memory()));
-    world.will("north/api", Way::Exits(exit(1, &["KeyError: 'LICENCE_KEY'"])));
+    let mut world = single_node(text, "south/api", Behavior::Exits(out_of_memory()));
+    world.set_next_behavior("north/api", Behavior::Exits(exit(1, &["KeyError: 'LICENCE_KEY'"])));
     world.deploy("north", text);
-    world.minutes(10);
+    world.advance_minutes(10);
     world
 }
 
@@ -25,15 +25,15 @@ fn two_apis() -> World {
 fn app_and_store(line: &str) -> World {
     let text = "[[service]]\nname = \"app\"\nimage = \"acme/app:1\"\nport = 80\n[service.env]\nREDIS = \
                 \"redis://store:6379\"\n\n[[service]]\nname = \"store\"\nimage = \"redis:7\"\nport = 6379\n";
-    let mut world = alone(text, "shop/app", Way::Well);
-    world.turns("shop/app", Way::Exits(exit(1, &[line])));
+    let mut world = single_node(text, "shop/app", Behavior::Healthy);
+    world.set_behavior("shop/app", Behavior::Exits(exit(1, &[line])));
     world
 }
 
 fn scaled_yesterday() -> World {
     let mut world = shop();
     world.apply(Command::Scale { service: service("shop/api"), replicas: 3 });
-    world.hours(20);
+    world.advance_hours(20);
     world
 }
 
@@ -41,10 +41,10 @@ pub const REPORTED: &[Fault] = &[
     Fault {
         name: "a resolver that does not say for which name",
         question: "why is app down",
-        make: || {
+        build: || {
             let mut world = app_and_store("socket.gaierror: [Errno -2] Name or service not known");
             world.apply(Command::Stop { service: service("shop/store") });
-            world.minutes(5);
+            world.advance_minutes(5);
             world
         },
         words: &["shop/store", "stopped", "orca start"],
@@ -52,10 +52,10 @@ pub const REPORTED: &[Fault] = &[
     Fault {
         name: "a store that ends its connections, because it crashes",
         question: "app keeps crashing",
-        make: || {
+        build: || {
             let mut world = app_and_store("ConnectionResetError: [Errno 104] Connection reset by peer");
-            world.turns("shop/store", Way::Exits(exit(3, &["cannot load the module search.so"])));
-            world.minutes(5);
+            world.set_behavior("shop/store", Behavior::Exits(exit(3, &["cannot load the module search.so"])));
+            world.advance_minutes(5);
             world
         },
         words: &["shop/store exits", "search.so"],
@@ -63,36 +63,41 @@ pub const REPORTED: &[Fault] = &[
     Fault {
         name: "of two services with one name, that of a project",
         question: "why is north api down",
-        make: two_apis,
+        build: two_apis,
         words: &["north/api", "licence_key"],
     },
     Fault {
         name: "the other one, as services call it",
         question: "api.south down",
-        make: two_apis,
+        build: two_apis,
         words: &["south/api", "memory"],
     },
     Fault {
         name: "a service that does not exist",
         question: "why is api down",
-        make: other_trouble,
+        build: unrelated_failure,
         words: &["nothing is called `api`"],
     },
     Fault {
         name: "a domain that no service has",
         question: "why is nosuch.example.test not found",
-        make: other_trouble,
+        build: unrelated_failure,
         words: &["no service has a route for nosuch.example.test"],
     },
-    Fault { name: "no words at all", question: "asdf qwer", make: other_trouble, words: &["nothing is called `asdf`"] },
+    Fault {
+        name: "no words at all",
+        question: "asdf qwer",
+        build: unrelated_failure,
+        words: &["nothing is called `asdf`"],
+    },
     Fault {
         name: "scaled to nothing",
         question: "zero returns 503",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"zero\"\nimage = \"acme/zero:1\"\nport = 80\n";
-            let mut world = alone(text, "home/zero", Way::Well);
+            let mut world = single_node(text, "home/zero", Behavior::Healthy);
             world.apply(Command::Scale { service: service("home/zero"), replicas: 0 });
-            world.minutes(5);
+            world.advance_minutes(5);
             world
         },
         words: &["scaled to 0", "orca scale home/zero 1"],
@@ -100,14 +105,14 @@ pub const REPORTED: &[Fault] = &[
     Fault {
         name: "a backup whose preparation fails",
         question: "did the backup fail?",
-        make: || {
+        build: || {
             let mut world = shop();
-            world.turns("shop/worker", Way::Exits(out_of_memory()));
+            world.set_behavior("shop/worker", Behavior::Exits(out_of_memory()));
             world.settings("[backup]\nrepository = \"/var/backups/orca\"\n");
-            let (at, why) = (world.now, "the command before the backup ended with exit code 3".to_owned());
-            let record = Record { failure: Some(BackupFailure { at, why }), ..Record::default() };
+            let why = "the command before the backup ended with exit code 3".to_owned();
+            let record = Record { failure: Some(BackupFailure { at: world.now, why }), ..Record::default() };
             world.change_state(|state| _ = state.backups.volumes.insert("shop/data".parse().unwrap(), record));
-            world.minutes(5);
+            world.advance_minutes(5);
             world
         },
         words: &["shop/data", "exit code 3"],
@@ -115,33 +120,33 @@ pub const REPORTED: &[Fault] = &[
     Fault {
         name: "more requests than the file allows",
         question: "getting 429 on limit.example.test",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"limit\"\nimage = \"acme/limit:1\"\nport = 80\ndomain = \
                         \"limit.example.test\"\nrate_limit = { requests_per_second = 5 }\n";
-            alone(text, "home/limit", Way::Well)
+            single_node(text, "home/limit", Behavior::Healthy)
         },
         words: &["`rate_limit`", "429"],
     },
     Fault {
         name: "a C library that is too old",
         question: "resizer doesnt start",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"resizer\"\nimage = \"acme/resizer:1\"\n";
             let line = "/app/resizer: /lib/libc.so.6: version `GLIBC_2.38' not found (required by /app/resizer)";
-            alone(text, "media/resizer", Way::Exits(exit(1, &[line])))
+            single_node(text, "media/resizer", Behavior::Exits(exit(1, &[line])))
         },
         words: &["glibc_2.38", "too old"],
     },
     Fault {
         name: "a traceback behind every 500",
         question: "notes answers 500",
-        make: || {
+        build: || {
             let text = "[[service]]\nname = \"notes\"\nimage = \"acme/notes:1\"\nport = 80\n";
-            let mut world = alone(text, "home/notes", Way::Well);
-            world.gets("home/notes", false, 20, 20);
-            world.minutes(3);
+            let mut world = single_node(text, "home/notes", Behavior::Healthy);
+            world.set_load("home/notes", false, 20, 20);
+            world.advance_minutes(3);
             let traceback = ["Traceback (most recent call last):", "ZeroDivisionError: division by zero"];
-            world.prints("home/notes", &traceback);
+            world.add_log_lines("home/notes", &traceback);
             world
         },
         words: &["home/notes", "zerodivisionerror"],
@@ -149,28 +154,28 @@ pub const REPORTED: &[Fault] = &[
     Fault {
         name: "a job that is not due yet",
         question: "why didnt the nightly job run",
-        make: || {
+        build: || {
             let text = "[[job]]\nname = \"report\"\nimage = \"acme/report:1\"\nschedule = \"0 3 * * *\"\n";
-            alone(text, "ops/report", Way::Well)
+            single_node(text, "ops/report", Behavior::Healthy)
         },
         words: &["ops/report runs next", "0 3 * * *"],
     },
     Fault {
         name: "what was changed",
         question: "what changed yesterday?",
-        make: scaled_yesterday,
+        build: scaled_yesterday,
         words: &["shop/api", "from 2 to 3", "alice"],
     },
     Fault {
         name: "who changed it",
         question: "who scaled the api",
-        make: scaled_yesterday,
+        build: scaled_yesterday,
         words: &["shop/api", "from 2 to 3", "alice"],
     },
     Fault {
         name: "the last deploy",
         question: "what was deployed last",
-        make: scaled_yesterday,
+        build: scaled_yesterday,
         words: &["deployed", "created as v1"],
     },
 ];

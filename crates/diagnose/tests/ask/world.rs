@@ -29,15 +29,15 @@ use orca_model::time::Timestamp;
 /// 2026-12-18 21:00 UTC.
 const START: Timestamp = Timestamp(1_797_627_600_000);
 const SECOND: Duration = Duration::from_secs(1);
-/// Longer spans are skipped, except for their first and last seconds.
-const LIVED: u64 = 200;
+/// Only this many seconds at the start and at the end of a long span are simulated.
+const SIMULATED_SECS: u64 = 200;
 
 /// The behavior of a revision's replicas.
 #[derive(Debug, Clone)]
-pub enum Way {
-    Well,
+pub enum Behavior {
+    Healthy,
     /// The replica cannot be started.
-    Never(Cause),
+    CannotStart(Cause),
     /// The replica runs but is not ready, for this cause.
     Unready(Cause),
     /// The process exits repeatedly.
@@ -52,12 +52,12 @@ pub struct World {
     index: u64,
     pub now: Timestamp,
     /// Each behavior with the first revision to which it applies.
-    ways: BTreeMap<ServiceName, Vec<(Revision, Way)>>,
+    behaviors: BTreeMap<ServiceName, Vec<(Revision, Behavior)>>,
     /// Requests and errors per second, with the first revision to which they apply.
     load: BTreeMap<ServiceName, Vec<(Revision, u64, u64)>>,
-    counted: BTreeMap<ServiceName, ServiceTraffic>,
-    away: BTreeSet<NodeId>,
-    seen: BTreeMap<NodeId, Observed>,
+    traffic: BTreeMap<ServiceName, ServiceTraffic>,
+    unreachable: BTreeSet<NodeId>,
+    observed: BTreeMap<NodeId, Observed>,
     lines: BTreeMap<ServiceName, Vec<Line>>,
 }
 
@@ -65,7 +65,7 @@ pub fn service(name: &str) -> ServiceName {
     name.parse().expect("a service")
 }
 
-fn empty() -> Ciphertext {
+fn empty_ciphertext() -> Ciphertext {
     Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) }
 }
 
@@ -82,25 +82,38 @@ impl World {
     pub fn new(nodes: &[&str]) -> World {
         let state = Arc::new(State::default());
         let leader = Leader::new(1, Arc::clone(&state), START, explain_failure);
-        let (ways, load, counted, away, seen, lines) = Default::default();
-        let mut world = World { state, leader, index: 0, now: START, ways, load, counted, away, seen, lines };
+        let mut world = World {
+            state,
+            leader,
+            index: 0,
+            now: START,
+            behaviors: BTreeMap::new(),
+            load: BTreeMap::new(),
+            traffic: BTreeMap::new(),
+            unreachable: BTreeSet::new(),
+            observed: BTreeMap::new(),
+            lines: BTreeMap::new(),
+        };
+
         for name in nodes {
             let key = SealingPublicKey(Opaque(vec![]));
             world.apply(Command::Admit(NewNode::server(*name, format!("{name}:6880"), key)));
         }
+
         for node in world.state.nodes.keys() {
-            let mut seen = Observed::default();
-            seen.facts.memory = Memory(16 << 30);
-            seen.facts.memory_available = Memory(9 << 30);
-            seen.facts.disk_available = Memory(120 << 30);
-            seen.facts.cpu = Cpu(8_000);
-            seen.facts.architecture = "amd64".to_owned();
-            seen.facts.version = "0.4.0".to_owned();
-            seen.facts.proxy = vec!["0.0.0.0:80".parse().unwrap()];
-            seen.facts.containers = Engine::Ready { version: "28.0".to_owned() };
-            world.seen.insert(*node, seen);
+            let mut observed = Observed::default();
+            observed.facts.memory = Memory(16 << 30);
+            observed.facts.memory_available = Memory(9 << 30);
+            observed.facts.disk_available = Memory(120 << 30);
+            observed.facts.cpu = Cpu(8_000);
+            observed.facts.architecture = "amd64".to_owned();
+            observed.facts.version = "0.4.0".to_owned();
+            observed.facts.proxy = vec!["0.0.0.0:80".parse().unwrap()];
+            observed.facts.containers = Engine::Ready { version: "28.0".to_owned() };
+            world.observed.insert(*node, observed);
         }
-        world.pass(5);
+
+        world.advance_secs(5);
         world
     }
 
@@ -122,21 +135,21 @@ impl World {
         let name: SecretName = name.parse().unwrap();
         let id = DataKeyId { scope: name.scope(), version: 1 };
         if !self.state.data_keys.contains_key(&id) {
-            let key = SealedDataKey { id: id.clone(), root: 1, created: self.now, key: empty() };
+            let key = SealedDataKey { id: id.clone(), root: 1, created: self.now, key: empty_ciphertext() };
             self.apply(Command::NewDataKey { key, rotates: false });
         }
         let version = self.state.secrets.get(&name).map_or(0, |record| record.version) + 1;
-        let value = SealedValue { key: id, version, value: empty() };
+        let value = SealedValue { key: id, version, value: empty_ciphertext() };
         self.apply(Command::SetSecret { name, version, value });
     }
 
     pub fn deploy(&mut self, project: &str, text: &str) {
         let project: Label = project.parse().unwrap();
         let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
-        let read = toml::project(&file, &project).unwrap_or_else(|problems| {
+        let parsed = toml::project(&file, &project).unwrap_or_else(|problems| {
             panic!("{}", problems.iter().map(|problem| render(problem, text, false)).collect::<String>())
         });
-        self.apply(Command::PutServices(PutServices::replacing(read)));
+        self.apply(Command::PutServices(PutServices::replacing(parsed)));
     }
 
     pub fn settings(&mut self, text: &str) {
@@ -145,33 +158,33 @@ impl World {
     }
 
     /// Sets the behavior of a service's replicas from now on.
-    pub fn turns(&mut self, name: &str, way: Way) {
+    pub fn set_behavior(&mut self, name: &str, behavior: Behavior) {
         let revision = self.state.services.get(&service(name)).map_or(Revision(0), |deployed| deployed.template());
-        self.ways.entry(service(name)).or_default().push((revision, way));
+        self.behaviors.entry(service(name)).or_default().push((revision, behavior));
     }
 
     /// Sets the behavior of the next revision's replicas.
-    pub fn will(&mut self, name: &str, way: Way) {
+    pub fn set_next_behavior(&mut self, name: &str, behavior: Behavior) {
         let target = self.state.services.get(&service(name)).map_or(0, |deployed| deployed.target.0);
-        self.ways.entry(service(name)).or_default().push((Revision(target + 1), way));
+        self.behaviors.entry(service(name)).or_default().push((Revision(target + 1), behavior));
     }
 
     /// Sets the requests and errors per second, starting with the current revision, or the next one if `is_next`.
-    pub fn gets(&mut self, name: &str, is_next: bool, requests: u64, errors: u64) {
+    pub fn set_load(&mut self, name: &str, is_next: bool, requests: u64, errors: u64) {
         let target = self.state.services.get(&service(name)).map_or(0, |deployed| deployed.target.0);
         let revision = Revision(if is_next { target + 1 } else { target });
         self.load.entry(service(name)).or_default().push((revision, requests, errors));
     }
 
-    pub fn prints(&mut self, name: &str, lines: &[&str]) {
+    pub fn add_log_lines(&mut self, name: &str, lines: &[&str]) {
         let at = self.now;
         let lines = lines.iter().map(|text| Line { at, replica: None, text: (*text).to_owned() });
         self.lines.entry(service(name)).or_default().extend(lines);
     }
 
     pub fn node(&self, name: &str) -> NodeId {
-        let found = self.state.nodes.iter().find(|(_, node)| node.name == name);
-        *found.expect("a node").0
+        let entry = self.state.nodes.iter().find(|(_, node)| node.name == name);
+        *entry.expect("a node").0
     }
 
     /// The node of a service's first replica.
@@ -180,13 +193,13 @@ impl World {
         self.state.placements_of(&name).next().expect("a replica").1.node
     }
 
-    pub fn falls_silent(&mut self, node: NodeId) {
-        self.away.insert(node);
+    pub fn disconnect(&mut self, node: NodeId) {
+        self.unreachable.insert(node);
     }
 
     /// A node's own report.
-    pub fn says(&mut self, node: NodeId) -> &mut Observed {
-        self.seen.get_mut(&node).unwrap()
+    pub fn observed_mut(&mut self, node: NodeId) -> &mut Observed {
+        self.observed.get_mut(&node).unwrap()
     }
 
     /// Changes the state directly, for states that no current command produces.
@@ -195,36 +208,43 @@ impl World {
         self.leader.handle_state(Arc::new((*self.state).clone()), self.now);
     }
 
-    pub fn minutes(&mut self, minutes: u64) {
-        self.pass(minutes * 60);
+    pub fn advance_minutes(&mut self, minutes: u64) {
+        self.advance_secs(minutes * 60);
     }
 
-    pub fn hours(&mut self, hours: u64) {
-        self.pass(hours * 3600);
+    pub fn advance_hours(&mut self, hours: u64) {
+        self.advance_secs(hours * 3600);
     }
 
-    pub fn pass(&mut self, seconds: u64) {
-        let mut left = seconds;
-        while left > 0 {
+    pub fn advance_secs(&mut self, seconds: u64) {
+        let mut remaining = seconds;
+        while remaining > 0 {
             // The middle of a long span is skipped.
-            let skips = if left == seconds.saturating_sub(LIVED) && left > LIVED { left - LIVED } else { 1 };
-            self.now = self.now + SECOND * u32::try_from(skips).unwrap();
-            left -= skips;
-            self.tick(skips);
+            let step = if remaining == seconds.saturating_sub(SIMULATED_SECS) && remaining > SIMULATED_SECS {
+                remaining - SIMULATED_SECS
+            } else {
+                1
+            };
+            self.now = self.now + SECOND * u32::try_from(step).unwrap();
+            remaining -= step;
+            self.tick(step);
         }
     }
 
     fn tick(&mut self, seconds: u64) {
         self.leader.handle_clock(self.now, self.now);
         self.count(seconds);
-        let there: Vec<NodeId> = self.state.nodes.keys().filter(|node| !self.away.contains(node)).copied().collect();
+
+        let reachable: Vec<NodeId> =
+            self.state.nodes.keys().filter(|node| !self.unreachable.contains(node)).copied().collect();
         if seconds > 1 {
-            there.iter().for_each(|node| self.leader.handle_contact(*node, self.now));
+            reachable.iter().for_each(|node| self.leader.handle_contact(*node, self.now));
         }
-        for node in there {
+        for node in reachable {
             let report = self.report(node);
             self.leader.handle_report(node, report, self.now);
         }
+
         self.leader.handle_timeout(self.now);
         while let Some(order) = self.leader.poll_order() {
             let LeaderAction::Propose(command) = order else { continue };
@@ -240,7 +260,7 @@ impl World {
             let Some(revision) = serving.map(|(_, placement)| placement.revision).min() else { continue };
             let Some((_, requests, errors)) = load.iter().rev().find(|(from, ..)| *from <= revision) else { continue };
             let counters: &mut Counters =
-                self.counted.entry(name.clone()).or_default().revisions.entry(revision).or_default();
+                self.traffic.entry(name.clone()).or_default().revisions.entry(revision).or_default();
             counters.requests += requests * seconds;
             counters.statuses[1] += (requests - errors) * seconds;
             counters.statuses[4] += errors * seconds;
@@ -248,26 +268,29 @@ impl World {
     }
 
     fn report(&self, node: NodeId) -> Observed {
-        let mut seen = self.seen.get(&node).cloned().unwrap_or_default();
-        seen.at = self.now;
-        seen.traffic.at = self.now;
+        let mut observed = self.observed.get(&node).cloned().unwrap_or_default();
+        observed.at = self.now;
+        observed.traffic.at = self.now;
         if let Some(sent) = self.leader.sent().get(&node) {
-            seen.acknowledged = *sent;
+            observed.acknowledged = *sent;
         }
+
         if node == NodeId(1) {
-            seen.traffic.services =
-                self.counted.iter().map(|(name, counted)| (name.clone(), Arc::new(counted.clone()))).collect();
+            observed.traffic.services =
+                self.traffic.iter().map(|(name, traffic)| (name.clone(), Arc::new(traffic.clone()))).collect();
         }
         let placed = self.state.placements.iter().filter(|(_, placement)| placement.node == node);
-        seen.replicas = placed.map(|(id, placement)| (*id, Arc::new(self.replica(*id, placement)))).collect();
-        seen
+        observed.replicas = placed.map(|(id, placement)| (*id, Arc::new(self.replica(*id, placement)))).collect();
+        observed
     }
 
     fn replica(&self, id: ReplicaId, placement: &orca_model::state::Placement) -> ReplicaReport {
-        let ways = self.ways.get(&placement.service);
-        let way = ways.and_then(|ways| ways.iter().rev().find(|(from, _)| *from <= placement.revision));
-        let way = way.map_or(Way::Well, |(_, way)| way.clone());
+        let behaviors = self.behaviors.get(&placement.service);
+        let behavior =
+            behaviors.and_then(|behaviors| behaviors.iter().rev().find(|(from, _)| *from <= placement.revision));
+        let behavior = behavior.map_or(Behavior::Healthy, |(_, behavior)| behavior.clone());
         let port = self.state.services.get(&placement.service).and_then(|deployed| deployed.spec().port);
+
         let mut report = ReplicaReport {
             service: placement.service.clone(),
             revision: placement.revision,
@@ -287,35 +310,37 @@ impl World {
             on_trial: false,
             runs: BTreeMap::new(),
         };
+
         let is_once = match placement.state {
             PlacementState::Stop { .. } => return ReplicaReport { phase: Phase::Gone, ..report },
             PlacementState::Prepare => return ReplicaReport { phase: Phase::Prepared, ..report },
             PlacementState::Drain { .. } | PlacementState::Serve => false,
             PlacementState::Once { .. } => true,
         };
-        let trouble = |cause| Some(ReplicaError { at: self.now, cause, retry_at: None });
-        match way {
-            Way::Well if is_once => {
+
+        let error = |cause| Some(ReplicaError { at: self.now, cause, retry_at: None });
+        match behavior {
+            Behavior::Healthy if is_once => {
                 report.phase = Phase::Ended;
                 report.last_exit = Some(Exit { at: placement.since + SECOND, ..exit(0, &[]) });
             }
-            Way::Well => {}
-            Way::Never(cause) => (report.phase, report.trouble) = (Phase::BackOff, trouble(cause)),
-            Way::Unready(cause) => (report.phase, report.trouble) = (Phase::Starting, trouble(cause)),
-            Way::Exits(exit) if is_once => {
+            Behavior::Healthy => {}
+            Behavior::CannotStart(cause) => (report.phase, report.trouble) = (Phase::BackOff, error(cause)),
+            Behavior::Unready(cause) => (report.phase, report.trouble) = (Phase::Starting, error(cause)),
+            Behavior::Exits(exit) if is_once => {
                 report.phase = Phase::Ended;
                 report.last_exit = Some(Exit { at: placement.since + SECOND, ..exit });
             }
-            Way::Exits(exit) => {
+            Behavior::Exits(exit) => {
                 // The delay doubles each time.
                 let age = self.now.since(placement.since).as_secs();
                 let tries = (age / 5 + 1).ilog2();
                 let last = placement.since + Duration::from_secs(5 * ((1 << tries) - 1) + 1);
                 (report.failures, report.restarts) = (tries + 1, tries);
                 report.last_exit = Some(Exit { at: last, ..exit });
-                (report.phase, report.trouble) = (Phase::BackOff, trouble(Cause::Exited));
+                (report.phase, report.trouble) = (Phase::BackOff, error(Cause::Exited));
             }
-            Way::Restarted(exit) => {
+            Behavior::Restarted(exit) => {
                 report.restarts = 1;
                 report.last_exit = Some(Exit { at: self.now - SECOND * 60, ..exit });
             }

@@ -7,10 +7,10 @@ use orca_model::diagnosis::health::{
 };
 use orca_model::id::ServiceName;
 
-use super::{Suspect, general, topic};
+use super::{Suspect, cluster_suspect, topic};
 use crate::ask::facts::Facts;
-use crate::ask::listed;
 use crate::ask::question::Question;
+use crate::ask::summarize_names;
 
 pub fn of_service(facts: &Facts, name: &ServiceName) -> Vec<Suspect> {
     findings(facts).filter(|finding| finding.services.contains(name)).map(suspect).collect()
@@ -41,6 +41,7 @@ fn findings(facts: &Facts) -> impl Iterator<Item = &HealthFinding> {
 fn suspect(finding: &HealthFinding) -> Suspect {
     let code = finding.diagnosis_code();
     let is_symptom = code == Some(Code::Errors);
+
     let weight = match code {
         _ if is_symptom => 45,
         _ if is_unreachable_node(finding) => 97,
@@ -50,17 +51,19 @@ fn suspect(finding: &HealthFinding) -> Suspect {
         _ if finding.code == HOST => 70,
         _ => 60,
     };
+
     let service = match finding.services.as_slice() {
         [only] if finding.cause.starts_with(&format!("{only}: ")) => Some(only),
         _ => None,
     };
     let mut text = finding.cause.clone();
     if service.is_none() && !finding.services.is_empty() {
-        text += &format!("; this affects {}", listed(finding.services.iter().map(ToString::to_string)));
+        text += &format!("; this affects {}", summarize_names(finding.services.iter().map(ToString::to_string)));
     }
+
     let kind = if service.is_some() { Kind::Seen } else { Kind::Node };
     let lines = if finding.evidence.is_empty() { std::slice::from_ref(&finding.cause) } else { &finding.evidence[..] };
     let evidence = lines.iter().map(|line| Evidence::of(kind, None, service, line)).collect();
-    let suspect = general(weight, text, finding.fix.clone().unwrap_or_default(), evidence);
+    let suspect = cluster_suspect(weight, text, finding.fix.clone().unwrap_or_default(), evidence);
     Suspect { service: service.cloned(), is_symptom, topic: code.and_then(topic), ..suspect }
 }

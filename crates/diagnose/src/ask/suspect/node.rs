@@ -6,12 +6,12 @@ use orca_model::report::replica::Engine;
 use orca_model::state::Availability;
 use orca_model::status::{NodeCondition, NodeStatus};
 
-use super::{Suspect, general};
+use super::{Suspect, cluster_suspect};
 use crate::ask::facts::Facts;
 use crate::ask::question::Question;
 
 fn last_event(facts: &Facts, node: &str) -> Option<Evidence> {
-    let is_about = |event: &&std::sync::Arc<event::Event>| {
+    let is_about_node = |event: &&std::sync::Arc<event::Event>| {
         let kinds = [
             event::EventKind::NodeDead,
             event::EventKind::NodeAlive,
@@ -20,50 +20,52 @@ fn last_event(facts: &Facts, node: &str) -> Option<Evidence> {
         ];
         kinds.contains(&event.kind) && event.text.split([' ', ';']).any(|word| word == node)
     };
-    facts.events.iter().rev().find(is_about).map(|event| super::told(event))
+    facts.events.iter().rev().find(is_about_node).map(|event| super::event_evidence(event))
 }
 
 /// The problems of the nodes in the question, or of all nodes if it names none.
 pub fn of_nodes(facts: &Facts, question: &Question) -> Vec<Suspect> {
-    let is_asked = |node: &&NodeStatus| question.nodes.contains(&node.id);
+    let is_named = |node: &&NodeStatus| question.nodes.contains(&node.id);
     let is_about_all = !question.names_something();
-    let nodes = facts.nodes.iter().filter(|node| is_about_all || is_asked(node));
-    let mut found: Vec<Suspect> = nodes.flat_map(|node| wrong(facts, node, is_asked(&node))).collect();
+    let nodes = facts.nodes.iter().filter(|node| is_about_all || is_named(node));
+    let mut suspects: Vec<Suspect> = nodes.flat_map(|node| node_problems(facts, node, is_named(&node))).collect();
     if is_about_all {
-        let others = facts.findings.iter().filter(|finding| !finding.ok);
-        found.extend(others.map(|finding| {
-            let seen = Evidence::of(Kind::Node, None, None, format!("`orca doctor`: {}", finding.subject));
+        let failed_checks = facts.findings.iter().filter(|finding| !finding.ok);
+        suspects.extend(failed_checks.map(|finding| {
+            let evidence = Evidence::of(Kind::Node, None, None, format!("`orca doctor`: {}", finding.subject));
             let text = format!("{}: {}", finding.subject, finding.message);
-            general(60, text, finding.fix.clone().unwrap_or_default(), vec![seen])
+            cluster_suspect(60, text, finding.fix.clone().unwrap_or_default(), vec![evidence])
         }));
     }
-    found
+    suspects
 }
 
-fn wrong(facts: &Facts, node: &NodeStatus, is_asked: bool) -> Vec<Suspect> {
+fn node_problems(facts: &Facts, node: &NodeStatus, is_named: bool) -> Vec<Suspect> {
     let name = &node.name;
-    let more = if is_asked { 10 } else { 0 };
+    let bonus = if is_named { 10 } else { 0 };
     if matches!(node.condition, NodeCondition::Suspect | NodeCondition::Dead) {
         return Vec::new();
     }
-    let mut found = Vec::new();
+
+    let mut suspects = Vec::new();
     if let Some(Engine::Unreachable { reason }) = node.facts.as_ref().map(|facts| &facts.containers)
         && !node.witness
-        && is_asked
+        && is_named
     {
         let text = format!("Docker on {name} does not answer");
-        let seen = vec![Evidence::of(Kind::Node, None, None, reason)];
-        found.push(general(80 + more, text, format!("on {name}: systemctl start docker"), seen));
+        let evidence = vec![Evidence::of(Kind::Node, None, None, reason)];
+        suspects.push(cluster_suspect(80 + bonus, text, format!("on {name}: systemctl start docker"), evidence));
     }
+
     if node.duty != Availability::Serve {
         let text = format!("{name} is drained: its replicas move to other nodes, and it receives no new ones");
         let evidence = last_event(facts, name).into_iter().collect();
-        found.push(general(
-            30 + 3 * more,
+        suspects.push(cluster_suspect(
+            30 + 3 * bonus,
             text,
             format!("if it may take replicas again: orca undrain {name}"),
             evidence,
         ));
     }
-    found
+    suspects
 }

@@ -2,7 +2,7 @@ use super::*;
 use crate::why::tests::World;
 
 /// Output, and a fragment of the expected cause or fix.
-const FAULTS: &[(&str, &str)] = &[
+const CASES: &[(&str, &str)] = &[
     ("KeyError: 'PORT'", "variable PORT"),
     ("1 validation error for Settings\nsmtp_host\n  Field required [type=missing]", "variable SMTP_HOST"),
     ("Error: connect ECONNREFUSED ::1:5432\n    at connect (node:net:1:2)\nnpm error code 1", "service: db:5432"),
@@ -66,9 +66,10 @@ fn application_faults_are_explained() {
         other("shop/cache", "redis:7", 6379, false),
         other("tools/search", "opensearch:2", 9200, true),
     ];
+
     World::new("").with(|view| {
         let spec = view.state.services[&api()].spec();
-        for (output, expected) in FAULTS {
+        for (output, expected) in CASES {
             let advice = decisive(&lines(output)).expect(output).explain(&api(), spec, &others);
             assert!(format!("{}; {}", advice.cause, advice.fix).contains(expected), "{output}: {advice:?}");
         }
@@ -99,8 +100,12 @@ fn the_log_explains_server_errors() {
     assert!(needs_logs(&symptom));
     let world = World::new("[service.env]\nDB_HOST = \"localhost\"\n");
     let output = lines("SQLSTATE[HY000] [2002] Connection refused");
-    let found = world.with(|view| with_logs(view, &api(), symptom, &output));
-    assert_eq!(found.code, Code::Errors);
-    assert!(found.cause.ends_with("DB_HOST points to localhost, which is its own container"), "{}", found.cause);
-    assert_eq!(found.evidence, [Evidence::Printed(output[0].clone())]);
+    let diagnosis = world.with(|view| with_logs(view, &api(), symptom, &output));
+    assert_eq!(diagnosis.code, Code::Errors);
+    assert!(
+        diagnosis.cause.ends_with("DB_HOST points to localhost, which is its own container"),
+        "{}",
+        diagnosis.cause
+    );
+    assert_eq!(diagnosis.evidence, [Evidence::Printed(output[0].clone())]);
 }
