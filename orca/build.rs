@@ -7,6 +7,7 @@ const LINKED_BY_LLD: &str = "x86_64-unknown-linux-gnu";
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
+
     let variable = |name| std::env::var(name).unwrap_or_default();
     if variable("PROFILE") == "release" && variable("TARGET") == LINKED_BY_LLD {
         println!("cargo::rustc-link-arg-bins=-Wl,--icf=all");

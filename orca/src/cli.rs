@@ -275,6 +275,7 @@ impl Command {
             Command::Server(ServerCommand::Up(_)) => return true,
             Command::Client(command) => command,
         };
+
         match command {
             ClientCommand::Exec(_) | ClientCommand::Completions(_) | ClientCommand::Man(_) | ClientCommand::Tui => {
                 false
@@ -355,13 +356,19 @@ mod tests {
     fn all_commands() -> Vec<(String, clap::Command)> {
         let mut tree = command();
         tree.build();
-        let (mut unvisited, mut found) = (vec![(String::new(), tree)], Vec::new());
+
+        let mut unvisited = vec![(String::new(), tree)];
+        let mut found = Vec::new();
+
         while let Some((path, command)) = unvisited.pop() {
             unvisited.extend(
-                command.get_subcommands().map(|below| (subcommand_path(&path, below.get_name()), below.clone())),
+                command
+                    .get_subcommands()
+                    .map(|subcommand| (subcommand_path(&path, subcommand.get_name()), subcommand.clone())),
             );
             found.push((path, command));
         }
+
         found
     }
 
@@ -376,6 +383,7 @@ mod tests {
         for (path, _) in EXAMPLES {
             assert!(all.iter().any(|(known, _)| known == path), "`{path}` has examples, but is not a command");
         }
+
         for (path, mut command) in all {
             let examples = shown_examples(&command, &path);
             assert!(!examples.is_empty(), "`{path}` has no example");
@@ -420,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tree_is_sound() {
+    fn the_command_tree_passes_the_assertions_of_clap() {
         command().debug_assert();
     }
 
@@ -430,6 +438,7 @@ mod tests {
         let args = ManArgs { directory: temporary.path().join("man/man1") };
         assert!(crate::commands::client::man::run(&args, command()).is_ok());
         let read = |name: &str| std::fs::read_to_string(args.directory.join(name)).expect(name);
+
         for (path, command) in all_commands() {
             let name = format!("{}.1", format!("orca {path}").trim_end().replace(' ', "-"));
             if command.is_hide_set() {
@@ -438,6 +447,7 @@ mod tests {
                 assert!(read(&name).contains("\n.SH EXAMPLES\n.nf\norca "), "{name}");
             }
         }
+
         let page = read("orca-job-run.1");
         for part in [".TH orca-job-run 1 \"\" \"Orca ", r"\fBorca job run\fR", r"\-\-json", ".SH \"EXIT CODES\""] {
             assert!(page.contains(part), "no {part} in {page}");
@@ -445,25 +455,29 @@ mod tests {
         assert!(!page.contains(".SH EXTRA"), "{page}");
     }
 
-    /// All commands that the texts of our crates name: after a backtick, a colon or a bracket, so that prose about Orca
-    /// is not taken for one.
-    fn named(text: &str) -> Vec<&str> {
-        let begins = ["`orca ", ": orca ", "(orca "];
-        let at = begins.iter().flat_map(|begin| text.match_indices(begin).map(|(at, begin)| at + begin.len()));
-        at.map(|at| {
-            let rest = &text[at..];
-            let end = rest.find(['`', '"', '\n', ')', ';', ',', '\\']).unwrap_or(rest.len());
-            rest[..end].trim_end_matches(['.', ':'])
-        })
-        .collect()
+    /// The commands that a text mentions. Only those after a backtick, a colon or a bracket count, so that prose about
+    /// Orca is not mistaken for a command.
+    fn mentioned_commands(text: &str) -> Vec<&str> {
+        let prefixes = ["`orca ", ": orca ", "(orca "];
+        let starts =
+            prefixes.iter().flat_map(|prefix| text.match_indices(prefix).map(|(at, prefix)| at + prefix.len()));
+
+        starts
+            .map(|at| {
+                let rest = &text[at..];
+                let end = rest.find(['`', '"', '\n', ')', ';', ',', '\\']).unwrap_or(rest.len());
+                rest[..end].trim_end_matches(['.', ':'])
+            })
+            .collect()
     }
 
-    /// What about these words is no command, or no flag of it.
-    fn unknown(all: &clap::Command, words: &str) -> Option<String> {
-        let mut command = all.clone();
-        let mut globals: Vec<clap::Arg> = all.get_arguments().cloned().collect();
+    /// Describes the first word that is neither a command nor a flag of its command.
+    fn find_unknown_word(tree: &clap::Command, words: &str) -> Option<String> {
+        let mut command = tree.clone();
+        let mut globals: Vec<clap::Arg> = tree.get_arguments().cloned().collect();
         let mut words = words.split_whitespace();
         let mut path = "orca".to_owned();
+
         for word in words.by_ref() {
             if word == "--" {
                 break;
@@ -471,25 +485,26 @@ mod tests {
             if let Some(flag) = word.strip_prefix("--") {
                 let flag = flag.split(['=', '{']).next().unwrap_or_default();
                 let is_known =
-                    |arg: &clap::Arg| arg.get_long_and_visible_aliases().is_some_and(|all| all.contains(&flag));
-                let own = command.get_arguments().chain(&globals).any(is_known);
-                if !own && !flag.is_empty() && flag != "help" {
+                    |arg: &clap::Arg| arg.get_long_and_visible_aliases().is_some_and(|names| names.contains(&flag));
+                let is_accepted = command.get_arguments().chain(&globals).any(is_known);
+                if !is_accepted && !flag.is_empty() && flag != "help" {
                     return Some(format!("`{path}` has no --{flag}"));
                 }
                 continue;
             }
             if let Some(flag) = word.strip_prefix('-') {
-                let own = command.get_arguments().chain(&globals).any(|arg| arg.get_short() == flag.chars().next());
-                if !own {
+                let is_accepted =
+                    command.get_arguments().chain(&globals).any(|arg| arg.get_short() == flag.chars().next());
+                if !is_accepted {
                     return Some(format!("`{path}` has no -{flag}"));
                 }
                 continue;
             }
             match command.find_subcommand(word).cloned() {
-                Some(below) => {
+                Some(subcommand) => {
                     path = format!("{path} {word}");
-                    globals.extend(below.get_arguments().filter(|arg| arg.is_global_set()).cloned());
-                    command = below;
+                    globals.extend(subcommand.get_arguments().filter(|arg| arg.is_global_set()).cloned());
+                    command = subcommand;
                 }
                 None if command.has_subcommands() => return Some(format!("`{path}` has no `{word}`")),
                 None => {}
@@ -500,19 +515,22 @@ mod tests {
 
     #[test]
     fn every_command_that_a_message_names_exists() {
-        let all = Cli::command();
-        assert_eq!(unknown(&all, "token frob").unwrap(), "`orca token` has no `frob`");
-        assert_eq!(unknown(&all, "deploy --frob").unwrap(), "`orca deploy` has no --frob");
+        let tree = Cli::command();
+        assert_eq!(find_unknown_word(&tree, "token frob").unwrap(), "`orca token` has no `frob`");
+        assert_eq!(find_unknown_word(&tree, "deploy --frob").unwrap(), "`orca deploy` has no --frob");
+
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let mut unread = Vec::new();
+        let mut unvisited = Vec::new();
         for parent in [root.join("crates"), root] {
             let entries = std::fs::read_dir(parent).unwrap().map(|entry| entry.unwrap().path());
-            unread.extend(entries.filter(|path| path.join("Cargo.toml").is_file()).map(|path| path.join("src")));
+            unvisited.extend(entries.filter(|path| path.join("Cargo.toml").is_file()).map(|path| path.join("src")));
         }
-        let (mut count, mut wrong) = (0, Vec::new());
-        while let Some(path) = unread.pop() {
+
+        let mut count = 0;
+        let mut problems = Vec::new();
+        while let Some(path) = unvisited.pop() {
             if path.is_dir() {
-                unread.extend(std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+                unvisited.extend(std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
                 continue;
             }
             let text = std::fs::read_to_string(&path).unwrap_or_default();
@@ -521,14 +539,15 @@ mod tests {
             if path.ends_with("tests.rs") || path.parent().is_some_and(|parent| parent.ends_with("src/cli")) {
                 continue;
             }
-            for words in named(text) {
+            for words in mentioned_commands(text) {
                 count += 1;
-                if let Some(what) = unknown(&all, words) {
-                    wrong.push(format!("{}: {what}: `orca {words}`", path.display()));
+                if let Some(problem) = find_unknown_word(&tree, words) {
+                    problems.push(format!("{}: {problem}: `orca {words}`", path.display()));
                 }
             }
         }
+
         assert!(count > 100, "{count} commands were found");
-        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+        assert!(problems.is_empty(), "{}", problems.join("\n"));
     }
 }

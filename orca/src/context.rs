@@ -130,6 +130,7 @@ impl ClientEnvironment {
         if let Some(path) = &self.file {
             return Ok(ContextFile { path: path.clone() });
         }
+
         let home = self.config_home.clone().or_else(|| self.home.as_ref().map(|home| home.join(".config")));
         match home {
             Some(home) => Ok(ContextFile { path: home.join("orca").join("contexts.toml") }),
@@ -141,47 +142,52 @@ impl ClientEnvironment {
 
 /// Writes the context of a cluster that was bootstrapped on this machine and makes it current, because a user who
 /// starts a server intends to use it.
-pub fn write_founded(name: &str, addresses: Vec<String>, credential: Credential<'_>) -> Result<PathBuf, Failure> {
+pub fn write_bootstrapped(name: &str, addresses: Vec<String>, credential: Credential<'_>) -> Result<PathBuf, Failure> {
     let file = ClientEnvironment::read().file()?;
     let contexts = file.load()?.contexts;
+
     // Another cluster may have had this host's name, and its credentials must not be overwritten.
     let numbered = (2..).map(|number| format!("{name}-{number}"));
-    let free = std::iter::once(name.to_owned()).chain(numbered).find(|name| !contexts.contains_key(name));
-    file.add(&free.expect("there is always another number"), addresses, credential, true)?;
+    let unused_name = std::iter::once(name.to_owned()).chain(numbered).find(|name| !contexts.contains_key(name));
+
+    file.add(&unused_name.expect("there is always another number"), addresses, credential, true)?;
     Ok(file.path)
 }
 
-/// The cluster to talk to.
-pub fn choose(wanted: Option<&str>, around: &ClientEnvironment) -> Result<ClusterTarget, Failure> {
-    let from_environment = wanted.is_none();
-    let token = around.token.as_deref().filter(|_| from_environment).map(parse_token).transpose()?;
-    let address = around.address.clone().filter(|_| from_environment);
-    let addresses: Option<Vec<String>> = address.map(|list| list.split(',').map(|one| with_port(one.trim())).collect());
+/// Selects the cluster: the requested context, else the environment variables, else the current context.
+pub fn choose(requested: Option<&str>, environment: &ClientEnvironment) -> Result<ClusterTarget, Failure> {
+    let from_environment = requested.is_none();
+    let token = environment.token.as_deref().filter(|_| from_environment).map(parse_token).transpose()?;
+    let address = environment.address.clone().filter(|_| from_environment);
+    let addresses: Option<Vec<String>> =
+        address.map(|list| list.split(',').map(|address| with_port(address.trim())).collect());
+
     match (addresses, token) {
         (Some(addresses), Some(token)) => {
             Ok(ClusterTarget { origin: Origin::Variable("ORCA_ADDRESS"), addresses, access: Access::Token(token) })
         }
         (None, Some(token)) => {
             // A pipeline on the machine itself needs the token only.
-            let known = around.file().and_then(|file| file.load()).ok().and_then(|contexts| contexts.current_entry());
-            let addresses = known.map_or_else(|| vec![LOCAL.to_owned()], |(_, entry)| entry.all());
+            let current =
+                environment.file().and_then(|file| file.load()).ok().and_then(|contexts| contexts.current_entry());
+            let addresses = current.map_or_else(|| vec![LOCAL.to_owned()], |(_, entry)| entry.all_addresses());
             Ok(ClusterTarget { origin: Origin::Variable("ORCA_TOKEN"), addresses, access: Access::Token(token) })
         }
         (addresses, None) => {
-            let file = around.file()?;
+            let file = environment.file()?;
             let contexts = file.load()?;
-            let (name, entry) = match wanted {
+            let (name, entry) = match requested {
                 Some(name) => contexts.entry(name)?,
-                None => contexts.current_entry().ok_or_else(|| nothing_known(&file.path))?,
+                None => contexts.current_entry().ok_or_else(|| no_cluster_configured(&file.path))?,
             };
             let access = file.access(&name, &entry)?;
             let origin = Origin::Context(name);
-            Ok(ClusterTarget { origin, addresses: addresses.unwrap_or_else(|| entry.all()), access })
+            Ok(ClusterTarget { origin, addresses: addresses.unwrap_or_else(|| entry.all_addresses()), access })
         }
     }
 }
 
-fn nothing_known(path: &Path) -> Failure {
+fn no_cluster_configured(path: &Path) -> Failure {
     Failure::new(Exit::Unreachable, "no cluster is configured")
         .why(format!("{} has no current context", path.display()))
         .fix("start a cluster on this machine: orca up DIR")
@@ -200,7 +206,7 @@ pub fn parse_token(text: &str) -> Result<Token, Failure> {
     text.parse().map_err(|error| Failure::new(Exit::Unauthorised, "the token cannot be used").why(format!("{error}")))
 }
 
-/// With the default port, if it has none.
+/// Appends the default port to an address that has none.
 pub fn with_port(address: &str) -> String {
     let has_port = address.rsplit_once(':').is_some_and(|(host, port)| {
         let is_bare_v6 = host.contains(':') && !host.ends_with(']');
@@ -220,9 +226,9 @@ impl Entry {
     }
 
     /// All addresses, in the order in which to try them.
-    fn all(&self) -> Vec<String> {
-        let more = self.servers.iter().filter(|server| !self.addresses.contains(server));
-        self.addresses.iter().chain(more).cloned().collect()
+    fn all_addresses(&self) -> Vec<String> {
+        let reported = self.servers.iter().filter(|server| !self.addresses.contains(server));
+        self.addresses.iter().chain(reported).cloned().collect()
     }
 }
 
@@ -265,11 +271,13 @@ impl ContextFile {
                 return Err(Failure::input(format!("{} cannot be read", self.path.display())).why(error.to_string()));
             }
         };
+
         let mut contexts: Contexts = toml::from_str(&text).map_err(|error| {
             let failure = Failure::input(format!("{} is not a valid context file", self.path.display()));
             let failure = error.to_string().trim_end().lines().fold(failure, |failure, line| failure.why(line));
             failure.fix("correct it, or delete it and add the contexts again")
         })?;
+
         for (name, entry) in contexts.contexts.iter_mut().filter(|(_, entry)| entry.servers.is_empty()) {
             entry.servers = self.servers(name, entry);
         }
@@ -292,11 +300,12 @@ impl ContextFile {
     fn save(&self, contexts: &Contexts) -> Result<(), Failure> {
         for (name, entry) in &contexts.contexts {
             if let Some(path) = self.servers_file(name, entry).filter(|_| self.servers(name, entry) != entry.servers) {
-                file::replace(&path, entry.servers.join("\n").as_bytes()).map_err(not_written)?;
+                file::replace(&path, entry.servers.join("\n").as_bytes()).map_err(write_failure)?;
             }
         }
+
         let text = toml::to_string(contexts).expect("names, addresses and paths can be written as TOML");
-        file::replace(&self.path, text.as_bytes()).map_err(not_written)
+        file::replace(&self.path, text.as_bytes()).map_err(write_failure)
     }
 
     pub fn add(
@@ -307,12 +316,14 @@ impl ContextFile {
         make_current: bool,
     ) -> Result<(), Failure> {
         check_name(name)?;
+
         let mut contexts = self.load()?;
         let identity = self.identity_directory(name, &contexts);
         let directory = self.directory().join(&identity);
+
         let authority = match credential {
             Credential::Token(token) => {
-                file::replace(&directory.join(TOKEN_FILE), token.reveal().as_bytes()).map_err(not_written)?;
+                file::replace(&directory.join(TOKEN_FILE), token.reveal().as_bytes()).map_err(write_failure)?;
                 Some(token.authority.to_string())
             }
             Credential::Identity(identity) => {
@@ -326,6 +337,7 @@ impl ContextFile {
                 }
             }
         };
+
         let entry = Entry { addresses, servers: Vec::new(), authority, identity, unknown: toml::Table::new() };
         contexts.contexts.insert(name.to_owned(), entry);
         if make_current || contexts.current.is_none() {
@@ -340,14 +352,17 @@ impl ContextFile {
         let mut others = self.other_files();
         others.push(contexts.clone());
         let entries = || others.iter().flat_map(|contexts| contexts.contexts.values());
-        let users = |identity: &Path| entries().filter(|entry| entry.identity == identity).count();
-        if let Some(own) = contexts.contexts.get(name).filter(|own| own.is_managed() && users(&own.identity) == 1) {
+        let user_count = |identity: &Path| entries().filter(|entry| entry.identity == identity).count();
+
+        if let Some(own) = contexts.contexts.get(name).filter(|own| own.is_managed() && user_count(&own.identity) == 1)
+        {
             return own.identity.clone();
         }
+
         let names = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}@{number}")));
         let mut candidates = names.map(|name| Path::new(IDENTITIES).join(name));
-        let free = candidates.find(|identity| users(identity) == 0 && !self.directory().join(identity).exists());
-        free.expect("there is always another number")
+        let unused = candidates.find(|identity| user_count(identity) == 0 && !self.directory().join(identity).exists());
+        unused.expect("there is always another number")
     }
 
     /// The other context files in this directory.
@@ -387,17 +402,19 @@ impl ContextFile {
 
     fn access(&self, name: &str, entry: &Entry) -> Result<Access, Failure> {
         let directory = self.directory().join(&entry.identity);
-        let again =
+        let add_again_hint =
             || format!("add it again: orca context add {name} --address {}", entry.addresses.join(" --address "));
+
         match file::read(&directory.join(TOKEN_FILE)) {
             Ok(bytes) => {
-                let token = parse_token(&String::from_utf8_lossy(&bytes)).map_err(|failure| failure.fix(again()))?;
+                let token =
+                    parse_token(&String::from_utf8_lossy(&bytes)).map_err(|failure| failure.fix(add_again_hint()))?;
                 if entry.authority.as_ref().is_some_and(|authority| *authority != token.authority.to_string()) {
                     return Err(Failure::new(
                         Exit::Unauthorised,
                         format!("the token of context `{name}` belongs to another cluster"),
                     )
-                    .fix(again()));
+                    .fix(add_again_hint()));
                 }
                 Ok(Access::Token(token))
             }
@@ -406,7 +423,7 @@ impl ContextFile {
                 Err(error) => {
                     Err(Failure::new(Exit::Unauthorised, format!("the identity of context `{name}` cannot be used"))
                         .why(error.to_string())
-                        .fix(again()))
+                        .fix(add_again_hint()))
                 }
             },
             Err(error) => Err(Failure::from_error(Exit::Unauthorised, &error)),
@@ -414,7 +431,7 @@ impl ContextFile {
     }
 }
 
-fn not_written(error: PrivateFileError) -> Failure {
+fn write_failure(error: PrivateFileError) -> Failure {
     Failure::from_error(Exit::General, &error).fix("choose another file with ORCA_CONTEXT")
 }
 
@@ -434,7 +451,7 @@ mod tests {
 
     use super::*;
 
-    fn around(directory: &Path) -> ClientEnvironment {
+    fn environment(directory: &Path) -> ClientEnvironment {
         ClientEnvironment { file: Some(directory.join("contexts.toml")), ..ClientEnvironment::default() }
     }
 
@@ -443,43 +460,43 @@ mod tests {
     }
 
     #[test]
-    fn a_context_is_written_chosen_and_replaced() {
+    fn a_context_is_saved_selected_and_switched() {
         let directory = tempfile::tempdir().unwrap();
-        let around = around(directory.path());
-        let none = choose(None, &around).unwrap_err();
-        assert_eq!((none.exit, none.message.as_str()), (Exit::Unreachable, "no cluster is configured"));
+        let environment = environment(directory.path());
+        let unconfigured = choose(None, &environment).unwrap_err();
+        assert_eq!((unconfigured.exit, unconfigured.message.as_str()), (Exit::Unreachable, "no cluster is configured"));
 
-        let file = around.file().unwrap();
+        let file = environment.file().unwrap();
         file.add("prod", vec!["10.0.0.5:6880".to_owned()], Credential::Token(&token()), true).unwrap();
         file.add("test", vec!["10.0.1.5:6880".to_owned()], Credential::Token(&token()), false).unwrap();
-        let name = || choose(None, &around).unwrap().origin.to_string();
+        let name = || choose(None, &environment).unwrap().origin.to_string();
         assert_eq!(name(), "context `prod`");
-        assert_eq!(choose(Some("test"), &around).unwrap().addresses, ["10.0.1.5:6880"]);
+        assert_eq!(choose(Some("test"), &environment).unwrap().addresses, ["10.0.1.5:6880"]);
         file.make_current("test").unwrap();
         assert_eq!(name(), "context `test`");
-        let unknown = choose(Some("tets"), &around).unwrap_err();
+        let unknown = choose(Some("tets"), &environment).unwrap_err();
         assert_eq!((unknown.exit, unknown.fix[0].as_str()), (Exit::NotFound, "did you mean `test`?"));
 
         let secret = directory.path().join("identities/test/token");
         assert_eq!(std::fs::metadata(&secret).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o644)).unwrap();
-        let open = choose(None, &around).unwrap_err();
-        assert_eq!(open.exit, Exit::Unauthorised);
-        assert!(open.message.contains("chmod 600"), "{}", open.message);
+        let too_permissive = choose(None, &environment).unwrap_err();
+        assert_eq!(too_permissive.exit, Exit::Unauthorised);
+        assert!(too_permissive.message.contains("chmod 600"), "{}", too_permissive.message);
     }
 
     #[test]
-    fn all_servers_are_tried_and_first_those_that_a_person_named() {
+    fn all_servers_are_tried_and_configured_addresses_come_first() {
         let directory = tempfile::tempdir().unwrap();
-        let around = around(directory.path());
-        let file = around.file().unwrap();
+        let environment = environment(directory.path());
+        let file = environment.file().unwrap();
         file.add("prod", vec!["gate:1".to_owned()], Credential::Token(&token()), true).unwrap();
-        let told = |servers: &[&str]| {
+        let learn = |servers: &[&str]| {
             file.learn("prod", servers.iter().map(|server| (*server).to_owned()).collect()).unwrap();
-            choose(None, &around).unwrap().addresses
+            choose(None, &environment).unwrap().addresses
         };
-        assert_eq!(told(&["10.0.0.5:6880", "gate:1", "10.0.0.6:6880"]), ["gate:1", "10.0.0.5:6880", "10.0.0.6:6880"]);
-        assert_eq!(told(&["10.0.0.7:6880"]), ["gate:1", "10.0.0.7:6880"], "those that left are forgotten");
+        assert_eq!(learn(&["10.0.0.5:6880", "gate:1", "10.0.0.6:6880"]), ["gate:1", "10.0.0.5:6880", "10.0.0.6:6880"]);
+        assert_eq!(learn(&["10.0.0.7:6880"]), ["gate:1", "10.0.0.7:6880"], "those that left are forgotten");
         file.learn("another", vec!["10.0.0.8:6880".to_owned()]).unwrap();
         assert_eq!(file.load().unwrap().contexts.len(), 1);
     }
@@ -487,18 +504,18 @@ mod tests {
     #[test]
     fn a_rewrite_keeps_unknown_keys_and_adds_none_that_a_release_refuses() {
         let directory = tempfile::tempdir().unwrap();
-        let file = around(directory.path()).file().unwrap();
+        let file = environment(directory.path()).file().unwrap();
         let table = |text: &str| text.parse::<toml::Table>().unwrap();
         let written = || table(&std::fs::read_to_string(file.path()).unwrap());
         let prod = "[contexts.prod]\naddresses = ['a:1']\nidentity = 'identities/prod'\n";
 
         // As the release that had `servers` wrote it.
         std::fs::write(file.path(), format!("{prod}servers = ['b:1']\n")).unwrap();
-        assert_eq!(file.load().unwrap().contexts["prod"].all(), ["a:1", "b:1"]);
+        assert_eq!(file.load().unwrap().contexts["prod"].all_addresses(), ["a:1", "b:1"]);
         file.make_current("prod").unwrap();
-        assert_eq!(file.load().unwrap().contexts["prod"].all(), ["a:1", "b:1"]);
+        assert_eq!(file.load().unwrap().contexts["prod"].all_addresses(), ["a:1", "b:1"]);
         file.learn("prod", vec!["c:1".to_owned(), "d:1".to_owned()]).unwrap();
-        assert_eq!(file.load().unwrap().contexts["prod"].all(), ["a:1", "c:1", "d:1"]);
+        assert_eq!(file.load().unwrap().contexts["prod"].all_addresses(), ["a:1", "c:1", "d:1"]);
         assert_eq!(written(), table(&format!("current = 'prod'\n{prod}")));
 
         let later =
@@ -509,25 +526,25 @@ mod tests {
 
         // A context that is replaced may be another cluster.
         file.add("prod", vec!["e:1".to_owned()], Credential::Token(&token()), true).unwrap();
-        assert_eq!(file.load().unwrap().contexts["prod"].all(), ["e:1"]);
+        assert_eq!(file.load().unwrap().contexts["prod"].all_addresses(), ["e:1"]);
     }
 
     #[test]
-    fn the_environment_comes_before_the_file_and_the_flag_before_both() {
+    fn the_environment_overrides_the_file_and_the_flag_overrides_both() {
         let directory = tempfile::tempdir().unwrap();
-        let mut around = around(directory.path());
-        around
+        let mut environment = environment(directory.path());
+        environment
             .file()
             .unwrap()
             .add("prod", vec!["10.0.0.5:6880".to_owned()], Credential::Token(&token()), true)
             .unwrap();
-        around.token = Some(token().reveal().to_string());
-        assert_eq!(choose(None, &around).unwrap().addresses, ["10.0.0.5:6880"]);
-        around.address = Some("a, 10.0.0.9:7000".to_owned());
-        assert_eq!(choose(None, &around).unwrap().addresses, ["a:6880", "10.0.0.9:7000"]);
-        assert_eq!(choose(Some("prod"), &around).unwrap().addresses, ["10.0.0.5:6880"]);
-        around.token = Some("orca1.nonsense".to_owned());
-        assert_eq!(choose(None, &around).unwrap_err().exit, Exit::Unauthorised);
+        environment.token = Some(token().reveal().to_string());
+        assert_eq!(choose(None, &environment).unwrap().addresses, ["10.0.0.5:6880"]);
+        environment.address = Some("a, 10.0.0.9:7000".to_owned());
+        assert_eq!(choose(None, &environment).unwrap().addresses, ["a:6880", "10.0.0.9:7000"]);
+        assert_eq!(choose(Some("prod"), &environment).unwrap().addresses, ["10.0.0.5:6880"]);
+        environment.token = Some("orca1.nonsense".to_owned());
+        assert_eq!(choose(None, &environment).unwrap_err().exit, Exit::Unauthorised);
     }
 
     #[test]
@@ -545,7 +562,8 @@ mod tests {
             let Access::Token(token) = file(name).access("prod", &entry).unwrap() else { panic!("not a token") };
             (token.id.clone(), entry.servers)
         };
-        let (admin, limited) = (add("admin.toml"), add("contexts.toml"));
+        let admin = add("admin.toml");
+        let limited = add("contexts.toml");
         assert_eq!((read("admin.toml"), read("contexts.toml")), (admin.clone(), limited));
 
         // Earlier releases left files that share a directory, as a copy does.
@@ -560,16 +578,16 @@ mod tests {
     }
 
     #[test]
-    fn an_address_gets_the_usual_port() {
+    fn an_address_without_a_port_gets_the_default_port() {
         let shown = ["host", "host:1", "10.0.0.1", "::1", "[::1]", "[::1]:7"].map(with_port);
         assert_eq!(shown, ["host:6880", "host:1", "10.0.0.1:6880", "[::1]:6880", "[::1]:6880", "[::1]:7"]);
     }
 
     #[test]
-    fn a_damaged_file_is_named() {
+    fn the_error_for_a_corrupt_file_names_it() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("contexts.toml"), "current = 3\n").unwrap();
-        let failure = choose(None, &around(directory.path())).unwrap_err();
+        let failure = choose(None, &environment(directory.path())).unwrap_err();
         assert_eq!(failure.exit, Exit::Input);
         assert!(failure.message.contains("contexts.toml"), "{}", failure.message);
         assert!(failure.why.len() > 1 && failure.why[0].contains("line 1"), "line by line: {:?}", failure.why);

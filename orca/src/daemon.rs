@@ -47,7 +47,7 @@ pub use self::listeners::https_beside;
 use self::runtime::BackgroundRuntime;
 pub use self::runtime::block_on;
 pub use self::signals::Signals;
-use self::supervisor::{ControlPlaneState, decided};
+use self::supervisor::{ControlPlaneState, wait_for_open_attempt};
 use crate::exit::{Exit, Failure};
 use crate::log;
 use crate::output::Output;
@@ -64,11 +64,11 @@ pub struct Server {
     mesh: Arc<Mesh>,
     agent: Agent,
     control: JoinHandle<Result<(), Failure>>,
-    standing: watch::Receiver<ControlPlaneState>,
+    control_state: watch::Receiver<ControlPlaneState>,
     /// Stops the control plane.
-    ending: CancellationToken,
+    control_stop: CancellationToken,
     /// The traffic counts of the predecessor, after a handover.
-    legacy: Option<watch::Receiver<HandoverCounters>>,
+    predecessor_counters: Option<watch::Receiver<HandoverCounters>>,
     /// The predecessor, which may still be draining.
     predecessor: Option<PredecessorProcess>,
     /// The exclusive lock on the data directory.
@@ -81,38 +81,42 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
     log::init_for_server(args.log_format, Level::INFO);
     block_on(async {
         let mut server = Box::pin(Server::start(args)).await?;
-        if let Some(founded) = server.founded.take() {
-            introduce(&server, &founded, output);
+        if let Some(bootstrap_info) = server.founded.take() {
+            introduce(&server, &bootstrap_info, output);
         }
+
         for address in server.proxy.iter().filter(|_| !data_dir::is_witness(&server.data)) {
             info!(%address, "proxy is listening");
         }
         for address in server.dataplane.secure_addresses() {
             info!(%address, "proxy is listening for HTTPS");
         }
+
         listeners::store(&server.dataplane);
         shutdown::report_previous(&server.data);
         // A reload takes the new socket as the sign that this process serves.
-        let door = HandoverListener::open(&server.data);
-        if let Err(error) = &door {
+        let listener = HandoverListener::open(&server.data);
+        if let Err(error) = &listener {
             warn!(%error, "`orca server --take-over` will not find this server; running services are not affected");
         }
         systemd::ready();
-        let asked = async {
-            match &door {
-                Ok(door) => door.accept().await,
+
+        let handover_request = async {
+            match &listener {
+                Ok(listener) => listener.accept().await,
                 Err(_) => std::future::pending().await,
             }
         };
-        let ended = tokio::select! {
-            ended = server.until_told() => ended.map(|()| None),
-            asked = asked => asked.map(Some).map_err(|error| Failure::from_error(Exit::General, &error)),
+        let outcome = tokio::select! {
+            result = server.until_told() => result.map(|()| None),
+            successor = handover_request => successor.map(Some).map_err(|error| Failure::from_error(Exit::General, &error)),
         };
-        if let Ok(successor) = &ended {
+
+        if let Ok(successor) = &outcome {
             server.agent.announce_restart(successor.is_some()).await;
         }
-        match (ended, door) {
-            (Ok(Some(successor)), Ok(door)) => server.hand_over(door, successor).await,
+        match (outcome, listener) {
+            (Ok(Some(successor)), Ok(listener)) => server.hand_over(listener, successor).await,
             (Ok(_), _) => {
                 systemd::stopping();
                 server.stop().await;
@@ -123,6 +127,7 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
                 return Err(failure);
             }
         }
+
         Ok(Exit::Done.into())
     })
 }
@@ -130,21 +135,24 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
 impl Server {
     /// Waits until the control plane has opened or failed to open.
     pub async fn opened(&mut self) -> Result<(), Failure> {
-        decided(&mut self.control, &mut self.standing).await?;
-        match &*self.standing.borrow() {
-            ControlPlaneState::Failed { why } => Err(Failure::general("the control plane cannot be opened").why(why)),
+        wait_for_open_attempt(&mut self.control, &mut self.control_state).await?;
+        match &*self.control_state.borrow() {
+            ControlPlaneState::Failed { reason } => {
+                Err(Failure::general("the control plane cannot be opened").why(reason))
+            }
             ControlPlaneState::Opening | ControlPlaneState::Open => Ok(()),
         }
     }
 
     /// Waits for a stop signal or a fatal error.
     pub async fn until_told(&mut self) -> Result<(), Failure> {
-        let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
+        let to_failure = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
         let mut signals = Signals::new();
+
         tokio::select! {
             () = signals.told() => Ok(()),
-            ended = &mut self.control => ended.map_err(|panicked| failed(&panicked))?,
-            ended = self.agent.ended() => Err(failed(&ended)),
+            result = &mut self.control => result.map_err(|panicked| to_failure(&panicked))?,
+            error = self.agent.ended() => Err(to_failure(&error)),
         }
     }
 

@@ -80,7 +80,7 @@ impl From<Exit> for ExitCode {
 #[derive(Debug, Clone, Serialize)]
 #[serde(transparent)]
 pub struct Failure {
-    account: Box<FailureDetails>,
+    details: Box<FailureDetails>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -110,14 +110,14 @@ pub struct FailureDetails {
     /// The server that responded is not the expected one.
     #[serde(skip)]
     pub stranger: bool,
-    /// Parts of the files that conflict with the cluster, until their place in the files is known.
+    /// Parts of the files that conflict with the cluster. Their positions in the files are not known yet.
     #[serde(skip)]
     pub unfit: Vec<Refusal>,
 }
 
 impl Failure {
     pub fn new(exit: Exit, message: impl Into<String>) -> Failure {
-        let account = FailureDetails {
+        let details = FailureDetails {
             exit,
             message: message.into(),
             why: Vec::new(),
@@ -131,7 +131,7 @@ impl Failure {
             stranger: false,
             unfit: Vec::new(),
         };
-        Failure { account: Box::new(account) }
+        Failure { details: Box::new(details) }
     }
 
     pub fn input(message: impl Into<String>) -> Failure {
@@ -198,13 +198,13 @@ impl Failure {
 impl Deref for Failure {
     type Target = FailureDetails;
     fn deref(&self) -> &FailureDetails {
-        &self.account
+        &self.details
     }
 }
 
 impl DerefMut for Failure {
     fn deref_mut(&mut self) -> &mut FailureDetails {
-        &mut self.account
+        &mut self.details
     }
 }
 
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_numbers_are_those_of_the_product() {
+    fn exit_codes_keep_their_documented_numbers() {
         let numbers: Vec<u8> = Exit::ALL.iter().map(|exit| exit.code()).collect();
         assert_eq!(numbers, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 130]);
     }

@@ -22,7 +22,7 @@ use orca_wasm::not_a_component;
 use crate::exit::{Exit, Failure};
 
 /// A user's files may be at any path.
-const RULES: ReadOptions<'static> = ReadOptions { within: None, not_a_module: not_a_component };
+const READ_OPTIONS: ReadOptions<'static> = ReadOptions { within: None, not_a_module: not_a_component };
 
 /// The parsed contents of the configuration files.
 #[derive(Debug)]
@@ -66,10 +66,12 @@ impl ProjectFiles {
         let services = self.projects.iter().flat_map(|project| project.services.values());
         // A placeholder is not a valid password hash, so those users are removed after parsing.
         let hashes: BTreeSet<&str> = services.flat_map(|service| service.edge.secrets()).collect();
+
         let mut sources = self.sources.clone();
         for source in &mut sources {
             for name in names.iter().filter(|name| !hashes.contains(name.as_str())) {
-                let (reference, placeholder) = (format!("${{secrets.{name}}}"), format!("(new secret {name})"));
+                let reference = format!("${{secrets.{name}}}");
+                let placeholder = format!("(new secret {name})");
                 // A build's secrets must be references, so they are removed after parsing too.
                 let replace = |line: &str| match line.starts_with("secrets = {") {
                     true => line.to_owned(),
@@ -78,6 +80,7 @@ impl ProjectFiles {
                 source.text = source.text.split_inclusive('\n').map(replace).collect();
             }
         }
+
         let mut files = parse_converted(sources, self.settings.clone(), self.colour)?;
         let originals = self.projects.iter().flat_map(|project| project.services.values());
         let services = files.projects.iter_mut().flat_map(|project| project.services.values_mut());
@@ -91,12 +94,13 @@ impl ProjectFiles {
             // The text also has the aliases that the cluster does not support yet.
             service.dotted_aliases.clone_from(&original.dotted_aliases);
         }
+
         Ok(files)
     }
 
     /// The directory to which the paths of a project are relative.
     pub fn directory(&self, project: &Label) -> PathBuf {
-        let file = self.projects.iter().zip(&self.sources).find(|(it, _)| it.name == *project);
+        let file = self.projects.iter().zip(&self.sources).find(|(candidate, _)| candidate.name == *project);
         compose::directory(Path::new(file.map_or("", |(_, file)| file.name.as_str()))).to_owned()
     }
 
@@ -110,13 +114,13 @@ impl ProjectFiles {
 
     /// The variables that each file received from the `.env` next to it, one line each.
     pub fn variables(&self) -> Vec<String> {
-        let line = |file: &SourceFile| {
-            let variables = toml::used_variables(file, &RULES.beside(file, toml::VARIABLES_FILE).ok()?);
-            let all: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
-            let place = Path::new(&file.name).with_file_name(toml::VARIABLES_FILE);
-            (!all.is_empty()).then(|| format!("from {}: {}", place.display(), all.join(", ")))
+        let describe = |file: &SourceFile| {
+            let variables = toml::used_variables(file, &READ_OPTIONS.beside(file, toml::VARIABLES_FILE).ok()?);
+            let assignments: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            let path = Path::new(&file.name).with_file_name(toml::VARIABLES_FILE);
+            (!assignments.is_empty()).then(|| format!("from {}: {}", path.display(), assignments.join(", ")))
         };
-        self.sources.iter().filter(|_| self.converted.is_none()).filter_map(line).collect()
+        self.sources.iter().filter(|_| self.converted.is_none()).filter_map(describe).collect()
     }
 
     /// Converts a refusal by the cluster into problems located in the files, if it concerns them.
@@ -126,23 +130,26 @@ impl ProjectFiles {
             let found = toml::locate_conflicts(file, &faults(project, &failure.unfit));
             problems.extend(found.into_iter().map(|problem| (problem, file.text.as_str().into())));
         }
+
         if problems.is_empty() {
             return failure;
         }
-        let mut placed = refused(problems, "nothing was deployed", self.colour);
-        placed.unfit.clone_from(&failure.unfit);
+
+        let mut located = refused(problems, "nothing was deployed", self.colour);
+        located.unfit.clone_from(&failure.unfit);
         // A missing permission is not an error in the files.
         if failure.exit == Exit::Unauthorised {
-            placed.exit = failure.exit;
+            located.exit = failure.exit;
         }
-        placed
+        located
     }
 }
 
 impl From<ConfigLoadError> for Failure {
-    fn from(fault: ConfigLoadError) -> Failure {
-        let mut failure = Failure::input(fault.message);
-        (failure.why, failure.fix) = (fault.why, fault.fix);
+    fn from(error: ConfigLoadError) -> Failure {
+        let mut failure = Failure::input(error.message);
+        failure.why = error.why;
+        failure.fix = error.fix;
         failure
     }
 }
@@ -157,22 +164,25 @@ pub fn read(paths: &[PathBuf], colour: bool) -> Result<ProjectFiles, Failure> {
         let parsed = parse_converted(vec![source], settings, colour)?;
         return Ok(ProjectFiles { converted: Some(Converted { imported }), ..parsed });
     }
+
     if let Some((file, settings)) = find_source(paths)? {
         let assumed = Some(file.text.clone());
         return Ok(ProjectFiles { assumed, ..parse_converted(vec![file], read_settings(settings, colour)?, colour)? });
     }
+
     let found = find(paths)?;
     for path in &found.services {
-        let refused = match text(path) {
+        let failure = match text(path) {
             Ok(text) => foreign::refuse(path, Some(&text)),
             // A file that is not text may still be recognized by its name.
             Err(_) => foreign::refuse(path, None),
         };
-        if let Some(refused) = refused {
-            return Err(refused);
+        if let Some(failure) = failure {
+            return Err(failure);
         }
     }
-    let read = orca_config::files::read(&found, RULES).map_err(|fault| load_failure(fault, colour))?;
+
+    let read = orca_config::files::read(&found, READ_OPTIONS).map_err(|error| load_failure(error, colour))?;
     Ok(ProjectFiles {
         projects: read.projects,
         settings: read.settings,
@@ -185,12 +195,12 @@ pub fn read(paths: &[PathBuf], colour: bool) -> Result<ProjectFiles, Failure> {
 }
 
 fn read_settings(settings: Option<PathBuf>, colour: bool) -> Result<Option<Settings>, Failure> {
-    let read = orca_config::files::read(&ConfigPaths { services: Vec::new(), settings }, RULES);
-    Ok(read.map_err(|fault| load_failure(fault, colour))?.settings)
+    let read = orca_config::files::read(&ConfigPaths { services: Vec::new(), settings }, READ_OPTIONS);
+    Ok(read.map_err(|error| load_failure(error, colour))?.settings)
 }
 
-fn load_failure(fault: ConfigLoadError, colour: bool) -> Failure {
-    if fault.problems.is_empty() { fault.into() } else { refused(fault.problems, "nothing was sent", colour) }
+fn load_failure(error: ConfigLoadError, colour: bool) -> Failure {
+    if error.problems.is_empty() { error.into() } else { refused(error.problems, "nothing was sent", colour) }
 }
 
 /// Compose files, and the cluster.toml of their directory.
@@ -206,6 +216,7 @@ fn find_compose(paths: &[PathBuf]) -> Result<Option<ComposePaths>, Failure> {
             return Ok(paths.iter().all(is_compose).then(|| (paths.to_vec(), None)));
         }
     };
+
     let found = orca_config::files::in_directory(directory)?;
     let files = if found.services.is_empty() { compose::find(directory) } else { Vec::new() };
     Ok((!files.is_empty()).then_some((files, found.settings)))
@@ -218,6 +229,7 @@ fn find_source(paths: &[PathBuf]) -> Result<Option<(SourceFile, Option<PathBuf>)
         [path] if path.is_dir() => path.as_path(),
         _ => return Ok(None),
     };
+
     let found = orca_config::files::in_directory(directory)?;
     // `-f DIRECTORY` with only a cluster.toml deploys the settings.
     if !found.services.is_empty() || (found.settings.is_some() && !paths.is_empty()) {
@@ -235,8 +247,9 @@ fn parse_converted(
     // The conversion has substituted the variables, and has named the project.
     let beside = |file: &SourceFile, path: &str| match path {
         toml::VARIABLES_FILE => Err(FileReadError::Absent),
-        _ => RULES.beside(file, path),
+        _ => READ_OPTIONS.beside(file, path),
     };
+
     let name = Label::new("default").expect("this is a label");
     let named: Vec<(SourceFile, Label)> = sources.iter().map(|source| (source.clone(), name.clone())).collect();
     let projects = toml::projects(&named, &beside).map_err(|problems| {
@@ -247,12 +260,13 @@ fn parse_converted(
         refused(problems.into_iter().map(with_text).collect(), "nothing was sent", colour)
             .fix("change the Compose file, or run `orca import compose` and edit the service.toml")
     })?;
+
     Ok(ProjectFiles { projects, settings, modules: BTreeMap::new(), sources, converted: None, assumed: None, colour })
 }
 
-/// A failure that shows each problem in its file.
-pub fn refused(problems: Vec<(Problem, Arc<str>)>, so: &str, colour: bool) -> Failure {
-    let mut failure = Failure::input(format!("{}; {so}", orca_config::files::counted(&problems)));
+/// A failure that shows each problem in its file. `consequence` ends its message.
+pub fn refused(problems: Vec<(Problem, Arc<str>)>, consequence: &str, colour: bool) -> Failure {
+    let mut failure = Failure::input(format!("{}; {consequence}", orca_config::files::counted(&problems)));
     for (problem, text) in problems {
         let _ = writeln!(failure.report, "{}", toml::render(&problem, &text, colour)); // Writing to a String cannot fail.
         failure.problems.push(problem);
@@ -265,21 +279,24 @@ fn find(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
         let found = orca_config::files::in_directory(Path::new("."))?;
         if found.services.is_empty() {
             let failure = Failure::input("there is no service.toml or services/*/service.toml in this directory");
-            return Err(instead(failure, Path::new("."))
+            return Err(add_foreign_file_hints(failure, Path::new("."))
                 .fix("change to the project's directory, or specify a file or directory with -f")
                 .fix("create a project: orca init"));
         }
         return Ok(found);
     }
+
     let mut all = ConfigPaths::default();
     for path in paths {
-        let meta = fs::metadata(path).map_err(|error| Failure::from(orca_config::files::unreadable(path, &error)))?;
-        if meta.is_dir() {
+        let metadata =
+            fs::metadata(path).map_err(|error| Failure::from(orca_config::files::unreadable(path, &error)))?;
+        if metadata.is_dir() {
             let found = orca_config::files::in_directory(path)?;
             if found.services.is_empty() && found.settings.is_none() {
-                let place = path.display();
-                let failure = Failure::input(format!("there is no service.toml or services/*/service.toml in {place}"));
-                return Err(instead(failure, path)
+                let directory = path.display();
+                let failure =
+                    Failure::input(format!("there is no service.toml or services/*/service.toml in {directory}"));
+                return Err(add_foreign_file_hints(failure, path)
                     .fix("specify another file or directory")
                     .fix(format!("create a project: orca init web --file {}", path.join(SERVICE_FILE).display())));
             }
@@ -291,17 +308,18 @@ fn find(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
             all.services.push(path.clone());
         }
     }
+
     Ok(all)
 }
 
 /// Adds a hint about other tools' files in a directory without Orca files.
-fn instead(failure: Failure, directory: &Path) -> Failure {
+fn add_foreign_file_hints(failure: Failure, directory: &Path) -> Failure {
     foreign::beside(directory).into_iter().fold(failure, Failure::why)
 }
 
 /// Reads a file up to one byte over the size limit, so that an oversized file can be detected.
 pub fn text(path: &Path) -> io::Result<String> {
-    RULES.text(path)
+    READ_OPTIONS.text(path)
 }
 
 /// A project without an explicit name is named after its directory.
@@ -395,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn every_problem_of_every_file_is_told_and_nothing_is_sent() {
+    fn every_problem_of_every_file_is_reported_and_nothing_is_sent() {
         let tree = tempfile::tempdir().unwrap();
         write(tree.path(), "services/a/service.toml", &WEB.replace("port", "prot"));
         write(tree.path(), "services/b/service.toml", "[[service]]\nname = \"B\"\nimage = \"x\"\n");
@@ -412,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_cluster_refuses_is_underlined_where_it_is_written() {
+    fn a_conflict_with_the_cluster_is_underlined_in_the_file() {
         let tree = tempfile::tempdir().unwrap();
         let text = "project = \"shop\"\n[[service]]\nname = \"api\"\nimage = \"a\"\nport = 1\nroutes = [\"/x\", \"/api/*\"]\n\
                     depends_on = [\"db\"]\nenv = { URL = \"${secrets.USER}:${secrets.PASSWORD}\" }\n\
@@ -422,13 +440,15 @@ mod tests {
         let route = orca_model::spec::Route { host: orca_model::spec::Host::Any, path: "/api".to_owned() };
         let missing = [("shop/api", "PASSWORD"), ("shop/api", "USER"), ("shop/db", "KEY"), ("else/where", "KEY")];
         let missing = missing.map(|(name, secret)| (service(name), secret.to_owned())).to_vec();
+
         let mut failure = Failure::input("refused");
         failure.unfit = vec![
             Refusal::RouteTaken { service: service("shop/api"), route, owner: service("hello/web") },
             Refusal::SecretsMissing { missing },
         ];
-        let placed = read.place(failure);
-        let told: Vec<String> = placed
+
+        let located = read.place(failure);
+        let messages: Vec<String> = located
             .problems
             .iter()
             .map(|problem| format!("{}:{} {}", problem.line, problem.column, problem.message))
@@ -438,29 +458,30 @@ mod tests {
             8:15 `api` needs secret PASSWORD, which is not set
             8:15 `api` needs secret USER, which is not set
             12:41 `db` needs secret KEY, which is not set"#]]
-        .assert_eq(&told.join("\n"));
-        assert!(placed.message.starts_with("4 problems in ") && placed.report.contains("^^^"), "{}", placed.report);
-        assert!(placed.report.contains("hint: orca secrets set KEY --project shop"), "{}", placed.report);
+        .assert_eq(&messages.join("\n"));
+        assert!(located.message.starts_with("4 problems in ") && located.report.contains("^^^"), "{}", located.report);
+        assert!(located.report.contains("hint: orca secrets set KEY --project shop"), "{}", located.report);
         assert_eq!(read.place(Failure::input("of nothing in the files")).message, "of nothing in the files");
     }
 
     #[test]
     fn a_host_of_another_project_is_underlined_where_it_is_written() {
         let tree = tempfile::tempdir().unwrap();
-        for (written, place) in
+        for (written, position) in
             [("domain = \"WWW.a.test\"", "5:10"), ("domains = [\"b.test\", \"www.a.test\"]", "5:22")]
         {
             let text =
                 format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\n{written}\nroutes = [\"/x\"]\n");
             let read = read(&[write(tree.path(), "blog/service.toml", &text)], false).unwrap();
-            let (service, owner) = ("blog/web".parse().unwrap(), "shop/web".parse().unwrap());
+            let service = "blog/web".parse().unwrap();
+            let owner = "shop/web".parse().unwrap();
             let host = |text: &str| Box::new(text.parse().unwrap());
             let mut failure = Failure::input("refused");
             failure.unfit =
                 vec![Refusal::HostTaken { service, host: host("www.a.test"), owner, held: host("*.a.test") }];
-            let placed = read.place(failure);
-            let [problem] = &placed.problems[..] else { panic!("{placed:?}") };
-            assert_eq!(format!("{}:{}", problem.line, problem.column), place, "{written}");
+            let located = read.place(failure);
+            let [problem] = &located.problems[..] else { panic!("{located:?}") };
+            assert_eq!(format!("{}:{}", problem.line, problem.column), position, "{written}");
         }
     }
 

@@ -19,8 +19,8 @@ pub fn init_for_command(verbose: u8) {
         2 => LevelFilter::DEBUG,
         _ => LevelFilter::TRACE,
     };
-    let everything = Targets::new().with_default(level);
-    init(fmt::layer().with_writer(io::stderr).with_target(false).boxed(), everything, |asked| asked);
+    let default_filter = Targets::new().with_default(level);
+    init(fmt::layer().with_writer(io::stderr).with_target(false).boxed(), default_filter, |requested| requested);
 }
 
 pub fn init_for_server(format: LogFormat, level: Level) {
@@ -29,20 +29,26 @@ pub fn init_for_server(format: LogFormat, level: Level) {
         LogFormat::Text => lines.with_target(false).boxed(),
         LogFormat::Json => lines.json().boxed(),
     };
+
     // These limits apply at any requested level: bollard logs its requests to the engine, including secrets.
     let quiet = ["bollard", "hyper", "wasmtime", "cranelift", "openraft"].map(|library| (library, LevelFilter::WARN));
     // By default, libraries log only errors. Their warnings concern Orca's developers, not operators.
-    let everything = Targets::new().with_default(LevelFilter::ERROR).with_target("orca", level);
-    init(layer, everything, |asked| asked.with_targets(quiet));
+    let default_filter = Targets::new().with_default(LevelFilter::ERROR).with_target("orca", level);
+    init(layer, default_filter, |requested| requested.with_targets(quiet));
 }
 
-fn init(layer: Box<dyn Layer<Registry> + Send + Sync>, everything: Targets, limit: impl FnOnce(Targets) -> Targets) {
-    let asked = std::env::var("ORCA_LOG").ok().map(|asked| asked.parse::<Targets>());
-    let (filter, problem) = match asked {
-        None => (everything, None),
+fn init(
+    layer: Box<dyn Layer<Registry> + Send + Sync>,
+    default_filter: Targets,
+    limit: impl FnOnce(Targets) -> Targets,
+) {
+    let requested = std::env::var("ORCA_LOG").ok().map(|requested| requested.parse::<Targets>());
+    let (filter, problem) = match requested {
+        None => (default_filter, None),
         Some(Ok(filter)) => (limit(filter), None),
-        Some(Err(problem)) => (everything, Some(problem)),
+        Some(Err(problem)) => (default_filter, Some(problem)),
     };
+
     tracing_subscriber::registry().with(layer.with_filter(filter)).init();
     if let Some(problem) = problem {
         tracing::error!(%problem, "ORCA_LOG is invalid; use a filter such as `debug` or `info,orca_control=trace`");

@@ -24,9 +24,9 @@ use self::options::{GlobalOptions, StaleMarker};
 use self::output::Output;
 use self::stale::StalePolicy;
 
-/// Turns of the runtime in which connections say that they are closed: one sends the packet, the others are for tasks
-/// that have to end before theirs can.
-const FAREWELL_TURNS: usize = 8;
+/// The number of runtime yields in which connections can announce that they are closed. One sends the packet, and the
+/// others are for tasks that must finish first.
+const CLOSE_YIELDS: usize = 8;
 
 fn main() -> ExitCode {
     // Internal entry points: a server starts these subprocesses, and they are not part of the command line interface.
@@ -46,25 +46,29 @@ fn main() -> ExitCode {
         log::init_for_server(options::LogFormat::Text, tracing::Level::INFO);
         return orca_agent::update::guard::run();
     }
+
     let mut tree = cli::command();
     let matches = match tree.try_get_matches_from_mut(std::env::args_os()) {
         Ok(matches) => matches,
-        Err(error) => return misunderstood(&error, &tree),
+        Err(error) => return report_usage_error(&error, &tree),
     };
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     // A server runs for a long time, and does not need the definitions and help texts of all commands.
     drop((matches, tree));
+
     let policy = StalePolicy::of(&cli.command);
     cli.global.stale = (policy != StalePolicy::Refuse).then(StaleMarker::default);
     let output = Output::new(&cli.global);
-    let ended = if cli.global.json && !cli.command.prints_data() {
+
+    let result = if cli.global.json && !cli.command.prints_data() {
         Err(Failure::input("this command has no JSON output").fix("run it without --json"))
     } else {
         run(cli, &output)
     };
+
     output.warn_if_stale();
-    let ended = if output.staleness().is_some() { policy.conclude(ended) } else { ended };
-    match ended {
+    let result = if output.staleness().is_some() { policy.conclude(result) } else { result };
+    match result {
         Ok(code) => code,
         Err(failure) => {
             output.fail(&failure);
@@ -74,12 +78,13 @@ fn main() -> ExitCode {
 }
 
 /// Reports a usage error, with a specific hint if there is one and with clap's message otherwise.
-fn misunderstood(error: &clap::Error, tree: &clap::Command) -> ExitCode {
+fn report_usage_error(error: &clap::Error, tree: &clap::Command) -> ExitCode {
     let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let Some(failure) = hints::explain(error, &arguments, tree) else { error.exit() };
     let before_command = arguments.iter().take_while(|word| *word != "--");
     let global =
         GlobalOptions { json: before_command.into_iter().any(|word| word == "--json"), ..GlobalOptions::default() };
+
     Output::new(&global).fail(&failure);
     failure.exit.into()
 }
@@ -89,21 +94,24 @@ fn run(cli: Cli, output: &Output) -> Result<ExitCode, Failure> {
         Command::Server(command) => return dispatch::serve(command, &cli.global, output),
         Command::Client(command) => command,
     };
+
     log::init_for_command(output.verbose);
     // One thread is enough and starts faster. A client waits for one response at a time.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| Failure::from_error(Exit::General, &error))?;
-    let ended = runtime.block_on(dispatch::run(command, &cli.global, output));
+
+    let result = runtime.block_on(dispatch::run(command, &cli.global, output));
     // The command's connections have been dropped, but their drivers must still notify the servers. Otherwise each one
     // occupies a slot until its idle timeout.
     runtime.block_on(async {
-        for _ in 0..FAREWELL_TURNS {
+        for _ in 0..CLOSE_YIELDS {
             tokio::task::yield_now().await;
         }
     });
+
     // A thread may be reading the terminal, and cannot be interrupted.
     runtime.shutdown_background();
-    ended
+    result
 }

@@ -15,17 +15,19 @@ pub fn now() -> Timestamp {
 
 /// `500ms`, `30s`, `10m`, `2h`, `7d`, `2w`, or several together: `1h30m`.
 pub fn parse_span(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("`{text}` is not a duration; use a value such as 30s, 10m, 2h or 7d");
+    let invalid = || format!("`{text}` is not a duration; use a value such as 30s, 10m, 2h or 7d");
     let mut rest = text.trim();
     let mut millis: u64 = 0;
     if rest.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     }
+
     while !rest.is_empty() {
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
         let (number, after) = rest.split_at(digits);
         let letters = after.bytes().take_while(u8::is_ascii_alphabetic).count();
         let (unit, after) = after.split_at(letters);
+
         let factor: u64 = match unit {
             "ms" => 1,
             "s" => 1_000,
@@ -33,10 +35,11 @@ pub fn parse_span(text: &str) -> Result<Duration, String> {
             "h" => 3_600_000,
             "d" => 86_400_000,
             "w" => 604_800_000,
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
-        let number: u64 = number.parse().map_err(|_| wrong())?;
-        millis = number.checked_mul(factor).and_then(|more| millis.checked_add(more)).ok_or_else(wrong)?;
+
+        let number: u64 = number.parse().map_err(|_| invalid())?;
+        millis = number.checked_mul(factor).and_then(|more| millis.checked_add(more)).ok_or_else(invalid)?;
         rest = after;
     }
     Ok(Duration::from_millis(millis))
@@ -93,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_read_as_people_write_them() {
+    fn durations_are_parsed_with_one_or_several_units() {
         for (text, millis) in
             [("500ms", 500), ("30s", 30_000), ("10m", 600_000), ("1h30m", 5_400_000), ("2d", 172_800_000)]
         {
@@ -126,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_short() {
+    fn durations_are_formatted_compactly() {
         let shown = |millis| took(Duration::from_millis(millis));
         assert_eq!([shown(80), shown(11_640), shown(125_000)], ["80ms", "11.6s", "2m 5s"]);
         assert_eq!(age(Duration::from_secs(7_300)), "2h");

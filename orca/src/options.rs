@@ -107,6 +107,7 @@ impl FromStr for ServiceArg {
             let digits = part.strip_prefix('r')?;
             digits.parse().ok().filter(|_| !digits.starts_with('+')).map(ReplicaId)
         };
+
         let parts: Vec<&str> = text.split('/').collect();
         match parts.as_slice() {
             [service] => Ok(ServiceArg::Bare(label(service)?)),

@@ -89,20 +89,22 @@ fn stale_warning(staleness: &Staleness) -> String {
 
 impl Output {
     pub fn new(global: &GlobalOptions) -> Output {
-        let (out, err) = (io::stdout().is_terminal(), io::stderr().is_terminal());
-        // https://no-color.org: set and not empty.
-        let allowed = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+        let stdout_is_terminal = io::stdout().is_terminal();
+        let stderr_is_terminal = io::stderr().is_terminal();
+        // According to https://no-color.org, the variable disables colour if it is set and not empty.
+        let allows_colour = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+
         Output {
             json: global.json,
             quiet: global.quiet,
             verbose: global.verbose,
             yes: global.yes,
-            can_ask: io::stdin().is_terminal() && err,
-            live: err && !dumb && !global.quiet && !global.json,
-            out_is_terminal: out,
-            out_colour: out && allowed && !dumb,
-            err_colour: err && allowed && !dumb,
+            can_ask: io::stdin().is_terminal() && stderr_is_terminal,
+            live: stderr_is_terminal && !is_dumb && !global.quiet && !global.json,
+            out_is_terminal: stdout_is_terminal,
+            out_colour: stdout_is_terminal && allows_colour && !is_dumb,
+            err_colour: stderr_is_terminal && allows_colour && !is_dumb,
             stale: global.stale.clone(),
             stale_warning: Arc::new(Once::new()),
         }
@@ -135,11 +137,11 @@ impl Output {
 
     /// Prints human-readable results.
     pub fn print(&self, text: &str) {
-        // Before the data, because a closed pipe ends the process.
+        // The warning comes before the data, because a closed pipe ends the process.
         self.warn_if_stale();
         let mut out = io::stdout().lock();
         let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-        ended_pipe(&written);
+        exit_if_unwritable(&written);
     }
 
     pub fn lines(&self, lines: &[Text]) {
@@ -192,10 +194,11 @@ impl Output {
                 .why("cannot prompt without a terminal")
                 .fix("pass -y to confirm"));
         }
+
         self.complain(&format!("{question} [y/N] "));
-        let mut answer = String::new();
-        let read = io::stdin().read_line(&mut answer);
-        match (read, answer.trim().to_ascii_lowercase().as_str()) {
+        let mut reply = String::new();
+        let read = io::stdin().read_line(&mut reply);
+        match (read, reply.trim().to_ascii_lowercase().as_str()) {
             (Ok(_), "y" | "yes") => Ok(()),
             _ => Err(Failure::general("cancelled; nothing was changed")),
         }
@@ -207,8 +210,8 @@ struct Failed<'a> {
     error: &'a Failure,
 }
 
-/// `orca … | head` is not an error.
-fn ended_pipe(written: &io::Result<()>) {
+/// Exits if standard output cannot be written. A closed pipe, as in `orca … | head`, is not an error.
+fn exit_if_unwritable(written: &io::Result<()>) {
     if let Err(error) = written {
         let code = if error.kind() == io::ErrorKind::BrokenPipe { 0 } else { 1 };
         std::process::exit(code);
@@ -226,26 +229,30 @@ fn columns(terminal: impl rustix::fd::AsFd) -> usize {
 pub fn failed(failure: &Failure) -> Vec<Text> {
     let all = std::iter::once(failure).chain(&failure.others);
     let last = failure.others.len();
-    all.enumerate().flat_map(|(at, one)| account(one, (at == last).then_some(failure.exit))).collect()
+    all.enumerate()
+        .flat_map(|(index, current)| failure_lines(current, (index == last).then_some(failure.exit)))
+        .collect()
 }
 
 /// Renders the message, causes, evidence and next step.
-fn account(failure: &Failure, exit: Option<Exit>) -> Vec<Text> {
+fn failure_lines(failure: &Failure, exit: Option<Exit>) -> Vec<Text> {
     let mut lines = vec![Text::of(TextStyle::Red, "error:").and(TextStyle::Plain, format!(" {}", failure.message))];
-    let mut labelled = |label: &'static str, texts: &[String]| {
-        for (at, text) in texts.iter().enumerate() {
-            let label = if at == 0 { label } else { "" };
+    let mut push_labelled = |label: &'static str, texts: &[String]| {
+        for (index, text) in texts.iter().enumerate() {
+            let label = if index == 0 { label } else { "" };
             lines.push(Text::of(TextStyle::Cyan, format!("  {label:<5} ")).and(TextStyle::Plain, text));
         }
     };
-    labelled("why", &failure.why);
-    labelled("seen", &failure.seen);
-    labelled("logs", &failure.logs);
-    labelled("fix", &failure.fix);
+
+    push_labelled("why", &failure.why);
+    push_labelled("seen", &failure.seen);
+    push_labelled("logs", &failure.logs);
+    push_labelled("fix", &failure.fix);
     if let Some(more) = &failure.more {
         let code = exit.map(|exit| format!("     exit code {}", exit.code())).unwrap_or_default();
-        labelled("more", &[format!("{more}{code}")]);
+        push_labelled("more", &[format!("{more}{code}")]);
     }
+
     lines
 }
 
@@ -272,7 +279,7 @@ mod tests {
     use crate::exit::Exit;
 
     #[test]
-    fn an_error_names_the_thing_the_cause_and_the_next_step() {
+    fn an_error_names_the_object_the_cause_and_the_next_step() {
         let failure = Failure::new(
             Exit::RolledBack,
             "api did not become ready on n1; no traffic was moved, version 1.4.2 still serves all of it",
@@ -300,7 +307,8 @@ mod tests {
 
     #[test]
     fn stale_data_is_marked_with_its_server_and_log_index() {
-        let (source, value) = (Staleness { server: "b".to_owned(), index: 41, unapplied: 2 }, serde_json::json!({}));
+        let source = Staleness { server: "b".to_owned(), index: 41, unapplied: 2 };
+        let value = serde_json::json!({});
         assert_eq!(json_line("nodes", None, &value).trim_end(), r#"{"schema":1,"type":"nodes"}"#);
         assert_eq!(
             json_line("nodes", Some(&source), &value).trim_end(),
@@ -314,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_short() {
+    fn sizes_are_formatted_in_decimal_units() {
         assert_eq!([megabytes(12_400_000), megabytes(900_000)], ["12.4 MB", "900 kB"]);
     }
 }

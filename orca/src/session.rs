@@ -31,13 +31,13 @@ use crate::exit::{Exit, Failure};
 use crate::options::{ServiceArg, StaleMarker};
 
 /// The timeout for one response, unless `--timeout` overrides it.
-const ANSWER: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout of a request for which the cluster reads a backup repository or a Git repository.
-const SLOW_RESPONSE: Duration = Duration::from_secs(10 * 60);
+const SLOW_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The timeout for finding a node that responds: one handshake's deadline plus a margin.
-const CONNECT: Duration = Duration::from_secs(4);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// A local server responds within this time. After that, the client checks whether one exists at all.
-const HERE: Duration = Duration::from_millis(200);
+const LOCAL_RESPONSE_TIME: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub struct Session {
@@ -49,7 +49,7 @@ pub struct Session {
     /// All servers that the cluster named, including those that the context or `ORCA_ADDRESS` lacks.
     servers: Arc<OnceLock<Vec<SocketAddr>>>,
     /// Aborted when the session is dropped.
-    learning: Mutex<JoinSet<()>>,
+    discovery: Mutex<JoinSet<()>>,
     /// Present if reads are served from the server's own state.
     stale: Option<StaleMarker>,
 }
@@ -64,8 +64,8 @@ enum StreamMessage<T> {
 /// Not derived as untagged: serde's buffering loses numeric map keys, and would read a status of hundreds of services
 /// twice. The first key identifies the variant.
 impl<'de, T: DeserializeOwned> Deserialize<'de> for StreamMessage<T> {
-    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<StreamMessage<T>, D::Error> {
-        from.deserialize_any(StreamMessageVisitor(PhantomData))
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<StreamMessage<T>, D::Error> {
+        deserializer.deserialize_any(StreamMessageVisitor(PhantomData))
     }
 }
 
@@ -113,8 +113,8 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for PeekedMap<A> {
 }
 
 impl Session {
-    pub async fn open(chosen: ClusterTarget, answer: Option<Duration>) -> Result<Session, Failure> {
-        let ClusterTarget { origin, addresses, access } = chosen;
+    pub async fn open(target: ClusterTarget, response_timeout: Option<Duration>) -> Result<Session, Failure> {
+        let ClusterTarget { origin, addresses, access } = target;
         let mut resolved = Vec::new();
         for address in &addresses {
             match tokio::net::lookup_host(address).await {
@@ -129,36 +129,44 @@ impl Session {
                 Err(error) => tracing::warn!(%address, %error, "cannot resolve the address"),
             }
         }
+
         let endpoint = Endpoint::client(access).map_err(|error| Failure::from_error(Exit::General, &error))?;
         let client = Arc::new(Client::new(endpoint.clone(), Plane::Client, resolved.clone()));
-        let deadline = answer.unwrap_or(ANSWER);
-        let (servers, learning) = Default::default();
+        let deadline = response_timeout.unwrap_or(RESPONSE_TIMEOUT);
+        let servers = Arc::default();
+        let discovery = Mutex::default();
         let session =
-            Session { endpoint, client, addresses: resolved, origin, deadline, servers, learning, stale: None };
+            Session { endpoint, client, addresses: resolved, origin, deadline, servers, discovery, stale: None };
+
         session.connect().await?;
         Ok(session)
     }
 
     /// Requests the list of servers in the background, so that this command can reconnect to any of them and the next
     /// one finds the cluster when today's servers are gone.
-    pub fn learn_servers(&self, around: ClientEnvironment) {
-        let (client, origin, known) = (Arc::clone(&self.client), self.origin.clone(), Arc::clone(&self.servers));
+    pub fn learn_servers(&self, environment: ClientEnvironment) {
+        let client = Arc::clone(&self.client);
+        let origin = self.origin.clone();
+        let known_servers = Arc::clone(&self.servers);
+
         let learn = async move {
-            let told = client.request(&Request::Whoami, ANSWER).await;
-            let Ok(Response::Whoami { servers, .. }) = told else { return };
+            let response = client.request(&Request::Whoami, RESPONSE_TIMEOUT).await;
+            let Ok(Response::Whoami { servers, .. }) = response else { return };
             if let Origin::Context(name) = origin
                 && !servers.is_empty()
-                && let Err(failure) = around.file().and_then(|file| file.learn(&name, servers.clone()))
+                && let Err(failure) = environment.file().and_then(|file| file.learn(&name, servers.clone()))
             {
                 tracing::debug!(%failure, "cannot save the cluster's server list");
             }
+
             let mut resolved = Vec::new();
             for server in servers {
                 resolved.extend(tokio::net::lookup_host(server).await.into_iter().flatten());
             }
-            known.get_or_init(|| resolved);
+            known_servers.get_or_init(|| resolved);
         };
-        self.learning.lock().unwrap_or_else(PoisonError::into_inner).spawn(learn);
+
+        self.discovery.lock().unwrap_or_else(PoisonError::into_inner).spawn(learn);
     }
 
     /// For a command that only prints data: switches to a server with a quorum, or to stale reads if there is none.
@@ -171,6 +179,7 @@ impl Session {
             let client = |address| Arc::new(Client::new(self.endpoint.clone(), Plane::Client, vec![address]));
             addresses.into_iter().map(client).collect()
         };
+
         let outcome = quorum::search(Arc::clone(&self.client), others, probe, self.deadline).await;
         match outcome {
             Outcome::Quorum(client) => self.client = client,
@@ -193,7 +202,7 @@ impl Session {
     /// Sends a stale read and records its source. The ordinary response follows on the stream.
     async fn stale_stream(&self, request: &Request, marker: &StaleMarker) -> Result<Stream, Failure> {
         let request = Request::Stale(Box::new(request.clone()));
-        let mut stream = self.client.open(&request, CONNECT).await.map_err(|error| self.failure(error))?;
+        let mut stream = self.client.open(&request, CONNECT_TIMEOUT).await.map_err(|error| self.failure(error))?;
         match self.answer(&mut stream).await? {
             Response::Stale(staleness) => {
                 marker.get_or_init(|| staleness);
@@ -210,24 +219,24 @@ impl Session {
 
     /// Ensures a connection, reconnecting if it was lost.
     pub async fn connect(&self) -> Result<(), Failure> {
-        let connecting = self.client.connection(CONNECT);
+        let connecting = self.client.connection(CONNECT_TIMEOUT);
         tokio::pin!(connecting);
         // For seconds, QUIC cannot distinguish an unbound port from one that has not responded yet.
         let connected = tokio::select! {
             connected = &mut connecting => connected,
-            () = self.nobody_here() => return Err(self.unreachable("nothing is listening on that address")),
+            () = self.detect_absent_local_server() => return Err(self.unreachable("nothing is listening on that address")),
         };
         connected.map(drop).map_err(|error| self.failure(error))
     }
 
     /// Completes only if all addresses are local and none of them can have a server.
-    async fn nobody_here(&self) {
-        sleep(HERE).await;
-        let mut nobody = !self.addresses.is_empty();
+    async fn detect_absent_local_server(&self) {
+        sleep(LOCAL_RESPONSE_TIME).await;
+        let mut is_absent = !self.addresses.is_empty();
         for address in &self.addresses {
-            nobody &= address.ip().is_loopback() && is_free(*address).await;
+            is_absent &= address.ip().is_loopback() && is_free(*address).await;
         }
-        if !nobody {
+        if !is_absent {
             std::future::pending::<()>().await;
         }
     }
@@ -237,27 +246,30 @@ impl Session {
             let mut stream = Box::pin(self.stale_stream(request, marker)).await?;
             return self.answer(&mut stream).await;
         }
-        quorum::outlast_leader_change(self.deadline, || self.ask_each_server(request)).await
+
+        quorum::outlast_leader_change(self.deadline, || self.request_from_each_server(request)).await
     }
 
-    async fn ask_each_server(&self, request: &Request) -> Result<Response, Failure> {
-        let mut nobody_leads = None;
+    async fn request_from_each_server(&self, request: &Request) -> Result<Response, Failure> {
+        let mut no_quorum_refusal = None;
         // Each server is tried at most once.
         for _ in 0..=self.addresses.len() {
             self.check_server(request).await?;
             match self.client.request(request, self.deadline).await {
                 // This server may be the partitioned one, and the request had no effect.
                 Ok(Response::Refused(refused)) if refused.reason == Reason::NoQuorum && self.client.pass_over() => {
-                    nobody_leads = Some(refused);
+                    no_quorum_refusal = Some(refused);
                 }
                 Ok(Response::Refused(refused)) => return Err(refused.into()),
                 Ok(response) => return Ok(response),
                 Err(error @ ClientError::Request(_)) => return Err(self.failure(error)),
                 // No other server responds, so report the earlier refusal.
-                Err(error) => return Err(nobody_leads.map_or_else(|| self.failure(error), Failure::from)),
+                Err(error) => return Err(no_quorum_refusal.map_or_else(|| self.failure(error), Failure::from)),
             }
         }
-        Err(nobody_leads.map_or_else(|| Failure::new(Exit::NoQuorum, "no server accepted this request"), Failure::from))
+
+        Err(no_quorum_refusal
+            .map_or_else(|| Failure::new(Exit::NoQuorum, "no server accepted this request"), Failure::from))
     }
 
     /// Fails if the server in use would ignore a part of the request because it does not know that part.
@@ -266,10 +278,12 @@ impl Session {
         if version.is_first() {
             return Ok(());
         }
-        let server = self.client.connection(CONNECT).await.map_err(|error| self.failure(error))?;
+
+        let server = self.client.connection(CONNECT_TIMEOUT).await.map_err(|error| self.failure(error))?;
         if server.agreed().cluster_version() >= version {
             return Ok(());
         }
+
         let address = SocketAddr::new(server.remote_address().ip().to_canonical(), server.remote_address().port());
         let name = match self.client.request(&Request::Nodes, self.deadline).await {
             Ok(Response::Nodes { nodes }) => nodes.into_iter().find(|node| node.address == address.to_string()),
@@ -277,6 +291,7 @@ impl Session {
             Ok(_) | Err(_) => None,
         };
         let server = name.map_or_else(|| format!("the server at {address}"), |node| node.name);
+
         let message = format!("{subject} needs cluster version {version}, but an older orca runs on {server}");
         let hint = Some("upgrade orca on every node; `orca nodes` shows their versions".to_owned());
         Err(Refused { reason: Reason::Conflict, message, hint, unfit: Vec::new() }.into())
@@ -295,11 +310,11 @@ impl Session {
     /// Sends a request whose response may take longer than the session's timeout.
     pub async fn ask_slow(&self, request: &Request) -> Result<Response, Failure> {
         let mut stream = self.follow(request).await?;
-        match timeout(SLOW_RESPONSE, stream.next::<Response>()).await {
+        match timeout(SLOW_RESPONSE_TIMEOUT, stream.next::<Response>()).await {
             Ok(Ok(Some(response))) => Ok(response),
             Ok(Ok(None)) => Err(self.broken(&StreamError::Ended)),
             Ok(Err(error)) => Err(error.into_failure(self)),
-            Err(_) => Err(self.broken(&StreamError::Deadline(SLOW_RESPONSE))),
+            Err(_) => Err(self.broken(&StreamError::Deadline(SLOW_RESPONSE_TIMEOUT))),
         }
     }
 
@@ -315,7 +330,7 @@ impl Session {
             return Box::pin(self.stale_stream(request, marker)).await;
         }
         self.check_server(request).await?;
-        self.client.open(request, CONNECT).await.map_err(|error| self.failure(error))
+        self.client.open(request, CONNECT_TIMEOUT).await.map_err(|error| self.failure(error))
     }
 
     /// Reads the response after the data has been sent on a stream.
@@ -342,6 +357,7 @@ impl Session {
         if let ServiceArg::Replica { project: Some(project), service, replica } = arg {
             return Ok((ServiceName::new(project.clone(), service.clone()), Some(*replica)));
         }
+
         let status = self.status(None).await?;
         pick(arg, status.services.iter().map(|service| &service.name), "`orca status` lists all services")
     }
@@ -355,7 +371,7 @@ impl Session {
             }
             ServiceArg::Bare(_) | ServiceArg::Project(_) | ServiceArg::Replica { project: None, .. } => {
                 let status = self.status(None).await?;
-                aim(arg, status.services.iter().map(|service| &service.name))
+                resolve_target(arg, status.services.iter().map(|service| &service.name))
             }
         }
     }
@@ -364,18 +380,18 @@ impl Session {
         match error {
             ClientError::NoAddress => self.unreachable("the context has no address"),
             ClientError::Deadline(_) => self.unreachable("the connection timed out"),
-            ClientError::Dial(error) => self.not_dialed(&error),
+            ClientError::Dial(error) => self.dial_failure(&error),
             ClientError::Request(error) => self.broken(&error),
         }
     }
 
-    fn not_dialed(&self, error: &DialError) -> Failure {
+    fn dial_failure(&self, error: &DialError) -> Failure {
         match error {
             DialError::Silent { .. } => self.unreachable("the connection timed out"),
             DialError::Unreachable { source, .. } => self.unreachable(source),
             DialError::Unavailable { reason, .. } => Failure::new(
                 Exit::Unreachable,
-                format!("the control plane at {} is unavailable", self.where_to()),
+                format!("the control plane at {} is unavailable", self.destination()),
             )
             .why(reason.clone())
             .fix(
@@ -387,13 +403,13 @@ impl Session {
                 ..
             } => Failure::new(
                 Exit::Unreachable,
-                format!("the certificate of {} is not valid according to this machine's clock", self.where_to()),
+                format!("the certificate of {} is not valid according to this machine's clock", self.destination()),
             )
             .why(untimely.to_string())
             .fix("check the clock of this machine with `date`; `timedatectl set-ntp true` keeps it synchronized"),
             DialError::Stranger { stranger, .. } => {
                 let mut failure =
-                    Failure::new(Exit::Unreachable, format!("the server at {} cannot be trusted", self.where_to()))
+                    Failure::new(Exit::Unreachable, format!("the server at {} cannot be trusted", self.destination()))
                         .why(stranger.to_string());
                 failure.stranger = true;
                 failure.fix(match &self.origin {
@@ -422,20 +438,20 @@ impl Session {
         }
     }
 
-    fn unreachable(&self, why: impl ToString) -> Failure {
-        let here = self.addresses.iter().all(|address| address.ip().is_loopback());
-        let fix = if here {
+    fn unreachable(&self, reason: impl ToString) -> Failure {
+        let is_local = self.addresses.iter().all(|address| address.ip().is_loopback());
+        let fix = if is_local {
             "start a server: orca server (or `orca up DIR`); for another cluster: orca context use NAME"
         } else {
             "check that a server is running there, and that UDP and TCP to that port are open"
         };
-        Failure::new(Exit::Unreachable, format!("no server can be reached at {}", self.where_to()))
-            .why(why.to_string())
+        Failure::new(Exit::Unreachable, format!("no server can be reached at {}", self.destination()))
+            .why(reason.to_string())
             .fix(fix)
             .more("orca doctor")
     }
 
-    fn where_to(&self) -> String {
+    fn destination(&self) -> String {
         let addresses: Vec<String> = self.addresses.iter().map(ToString::to_string).collect();
         format!("{} ({})", addresses.join(", "), self.origin)
     }
@@ -467,9 +483,9 @@ impl Session {
 
 /// Sends a small request that every release forwards to the leader and that every token may send.
 async fn probe(client: Arc<Client>) -> Probe {
-    let Ok(server) = client.connection(CONNECT).await else { return Probe::Failed };
+    let Ok(server) = client.connection(CONNECT_TIMEOUT).await else { return Probe::Failed };
     let serves_stale = server.agreed().cluster_version() >= ClusterVersion::V2;
-    match client.request(&Request::UpdateSource, ANSWER).await {
+    match client.request(&Request::UpdateSource, RESPONSE_TIMEOUT).await {
         Ok(Response::UpdateSource { .. }) => Probe::Quorum,
         Ok(Response::Refused(refused)) if refused.reason == Reason::NoQuorum && serves_stale => Probe::NoQuorum,
         Ok(_) | Err(_) => Probe::Failed,
@@ -559,20 +575,24 @@ impl CommandTarget {
 
 /// Resolves a name to a service or a project. It refers to a project if it ends with a slash or if no service has that
 /// name.
-fn aim<'a>(arg: &ServiceArg, known: impl Iterator<Item = &'a ServiceName>) -> Result<CommandTarget, Failure> {
-    const ELSEWHERE: &str = "`orca status` lists all services";
+fn resolve_target<'a>(
+    arg: &ServiceArg,
+    known: impl Iterator<Item = &'a ServiceName>,
+) -> Result<CommandTarget, Failure> {
+    const LIST_HINT: &str = "`orca status` lists all services";
     let known: Vec<&ServiceName> = known.collect();
     let of_project = |project: &Label| -> Option<CommandTarget> {
         let names: Vec<ServiceName> =
             known.iter().filter(|name| name.project == *project).map(|name| (*name).clone()).collect();
         (!names.is_empty()).then(|| CommandTarget::Project(project.clone(), names))
     };
+
     match arg {
         ServiceArg::Project(project) => of_project(project).ok_or_else(|| {
             let failure = Failure::new(Exit::NotFound, format!("no project `{project}` has services"));
             let projects = known.iter().map(|name| name.project.as_str());
             let hint = orca_config::toml::suggestion(project.as_str(), projects);
-            failure.fix(hint.unwrap_or_else(|| ELSEWHERE.to_owned()))
+            failure.fix(hint.unwrap_or_else(|| LIST_HINT.to_owned()))
         }),
         ServiceArg::Bare(word) if known.iter().all(|name| name.service != *word) => match of_project(word) {
             Some(project) => Ok(project),
@@ -580,22 +600,22 @@ fn aim<'a>(arg: &ServiceArg, known: impl Iterator<Item = &'a ServiceName>) -> Re
                 let words = known.iter().flat_map(|name| [name.service.as_str(), name.project.as_str()]);
                 let hint = orca_config::toml::suggestion(word.as_str(), words);
                 Err(Failure::new(Exit::NotFound, format!("there is no service or project `{word}`"))
-                    .fix(hint.unwrap_or_else(|| ELSEWHERE.to_owned())))
+                    .fix(hint.unwrap_or_else(|| LIST_HINT.to_owned())))
             }
         },
         ServiceArg::Bare(_) | ServiceArg::Full(_) | ServiceArg::Replica { .. } => {
-            pick(arg, known.iter().copied(), ELSEWHERE).map(|(name, replica)| CommandTarget::Service(name, replica))
+            pick(arg, known.iter().copied(), LIST_HINT).map(|(name, replica)| CommandTarget::Service(name, replica))
         }
     }
 }
 
-/// Selects the one service that a name refers to. `elsewhere` is the hint shown if there is none.
+/// Selects the one service that a name refers to. `fallback_hint` is shown if there is none.
 pub fn pick<'a>(
     arg: &ServiceArg,
     known: impl Iterator<Item = &'a ServiceName>,
-    elsewhere: &str,
+    fallback_hint: &str,
 ) -> Result<(ServiceName, Option<ReplicaId>), Failure> {
-    let (wanted, replica): (&Label, Option<ReplicaId>) = match arg {
+    let (service_label, replica): (&Label, Option<ReplicaId>) = match arg {
         ServiceArg::Full(name) => return Ok((name.clone(), None)),
         ServiceArg::Bare(service) => (service, None),
         ServiceArg::Project(project) => {
@@ -603,7 +623,7 @@ pub fn pick<'a>(
             let failure =
                 Failure::input(format!("`{project}/` is a whole project, but this command needs one service"));
             return Err(match own.is_empty() {
-                true => failure.fix(elsewhere),
+                true => failure.fix(fallback_hint),
                 false => failure.fix(format!("specify one of {}", own.join(", "))),
             });
         }
@@ -612,25 +632,27 @@ pub fn pick<'a>(
         }
         ServiceArg::Replica { project: None, service, replica } => (service, Some(*replica)),
     };
+
     let known: Vec<&ServiceName> = known.collect();
     if let Some(replica) = replica
-        && let Some(exact) = known.iter().find(|name| name.to_string() == format!("{wanted}/{replica}"))
+        && let Some(exact) = known.iter().find(|name| name.to_string() == format!("{service_label}/{replica}"))
     {
         // A service name may look like a replica name.
         return Ok(((*exact).clone(), None));
     }
-    let found: Vec<&&ServiceName> = known.iter().filter(|name| name.service == *wanted).collect();
+
+    let found: Vec<&&ServiceName> = known.iter().filter(|name| name.service == *service_label).collect();
     match found.as_slice() {
-        [one] => Ok(((**one).clone(), replica)),
+        [only] => Ok(((**only).clone(), replica)),
         [] => {
-            let failure = Failure::new(Exit::NotFound, format!("there is no service `{wanted}`"));
+            let failure = Failure::new(Exit::NotFound, format!("there is no service `{service_label}`"));
             let names: Vec<&str> = known.iter().map(|name| name.service.as_str()).collect();
-            let hint = orca_config::toml::suggestion(wanted.as_str(), names);
-            Err(failure.fix(hint.unwrap_or_else(|| elsewhere.to_owned())))
+            let hint = orca_config::toml::suggestion(service_label.as_str(), names);
+            Err(failure.fix(hint.unwrap_or_else(|| fallback_hint.to_owned())))
         }
         several => {
             let names: Vec<String> = several.iter().map(ToString::to_string).collect();
-            Err(Failure::input(format!("several projects have a service `{wanted}`"))
+            Err(Failure::input(format!("several projects have a service `{service_label}`"))
                 .fix(format!("specify one of {}", names.join(", "))))
         }
     }
@@ -648,13 +670,13 @@ pub fn unexpected(response: &Response) -> Failure {
 /// is bound, its owner receives one byte that is not a valid packet.
 async fn is_free(address: SocketAddr) -> bool {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let asked = async {
+    let exchange = async {
         let socket = UdpSocket::bind((any, 0)).await?;
         socket.connect(address).await?;
         socket.send(&[0]).await?;
         socket.recv(&mut [0]).await
     };
-    matches!(timeout(HERE, asked).await, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+    matches!(timeout(LOCAL_RESPONSE_TIME, exchange).await, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
 #[cfg(test)]
@@ -662,11 +684,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_is_free_if_the_kernel_says_so_and_not_if_its_holder_is_slow() {
-        for here in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
+    async fn a_port_is_free_only_if_the_kernel_reports_it_unbound() {
+        for loopback in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
             // A machine may have no IPv6; the remaining cases are sufficient.
-            let holder = match UdpSocket::bind((here, 0)).await {
-                Err(error) if here.is_ipv6() => return eprintln!("without {here}: {error}"),
+            let holder = match UdpSocket::bind((loopback, 0)).await {
+                Err(error) if loopback.is_ipv6() => return eprintln!("without {loopback}: {error}"),
                 holder => holder.unwrap(),
             };
             let address = holder.local_addr().unwrap();
@@ -677,7 +699,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_and_a_refusal_are_told_apart_by_the_first_key() {
+    fn the_first_key_distinguishes_an_item_from_a_refusal() {
         use orca_model::id::Generation;
         use orca_wire::message::agent::{ExecOutput, LogRead};
         use orca_wire::message::client::{Progress, Reason};
@@ -688,6 +710,7 @@ mod tests {
                 other => panic!("{:?}", other.map(|_: StreamMessage<T>| "refused")),
             }
         }
+
         // Numeric map keys are decoded as numbers.
         let mut service = crate::output::sample::worker();
         service.schedules.insert("* * * * *".to_owned(), Default::default());
@@ -713,21 +736,21 @@ mod tests {
         assert!(serde_json::from_str::<StreamMessage<Progress>>("{}").is_err());
     }
 
-    fn check(arg: &str, known: &[&str], expect: &str) {
+    fn check(arg: &str, known: &[&str], expected: &str) {
         let known: Vec<ServiceName> = known.iter().map(|name| name.parse().unwrap()).collect();
-        let got = match pick(&arg.parse().unwrap(), known.iter(), "look elsewhere") {
+        let actual = match pick(&arg.parse().unwrap(), known.iter(), "look elsewhere") {
             Ok((name, Some(replica))) => format!("{name} {replica}"),
             Ok((name, None)) => name.to_string(),
             Err(failure) => format!("{}: {} ({})", failure.exit.code(), failure.message, failure.fix.join("; ")),
         };
-        assert_eq!(got, expect);
+        assert_eq!(actual, expected);
     }
 
     #[test]
-    fn a_project_is_named_with_a_slash_or_where_no_service_is_called_so() {
-        let told = |arg: &str, known: &[&str]| {
+    fn a_name_refers_to_a_project_if_it_ends_with_a_slash_or_matches_no_service() {
+        let describe_target = |arg: &str, known: &[&str]| {
             let known: Vec<ServiceName> = known.iter().map(|name| name.parse().unwrap()).collect();
-            match aim(&arg.parse().unwrap(), known.iter()) {
+            match resolve_target(&arg.parse().unwrap(), known.iter()) {
                 Ok(CommandTarget::Service(name, replica)) => format!("{name} {replica:?}"),
                 Ok(CommandTarget::Project(project, names)) => {
                     format!("{project}: {}", names.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
@@ -735,15 +758,20 @@ mod tests {
                 Err(failure) => format!("{}: {} ({})", failure.exit.code(), failure.message, failure.fix.join("; ")),
             }
         };
+
         let known = ["blog/web", "shop/api", "shop/blog", "shop/db"];
-        assert_eq!(told("shop/", &known), "shop: shop/api shop/blog shop/db");
-        assert_eq!(told("shop", &known), "shop: shop/api shop/blog shop/db");
-        assert_eq!(told("blog/", &known), "blog: blog/web");
-        assert_eq!(told("blog", &known), "shop/blog None", "a service comes first");
-        assert_eq!(told("web", &known), "blog/web None");
-        assert_eq!(told("shpo/", &known), "5: no project `shpo` has services (did you mean `shop`?)");
-        assert_eq!(told("shpo", &known), "5: there is no service or project `shpo` (did you mean `shop`?)");
-        assert_eq!(told("x", &[]), "5: there is no service or project `x` (`orca status` lists all services)");
+        assert_eq!(describe_target("shop/", &known), "shop: shop/api shop/blog shop/db");
+        assert_eq!(describe_target("shop", &known), "shop: shop/api shop/blog shop/db");
+        assert_eq!(describe_target("blog/", &known), "blog: blog/web");
+        assert_eq!(describe_target("blog", &known), "shop/blog None", "a service comes first");
+        assert_eq!(describe_target("web", &known), "blog/web None");
+        assert_eq!(describe_target("shpo/", &known), "5: no project `shpo` has services (did you mean `shop`?)");
+        assert_eq!(describe_target("shpo", &known), "5: there is no service or project `shpo` (did you mean `shop`?)");
+        assert_eq!(
+            describe_target("x", &[]),
+            "5: there is no service or project `x` (`orca status` lists all services)"
+        );
+
         check(
             "shop/",
             &known,

@@ -27,7 +27,7 @@ pub enum StalePolicy {
 impl StalePolicy {
     pub fn of(command: &Command) -> StalePolicy {
         let Command::Client(command) = command else { return StalePolicy::Refuse };
-        let prints = match command {
+        let only_prints = match command {
             ClientCommand::Snapshot { command: Snapshots::Save(_) } => return StalePolicy::Accept,
             ClientCommand::Status(args) => !args.follow,
             ClientCommand::Logs(args) => !args.follow,
@@ -50,7 +50,8 @@ impl StalePolicy {
             | ClientCommand::Backup { command: Backups::List(_) } => true,
             _ => false,
         };
-        if prints { StalePolicy::Print } else { StalePolicy::Refuse }
+
+        if only_prints { StalePolicy::Print } else { StalePolicy::Refuse }
     }
 
     /// The result of a command that has read stale data.

@@ -59,29 +59,34 @@ pub fn is_runnable(command: &clap::Command) -> bool {
 }
 
 fn template(tree: &clap::Command) -> String {
-    let (header, literal) = (tree.get_styles().get_header(), tree.get_styles().get_literal());
+    let header = tree.get_styles().get_header();
+    let literal = tree.get_styles().get_literal();
     let width = tree.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
+
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");
     for (heading, names) in GROUPS {
         text.push_str(&format!("{header}{heading} Commands:{header:#}\n"));
         for command in names.iter().filter_map(|name| tree.find_subcommand(name)) {
-            let (name, summary) = (command.get_name(), command.get_about().cloned().unwrap_or_default());
+            let name = command.get_name();
+            let summary = command.get_about().cloned().unwrap_or_default();
             text.push_str(&format!("  {literal}{name:<width$}{literal:#}  {summary}\n"));
         }
         text.push('\n');
     }
+
     text.push_str(&format!("{header}Options:{header:#}\n{{options}}{{after-help}}"));
     text
 }
 
 fn complete_command(command: clap::Command, path: &str) -> clap::Command {
-    let names: Vec<String> = command.get_subcommands().map(|below| below.get_name().to_owned()).collect();
+    let names: Vec<String> = command.get_subcommands().map(|subcommand| subcommand.get_name().to_owned()).collect();
     let text = after_help(&command, path);
     let command = command.after_help(text);
     let command = if WITHOUT_DATA.contains(&path) { hide_json(command) } else { command };
+
     names.into_iter().fold(command, |command, name| {
         let path = subcommand_path(path, &name);
-        command.mut_subcommand(name, |below| complete_command(below, &path))
+        command.mut_subcommand(name, |subcommand| complete_command(subcommand, &path))
     })
 }
 
@@ -96,12 +101,14 @@ fn after_help(command: &clap::Command, path: &str) -> String {
     for example in shown_examples(command, path) {
         text.push_str(&format!("  {example}\n"));
     }
+
     if path.is_empty() {
         text.push_str("\nEnvironment:\n");
         for (name, description) in ENVIRONMENT {
             text.push_str(&format!("  {name:<21}  {description}\n"));
         }
     }
+
     if is_runnable(command) {
         text.push_str("\nExit codes:\n");
         for exit in exits(path) {
@@ -111,14 +118,16 @@ fn after_help(command: &clap::Command, path: &str) -> String {
     if WITH_PROCESS_EXIT_CODE.contains(&path) {
         text.push_str("  else the exit code of the process in the container\n");
     }
+
     text
 }
 
 /// The examples of a command. A command that has none shows the first example of each subcommand.
 pub fn shown_examples(command: &clap::Command, path: &str) -> Vec<&'static str> {
-    let first = |below: &clap::Command| examples(&subcommand_path(path, below.get_name())).first().copied();
+    let first_example =
+        |subcommand: &clap::Command| examples(&subcommand_path(path, subcommand.get_name())).first().copied();
     match examples(path) {
-        [] => command.get_subcommands().filter_map(first).collect(),
+        [] => command.get_subcommands().filter_map(first_example).collect(),
         own => own.to_vec(),
     }
 }
@@ -126,39 +135,52 @@ pub fn shown_examples(command: &clap::Command, path: &str) -> Vec<&'static str> 
 /// The exit codes of the command at `path`, in ascending order.
 pub fn exits(path: &str) -> Vec<Exit> {
     let mut exits = vec![Exit::Done, Exit::General, Exit::Input];
-    let connects = [Exit::Unauthorised, Exit::Unreachable];
-    let names = [Exit::NotFound];
-    let changes = [Exit::Conflict, Exit::TimedOut, Exit::NoQuorum];
-    let rolls = [Exit::RolledBack, Exit::Degraded];
+    let connection_exits = [Exit::Unauthorised, Exit::Unreachable];
+    let lookup_exits = [Exit::NotFound];
+    let change_exits = [Exit::Conflict, Exit::TimedOut, Exit::NoQuorum];
+    let rollout_exits = [Exit::RolledBack, Exit::Degraded];
+
     match path {
         "init" | "completions" | "man" | "version" | "server" | "doctor" => {}
         "recover" => exits.push(Exit::Conflict),
-        "generate" => exits.extend(connects),
-        "update" => exits.extend(connects.into_iter().chain(names).chain(changes).chain([Exit::RolledBack])),
+        "generate" => exits.extend(connection_exits),
+        "update" => {
+            exits.extend(connection_exits.into_iter().chain(lookup_exits).chain(change_exits).chain([Exit::RolledBack]))
+        }
         "import compose" => exits.push(Exit::Changes),
-        "install-service" | "join" | "witness" | "tui" | "web" => exits.extend(connects),
+        "install-service" | "join" | "witness" | "tui" | "web" => exits.extend(connection_exits),
         "uninstall" => exits.extend([Exit::Unauthorised, Exit::NotFound]),
-        "context add" => exits.extend(connects.into_iter().chain([Exit::Conflict])),
-        "node add" | "volume rename" => exits.extend(connects.into_iter().chain(names).chain(changes)),
-        "rebalance" | "secrets generate" => exits.extend(connects.into_iter().chain(changes)),
-        "secrets set" => exits.extend(connects.iter().chain(&names).chain(&changes).chain(&rolls).copied()),
-        "context use" | "context list" => exits.extend(names),
-        "plan" => exits.extend(connects.iter().chain(&names).copied().chain([Exit::Changes, Exit::Conflict])),
+        "context add" => exits.extend(connection_exits.into_iter().chain([Exit::Conflict])),
+        "node add" | "volume rename" => {
+            exits.extend(connection_exits.into_iter().chain(lookup_exits).chain(change_exits))
+        }
+        "rebalance" | "secrets generate" => exits.extend(connection_exits.into_iter().chain(change_exits)),
+        "secrets set" => exits
+            .extend(connection_exits.iter().chain(&lookup_exits).chain(&change_exits).chain(&rollout_exits).copied()),
+        "context use" | "context list" => exits.extend(lookup_exits),
+        "plan" => {
+            exits.extend(connection_exits.iter().chain(&lookup_exits).copied().chain([Exit::Changes, Exit::Conflict]))
+        }
         "deploy" | "volume move" | "env create" | "up" | "redeploy" | "restart" | "scale" | "rollback" | "promote"
         | "start" => {
-            exits.extend(connects.iter().chain(&names).chain(&changes).chain(&rolls).copied());
+            exits.extend(
+                connection_exits.iter().chain(&lookup_exits).chain(&change_exits).chain(&rollout_exits).copied(),
+            );
         }
         "stop" | "rm" | "env rm" | "down" | "run" | "job run" | "secrets rm" | "secrets import" | "secrets rotate"
         | "token create" | "token revoke" | "webhooks add" | "webhooks rm" | "webhooks test" | "certs retry"
         | "volume rm" | "drain" | "undrain" | "node rm" | "dataplane off" | "dataplane on" | "backup create"
         | "backup restore" | "backup drill" | "backup key" | "maintenance on" | "maintenance off" => {
-            exits.extend(connects.iter().chain(&names).chain(&changes).copied())
+            exits.extend(connection_exits.iter().chain(&lookup_exits).chain(&change_exits).copied())
         }
         "status" | "ps" | "top" | "ls" | "nodes" | "why" | "ask" | "history" | "events" | "logs" | "job ls"
         | "job logs" | "job history" | "env list" | "secrets list" | "token list" | "certs" | "webhooks list"
-        | "volume ls" | "backup list" => exits.extend(connects.iter().chain(&names).copied().chain([Exit::NoQuorum])),
-        _ => exits.extend(connects.iter().chain(&names).copied()),
+        | "volume ls" | "backup list" => {
+            exits.extend(connection_exits.iter().chain(&lookup_exits).copied().chain([Exit::NoQuorum]))
+        }
+        _ => exits.extend(connection_exits.iter().chain(&lookup_exits).copied()),
     }
+
     exits.push(Exit::Interrupted);
     exits.sort();
     exits

@@ -12,18 +12,18 @@ const PROJECT_FLAGS: [&str; 2] = ["-p", "--project"];
 
 /// Command names of other tools, and the equivalent Orca commands. `NAME` is replaced with the user's argument.
 struct CommandAlias {
-    theirs: &'static [&'static str],
-    here: &'static [&'static str],
+    foreign_names: &'static [&'static str],
+    hints: &'static [&'static str],
 }
 
-const fn word(theirs: &'static [&'static str], here: &'static [&'static str]) -> CommandAlias {
-    CommandAlias { theirs, here }
+const fn alias(foreign_names: &'static [&'static str], hints: &'static [&'static str]) -> CommandAlias {
+    CommandAlias { foreign_names, hints }
 }
 
 const DEPLOY: &[&str] = &["deploy the services in service.toml: orca deploy", "create a service.toml: orca init"];
-const LOOK: &[&str] = &["list services: orca status", "list their replicas: orca ps"];
+const LIST: &[&str] = &["list services: orca status", "list their replicas: orca ps"];
 const REMOVE: &[&str] = &["remove a service: orca rm NAME", "remove a whole project: orca rm PROJECT/"];
-const IN_THE_FILE: &[&str] = &["change it in service.toml, then: orca deploy"];
+const EDIT_FILE: &[&str] = &["change it in service.toml, then: orca deploy"];
 const CHECK: &[&str] = &["validate the files and preview the changes: orca plan"];
 const SHELL: &[&str] = &["open a shell in a replica: orca exec NAME -- sh"];
 const NOT_NEEDED: &[&str] =
@@ -31,40 +31,40 @@ const NOT_NEEDED: &[&str] =
 const NODES: &[&str] = &["list the nodes: orca nodes"];
 
 const COMMANDS: &[CommandAlias] = &[
-    word(&["apply", "create", "stack", "launch", "setup", "reload", "upgrade"], DEPLOY),
-    word(&["list", "get", "services", "service", "svc", "details", "containers", "container", "pods"], LOOK),
-    word(&["delete", "remove", "destroy", "undeploy", "teardown"], REMOVE),
-    word(
+    alias(&["apply", "create", "stack", "launch", "setup", "reload", "upgrade"], DEPLOY),
+    alias(&["list", "get", "services", "service", "svc", "details", "containers", "container", "pods"], LIST),
+    alias(&["delete", "remove", "destroy", "undeploy", "teardown"], REMOVE),
+    alias(
         &["describe", "inspect"],
         &["show the status of a service: orca status NAME", "diagnose a problem: orca why NAME"],
     ),
-    word(
+    alias(
         &["pull"],
         &[
             "missing images are pulled during a deploy: orca deploy",
             "pull a tag again and replace the replicas: orca redeploy NAME",
         ],
     ),
-    word(
+    alias(
         &["build"],
         &[
             "set `build = \".\"` in service.toml, then build and deploy: orca deploy",
             "copy an image that Docker has built to the cluster: orca push IMAGE",
         ],
     ),
-    word(&["convert"], &["convert a Compose file to a service.toml: orca import compose"]),
-    word(&["config", "validate", "lint", "check", "diff"], CHECK),
-    word(&["kill"], &["stop a service: orca stop NAME"]),
-    word(&["pause", "unpause"], &["stop a service: orca stop NAME", "start it again: orca start NAME"]),
-    word(&["stats"], &["show resource usage: orca top"]),
-    word(&["attach", "log"], &["follow the output of a service: orca logs NAME -f"]),
-    word(&["cp"], &["copy a file out of a replica: orca exec NAME -- cat FILE > FILE"]),
-    word(&["port"], &["show a service and its URLs: orca status NAME"]),
-    word(&["images", "image"], &["show services and their images: orca status"]),
-    word(&["volumes"], &["list volumes: orca volume ls", "remove a service with its volumes: orca rm NAME --volumes"]),
-    word(&["network", "networks"], NOT_NEEDED),
-    word(&["system", "prune"], &["remove services that are no longer in the files: orca deploy --prune"]),
-    word(
+    alias(&["convert"], &["convert a Compose file to a service.toml: orca import compose"]),
+    alias(&["config", "validate", "lint", "check", "diff"], CHECK),
+    alias(&["kill"], &["stop a service: orca stop NAME"]),
+    alias(&["pause", "unpause"], &["stop a service: orca stop NAME", "start it again: orca start NAME"]),
+    alias(&["stats"], &["show resource usage: orca top"]),
+    alias(&["attach", "log"], &["follow the output of a service: orca logs NAME -f"]),
+    alias(&["cp"], &["copy a file out of a replica: orca exec NAME -- cat FILE > FILE"]),
+    alias(&["port"], &["show a service and its URLs: orca status NAME"]),
+    alias(&["images", "image"], &["show services and their images: orca status"]),
+    alias(&["volumes"], &["list volumes: orca volume ls", "remove a service with its volumes: orca rm NAME --volumes"]),
+    alias(&["network", "networks"], NOT_NEEDED),
+    alias(&["system", "prune"], &["remove services that are no longer in the files: orca deploy --prune"]),
+    alias(
         &["rollout"],
         &[
             "follow a rollout: orca status NAME -f",
@@ -72,67 +72,67 @@ const COMMANDS: &[CommandAlias] = &[
             "list earlier rollouts: orca history NAME",
         ],
     ),
-    word(&["undo", "revert"], &["roll back to the previous revision: orca rollback NAME"]),
-    word(&["edit", "patch", "set", "expose", "autoscale", "annotate"], IN_THE_FILE),
-    word(&["cordon"], &["move all replicas off a node for maintenance: orca drain NAME"]),
-    word(&["uncordon"], &["allow replicas on a drained node again: orca undrain NAME"]),
-    word(&["taint", "label", "machine", "machines"], NODES),
-    word(&["dump"], &["back up volumes: orca backup create", "save the cluster's state: orca snapshot save FILE"]),
-    word(&["shell", "sh", "bash", "ssh", "console"], SHELL),
-    word(&["secret"], &["list secrets: orca secrets list", "set one: orca secrets set KEY --project PROJECT"]),
-    word(&["cert", "certificate", "certificates", "tls", "ssl", "acme"], &["list certificates: orca certs"]),
-    word(&["audit"], &["show the event log: orca events"]),
-    word(
+    alias(&["undo", "revert"], &["roll back to the previous revision: orca rollback NAME"]),
+    alias(&["edit", "patch", "set", "expose", "autoscale", "annotate"], EDIT_FILE),
+    alias(&["cordon"], &["move all replicas off a node for maintenance: orca drain NAME"]),
+    alias(&["uncordon"], &["allow replicas on a drained node again: orca undrain NAME"]),
+    alias(&["taint", "label", "machine", "machines"], NODES),
+    alias(&["dump"], &["back up volumes: orca backup create", "save the cluster's state: orca snapshot save FILE"]),
+    alias(&["shell", "sh", "bash", "ssh", "console"], SHELL),
+    alias(&["secret"], &["list secrets: orca secrets list", "set one: orca secrets set KEY --project PROJECT"]),
+    alias(&["cert", "certificate", "certificates", "tls", "ssl", "acme"], &["list certificates: orca certs"]),
+    alias(&["audit"], &["show the event log: orca events"]),
+    alias(
         &["login", "logout", "registry"],
         &[
             "connect to a cluster: orca context add NAME --address HOST:PORT",
             "authenticate to a registry: add `[service.registry]` with `username` and `password` to service.toml",
         ],
     ),
-    word(&["daemon", "serve", "agent"], &["run a server: orca server"]),
-    word(&["new"], &["create a service.toml: orca init"]),
-    word(&["wait"], &["a deploy waits by default; to follow it again: orca status -f"]),
-    word(&["health", "info"], &["check this machine and the cluster: orca doctor"]),
-    word(&["help"], &["list all commands: orca --help", "show the help of a command: orca COMMAND --help"]),
+    alias(&["daemon", "serve", "agent"], &["run a server: orca server"]),
+    alias(&["new"], &["create a service.toml: orca init"]),
+    alias(&["wait"], &["a deploy waits by default; to follow it again: orca status -f"]),
+    alias(&["health", "info"], &["check this machine and the cluster: orca doctor"]),
+    alias(&["help"], &["list all commands: orca --help", "show the help of a command: orca COMMAND --help"]),
 ];
 
-/// Words that only say which tool is meant; what follows them is the command.
+/// Names of other tools. The word after such a name is the command.
 const TOOLS: [&str; 8] = ["compose", "docker", "docker-compose", "podman", "kubectl", "k8s", "kamal", "app"];
 
 const SECRETS: &[CommandAlias] = &[
-    word(&["ls"], &["orca secrets list"]),
-    word(
+    alias(&["ls"], &["orca secrets list"]),
+    alias(
         &["get", "show", "cat", "read", "view", "export"],
         &[
             "values are never shown; to list the names: orca secrets list",
             "to set another value: orca secrets set NAME",
         ],
     ),
-    word(&["add", "create", "put", "new", "edit", "update"], &["orca secrets set NAME"]),
-    word(&["delete", "remove", "unset"], &["orca secrets rm NAME"]),
+    alias(&["add", "create", "put", "new", "edit", "update"], &["orca secrets set NAME"]),
+    alias(&["delete", "remove", "unset"], &["orca secrets rm NAME"]),
 ];
 
 const TOKENS: &[CommandAlias] = &[
-    word(&["ls"], &["orca token list"]),
-    word(&["add", "new"], &["orca token create NAME --role deployer"]),
-    word(&["rm", "delete", "remove"], &["orca token revoke ID"]),
+    alias(&["ls"], &["orca token list"]),
+    alias(&["add", "new"], &["orca token create NAME --role deployer"]),
+    alias(&["rm", "delete", "remove"], &["orca token revoke ID"]),
 ];
 
 const NODE: &[CommandAlias] = &[
-    word(&["ls", "list", "ps", "status"], NODES),
-    word(
+    alias(&["ls", "list", "ps", "status"], NODES),
+    alias(
         &["create", "join"],
         &["add a machine over SSH: orca node add USER@HOST", "or create a join token for it: orca token create --join"],
     ),
-    word(&["remove", "delete"], &["orca node rm NAME"]),
-    word(&["drain"], &["orca drain NAME"]),
+    alias(&["remove", "delete"], &["orca node rm NAME"]),
+    alias(&["drain"], &["orca drain NAME"]),
 ];
 
 const CONTEXTS: &[CommandAlias] = &[
-    word(&["ls"], &["orca context list"]),
-    word(&["set", "switch", "select", "use-context"], &["orca context use NAME"]),
-    word(&["create", "new"], &["orca context add NAME --address HOST:PORT"]),
-    word(
+    alias(&["ls"], &["orca context list"]),
+    alias(&["set", "switch", "select", "use-context"], &["orca context use NAME"]),
+    alias(&["create", "new"], &["orca context add NAME --address HOST:PORT"]),
+    alias(
         &["rm", "delete", "remove"],
         &["remove it from ~/.config/orca/contexts.toml, or from the file specified by $ORCA_CONTEXT"],
     ),
@@ -140,33 +140,35 @@ const CONTEXTS: &[CommandAlias] = &[
 
 /// A command line, split into the command path and the remaining words.
 struct CommandLine<'a> {
-    /// The commands down to the one whose arguments are wrong.
+    /// The command and subcommands, down to the one whose arguments are invalid.
     path: Vec<&'a str>,
-    /// What comes after them.
+    /// The words after the path.
     rest: Vec<&'a str>,
 }
 
 impl<'a> CommandLine<'a> {
-    fn of(arguments: &'a [String], tree: &clap::Command) -> CommandLine<'a> {
+    fn parse(arguments: &'a [String], tree: &clap::Command) -> CommandLine<'a> {
         let mut path = Vec::new();
         let mut rest = Vec::new();
-        let mut below = Some(tree);
+        let mut current = Some(tree);
         let mut words = arguments.iter().skip(1).map(String::as_str);
+
         while let Some(word) = words.next() {
-            let found = below.filter(|_| rest.is_empty()).and_then(|tree| tree.find_subcommand(word));
+            let found = current.filter(|_| rest.is_empty()).and_then(|tree| tree.find_subcommand(word));
             if let Some(found) = found {
                 path.push(word);
-                below = Some(found);
-            } else if GLOBAL_WITH_VALUE.contains(&word) && below.is_some_and(clap::Command::has_subcommands) {
+                current = Some(found);
+            } else if GLOBAL_WITH_VALUE.contains(&word) && current.is_some_and(clap::Command::has_subcommands) {
                 words.next();
-            } else if !word.starts_with('-') || below.is_some_and(|tree| !tree.has_subcommands()) {
+            } else if !word.starts_with('-') || current.is_some_and(|tree| !tree.has_subcommands()) {
                 rest.push(word);
             }
         }
+
         CommandLine { path, rest }
     }
 
-    /// What is neither a flag nor a flag's value.
+    /// The words that are neither a flag nor the value of a flag.
     fn names(&self) -> impl Iterator<Item = &'a str> {
         let mut is_value = false;
         self.rest.iter().copied().filter(move |word| {
@@ -183,11 +185,12 @@ pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) 
         Some(ContextValue::String(text)) => Some(text.as_str()),
         _ => None,
     };
-    let typed = CommandLine::of(arguments, tree);
+    let command_line = CommandLine::parse(arguments, tree);
+
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
             let word = context(ContextKind::InvalidSubcommand)?;
-            let words = match typed.path.as_slice() {
+            let aliases = match command_line.path.as_slice() {
                 [] => COMMANDS,
                 // The word may contain a secret.
                 ["secrets", ..] if word.contains(['=', ':']) => return Some(value_in_arguments(word)),
@@ -197,8 +200,9 @@ pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) 
                 ["context", ..] => CONTEXTS,
                 _ => return None,
             };
-            let after = typed.names().skip_while(|name| *name != word).skip(1);
-            foreign(words, word, after.collect())
+
+            let following = command_line.names().skip_while(|name| *name != word).skip(1);
+            explain_foreign_command(aliases, word, following.collect())
         }
         ErrorKind::UnknownArgument
         | ErrorKind::InvalidValue
@@ -207,18 +211,19 @@ pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) 
         | ErrorKind::TooManyValues => {
             let argument = context(ContextKind::InvalidArg).unwrap_or_default();
             // clap has recognized a misspelled Orca option.
-            let is_slip = error.get(ContextKind::SuggestedArg).is_some() && argument.starts_with("--");
-            match typed.path.as_slice() {
-                ["secrets", "set"] if error.kind() == ErrorKind::UnknownArgument && !is_slip => {
-                    Some(value_in_arguments(typed.names().next().unwrap_or_default()))
+            let is_misspelling = error.get(ContextKind::SuggestedArg).is_some() && argument.starts_with("--");
+
+            match command_line.path.as_slice() {
+                ["secrets", "set"] if error.kind() == ErrorKind::UnknownArgument && !is_misspelling => {
+                    Some(value_in_arguments(command_line.names().next().unwrap_or_default()))
                 }
-                ["exec"] if !is_slip => without_dashes(&typed),
-                ["scale"] if !is_slip => no_number(&typed),
+                ["exec"] if !is_misspelling => explain_exec(&command_line),
+                ["scale"] if !is_misspelling => explain_scale(&command_line),
                 ["deploy" | "plan"] => {
                     let value = context(ContextKind::InvalidValue).unwrap_or(argument);
                     let is_path = [".toml", ".yml", ".yaml"].iter().any(|end| value.ends_with(end))
                         || value.starts_with(['.', '/', '~']);
-                    let command = typed.path[0];
+                    let command = command_line.path[0];
                     is_path.then(|| {
                         Failure::input(format!("`{value}` is not a valid service name"))
                             .why("specify files and directories with -f")
@@ -233,10 +238,10 @@ pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) 
                 ["rm"] if matches!(argument, "-f" | "--force") => {
                     Some(Failure::input(format!("`orca rm` has no `{argument}`")).fix(format!(
                         "to skip the confirmation prompt: {}",
-                        line("orca rm", typed.names(), "NAME", " -y")
+                        command_with_names("orca rm", command_line.names(), "NAME", " -y")
                     )))
                 }
-                path if lacks(error, "<SERVICE>") => {
+                path if lacks_only(error, "<SERVICE>") => {
                     let command = path.join(" ");
                     Some(
                         Failure::input(format!("`orca {command}` needs the name of a service"))
@@ -251,42 +256,44 @@ pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) 
     }
 }
 
-/// Whether this is what is missing, and nothing else.
-fn lacks(error: &clap::Error, argument: &str) -> bool {
+/// Whether this argument is the only one that is missing.
+fn lacks_only(error: &clap::Error, argument: &str) -> bool {
     error.kind() == ErrorKind::MissingRequiredArgument
         && matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::Strings(missing)) if missing == &[argument])
 }
 
-/// A command of another tool.
-fn foreign(words: &[CommandAlias], word: &str, after: Vec<&str>) -> Option<Failure> {
-    let of = |word: &str| words.iter().find(|known| known.theirs.contains(&word));
-    let (meant, names) = match after.as_slice() {
+/// Suggests the equivalent of another tool's command. `following` holds the names after `word`.
+fn explain_foreign_command(aliases: &[CommandAlias], word: &str, following: Vec<&str>) -> Option<Failure> {
+    let find_alias = |word: &str| aliases.iter().find(|alias| alias.foreign_names.contains(&word));
+    let (command, names) = match following.as_slice() {
         // `orca compose up -d`
         [next, names @ ..] if TOOLS.contains(&word) => (*next, names),
         names => (word, names),
     };
+
     let failure = Failure::input(format!("there is no command `{word}`"));
-    let Some(known) = of(meant) else {
+    let Some(alias) = find_alias(command) else {
         return TOOLS.contains(&word).then(|| {
-            // A command that Orca also has, if any.
-            let ours = match meant == word {
+            // Orca may have a command of the same name.
+            let hint = match command == word {
                 true => "list all commands: orca --help".to_owned(),
-                false if meant == "up" => DEPLOY[0].to_owned(),
-                false => format!("without `{word}`: orca {meant} --help"),
+                false if command == "up" => DEPLOY[0].to_owned(),
+                false => format!("without `{word}`: orca {command} --help"),
             };
-            failure.why(format!("`{word}` is a command of another tool")).fix(ours)
+            failure.why(format!("`{word}` is a command of another tool")).fix(hint)
         });
     };
-    let known = known.here.iter().map(|here| match names.first() {
+
+    let hints = alias.hints.iter().map(|hint| match names.first() {
         Some(name) if is_name(name) => {
-            here.replace("NAME", name).replace("PROJECT/", &format!("{}/", project_of(name)))
+            hint.replace("NAME", name).replace("PROJECT/", &format!("{}/", project_of(name)))
         }
-        _ => (*here).to_owned(),
+        _ => (*hint).to_owned(),
     });
-    Some(known.fold(failure.why("Orca uses a different command for this"), Failure::fix))
+    Some(hints.fold(failure.why("Orca uses a different command for this"), Failure::fix))
 }
 
-/// Whether it can be put where a service's name goes.
+/// Whether the word can be used as a service name in a hint.
 fn is_name(word: &str) -> bool {
     !word.is_empty() && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '/'))
 }
@@ -295,85 +302,97 @@ fn project_of(name: &str) -> &str {
     name.split('/').next().unwrap_or(name)
 }
 
-/// `exec` without `--` before the command, or with flags of Docker's.
-fn without_dashes(typed: &CommandLine<'_>) -> Option<Failure> {
-    const THEIRS: [&str; 7] = ["-i", "-t", "-it", "-ti", "--interactive", "--tty", "--stdin"];
-    let before: Vec<&str> = typed.rest.iter().copied().take_while(|word| *word != "--").collect();
-    let behind: Vec<&str> = typed.rest.iter().copied().skip(before.len() + 1).collect();
-    let theirs: Vec<&str> = before.iter().copied().filter(|word| THEIRS.contains(word)).collect();
-    let mut ours = Vec::new();
-    let mut words = before.into_iter().filter(|word| !THEIRS.contains(word)).peekable();
+/// Explains an `exec` that lacks `--` before the command, or that has Docker's flags.
+fn explain_exec(command_line: &CommandLine<'_>) -> Option<Failure> {
+    const DOCKER_FLAGS: [&str; 7] = ["-i", "-t", "-it", "-ti", "--interactive", "--tty", "--stdin"];
+
+    let before_dashes: Vec<&str> = command_line.rest.iter().copied().take_while(|word| *word != "--").collect();
+    let after_dashes: Vec<&str> = command_line.rest.iter().copied().skip(before_dashes.len() + 1).collect();
+    let docker_flags: Vec<&str> = before_dashes.iter().copied().filter(|word| DOCKER_FLAGS.contains(word)).collect();
+
+    let mut orca_words = Vec::new();
+    let mut words = before_dashes.into_iter().filter(|word| !DOCKER_FLAGS.contains(word)).peekable();
     let mut service = None;
     while let Some(word) = words.next_if(|word| word.starts_with('-') || service.is_none()) {
         if word.starts_with('-') {
-            ours.push(word);
+            orca_words.push(word);
             if word == "--replica" {
-                ours.extend(words.next());
+                orca_words.extend(words.next());
             }
         } else {
             service = Some(word);
-            ours.push(word);
+            orca_words.push(word);
         }
     }
-    let command: Vec<&str> = words.chain(behind).collect();
+
+    let command: Vec<&str> = words.chain(after_dashes).collect();
     let quote = |words: &[&str]| words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
     let command = if command.is_empty() { "sh".to_owned() } else { quote(&command) };
-    let line = match service {
-        Some(_) => format!("orca exec {} -- {command}", quote(&ours)),
+    let corrected = match service {
+        Some(_) => format!("orca exec {} -- {command}", quote(&orca_words)),
         None => "orca exec NAME -- sh".to_owned(),
     };
-    let failure = match (theirs.first(), service) {
+
+    let failure = match (docker_flags.first(), service) {
         (Some(flag), _) => Failure::input(format!("`orca exec` has no `{flag}`"))
             .why("standard input is always forwarded, and a terminal is allocated automatically"),
         (None, Some(_)) => Failure::input("write `--` before the command to run")
             .why("`--` separates Orca's own arguments from the command and its arguments"),
         (None, None) => Failure::input("`orca exec` needs a service, then `--`, then a command to run in it"),
     };
-    Some(failure.fix(line))
+    Some(failure.fix(corrected))
 }
 
-/// A word of a command line that a shell takes as it is.
+/// Quotes a word, if necessary, so that a shell reads it literally.
 fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:,@%+".contains(c);
-    match !word.is_empty() && word.chars().all(plain) {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:,@%+".contains(c);
+    match !word.is_empty() && word.chars().all(is_plain) {
         true => word.to_owned(),
         false => format!("'{}'", word.replace('\'', r"'\''")),
     }
 }
 
-/// `scale` with something else than a service and a number.
-fn no_number(typed: &CommandLine<'_>) -> Option<Failure> {
-    let numbers = |word: &str| word.parse::<u32>().is_ok();
-    let names: Vec<&str> = typed.names().collect();
+/// Explains a `scale` whose arguments are not a service and a number.
+fn explain_scale(command_line: &CommandLine<'_>) -> Option<Failure> {
+    let is_number = |word: &str| word.parse::<u32>().is_ok();
+    let names: Vec<&str> = command_line.names().collect();
     let pairs: Vec<(&str, &str)> = names.iter().filter_map(|word| word.split_once('=')).collect();
-    let flag = typed.rest.iter().position(|word| word.starts_with("--replicas"));
-    let asked = flag.and_then(|at| match typed.rest[at].split_once('=') {
+    let flag_index = command_line.rest.iter().position(|word| word.starts_with("--replicas"));
+    let flag_value = flag_index.and_then(|at| match command_line.rest[at].split_once('=') {
         Some((_, number)) => Some(number),
-        None => typed.rest.get(at + 1).copied(),
+        None => command_line.rest.get(at + 1).copied(),
     });
+
     let failure = Failure::input("`orca scale` needs a service and a number of replicas");
     if !pairs.is_empty() {
-        let lines = pairs.iter().map(|(name, number)| match is_name(name) && numbers(number) {
+        let lines = pairs.iter().map(|(name, number)| match is_name(name) && is_number(number) {
             true => format!("orca scale {name} {number}"),
             false => "orca scale NAME 3".to_owned(),
         });
         return Some(lines.fold(failure.why("pass them as two arguments, without `=`"), Failure::fix));
     }
-    let name = names.iter().find(|word| is_name(word) && !numbers(word)).copied().unwrap_or("NAME");
-    let number = asked.into_iter().chain(names.iter().copied()).find(|word| numbers(word)).unwrap_or("3");
-    let wrong = names.iter().filter(|word| **word != name).find(|word| !numbers(word));
-    let negative = typed.rest.iter().find(|word| word.starts_with('-') && numbers(&word[1..]));
-    let failure = match (wrong, negative) {
-        (Some(wrong), _) => failure.why(format!("`{wrong}` is not a number; use digits")),
-        (None, Some(wrong)) => failure.why(format!("`{wrong}` is negative; `0` stops all replicas")),
+
+    let name = names.iter().find(|word| is_name(word) && !is_number(word)).copied().unwrap_or("NAME");
+    let number = flag_value.into_iter().chain(names.iter().copied()).find(|word| is_number(word)).unwrap_or("3");
+    let invalid = names.iter().filter(|word| **word != name).find(|word| !is_number(word));
+    let negative = command_line.rest.iter().find(|word| word.starts_with('-') && is_number(&word[1..]));
+
+    let failure = match (invalid, negative) {
+        (Some(invalid), _) => failure.why(format!("`{invalid}` is not a number; use digits")),
+        (None, Some(invalid)) => failure.why(format!("`{invalid}` is negative; `0` stops all replicas")),
         (None, None) => failure,
     };
     Some(failure.fix(format!("orca scale {name} {number}")))
 }
 
-fn line<'a>(command: &str, names: impl Iterator<Item = &'a str>, otherwise: &str, flags: &str) -> String {
+fn command_with_names<'a>(
+    command: &str,
+    names: impl Iterator<Item = &'a str>,
+    placeholder: &str,
+    flags: &str,
+) -> String {
     let names: Vec<&str> = names.filter(|name| is_name(name)).collect();
-    let names = if names.is_empty() { otherwise.to_owned() } else { names.join(" ") };
+    let names = if names.is_empty() { placeholder.to_owned() } else { names.join(" ") };
     format!("{command} {names}{flags}")
 }
 
@@ -384,7 +403,7 @@ mod tests {
     use super::*;
     use crate::output::failed;
 
-    fn told(line: &str) -> String {
+    fn render_error(line: &str) -> String {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         let mut tree = super::super::command();
         let error = tree.try_get_matches_from_mut(&arguments).expect_err(line);
@@ -395,11 +414,11 @@ mod tests {
     }
 
     fn check(line: &str, expect: Expect) {
-        expect.assert_eq(&told(line));
+        expect.assert_eq(&render_error(line));
     }
 
     #[test]
-    fn commands_of_other_tools_are_told_what_to_type_here() {
+    fn commands_of_other_tools_get_a_hint_with_the_equivalent() {
         check(
             "orca --json compose up -d",
             expect![[r#"
@@ -502,22 +521,23 @@ mod tests {
             "audit",
             "login",
         ] {
-            let told = told(&format!("orca {word} web"));
-            assert!(word == "logs-tail" || told.contains("\n  fix   "), "{word}: {told}");
+            let message = render_error(&format!("orca {word} web"));
+            assert!(word == "logs-tail" || message.contains("\n  fix   "), "{word}: {message}");
         }
     }
 
     #[test]
-    fn no_word_stands_twice_or_is_a_command_of_ours() {
+    fn no_alias_is_duplicated_or_is_an_orca_command() {
         let tree = super::super::command();
-        for (words, path) in
+        for (aliases, path) in
             [(COMMANDS, ""), (SECRETS, "secrets"), (TOKENS, "token"), (NODE, "node"), (CONTEXTS, "context")]
         {
             let tree = tree.find_subcommand(path).unwrap_or(&tree);
-            let mut all: Vec<&str> = words.iter().flat_map(|word| word.theirs).copied().collect();
+            let mut all: Vec<&str> = aliases.iter().flat_map(|alias| alias.foreign_names).copied().collect();
             for word in &all {
                 assert!(tree.find_subcommand(word).is_none(), "{path} {word}");
             }
+
             let count = all.len();
             all.sort_unstable();
             all.dedup();
@@ -526,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_on_the_command_line_is_not_said_again() {
+    fn a_secret_on_the_command_line_is_not_echoed() {
         check(
             "orca secrets set DB_URL hunter2",
             expect![[r#"
@@ -546,15 +566,15 @@ mod tests {
             "orca secrets set -p shop DB_URL hunter2 more",
             "orca secrets DB_URL=hunter2",
         ] {
-            let told = told(line);
-            assert!(!told.contains("hunter") && told.contains("orca secrets set DB_URL"), "{line}: {told}");
+            let message = render_error(line);
+            assert!(!message.contains("hunter") && message.contains("orca secrets set DB_URL"), "{line}: {message}");
         }
         assert!(value_in_arguments("hunter2!").fix[0].ends_with(" NAME"));
         assert!(value_in_arguments("shop/KEY=hunter2").fix[0].ends_with(" shop/KEY"));
     }
 
     #[test]
-    fn what_to_run_comes_after_two_dashes() {
+    fn the_exec_hint_puts_the_command_after_two_dashes() {
         check(
             "orca exec web ls -la",
             expect![[r#"
@@ -597,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_are_a_number() {
+    fn the_scale_hint_shows_a_service_and_a_number() {
         check(
             "orca scale web two",
             expect![[r#"

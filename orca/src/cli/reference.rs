@@ -21,22 +21,27 @@ fn reference(tree: &Command) -> String {
         let links: Vec<String> = names.iter().map(|name| format!("[{name}](#orca-{name})")).collect();
         text.push_str(&format!("| {heading} | {} |\n", links.join(", ")));
     }
+
     text.push_str("\n## Global options\n");
     text.push_str(&table(tree.get_arguments().filter(|arg| arg.is_global_set())));
+
     text.push_str("\n## Environment variables\n\n| Variable | Description |\n|---|---|\n");
     for (name, description) in ENVIRONMENT {
         text.push_str(&format!("| `{name}` | {description} |\n"));
     }
+
     text.push_str("\n## Exit codes\n\n| Code | Meaning |\n|---|---|\n");
     for exit in Exit::ALL {
         text.push_str(&format!("| {} | {} |\n", exit.code(), exit.meaning()));
     }
+
     for (heading, names) in GROUPS {
         text.push_str(&format!("\n## {heading} commands\n"));
         for name in *names {
             text.push_str(&section(find(name), name, find("server")));
         }
     }
+
     text
 }
 
@@ -48,8 +53,8 @@ fn section(command: &Command, path: &str, server: &Command) -> String {
     if is_runnable(command) {
         text.push_str(&details(command, path, server));
     }
-    for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
-        text.push_str(&section(below, &subcommand_path(path, below.get_name()), server));
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        text.push_str(&section(subcommand, &subcommand_path(path, subcommand.get_name()), server));
     }
     text
 }
@@ -57,17 +62,20 @@ fn section(command: &Command, path: &str, server: &Command) -> String {
 fn details(command: &Command, path: &str, server: &Command) -> String {
     let usage = command.clone().render_usage().to_string();
     let mut text = format!("\n```text\n{usage}\n\n{}\n```\n", shown_examples(command, path).join("\n"));
+
     // Several commands accept all options of `server`. These are listed only once.
     let has = |command: &Command, arg: &Arg| own_arguments(command).any(|own| own.get_id() == arg.get_id());
     let extends_server = path != "server" && own_arguments(server).all(|arg| has(command, arg));
     text.push_str(&table(own_arguments(command).filter(|arg| !(extends_server && has(server, arg)))));
     text.push('\n');
+
     if extends_server {
         text.push_str("Also accepts the options of [orca server](#orca-server). ");
     }
     if WITHOUT_DATA.contains(&path) {
         text.push_str("Does not support `--json`. ");
     }
+
     let codes: Vec<String> = exits(path).iter().map(|exit| exit.code().to_string()).collect();
     let other = if WITH_PROCESS_EXIT_CODE.contains(&path) { ", or the exit code of the process" } else { "" };
     text.push_str(&format!("Exit codes: {}{other}.\n", codes.join(", ")));

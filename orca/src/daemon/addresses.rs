@@ -15,23 +15,26 @@ pub const PORT_UNPRIVILEGED: u16 = 8080;
 /// The known host names and addresses of this server.
 pub fn names(args: &ServerArgs, listen: SocketAddr) -> Vec<String> {
     let advertised = args.advertise.as_deref().and_then(|address| address.rsplit_once(':')).map(|(host, _)| host);
-    let listens = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(own_address);
-    let here = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
+    let listen_ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(own_address);
+    let loopback = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
     let names = advertised.map(|host| host.trim_matches(['[', ']']).to_owned());
-    names.into_iter().chain(listens.map(|ip| ip.to_string())).chain([host_name()]).chain(here).collect()
+    names.into_iter().chain(listen_ip.map(|ip| ip.to_string())).chain([host_name()]).chain(loopback).collect()
 }
 
 /// The mesh endpoint through which other nodes reach local replicas. Its port follows the control plane's.
 pub fn mesh_config(listen: SocketAddr, advertise: &str) -> MeshConfig {
     let port = mesh_port(listen);
-    let (host, outside) = advertise.rsplit_once(':').unwrap_or((advertise, ""));
-    let outside = outside.parse::<u16>().ok().filter(|_| port != 0).map_or(port, |port| port.saturating_add(1));
+    let (host, advertised_port) = advertise.rsplit_once(':').unwrap_or((advertise, ""));
+    let advertised_port =
+        advertised_port.parse::<u16>().ok().filter(|_| port != 0).map_or(port, |port| port.saturating_add(1));
+
     let host = host.trim_matches(['[', ']']);
     let resolved = || (host, 0).to_socket_addrs().ok()?.map(|address| address.ip()).find(|ip| !ip.is_loopback());
     let ip = host.parse().ok().or_else(resolved);
     let ip = ip.or_else(|| Some(listen.ip()).filter(|ip| !ip.is_unspecified())).or_else(own_address);
     let ip = ip.unwrap_or_else(|| reachable(listen.ip()));
-    MeshConfig { listen: SocketAddr::new(listen.ip(), port), advertise: SocketAddr::new(ip, outside) }
+
+    MeshConfig { listen: SocketAddr::new(listen.ip(), port), advertise: SocketAddr::new(ip, advertised_port) }
 }
 
 fn mesh_port(listen: SocketAddr) -> u16 {

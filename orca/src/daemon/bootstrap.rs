@@ -7,43 +7,47 @@ use orca_wire::identity::file as private;
 use zeroize::Zeroizing;
 
 use super::Server;
-use crate::context::{Credential, write_founded};
+use crate::context::{Credential, write_bootstrapped};
 use crate::output::Output;
 
 /// Shows the admin token once, and names the key file to back up.
-pub fn introduce(server: &Server, founded: &BootstrapInfo, output: &Output) {
-    let is_said = say(server, founded, output);
+pub fn introduce(server: &Server, info: &BootstrapInfo, output: &Output) {
+    let has_access = show_credentials(server, info, output);
     // Otherwise the next start shows the message again.
-    if is_said && let Err(error) = founded.told() {
+    if has_access && let Err(error) = info.told() {
         output.complain(&format!("  the next start will show this again: {error}\n"));
     }
 }
 
 /// Returns whether the operator now has access to the cluster.
-fn say(server: &Server, founded: &BootstrapInfo, output: &Output) -> bool {
-    let name = founded.name.as_str();
-    let how = if founded.is_restored { "restored" } else { "bootstrapped" };
-    output.complain(&format!("cluster `{name}` {how} in {}\n", server.data.display()));
-    match write_founded(name, server.address().into_iter().collect(), Credential::Identity(&founded.user)) {
+fn show_credentials(server: &Server, info: &BootstrapInfo, output: &Output) -> bool {
+    let name = info.name.as_str();
+    let verb = if info.is_restored { "restored" } else { "bootstrapped" };
+    output.complain(&format!("cluster `{name}` {verb} in {}\n", server.data.display()));
+
+    match write_bootstrapped(name, server.address().into_iter().collect(), Credential::Identity(&info.user)) {
         Ok(contexts) => output.complain(&format!("  credentials for this user are saved in {}\n", contexts.display())),
         // A service may have no home directory. The cluster still exists, and the token below grants access.
         Err(failure) => {
             output.complain(&format!("  credentials for this user could not be saved: {}\n", failure.message))
         }
     }
-    if let Some(key) = &founded.unseal_key {
+
+    if let Some(key) = &info.unseal_key {
         output.complain(&format!(
             "  keep a copy of {}: without it the secrets in a backup cannot be decrypted\n",
             key.display()
         ));
     }
+
     if io::stderr().is_terminal() {
-        output.complain(&format!("  admin token, shown only once: {}\n", *founded.token));
+        output.complain(&format!("  admin token, shown only once: {}\n", *info.token));
         return true;
     }
+
     // The output may be unattended, and a printed token would remain in a journal where other users could find it.
     let file = Layout::new(&server.data).admin().join("token");
-    let text = Zeroizing::new(format!("{}\n", *founded.token));
+    let text = Zeroizing::new(format!("{}\n", *info.token));
     match private::replace(&file, text.as_bytes()) {
         Ok(()) => output.complain(&format!("  admin token: saved in {}\n", file.display())),
         Err(error) => output.complain(&format!("  admin token could not be saved: {error}\n")),

@@ -38,54 +38,70 @@ pub struct ControlPlaneHandle {
     /// The identity of this node, updated on each renewal.
     pub identity: watch::Sender<Identity>,
     /// The local address of the control plane; `None` on an agent.
-    pub listens: Option<SocketAddr>,
-    pub founded: Option<BootstrapInfo>,
+    pub local_address: Option<SocketAddr>,
+    pub bootstrap_info: Option<BootstrapInfo>,
     pub control: JoinHandle<Result<(), Failure>>,
 }
 
 impl ControlPlaneHandle {
     /// Opens the control plane: in the background if there are services to serve meanwhile or other servers to rejoin,
     /// otherwise before returning.
-    pub async fn here(
+    pub async fn start(
         config: orca_control::Config,
         desired: Option<&DesiredState>,
-        standing: watch::Sender<ControlPlaneState>,
-        ending: &CancellationToken,
+        state: watch::Sender<ControlPlaneState>,
+        stop: &CancellationToken,
     ) -> Result<ControlPlaneHandle, Failure> {
         // A node without replicas of its own still routes requests to those of other nodes.
-        let routes =
+        let has_routes =
             |desired: &DesiredState| desired.tables.services.values().any(|service| !service.backends.is_empty());
-        let serves = desired.is_some_and(|desired| !desired.replicas.is_empty() || routes(desired));
-        let (front, opened, founded) = match serves || orca_control::has_peers(&config.data_dir) {
+        let is_serving = desired.is_some_and(|desired| !desired.replicas.is_empty() || has_routes(desired));
+
+        let (listener, opened, bootstrap_info) = match is_serving || orca_control::has_peers(&config.data_dir) {
             true => {
-                let founded = untold(&orca_control::Layout::new(&config.data_dir));
-                (ApiListener::open(&config).await.map_err(not_started)?, None, founded)
+                let bootstrap_info = untold(&orca_control::Layout::new(&config.data_dir));
+                (ApiListener::open(&config).await.map_err(not_started)?, None, bootstrap_info)
             }
             false => {
                 let (mut control, handle) = Control::start(config.clone()).await.map_err(not_started)?;
-                let founded = control.founded();
-                (handle.front().clone(), Some((control, handle)), founded)
+                let bootstrap_info = control.founded();
+                (handle.front().clone(), Some((control, handle)), bootstrap_info)
             }
         };
-        let (quic, identity) = (front.quic_address(), front.identities());
-        let listens = Some(SocketAddr::new(reachable(quic.ip()), quic.port()));
-        let keeper = Supervisor { config, front, standing, ending: ending.clone() };
-        Ok(ControlPlaneHandle { identity, listens, founded, control: tokio::spawn(keeper.keep(opened)) })
+
+        let quic = listener.quic_address();
+        let identity = listener.identities();
+        let local_address = Some(SocketAddr::new(reachable(quic.ip()), quic.port()));
+
+        let supervisor = Supervisor { config, listener, state, stop: stop.clone() };
+        Ok(ControlPlaneHandle {
+            identity,
+            local_address,
+            bootstrap_info,
+            control: tokio::spawn(supervisor.supervise(opened)),
+        })
     }
 
     /// An agent has no control plane, so its state is always `Open`.
-    pub fn elsewhere(
+    pub fn for_agent(
         identity: Identity,
-        standing: &watch::Sender<ControlPlaneState>,
-        ending: &CancellationToken,
+        state: &watch::Sender<ControlPlaneState>,
+        stop: &CancellationToken,
     ) -> ControlPlaneHandle {
-        standing.send_replace(ControlPlaneState::Open);
-        let ended = ending.clone().cancelled_owned();
+        state.send_replace(ControlPlaneState::Open);
+
+        let stopped = stop.clone().cancelled_owned();
         let control = tokio::spawn(async move {
-            ended.await;
+            stopped.await;
             Ok(())
         });
-        ControlPlaneHandle { identity: watch::Sender::new(identity), listens: None, founded: None, control }
+
+        ControlPlaneHandle {
+            identity: watch::Sender::new(identity),
+            local_address: None,
+            bootstrap_info: None,
+            control,
+        }
     }
 }
 
@@ -149,13 +165,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_successor_waits_a_limited_time_for_the_port_of_its_predecessor() {
-        let held = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let address = held.local_addr().unwrap();
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let address = socket.local_addr().unwrap();
         timeout(PORT_RELEASE_MAX * 2, wait_for_port(address)).await.expect("the wait is limited");
 
         let mut waiting = std::pin::pin!(wait_for_port(address));
         assert!(timeout(PORT_RELEASE_MAX / 4, &mut waiting).await.is_err(), "the port is still in use");
-        drop(held);
+        drop(socket);
         timeout(PORT_RELEASE_MAX / 4, waiting).await.expect("the port is free");
     }
 }

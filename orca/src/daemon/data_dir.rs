@@ -24,9 +24,11 @@ pub fn lock(data: &Path) -> Result<File, Failure> {
             .why(error.to_string())
             .fix("change its owner to this user, or choose another with --data-dir DIR")
     };
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(data);
-    let directory = made.and_then(|()| File::open(data)).map_err(|error| unusable(&error))?;
-    only_ours(data, &directory)?;
+
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(data);
+    let directory = created.and_then(|()| File::open(data)).map_err(|error| unusable(&error))?;
+    check_permissions(data, &directory)?;
+
     match directory.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
@@ -39,6 +41,7 @@ pub fn lock(data: &Path) -> Result<File, Failure> {
         // If the file system cannot lock directories, the store still has its own lock.
         Err(TryLockError::Error(error)) => warn!(%error, "the data directory cannot be locked"),
     }
+
     Ok(directory)
 }
 
@@ -102,25 +105,28 @@ pub fn forget_address(data: &Path, address: SocketAddr) {
 
 /// Checks that this user may use the directory, if it exists.
 pub fn check_owner(data: &Path) -> Result<(), Failure> {
-    File::open(data).map_or(Ok(()), |directory| only_ours(data, &directory))
+    File::open(data).map_or(Ok(()), |directory| check_permissions(data, &directory))
 }
 
 /// A user with write access could replace the store, a module or the identity, and so control every workload on this
 /// node.
-fn only_ours(data: &Path, directory: &File) -> Result<(), Failure> {
-    let Ok(found) = directory.metadata() else { return Ok(()) };
-    let (mode, owner, us) = (found.mode() & 0o7777, found.uid(), rustix::process::geteuid().as_raw());
-    let place = data.display();
+fn check_permissions(data: &Path, directory: &File) -> Result<(), Failure> {
+    let Ok(metadata) = directory.metadata() else { return Ok(()) };
+    let mode = metadata.mode() & 0o7777;
+    let owner = metadata.uid();
+    let own_uid = rustix::process::geteuid().as_raw();
+    let path = data.display();
+
     // Ownership by root is accepted, because root has full access anyway.
-    if owner != us && owner != 0 {
-        return Err(Failure::general(format!("the data directory {place} belongs to another user (uid {owner})"))
+    if owner != own_uid && owner != 0 {
+        return Err(Failure::general(format!("the data directory {path} belongs to another user (uid {owner})"))
             .why("its owner could replace everything this server runs")
-            .fix(format!("chown {us} {place}, or choose another with --data-dir DIR")));
+            .fix(format!("chown {own_uid} {path}, or choose another with --data-dir DIR")));
     }
     if mode & 0o022 != 0 {
-        return Err(Failure::general(format!("other users can write to the data directory {place} (mode {mode:o})"))
+        return Err(Failure::general(format!("other users can write to the data directory {path} (mode {mode:o})"))
             .why("they could replace everything this server runs")
-            .fix(format!("chmod go-w {place}, and check that nothing in it was changed")));
+            .fix(format!("chmod go-w {path}, and check that nothing in it was changed")));
     }
     Ok(())
 }
@@ -155,6 +161,7 @@ pub fn unseal_source(args: &ServerArgs, data: &Path) -> Result<UnsealSource, Fai
     if is_root() && args.data_dir.is_none() {
         return Ok(UnsealSource::File(PathBuf::from("/etc/orca/unseal.key")));
     }
+
     let absolute = std::path::absolute(data).map_err(|error| Failure::from_error(Exit::General, &error))?;
     let mut name = absolute.file_name().unwrap_or_default().to_owned();
     name.push(".unseal-key");
@@ -166,17 +173,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_data_directory_is_one_servers() {
+    fn only_one_server_can_lock_a_data_directory() {
         let data = tempfile::tempdir().unwrap();
-        let held = lock(data.path()).unwrap();
-        let refused = lock(data.path()).unwrap_err();
-        assert!(refused.message.contains(data.path().to_str().unwrap()), "{refused}");
-        drop(held);
+        let guard = lock(data.path()).unwrap();
+        let failure = lock(data.path()).unwrap_err();
+        assert!(failure.message.contains(data.path().to_str().unwrap()), "{failure}");
+        drop(guard);
         lock(data.path()).unwrap();
     }
 
     #[test]
-    fn an_address_that_was_written_is_found_and_only_its_own_is_taken_back() {
+    fn a_recorded_address_is_found_and_removed_only_by_its_own_server() {
         let data = tempfile::tempdir().unwrap();
         let [ours, other]: [SocketAddr; 2] = ["127.0.0.1:7001", "[::1]:7002"].map(|text| text.parse().unwrap());
         assert_eq!(written_address(data.path()), None);
@@ -192,21 +199,22 @@ mod tests {
     }
 
     #[test]
-    fn a_data_directory_that_others_can_write_is_refused_with_what_to_do() {
+    fn a_data_directory_that_others_can_write_is_refused_with_a_fix() {
         use std::os::unix::fs::PermissionsExt as _;
         let data = tempfile::tempdir().unwrap();
         for mode in [0o777, 0o720, 0o1777, 0o702] {
             fs::set_permissions(data.path(), fs::Permissions::from_mode(mode)).unwrap();
-            let refused = lock(data.path()).unwrap_err();
-            assert!(refused.message.contains(&format!("(mode {mode:o})")), "{refused}");
-            assert!(refused.fix.iter().any(|fix| fix.starts_with("chmod go-w ")), "{refused}");
+            let failure = lock(data.path()).unwrap_err();
+            assert!(failure.message.contains(&format!("(mode {mode:o})")), "{failure}");
+            assert!(failure.fix.iter().any(|fix| fix.starts_with("chmod go-w ")), "{failure}");
         }
+
         fs::set_permissions(data.path(), fs::Permissions::from_mode(0o755)).unwrap();
         drop(lock(data.path()).unwrap());
         if is_root() {
             std::os::unix::fs::chown(data.path(), Some(12_345), None).unwrap();
-            let refused = lock(data.path()).unwrap_err();
-            assert!(refused.message.contains("uid 12345"), "{refused}");
+            let failure = lock(data.path()).unwrap_err();
+            assert!(failure.message.contains("uid 12345"), "{failure}");
         }
     }
 }

@@ -69,7 +69,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit of the serialized counters, equal to that of a report. Each revision that was ever served takes about
 /// 2,000 bytes.
-const LEGACY_BYTES_MAX: usize = 16 << 20;
+const COUNTERS_BYTES_MAX: usize = 16 << 20;
 
 /// The Unix socket on which a server receives handover requests.
 #[derive(Debug)]
@@ -132,6 +132,7 @@ impl HandoverListener {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+
         let listener = UnixListener::bind(&path)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
         listener.set_nonblocking(true)?;
@@ -143,15 +144,16 @@ impl HandoverListener {
         loop {
             let (stream, _) = self.listener.accept().await?;
             let stream = stream.into_std()?;
-            let asked = blocking(move || {
-                prepare(&stream)?;
-                let mut asks = [0; REQUEST.len()];
-                (&stream).read_exact(&mut asks)?;
-                Ok((stream, asks))
+            let reading = blocking(move || {
+                configure_stream(&stream)?;
+                let mut request = [0; REQUEST.len()];
+                (&stream).read_exact(&mut request)?;
+                Ok((stream, request))
             });
-            match asked.await {
-                Ok((stream, asks)) if asks == *REQUEST => return Ok(Successor { stream, takes_https: true }),
-                Ok((stream, asks)) if asks == *REQUEST_V3 => return Ok(Successor { stream, takes_https: false }),
+
+            match reading.await {
+                Ok((stream, request)) if request == *REQUEST => return Ok(Successor { stream, takes_https: true }),
+                Ok((stream, request)) if request == *REQUEST_V3 => return Ok(Successor { stream, takes_https: false }),
                 Ok(_) | Err(_) => warn!("a process connected but did not request a handover"),
             }
         }
@@ -160,59 +162,63 @@ impl HandoverListener {
 
 impl Successor {
     /// Sends the sockets and waits for the successor to commit.
-    pub async fn give(self, listeners: Listeners) -> io::Result<SuccessorConnection> {
-        let given = blocking(move || {
+    pub async fn send_listeners(self, listeners: Listeners) -> io::Result<SuccessorConnection> {
+        let sending = blocking(move || {
             let Successor { stream, takes_https } = self;
             let http = listeners.http.iter().take(SOCKETS_EACH_MAX);
             let https = listeners.https.iter().take(if takes_https { SOCKETS_EACH_MAX } else { 0 });
             let counts = [http.len(), https.len()].map(|count| u8::try_from(count).unwrap_or(u8::MAX));
-            let said = if takes_https { &counts[..] } else { &counts[..1] };
-            let given: Vec<_> = http.chain(https).map(|listener| listener.as_fd()).collect();
+            let payload = if takes_https { &counts[..] } else { &counts[..1] };
+            let descriptors: Vec<_> = http.chain(https).map(|listener| listener.as_fd()).collect();
+
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
             let mut ancillary = SendAncillaryBuffer::new(&mut space);
-            if !ancillary.push(SendAncillaryMessage::ScmRights(&given)) {
+            if !ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)) {
                 return Err(io::Error::other("there are too many listening sockets to hand over"));
             }
-            rustix::net::sendmsg(&stream, &[IoSlice::new(said)], &mut ancillary, SendFlags::empty())?;
-            expect(&stream, COMMIT)?;
+            rustix::net::sendmsg(&stream, &[IoSlice::new(payload)], &mut ancillary, SendFlags::empty())?;
+
+            expect_message(&stream, COMMIT)?;
             (&stream).write_all(COMMIT_CONFIRMED)?;
             Ok(stream)
         });
-        Ok(SuccessorConnection(into_async(given.await?)?))
+
+        Ok(SuccessorConnection(into_async(sending.await?)?))
     }
 }
 
 impl SuccessorConnection {
     /// Reports the current counters until the successor serves. There is no timeout, because the handover cannot be
     /// undone while the successor is alive. Fails if the successor exits.
-    pub async fn serves(&mut self, left: impl Fn() -> HandoverCounters) -> io::Result<()> {
+    pub async fn wait_until_serving(&mut self, read_counters: impl Fn() -> HandoverCounters) -> io::Result<()> {
         let mut ticks = interval(REPORT_INTERVAL);
-        let mut said = [0];
+        let mut message = [0];
+
         loop {
             tokio::select! {
-                read = self.0.read_exact(&mut said) => return read.and_then(|_| is_word(said, SERVING)),
-                _ = ticks.tick() => self.report(&left()).await?,
+                read = self.0.read_exact(&mut message) => return read.and_then(|_| check_message(message, SERVING)),
+                _ = ticks.tick() => self.report(&read_counters()).await?,
             }
         }
     }
 
     /// Reports the counters until they are final.
-    pub async fn follow(mut self, left: impl Fn() -> HandoverCounters) -> io::Result<()> {
+    pub async fn report_until_final(mut self, read_counters: impl Fn() -> HandoverCounters) -> io::Result<()> {
         let mut ticks = interval(REPORT_INTERVAL);
         loop {
             ticks.tick().await;
-            let left = left();
-            timeout(REPORT_TIMEOUT, self.report(&left)).await??;
-            if left.is_final {
+            let counters = read_counters();
+            timeout(REPORT_TIMEOUT, self.report(&counters)).await??;
+            if counters.is_final {
                 return Ok(());
             }
         }
     }
 
-    async fn report(&mut self, left: &HandoverCounters) -> io::Result<()> {
-        let text = serde_json::to_vec(left)?;
-        self.0.write_u32(u32::try_from(text.len()).map_err(io::Error::other)?).await?;
-        self.0.write_all(&text).await
+    async fn report(&mut self, counters: &HandoverCounters) -> io::Result<()> {
+        let json = serde_json::to_vec(counters)?;
+        self.0.write_u32(u32::try_from(json.len()).map_err(io::Error::other)?).await?;
+        self.0.write_all(&json).await
     }
 }
 
@@ -220,16 +226,16 @@ impl SuccessorConnection {
 pub async fn request(data: &Path) -> io::Result<Option<HandedOverSockets>> {
     let path = data.join(SOCKET);
     blocking(move || {
-        let asked = request_with(REQUEST, &path)?;
-        match asked {
+        let response = request_with(REQUEST, &path)?;
+        match response {
             // A server without HTTPS support rejected the request.
             Some(HandoverResponse::Rejected) => match request_with(REQUEST_V3, &path)? {
-                Some(HandoverResponse::Given(given)) => Ok(Some(given)),
+                Some(HandoverResponse::Accepted(sockets)) => Ok(Some(sockets)),
                 Some(HandoverResponse::Rejected) | None => {
                     Err(io::Error::other("the running server stopped instead of handing over"))
                 }
             },
-            Some(HandoverResponse::Given(given)) => Ok(Some(given)),
+            Some(HandoverResponse::Accepted(sockets)) => Ok(Some(sockets)),
             None => Ok(None),
         }
     })
@@ -238,11 +244,11 @@ pub async fn request(data: &Path) -> io::Result<Option<HandedOverSockets>> {
 
 /// The response to a handover request.
 enum HandoverResponse {
-    Given(HandedOverSockets),
+    Accepted(HandedOverSockets),
     Rejected,
 }
 
-fn request_with(words: &[u8], path: &Path) -> io::Result<Option<HandoverResponse>> {
+fn request_with(request: &[u8], path: &Path) -> io::Result<Option<HandoverResponse>> {
     let predecessor = match UnixStream::connect(path) {
         Ok(stream) => stream,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
@@ -250,8 +256,10 @@ fn request_with(words: &[u8], path: &Path) -> io::Result<Option<HandoverResponse
         }
         Err(error) => return Err(error),
     };
-    prepare(&predecessor)?;
-    (&predecessor).write_all(words)?;
+
+    configure_stream(&predecessor)?;
+    (&predecessor).write_all(request)?;
+
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     // The second count is present only if the server supports HTTPS.
@@ -267,18 +275,20 @@ fn request_with(words: &[u8], path: &Path) -> io::Result<Option<HandoverResponse
         Ok(_) | Err(rustix::io::Errno::CONNRESET) => return Ok(Some(HandoverResponse::Rejected)),
         Err(error) => return Err(error.into()),
     };
+
     let sockets = ancillary.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(sockets) => Some(sockets),
         _ => None,
     });
     let mut http: Vec<TcpListener> = sockets.flatten().map(|socket: OwnedFd| socket.into()).collect();
-    let [of_http, of_https] = counts.map(usize::from);
-    if received.bytes > counts.len() || http.len() != of_http + of_https || http.is_empty() {
+    let [http_count, https_count] = counts.map(usize::from);
+    if received.bytes > counts.len() || http.len() != http_count + https_count || http.is_empty() {
         return Err(io::Error::other("the running server did not hand over all its listening sockets"));
     }
-    let https = http.split_off(of_http);
+
+    let https = http.split_off(http_count);
     let listeners = Listeners { http, https };
-    Ok(Some(HandoverResponse::Given(HandedOverSockets { listeners, predecessor: Predecessor(predecessor) })))
+    Ok(Some(HandoverResponse::Accepted(HandedOverSockets { listeners, predecessor: Predecessor(predecessor) })))
 }
 
 impl HandedOverSockets {
@@ -294,14 +304,15 @@ impl Predecessor {
         let stream = blocking(move || {
             let Predecessor(stream) = self;
             (&stream).write_all(COMMIT)?;
-            expect(&stream, COMMIT_CONFIRMED)?;
+            expect_message(&stream, COMMIT_CONFIRMED)?;
             Ok(stream)
         });
-        let (mut words, voice) = into_async(stream.await?)?.into_split();
+
+        let (mut reader, writer) = into_async(stream.await?)?.into_split();
         // Read these before this process reports any counters: a decrease would be interpreted as lost counts.
-        let (left, legacy) = watch::channel(timeout(STEP_TIMEOUT, read_report(&mut words)).await??);
-        tokio::spawn(follow_reports(words, left));
-        Ok((PredecessorConnection(voice), legacy))
+        let (sender, reports) = watch::channel(timeout(STEP_TIMEOUT, read_report(&mut reader)).await??);
+        tokio::spawn(follow_reports(reader, sender));
+        Ok((PredecessorConnection(writer), reports))
     }
 }
 
@@ -323,40 +334,42 @@ impl PredecessorConnection {
 }
 
 /// Receives counter reports until the predecessor exits.
-async fn follow_reports(mut words: OwnedReadHalf, left: watch::Sender<HandoverCounters>) {
+async fn follow_reports(mut reader: OwnedReadHalf, sender: watch::Sender<HandoverCounters>) {
     let error = loop {
-        match read_report(&mut words).await {
-            Ok(said) => drop(left.send_replace(said)),
+        match read_report(&mut reader).await {
+            Ok(counters) => drop(sender.send_replace(counters)),
             Err(error) => break error,
         }
     };
-    if !left.borrow().is_final {
+
+    if !sender.borrow().is_final {
         warn!(%error, "the predecessor stopped before it had drained: receipts for this period will show minimum counts");
     }
-    left.send_modify(HandoverCounters::end);
+    sender.send_modify(HandoverCounters::end);
 }
 
-async fn read_report(words: &mut OwnedReadHalf) -> io::Result<HandoverCounters> {
-    let length = usize::try_from(words.read_u32().await?).map_err(io::Error::other)?;
-    if length > LEGACY_BYTES_MAX {
+async fn read_report(reader: &mut OwnedReadHalf) -> io::Result<HandoverCounters> {
+    let length = usize::try_from(reader.read_u32().await?).map_err(io::Error::other)?;
+    if length > COUNTERS_BYTES_MAX {
         return Err(io::Error::other(format!("a message of {length} bytes is too large")));
     }
-    let mut text = vec![0; length];
-    words.read_exact(&mut text).await?;
-    Ok(serde_json::from_slice(&text)?)
+
+    let mut json = vec![0; length];
+    reader.read_exact(&mut json).await?;
+    Ok(serde_json::from_slice(&json)?)
 }
 
-fn expect(mut stream: &UnixStream, word: &[u8; 1]) -> io::Result<()> {
-    let mut said = [0];
-    stream.read_exact(&mut said)?;
-    is_word(said, word)
+fn expect_message(mut stream: &UnixStream, expected: &[u8; 1]) -> io::Result<()> {
+    let mut received = [0];
+    stream.read_exact(&mut received)?;
+    check_message(received, expected)
 }
 
-fn is_word(said: [u8; 1], word: &[u8; 1]) -> io::Result<()> {
-    if said == *word { Ok(()) } else { Err(io::Error::other("the other server sent an unexpected message")) }
+fn check_message(received: [u8; 1], expected: &[u8; 1]) -> io::Result<()> {
+    if received == *expected { Ok(()) } else { Err(io::Error::other("the other server sent an unexpected message")) }
 }
 
-fn prepare(stream: &UnixStream) -> io::Result<()> {
+fn configure_stream(stream: &UnixStream) -> io::Result<()> {
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(STEP_TIMEOUT))?;
     stream.set_write_timeout(Some(STEP_TIMEOUT))
@@ -379,36 +392,37 @@ mod tests {
 
     use super::*;
 
-    const LONGEST: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     /// Counters with this many requests in flight.
-    fn left(requests: u32) -> HandoverCounters {
-        let busy = InFlight { requests, ..InFlight::default() };
-        let in_flight = [(ReplicaId(7), busy)].into_iter().filter(|(_, busy)| busy.requests > 0).collect();
+    fn counters(requests: u32) -> HandoverCounters {
+        let load = InFlight { requests, ..InFlight::default() };
+        let in_flight = [(ReplicaId(7), load)].into_iter().filter(|(_, load)| load.requests > 0).collect();
         let traffic = Traffic { started: Timestamp(3), in_flight, ..Traffic::default() };
         HandoverCounters { is_choosing: requests > 0, is_final: requests == 0, traffic }
     }
 
     /// Uses this listener for HTTP, and another one for HTTPS.
-    fn both(listener: TcpListener) -> Listeners {
+    fn with_https(listener: TcpListener) -> Listeners {
         Listeners { http: vec![listener], https: vec![TcpListener::bind("127.0.0.1:0").unwrap()] }
     }
 
     #[tokio::test]
-    async fn a_process_that_knows_no_https_is_given_none_and_gives_none() {
+    async fn a_process_without_https_support_exchanges_only_http_sockets() {
         let data = tempfile::tempdir().unwrap();
-        let door = HandoverListener::open(data.path()).unwrap();
+        let handover_listener = HandoverListener::open(data.path()).unwrap();
         let path = data.path().join(SOCKET);
         let old = tokio::spawn(async move {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             // Like an older release, reject requests for a newer protocol version.
             loop {
-                let successor = door.accept().await.unwrap();
+                let successor = handover_listener.accept().await.unwrap();
                 if !successor.takes_https {
-                    return successor.give(both(listener)).await;
+                    return successor.send_listeners(with_https(listener)).await;
                 }
             }
         });
+
         let (listeners, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
         assert_eq!((listeners.http.len(), listeners.https.len(), path.exists()), (1, 0, true));
         drop(predecessor);
@@ -416,118 +430,130 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_same_sockets_listen_on_in_the_successor_which_hears_what_is_left() {
+    async fn the_successor_receives_the_same_sockets_and_the_remaining_counts() {
         let data = tempfile::tempdir().unwrap();
         assert!(request(data.path()).await.unwrap().is_none());
-        let door = HandoverListener::open(data.path()).unwrap();
+        let handover_listener = HandoverListener::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let old = tokio::spawn(async move {
-            let successor = door.accept().await?;
-            successor.give(both(listener)).await
+            let successor = handover_listener.accept().await?;
+            successor.send_listeners(with_https(listener)).await
         });
+
         // No process accepts yet, so the connection waits in the backlog for the one that remains.
         let early = std::net::TcpStream::connect(address).unwrap();
         let (listeners, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
         assert_eq!(listeners.http[0].local_addr().unwrap(), address);
         assert_eq!(listeners.https.len(), 1);
-        let busy = watch::Sender::new(3);
-        let told = busy.clone();
+
+        let in_flight = watch::Sender::new(3);
+        let predecessor_in_flight = in_flight.clone();
         let old = tokio::spawn(async move {
-            let mut heir = old.await.unwrap()?;
-            heir.serves(|| left(*told.borrow())).await?;
-            told.send_replace(1);
-            heir.follow(|| left(*told.borrow())).await
+            let mut connection = old.await.unwrap()?;
+            connection.wait_until_serving(|| counters(*predecessor_in_flight.borrow())).await?;
+            predecessor_in_flight.send_replace(1);
+            connection.report_until_final(|| counters(*predecessor_in_flight.borrow())).await
         });
-        let (ancestor, mut legacy) = predecessor.commit().await.unwrap();
-        assert_eq!(*legacy.borrow(), left(3), "known before anything is accepted");
+
+        let (connection, mut reports) = predecessor.commit().await.unwrap();
+        assert_eq!(*reports.borrow(), counters(3), "known before anything is accepted");
         let (accepted, _) = listeners.http[0].accept().unwrap();
         assert_eq!(accepted.peer_addr().unwrap(), early.local_addr().unwrap());
-        busy.send_replace(2);
-        hears(&mut legacy, |said| *said == left(2)).await;
+        in_flight.send_replace(2);
+        wait_for_report(&mut reports, |report| *report == counters(2)).await;
         assert!(!old.is_finished());
 
-        ancestor.release().await;
-        hears(&mut legacy, |said| *said == left(1)).await;
-        busy.send_replace(0);
-        hears(&mut legacy, |said| said.is_final).await;
+        connection.release().await;
+        wait_for_report(&mut reports, |report| *report == counters(1)).await;
+        in_flight.send_replace(0);
+        wait_for_report(&mut reports, |report| report.is_final).await;
         old.await.unwrap().unwrap();
-        let ended = async { while legacy.changed().await.is_ok() {} };
-        timeout(LONGEST, ended).await.unwrap();
-        assert_eq!(*legacy.borrow(), left(0), "with nothing lost");
+        let closed = async { while reports.changed().await.is_ok() {} };
+        timeout(TIMEOUT, closed).await.unwrap();
+        assert_eq!(*reports.borrow(), counters(0), "with nothing lost");
     }
 
     #[tokio::test]
-    async fn a_predecessor_that_is_killed_leaves_what_it_last_said_and_a_gap() {
+    async fn a_killed_predecessor_leaves_its_last_report_and_a_gap() {
         let data = tempfile::tempdir().unwrap();
-        let door = HandoverListener::open(data.path()).unwrap();
+        let handover_listener = HandoverListener::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let old = tokio::spawn(async move {
-            let mut heir = door.accept().await?.give(both(listener)).await?;
-            heir.serves(|| left(3)).await
+            let mut connection = handover_listener.accept().await?.send_listeners(with_https(listener)).await?;
+            connection.wait_until_serving(|| counters(3)).await
         });
+
         let (_, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
-        let (_ancestor, mut legacy) = predecessor.commit().await.unwrap();
+        let (_connection, mut reports) = predecessor.commit().await.unwrap();
+
         old.abort();
-        hears(&mut legacy, |said| said.is_final).await;
+        wait_for_report(&mut reports, |report| report.is_final).await;
         let traffic = Traffic { started: Timestamp(3), gaps: 1, ..Traffic::default() };
-        assert_eq!(*legacy.borrow(), HandoverCounters { is_choosing: false, is_final: true, traffic });
+        assert_eq!(*reports.borrow(), HandoverCounters { is_choosing: false, is_final: true, traffic });
     }
 
-    async fn hears(legacy: &mut watch::Receiver<HandoverCounters>, what: impl FnMut(&HandoverCounters) -> bool) {
-        timeout(LONGEST, legacy.wait_for(what)).await.unwrap().unwrap();
+    async fn wait_for_report(
+        reports: &mut watch::Receiver<HandoverCounters>,
+        condition: impl FnMut(&HandoverCounters) -> bool,
+    ) {
+        timeout(TIMEOUT, reports.wait_for(condition)).await.unwrap().unwrap();
     }
 
     #[tokio::test]
-    async fn a_successor_that_dies_is_an_error_and_the_door_stays_open() {
+    async fn a_successor_that_dies_is_an_error_and_the_handover_socket_stays_open() {
         let data = tempfile::tempdir().unwrap();
-        let door = HandoverListener::open(data.path()).unwrap();
+        let handover_listener = HandoverListener::open(data.path()).unwrap();
         let path = data.path().join(SOCKET);
-        let dies = tokio::task::spawn_blocking(move || UnixStream::connect(path).unwrap().write_all(REQUEST));
-        let successor = door.accept().await.unwrap();
-        dies.await.unwrap().unwrap();
+        let failing_successor =
+            tokio::task::spawn_blocking(move || UnixStream::connect(path).unwrap().write_all(REQUEST));
+        let successor = handover_listener.accept().await.unwrap();
+        failing_successor.await.unwrap().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        successor.give(both(listener)).await.unwrap_err();
+        successor.send_listeners(with_https(listener)).await.unwrap_err();
         assert!(data.path().join(SOCKET).exists());
     }
 
     #[tokio::test]
-    async fn a_successor_that_goes_on_and_dies_is_an_error_too() {
+    async fn a_successor_that_dies_after_the_commit_is_an_error() {
         let data = tempfile::tempdir().unwrap();
-        let door = HandoverListener::open(data.path()).unwrap();
+        let handover_listener = HandoverListener::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let old = tokio::spawn(async move {
-            let mut heir = door.accept().await?.give(both(listener)).await?;
-            heir.serves(|| left(3)).await
+            let mut connection = handover_listener.accept().await?.send_listeners(with_https(listener)).await?;
+            connection.wait_until_serving(|| counters(3)).await
         });
+
         let (_, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
-        let (ancestor, _legacy) = predecessor.commit().await.unwrap();
-        drop(ancestor);
-        timeout(LONGEST, old).await.unwrap().unwrap().unwrap_err();
+        let (connection, _reports) = predecessor.commit().await.unwrap();
+        drop(connection);
+        timeout(TIMEOUT, old).await.unwrap().unwrap().unwrap_err();
     }
 
     #[tokio::test]
-    async fn a_successor_does_not_go_on_when_its_predecessor_has_given_up() {
+    async fn a_successor_cannot_commit_after_its_predecessor_has_given_up() {
         let data = tempfile::tempdir().unwrap();
-        let door = HandoverListener::open(data.path()).unwrap();
+        let handover_listener = HandoverListener::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let old = tokio::spawn(async move { door.accept().await });
-        let asking = tokio::spawn({
+        let old = tokio::spawn(async move { handover_listener.accept().await });
+        let requesting = tokio::spawn({
             let data = data.path().to_owned();
             async move { request(&data).await }
         });
+
         let Successor { stream, .. } = old.await.unwrap().unwrap();
-        // Only the first step of `give`.
-        let giving = blocking(move || {
-            let given = [listener.as_fd()];
+        // This is only the first step of `send_listeners`.
+        let sending = blocking(move || {
+            let descriptors = [listener.as_fd()];
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
             let mut ancillary = SendAncillaryBuffer::new(&mut space);
-            assert!(ancillary.push(SendAncillaryMessage::ScmRights(&given)));
+            assert!(ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)));
             rustix::net::sendmsg(&stream, &[IoSlice::new(&[1])], &mut ancillary, SendFlags::empty())?;
             Ok(())
         });
-        giving.await.unwrap();
-        let (_, predecessor) = asking.await.unwrap().unwrap().unwrap().into_parts();
+
+        sending.await.unwrap();
+        let (_, predecessor) = requesting.await.unwrap().unwrap().unwrap().into_parts();
         predecessor.commit().await.unwrap_err();
     }
 }

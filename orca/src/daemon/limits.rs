@@ -22,9 +22,9 @@ pub fn disable_core_dumps() {
 
 /// Raises the soft open file limit to the hard limit. The low default exists for select(2), which Orca does not use.
 pub fn raise_files_max() {
-    let given = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: given.maximum, ..given }) {
-        warn!(%error, files = given.current, "cannot raise the open file limit: the proxy will accept fewer \
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        warn!(%error, files = limit.current, "cannot raise the open file limit: the proxy will accept fewer \
                                               connections");
     }
 }
@@ -45,10 +45,10 @@ pub fn check_files_max() -> Result<(), Failure> {
 /// Proxy connections may use four fifths of the unreserved files, up to the proxy's default limit.
 pub fn connections_max(workers: usize) -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    connections_of(files, workers).min(Limits::default().connections_max)
+    connections_for_files(files, workers).min(Limits::default().connections_max)
 }
 
-fn connections_of(files: u64, workers: usize) -> usize {
+fn connections_for_files(files: u64, workers: usize) -> usize {
     let reserved = FILES_RESERVED + FILES_PER_WORKER * workers as u64;
     let connections = files.saturating_sub(reserved) / 5 * 4 / FILES_PER_CONNECTION;
     usize::try_from(connections.max(CONNECTIONS_MIN)).unwrap_or(usize::MAX)
@@ -59,14 +59,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_files_that_are_allowed_are_used_and_connections_leave_some_to_the_rest() {
+    fn the_file_limit_is_raised_and_connections_leave_the_reserved_files_free() {
         raise_files_max();
         let files = getrlimit(Resource::Nofile);
         assert_eq!(files.current, files.maximum);
         for (files, workers) in [(1024, 2), (4096, 64), (524_288, 8), (u64::MAX, 1)] {
-            let taken = connections_of(files, workers) as u64;
-            let rest = FILES_RESERVED + FILES_PER_WORKER * workers as u64;
-            assert!(taken == CONNECTIONS_MIN || taken * FILES_PER_CONNECTION + rest <= files, "{files} {workers}");
+            let connections = connections_for_files(files, workers) as u64;
+            let reserved = FILES_RESERVED + FILES_PER_WORKER * workers as u64;
+            assert!(
+                connections == CONNECTIONS_MIN || connections * FILES_PER_CONNECTION + reserved <= files,
+                "{files} {workers}"
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The proxy's listening sockets: handed over by the previous process, kept in systemd's file descriptor store, or new.
 //!
 //! While systemd holds a socket, clients connect and wait in its backlog although no process runs. For the same reason a
-//! stored socket must be either served or shut down: the kernel deals connections to every socket of an `SO_REUSEPORT` set.
+//! stored socket must be either served or shut down: the kernel distributes connections over every socket of an
+//! `SO_REUSEPORT` set.
 //!
 //! The default ports have one set of sockets for IPv4 and one for IPv6, so that IPv6 can be added to the sockets of a release
 //! that had none.
@@ -55,6 +56,7 @@ pub fn open(
     let mut sockets = Sockets { stored, count: workers.clamp(1, SOCKETS_EACH_MAX / 2) };
     let is_successor = handed_over.is_some();
     let Listeners { mut http, mut https } = handed_over.unwrap_or_default();
+
     if http.is_empty() {
         let any = |port| SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port);
         http = match sockets.claim(addresses.http.unwrap_or(any(PORT_PUBLIC)), Families::All) {
@@ -67,6 +69,7 @@ pub fn open(
     if addresses.http.is_none() {
         sockets.add_ipv6(&mut http);
     }
+
     if https.is_empty()
         && let Some(address) = addresses.https.or_else(|| https_beside(http.first()?.local_addr().ok()?))
     {
@@ -81,11 +84,12 @@ pub fn open(
     if addresses.http.is_none() && addresses.https.is_none() {
         sockets.add_ipv6(&mut https);
     }
+
     sockets.shut_down(|_| true);
     Ok(Listeners { http, https })
 }
 
-/// Has systemd keep the proxy's sockets open for the next process.
+/// Stores the proxy's sockets in systemd, which keeps them open for the next process.
 pub fn store(dataplane: &DataPlane) {
     match dataplane.listeners() {
         Ok(Listeners { http, https }) => {
@@ -95,7 +99,7 @@ pub fn store(dataplane: &DataPlane) {
     }
 }
 
-/// Has systemd keep the current sockets of service discovery open for the next process.
+/// Stores the current sockets of service discovery in systemd, which keeps them open for the next process.
 pub async fn store_discovery_sockets(mut updates: UnboundedReceiver<NamedSockets>) {
     while let Some(sockets) = updates.recv().await {
         for name in SocketStore::NAMES {
@@ -108,14 +112,15 @@ pub async fn store_discovery_sockets(mut updates: UnboundedReceiver<NamedSockets
 impl Sockets {
     /// The stored sockets of this address, or new ones.
     fn claim(&mut self, address: SocketAddr, families: Families) -> Result<Vec<TcpListener>, StartError> {
-        let fits = |socket: &mut TcpListener| {
+        let matches_address = |socket: &mut TcpListener| {
             socket.local_addr().is_ok_and(|own| own == address)
                 && (address.is_ipv4() || sockopt::ipv6_v6only(&*socket) == Ok(families == Families::Ipv6Only))
         };
-        let claimed: Vec<TcpListener> = self.stored.extract_if(.., fits).collect();
+        let claimed: Vec<TcpListener> = self.stored.extract_if(.., matches_address).collect();
         if !claimed.is_empty() {
             return Ok(claimed);
         }
+
         self.shut_down(|own| own.port() == address.port());
         listen_on(address, families, self.count)
     }
@@ -124,9 +129,10 @@ impl Sockets {
     fn add_ipv6(&mut self, listeners: &mut Vec<TcpListener>) {
         let addresses: Vec<SocketAddr> = listeners.iter().filter_map(|socket| socket.local_addr().ok()).collect();
         let is_ipv4_only = addresses.iter().all(|address| address.ip() == Ipv4Addr::UNSPECIFIED);
-        let room = SOCKETS_EACH_MAX.saturating_sub(listeners.len());
-        let Some(ipv4) = addresses.first().filter(|_| is_ipv4_only && room > 0) else { return };
-        self.count = self.count.min(room);
+        let free_slots = SOCKETS_EACH_MAX.saturating_sub(listeners.len());
+        let Some(ipv4) = addresses.first().filter(|_| is_ipv4_only && free_slots > 0) else { return };
+
+        self.count = self.count.min(free_slots);
         match self.claim(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), ipv4.port()), Families::Ipv6Only) {
             Ok(claimed) => listeners.extend(claimed),
             Err(error @ StartError::InUse(_)) => warn!(%error, "this port is served for IPv4 only"),
@@ -143,7 +149,7 @@ impl Sockets {
     }
 }
 
-/// The default address for HTTPS: the usual port beside a usual port for HTTP.
+/// The default HTTPS address: port 443 if HTTP uses 80, and 8443 if HTTP uses 8080.
 pub fn https_beside(http: SocketAddr) -> Option<SocketAddr> {
     let port = match http.port() {
         PORT_PUBLIC => 443,
@@ -159,29 +165,29 @@ mod tests {
 
     use super::*;
 
-    fn at(http: SocketAddr) -> Addresses {
+    fn http_addresses(http: SocketAddr) -> Addresses {
         Addresses { http: Some(http), https: None }
     }
 
-    /// The descriptors that systemd passes while it keeps `held` itself.
-    fn passed(held: &[TcpListener]) -> Vec<(String, OwnedFd)> {
-        held.iter().map(|socket| (NAME.to_owned(), socket.try_clone().unwrap().into())).collect()
+    /// The descriptors that systemd passes while it keeps its own copies of `stored`.
+    fn passed(stored: &[TcpListener]) -> Vec<(String, OwnedFd)> {
+        stored.iter().map(|socket| (NAME.to_owned(), socket.try_clone().unwrap().into())).collect()
     }
 
     #[test]
     fn stored_sockets_are_all_reused_or_all_shut_down() {
-        let any_port = at(([127, 0, 0, 1], 0).into());
-        let held = open(any_port, None, Vec::new(), 4).unwrap().http;
-        let address = held[0].local_addr().unwrap();
+        let any_port = http_addresses(([127, 0, 0, 1], 0).into());
+        let stored = open(any_port, None, Vec::new(), 4).unwrap().http;
+        let address = stored[0].local_addr().unwrap();
         let waiting = TcpStream::connect(address).unwrap();
         for workers in [1, 8] {
-            assert_eq!(open(at(address), None, passed(&held), workers).unwrap().http.len(), 4);
+            assert_eq!(open(http_addresses(address), None, passed(&stored), workers).unwrap().http.len(), 4);
         }
-        let accepted = held.iter().find_map(|socket| socket.accept().ok()).unwrap();
+        let accepted = stored.iter().find_map(|socket| socket.accept().ok()).unwrap();
         assert_eq!(accepted.1, waiting.local_addr().unwrap());
 
         let moved = SocketAddr::from(([127, 0, 0, 2], address.port()));
-        let listeners = open(at(moved), None, passed(&held), 2).unwrap();
+        let listeners = open(http_addresses(moved), None, passed(&stored), 2).unwrap();
         assert_eq!(listeners.http[0].local_addr().unwrap(), moved);
         assert_eq!(TcpStream::connect(address).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
     }

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 /// The interval between checks.
-const LOOK_EVERY: Duration = Duration::from_secs(15);
+const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The growth since the last trim that justifies another. A trim walks all free memory, which takes a few milliseconds.
 const GROWTH_BYTES: u64 = 8 << 20;
 
@@ -18,31 +18,31 @@ const GROWTH_BYTES: u64 = 8 << 20;
 #[derive(Debug, Default)]
 struct TrimSchedule {
     /// The lowest resident size since the last trim, including immediately after it.
-    least: Option<u64>,
+    resident_min: Option<u64>,
 }
 
 impl TrimSchedule {
     /// Whether a trim is due. The first check is always due, because start-up uses much memory that is not needed
     /// again.
     fn is_due(&mut self, resident: u64) -> bool {
-        let is_due = self.least.is_none_or(|least| resident >= least.saturating_add(GROWTH_BYTES));
-        self.least = Some(self.least.unwrap_or(resident).min(resident));
+        let is_due = self.resident_min.is_none_or(|resident_min| resident >= resident_min.saturating_add(GROWTH_BYTES));
+        self.resident_min = Some(self.resident_min.unwrap_or(resident).min(resident));
         is_due
     }
 
-    fn done(&mut self, resident: u64) {
-        self.least = Some(resident);
+    fn record_trim(&mut self, resident: u64) {
+        self.resident_min = Some(resident);
     }
 }
 
 /// Checks memory use periodically, forever.
 pub async fn trim_periodically() {
-    let mut trimming = TrimSchedule::default();
+    let mut schedule = TrimSchedule::default();
     loop {
-        sleep(LOOK_EVERY).await;
+        sleep(CHECK_INTERVAL).await;
         let Some(before) = resident() else { return };
-        let is_first = trimming.least.is_none();
-        if trimming.is_due(before) {
+        let is_first = schedule.resident_min.is_none();
+        if schedule.is_due(before) {
             let release = move || {
                 trim();
                 if is_first {
@@ -55,15 +55,15 @@ pub async fn trim_periodically() {
             }
             let after = resident().unwrap_or(before);
             debug!(before, after, "released free memory");
-            trimming.done(after);
+            schedule.record_trim(after);
         }
     }
 }
 
 #[cfg(target_env = "gnu")]
 fn trim() {
-    // SAFETY: it takes the locks of the arenas by itself and may be called from any thread at any time; it touches
-    // nothing that is in use. What it returns says only whether it had any effect.
+    // SAFETY: `malloc_trim` takes the locks of the arenas itself and may be called from any thread at any time. It
+    // touches no memory that is in use. Its result only reports whether it had any effect.
     unsafe { libc::malloc_trim(0) };
 }
 
@@ -124,16 +124,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_free_is_given_back_at_first_and_after_growth_and_else_not() {
-        let mut trimming = TrimSchedule::default();
+    fn a_trim_is_due_only_at_the_first_check_and_after_growth() {
+        let mut schedule = TrimSchedule::default();
         let mib = |count: u64| count << 20;
-        assert!(trimming.is_due(mib(60)));
-        trimming.done(mib(40));
-        assert!(!trimming.is_due(mib(47)));
-        assert!(!trimming.is_due(mib(30)));
-        assert!(trimming.is_due(mib(38)), "it counts from the least");
-        trimming.done(mib(38));
-        assert!(!trimming.is_due(mib(45)));
+        assert!(schedule.is_due(mib(60)));
+        schedule.record_trim(mib(40));
+        assert!(!schedule.is_due(mib(47)));
+        assert!(!schedule.is_due(mib(30)));
+        assert!(schedule.is_due(mib(38)), "it counts from the least");
+        schedule.record_trim(mib(38));
+        assert!(!schedule.is_due(mib(45)));
     }
 
     #[test]
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_was_freed_in_pieces_is_given_back() {
+    fn freed_small_allocations_are_returned_to_the_system() {
         let before = resident().unwrap();
         let mut pieces: Vec<Vec<u8>> = (0..100_000).map(|_| vec![1; 1_000]).collect();
         // The last allocation prevents the heap from shrinking automatically.

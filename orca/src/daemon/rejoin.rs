@@ -40,23 +40,24 @@ pub async fn prepare(args: &ServerArgs, data: &Path) -> Option<SocketAddr> {
     let endpoint = Endpoint::client(Access::Certificate(identity)).ok()?;
     let contacted = contact(endpoint, servers.clone()).await;
 
-    let facing = |server: SocketAddr| {
+    let listen_address_towards = |server: SocketAddr| {
         let ip = towards(SocketAddr::new(server.ip().to_canonical(), server.port()))?;
         Some(SocketAddr::new(ip, stored.port()))
     };
-    if let Some(listen) = responder(&contacted).and_then(facing) {
+    if let Some(listen) = responder(&contacted).and_then(listen_address_towards) {
         info!(from = %stored, to = %listen, "the address of this machine has changed");
         if let Err(error) = data_dir::write_listen(data, listen) {
             warn!(%error, "cannot save the new listen address; the next start determines it again");
         }
         return Some(listen);
     }
+
     warn!(
         %stored,
         "this machine no longer has the node's address, and no server responds; check the network, or specify the new \
          address with --listen"
     );
-    if raft.is_some() { None } else { servers.into_iter().find_map(facing) }
+    if raft.is_some() { None } else { servers.into_iter().find_map(listen_address_towards) }
 }
 
 /// Connects as this node to the first of these servers that accepts it. The certificate may have expired.

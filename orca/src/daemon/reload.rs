@@ -1,8 +1,8 @@
 //! `systemctl reload`: the unit's `ExecReload=` runs the binary on disk, which starts itself as a successor of the main
 //! process and exits when the successor serves.
 //!
-//! The main process stops its agent and control plane as soon as a successor asks. If the successor then fails, a process of
-//! the previous binary takes over in its place, so that a failed reload leaves a complete node.
+//! The main process stops its agent and control plane as soon as a successor requests a handover. If the successor then
+//! fails, a process of the previous binary takes over in its place, so that a failed reload leaves a complete node.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read as _};
@@ -44,7 +44,7 @@ struct MainProcess {
     /// Its directory in `/proc`.
     proc: PathBuf,
     /// The command line of a successor, beginning with the program's name.
-    words: Vec<OsString>,
+    command_line: Vec<OsString>,
     /// systemd passes it to `ExecStart=` only.
     watchdog: Option<OsString>,
     handover_socket: PathBuf,
@@ -69,23 +69,26 @@ pub(super) fn name_process() {
 }
 
 /// A new binary that cannot open the control plane must not replace the running one.
-pub(super) fn check_control(standing: &ControlPlaneState) -> Result<(), Failure> {
-    match standing {
-        ControlPlaneState::Failed { why } if env::var_os(ROLE).is_some_and(|role| role == NEW) => {
-            Err(Failure::general("the new binary cannot open the control plane").why(why))
+pub(super) fn check_control(state: &ControlPlaneState) -> Result<(), Failure> {
+    match state {
+        ControlPlaneState::Failed { reason } if env::var_os(ROLE).is_some_and(|role| role == NEW) => {
+            Err(Failure::general("the new binary cannot open the control plane").why(reason))
         }
         ControlPlaneState::Opening | ControlPlaneState::Open | ControlPlaneState::Failed { .. } => Ok(()),
     }
 }
 
 fn reload(arguments: &[OsString]) -> Result<(), Failure> {
-    let failed = |error: io::Error| Failure::from_error(Exit::General, &error);
+    let to_failure = |error: io::Error| Failure::from_error(Exit::General, &error);
     let usage = || Failure::input(format!("{ARGUMENT} is for the systemd unit")).fix("run `systemctl reload orca`");
+
     let [pid, marker] = arguments else { return Err(usage()) };
     let main = MainProcess::inspect(pid.to_str().and_then(|pid| pid.parse().ok()).ok_or_else(usage)?)?;
-    let Err(error) = main.replace(&env::current_exe().map_err(failed)?, NEW) else {
-        return fs::write(marker, "").map_err(failed);
+
+    let Err(error) = main.replace(&env::current_exe().map_err(to_failure)?, NEW) else {
+        return fs::write(marker, "").map_err(to_failure);
     };
+
     let failure = Failure::general("the binary on disk did not take over").why(error.to_string());
     Err(match main.replace(&main.proc.join("exe"), PREVIOUS) {
         Ok(()) => failure.why("the previous binary keeps serving").fix("find the cause with `journalctl -u orca`"),
@@ -102,25 +105,29 @@ impl MainProcess {
         let read = |file| {
             let unreadable =
                 |error: io::Error| Failure::general(format!("cannot inspect process {pid}")).why(error.to_string());
-            fs::read(proc.join(file)).map(|bytes| split(&bytes)).map_err(unreadable)
+            fs::read(proc.join(file)).map(|bytes| split_at_nul(&bytes)).map_err(unreadable)
         };
-        let mut words = read("cmdline")?;
-        let args = server_args(&words).ok_or_else(|| {
+
+        let mut command_line = read("cmdline")?;
+        let args = server_args(&command_line).ok_or_else(|| {
             Failure::general(format!(
                 "the command line of process {pid} is not an `orca server` that this binary accepts"
             ))
             .fix("run `systemctl restart orca` instead")
         })?;
         if !args.take_over {
-            words.push("--take-over".into());
+            command_line.push("--take-over".into());
         }
+
         let data = args.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
         check_mesh_port(data_dir::listen(&args, &data))?;
+
         let prefix = format!("{}=", systemd::WATCHDOG);
-        let value =
+        let watchdog_value =
             |pair: &OsString| Some(OsStr::from_bytes(pair.as_bytes().strip_prefix(prefix.as_bytes())?).to_owned());
-        let watchdog = read("environ")?.iter().find_map(value);
-        Ok(MainProcess { proc, words, watchdog, handover_socket: HandoverListener::path(&data) })
+        let watchdog = read("environ")?.iter().find_map(watchdog_value);
+
+        Ok(MainProcess { proc, command_line, watchdog, handover_socket: HandoverListener::path(&data) })
     }
 
     /// Starts a successor and waits until it serves. Every release replaces the handover socket at that moment.
@@ -128,16 +135,18 @@ impl MainProcess {
         let inode = || fs::metadata(&self.handover_socket).map(|socket| socket.ino());
         let missing = |error| io::Error::other(format!("{}: {error}", self.handover_socket.display()));
         let before = inode().map_err(missing)?;
+
         let mut command = Command::new(program);
-        command.arg0(&self.words[0]).args(&self.words[1..]).env(ROLE, role);
+        command.arg0(&self.command_line[0]).args(&self.command_line[1..]).env(ROLE, role);
         command.envs(self.watchdog.iter().map(|value| (systemd::WATCHDOG, value)));
         let successor = spawn_orphan(command)?;
-        let began = Instant::now();
+
+        let started = Instant::now();
         while inode().is_ok_and(|now| now == before) {
             if test_kill_process(successor).is_err() {
                 return Err(io::Error::other("the process exited before it started serving"));
             }
-            if began.elapsed() > TAKE_OVER_MAX {
+            if started.elapsed() > TAKE_OVER_MAX {
                 kill_process(successor, Signal::KILL)?;
                 return Err(io::Error::other(format!(
                     "the process did not start serving within {} s",
@@ -146,21 +155,22 @@ impl MainProcess {
             }
             thread::sleep(POLL);
         }
+
         systemd::main_process(successor);
         Ok(())
     }
 }
 
 /// The strings of a file in `/proc`, each of which ends with a zero byte.
-fn split(bytes: &[u8]) -> Vec<OsString> {
+fn split_at_nul(bytes: &[u8]) -> Vec<OsString> {
     let strings = bytes.strip_suffix(b"\0").unwrap_or(bytes).split(|byte| *byte == 0);
     strings.map(|string| OsStr::from_bytes(string).to_owned()).collect()
 }
 
-fn server_args(words: &[OsString]) -> Option<ServerArgs> {
+fn server_args(command_line: &[OsString]) -> Option<ServerArgs> {
     let server = ServerArgs::augment_args(clap::Command::new("server"));
     let orca = GlobalOptions::augment_args(clap::Command::new("orca")).subcommand(server);
-    let matches = orca.try_get_matches_from(words).ok()?;
+    let matches = orca.try_get_matches_from(command_line).ok()?;
     ServerArgs::from_arg_matches(matches.subcommand_matches("server")?).ok()
 }
 
@@ -183,9 +193,11 @@ fn spawn_orphan(mut command: Command) -> io::Result<Pid> {
             }
         }
     };
+
     // SAFETY: the closure neither allocates nor takes a lock.
     unsafe { command.pre_exec(fork_again) }.spawn()?.wait()?;
     drop(writer);
+
     let mut pid = [0; size_of::<libc::pid_t>()];
     reader.read_exact(&mut pid)?;
     Pid::from_raw(libc::pid_t::from_ne_bytes(pid)).ok_or_else(|| io::Error::other("the process has no id"))
@@ -197,11 +209,11 @@ mod tests {
 
     #[test]
     fn the_command_line_of_the_main_process_is_read_word_by_word() {
-        let args = server_args(&split(b"/usr/bin/orca\0server\0--name\0\0--data-dir\0/my data\0")).unwrap();
+        let args = server_args(&split_at_nul(b"/usr/bin/orca\0server\0--name\0\0--data-dir\0/my data\0")).unwrap();
         assert_eq!((args.name.as_deref(), args.data_dir), (Some(""), Some("/my data".into())));
-        assert!(server_args(&split(b"orca\0-v\0server\0--quiet\0")).is_some(), "general options are accepted");
+        assert!(server_args(&split_at_nul(b"orca\0-v\0server\0--quiet\0")).is_some(), "general options are accepted");
         for other in [&b""[..], b"orca\0status\0", b"orca\0server\0--unknown\0", b"sleep\0\xff\0"] {
-            assert!(server_args(&split(other)).is_none(), "{other:?}");
+            assert!(server_args(&split_at_nul(other)).is_none(), "{other:?}");
         }
     }
 }

@@ -32,10 +32,10 @@ impl Drop for BackgroundRuntime {
 /// Runs the main future of a server to completion.
 pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = runtime()?;
-    let ended = runtime.block_on(work);
+    let result = runtime.block_on(work);
     // A regular shutdown would wait forever for a write that is blocked on a broken disk.
     runtime.shutdown_background();
-    ended
+    result
 }
 
 /// The runtime of the control plane and the agent. The proxy, Raft and modules have their own threads.
@@ -53,16 +53,18 @@ pub fn start_modules(
     directory: &Path,
     machine: &Machine,
 ) -> Result<(BackgroundRuntime, Modules), Failure> {
-    let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
-    let runtime = BackgroundRuntime(Some(orca_wasm::runtime(machine.threads()).map_err(|error| failed(&error))?));
+    let to_failure = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
+    let runtime = BackgroundRuntime(Some(orca_wasm::runtime(machine.threads()).map_err(|error| to_failure(&error))?));
+
     // The binary of this process, even if the file on disk has been replaced.
     let compiler = orca_wasm::Compiler::Apart {
         program: PathBuf::from("/proc/self/exe"),
         threads: machine.threads().get(),
         available_memory: || Machine::now().memory_available,
     };
+
     let modules = Agent::modules(directory, runtime.handle(), module_memory(args, machine), compiler);
-    Ok((runtime, modules.map_err(|error| failed(&error))?))
+    Ok((runtime, modules.map_err(|error| to_failure(&error))?))
 }
 
 /// The memory budget shared by all module instances.

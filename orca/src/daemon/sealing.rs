@@ -1,7 +1,7 @@
 //! Keeps the sealing key of a joined server outside its data directory.
 //!
 //! That key opens the root key of the vault, so a copy of a data directory that contains it would reveal every secret. The
-//! key moves next to the place of the unseal key, and a symbolic link replaces it. Earlier versions follow the link, so a
+//! key moves to the directory of the unseal key, and a symbolic link replaces it. Earlier versions follow the link, so a
 //! node can still be downgraded.
 
 use std::fs::{self, File};
@@ -15,8 +15,8 @@ use tracing::{info, warn};
 
 use super::data_dir::LISTEN_FILE;
 
-/// Moves the key of a joined server if necessary, and returns its place outside the data directory. The caller holds the
-/// lock of that directory. `unseal_key` is absent when a variable holds the key; no place outside is known then.
+/// Moves the key of a joined server if necessary, and returns its path outside the data directory. The caller holds the
+/// lock of that directory. `unseal_key` is absent when a variable holds the key; no outside location is known then.
 pub fn secure(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
     let is_server = |identity: Identity| matches!(identity.peer(), Peer::Node { raft: Some(_), .. });
     let is_joined_server = data.join(LISTEN_FILE).exists()
@@ -30,6 +30,7 @@ fn move_out(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
     if let Ok(outside) = fs::read_link(&link) {
         return Some(outside);
     }
+
     match relocate(&link, data, unseal_key?) {
         Ok(outside) => {
             info!(key = %outside.display(), "moved the sealing key out of the data directory; this node needs both");
@@ -44,12 +45,14 @@ fn move_out(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
 
 fn relocate(link: &Path, data: &Path, unseal_key: &Path) -> io::Result<PathBuf> {
     let key = private::read(link).map_err(io::Error::other)?;
-    let outside = std::path::absolute(place(unseal_key, &key))?;
+    let outside = std::path::absolute(external_path(unseal_key, &key))?;
     if outside.starts_with(std::path::absolute(data)?) {
         return Err(io::Error::other(format!("{} is inside the data directory", unseal_key.display())));
     }
+
     // The copy is durable before the rename replaces the original, so the key can be read after a crash at any point.
     private::replace(&outside, &key).map_err(|error| io::Error::other(orca_wire::cause::chain(&error)))?;
+
     let temporary = link.with_extension("link");
     if temporary.is_symlink() {
         fs::remove_file(&temporary)?;
@@ -57,11 +60,12 @@ fn relocate(link: &Path, data: &Path, unseal_key: &Path) -> io::Result<PathBuf> 
     std::os::unix::fs::symlink(&outside, &temporary)?;
     fs::rename(&temporary, link)?;
     File::open(link.parent().unwrap_or(data))?.sync_all()?;
+
     Ok(outside)
 }
 
 /// The name depends on the key, so that the key of an earlier node on this machine is never overwritten.
-fn place(unseal_key: &Path, key: &[u8]) -> PathBuf {
+fn external_path(unseal_key: &Path, key: &[u8]) -> PathBuf {
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, key);
     let id: String = digest.as_ref()[..6].iter().map(|byte| format!("{byte:02x}")).collect();
     unseal_key.with_file_name(format!("orca-sealing-{id}.key"))
@@ -74,14 +78,16 @@ mod tests {
     #[test]
     fn the_key_moves_once_also_after_a_crash_and_is_never_replaced_by_a_new_one() {
         let root = tempfile::tempdir().unwrap();
-        let (data, unseal) = (root.path().join("data"), root.path().join("keys/unseal.key"));
+        let data = root.path().join("data");
+        let unseal = root.path().join("keys/unseal.key");
         let node = Layout::new(&data).node();
-        let (link, load) = (SealingKey::file(&node), || SealingKey::load_or_create(&node));
+        let link = SealingKey::file(&node);
+        let load = || SealingKey::load_or_create(&node);
         let public = load().unwrap().public().clone();
         assert_eq!(move_out(&data, Some(&data.join("unseal.key"))), None);
 
         // Left by a crash before the rename.
-        let expected = place(&unseal, &fs::read(&link).unwrap());
+        let expected = external_path(&unseal, &fs::read(&link).unwrap());
         private::replace(&expected, b"incomplete").unwrap();
         std::os::unix::fs::symlink(&expected, link.with_extension("link")).unwrap();
         for _ in 0..2 {

@@ -54,12 +54,24 @@ impl Server {
     /// Stops this process gracefully, if that is possible in time. Containers keep running.
     pub async fn stop(self) {
         let Server {
-            dataplane, mesh, agent, control, ending, predecessor, lock, data, control_address, _modules, ..
+            dataplane,
+            mesh,
+            agent,
+            control,
+            control_stop,
+            predecessor,
+            lock,
+            data,
+            control_address,
+            _modules,
+            ..
         } = self;
+
         agent.forwarded().prepare_stop();
         let drain = Drain { dataplane: &dataplane, mesh: &mesh, predecessor: predecessor.as_ref(), data: &data };
-        stop_within(STOP_MAX, drain.run(stop_control(&ending, control))).await;
+        stop_within(STOP_MAX, drain.run(stop_control(&control_stop, control))).await;
         drop(agent);
+
         if let Some(address) = control_address {
             data_dir::forget_address(&data, address);
         }
@@ -68,36 +80,40 @@ impl Server {
 }
 
 impl Drain<'_> {
-    /// `leave` runs in step 2.
-    pub async fn run(&self, leave: impl Future<Output = ()>) {
+    /// Runs the three steps of the shutdown. `leave_cluster` runs in step 2.
+    pub async fn run(&self, leave_cluster: impl Future<Output = ()>) {
         let Drain { dataplane, mesh, predecessor, data } = *self;
         let deadline = Instant::now() + DRAIN_MAX;
+
         info!(in_flight = dataplane.unfinished().count, "stopping: waiting for requests in flight");
         mesh.drain();
         // systemd signals only the main process, and kills the others when that one has exited.
         if let Some(predecessor) = predecessor {
             predecessor.terminate();
         }
-        self.settle(deadline - KEEP_ALIVE_END).await;
-        tokio::join!(dataplane.end_keep_alive(), leave);
-        self.settle(deadline).await;
+
+        self.wait_for_slow_requests(deadline - KEEP_ALIVE_END).await;
+        tokio::join!(dataplane.end_keep_alive(), leave_cluster);
+        self.wait_for_slow_requests(deadline).await;
 
         tokio::spawn(dataplane.clone().shutdown(Duration::MAX));
         let closed = Instant::now();
-        // In this order: a connection that is gone has had its request counted.
+        // The order of the checks matters: the request of a connection that has closed has already been counted.
         let has_clients = || {
             dataplane.expects_requests() && closed.elapsed() < CLIENT_MAX
                 || dataplane.unfinished_in_proxy().has_ordinary
         };
         wait_while(has_clients).await;
+
         // Not earlier: a replica on another node may need a new connection to this one, for example to its database, to
         // finish one of those requests.
         mesh.refuse();
         wait_while(|| dataplane.unfinished().has_ordinary).await;
+
         let count = dataplane.unfinished().count;
         if count > 0 {
             warn!(count, "closing streams and connections that are still open");
-            remember(data, count);
+            record_closed_streams(data, count);
         }
         dataplane.clone().shutdown(if count > 0 { FLUSH_MAX } else { CLIENT_MAX }).await;
         // A node that misses the packet is reset by the next process.
@@ -105,7 +121,7 @@ impl Drain<'_> {
     }
 
     /// Waits until no slow request is in flight here or in an earlier process.
-    async fn settle(&self, deadline: Instant) {
+    async fn wait_for_slow_requests(&self, deadline: Instant) {
         let settled = async {
             if let Some(predecessor) = self.predecessor {
                 predecessor.exited().await;
@@ -127,8 +143,8 @@ async fn wait_while(is_busy: impl Fn() -> bool) {
     }
 }
 
-/// Adds to the count, since earlier processes that still drained stop at the same time.
-fn remember(data: &Path, count: usize) {
+/// Appends the count, because earlier processes that were still draining stop at the same time.
+fn record_closed_streams(data: &Path, count: usize) {
     use io::Write as _;
     let file = fs::File::options().create(true).append(true).open(data.join(CLOSED_FILE));
     // The log has the count too.
@@ -147,19 +163,19 @@ pub fn report_previous(data: &Path) {
     }
 }
 
-pub async fn stop_control(ending: &CancellationToken, control: JoinHandle<Result<(), Failure>>) {
-    ending.cancel();
+pub async fn stop_control(control_stop: &CancellationToken, control: JoinHandle<Result<(), Failure>>) {
+    control_stop.cancel();
     if !control.is_finished() && timeout(CONTROL_STOP_MAX, control).await.is_err() {
         warn!("the control plane did not stop in time; a write to its disk may be blocked");
     }
 }
 
 /// Waits for a graceful shutdown, until `max` elapses or another stop signal arrives.
-pub async fn stop_within(max: Duration, ending: impl Future<Output = ()>) {
+pub async fn stop_within(max: Duration, shutdown: impl Future<Output = ()>) {
     let mut signals = Signals::new();
     tokio::select! {
-        ended = timeout(max, ending) => {
-            if ended.is_err() {
+        result = timeout(max, shutdown) => {
+            if result.is_err() {
                 warn!("shutdown did not complete within {} s; exiting anyway", max.as_secs());
             }
         }
@@ -172,8 +188,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_end_that_never_comes_is_not_waited_for() {
-        let patience = Duration::from_secs(20);
-        timeout(patience, stop_within(Duration::ZERO, std::future::pending())).await.unwrap();
+    async fn a_shutdown_that_never_completes_is_abandoned() {
+        let limit = Duration::from_secs(20);
+        timeout(limit, stop_within(Duration::ZERO, std::future::pending())).await.unwrap();
     }
 }

@@ -30,7 +30,7 @@ use super::data_dir::{default_data_dir, lock};
 use super::limits::{check_files_max, connections_max, disable_core_dumps, raise_files_max};
 use super::runtime::start_modules;
 use super::shutdown::stop_control;
-use super::supervisor::{ControlPlaneState, decided};
+use super::supervisor::{ControlPlaneState, wait_for_open_attempt};
 use super::{Server, data_dir, listeners, memory, rejoin, reload, sealing};
 use crate::daemon::arguments::ServerArgs;
 use crate::daemon::handover::HandedOverSockets;
@@ -44,77 +44,88 @@ const DECISION_MAX: Duration = Duration::from_secs(10);
 
 impl Server {
     pub async fn start(args: &ServerArgs) -> Result<Server, Failure> {
-        let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
-        // Before a child process can inherit them.
-        let (of_discovery, stored): (Vec<_>, Vec<_>) =
+        let to_failure = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
+        // The stored descriptors are taken first, before a child process can inherit them.
+        let (discovery_sockets, stored): (Vec<_>, Vec<_>) =
             systemd::take_stored().into_iter().partition(|(name, _)| SocketStore::NAMES.contains(&name.as_str()));
-        let (sockets, socket_updates) = SocketStore::new(of_discovery);
+        let (sockets, socket_updates) = SocketStore::new(discovery_sockets);
         let (inherited, stored): (Vec<_>, Vec<_>) =
             stored.into_iter().partition(|(name, _)| ConnectionStore::is_connection(name));
+
         reload::name_process();
         disable_core_dumps();
         raise_files_max();
         check_files_max()?;
+
         let data = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
         let is_witness = data_dir::is_witness(&data);
-        let moved = Box::pin(rejoin::prepare(args, &data)).await;
-        let mut args = ServerArgs { listen: moved.or(args.listen), ..args.clone() };
+        let changed_listen = Box::pin(rejoin::prepare(args, &data)).await;
+        let mut args = ServerArgs { listen: changed_listen.or(args.listen), ..args.clone() };
         if is_witness {
             // The agent and the handover need a proxy. This one never receives a route.
-            (args.http, args.https) = (Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))), None);
+            args.http = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
+            args.https = None;
         }
         let args = &args;
+
         let config = control_config(args, &data)?;
         let listen = config.listen_quic;
         let unseal_file = match &config.unseal {
             UnsealSource::File(path) => Some(path.clone()),
             UnsealSource::Variable(_) => None,
         };
-        let (machine, agent_directory) = (Machine::now(), data.join("agent"));
-        let mut prepared = None;
-        let inheritance = match args.take_over {
+        let machine = Machine::now();
+        let agent_directory = data.join("agent");
+
+        let mut prepared_modules = None;
+        let handed_over = match args.take_over {
             true => {
                 // Check these before the running server stops anything.
                 data_dir::check_owner(&data)?;
                 check_mesh_port(listen)?;
                 // The node sends no heartbeat from the request until this process has an agent.
                 if agent_directory.exists() {
-                    prepared = Some(start_modules(args, &agent_directory, &machine)?);
+                    prepared_modules = Some(start_modules(args, &agent_directory, &machine)?);
                 }
-                handover::request(&data).await.map_err(|error| failed(&error))?
+                handover::request(&data).await.map_err(|error| to_failure(&error))?
             }
             false => None,
         };
+
         let lock = lock(&data)?;
         let sealing_file = sealing::secure(&data, unseal_file.as_deref());
         let (modules_runtime, modules) =
-            prepared.map_or_else(|| start_modules(args, &agent_directory, &machine), Ok)?;
+            prepared_modules.map_or_else(|| start_modules(args, &agent_directory, &machine), Ok)?;
         let mesh = modules.mesh.clone();
+
         // Bind the proxy's port before opening the control plane: it is the most likely to be in use, and nothing has
         // been created yet.
-        let (listeners, predecessor) = inheritance.map(HandedOverSockets::into_parts).unzip();
+        let (listeners, predecessor) = handed_over.map(HandedOverSockets::into_parts).unzip();
         let workers = machine.threads().get();
         let dataplane = listeners::open(args.into(), listeners, stored, workers)
             .and_then(|listeners| start_proxy(args, listen, listeners, &modules, workers))
             .map_err(|error| {
-                failed(&error).fix("choose the proxy's listen addresses with --http ADDR:PORT and --https ADDR:PORT")
+                to_failure(&error)
+                    .fix("choose the proxy's listen addresses with --http ADDR:PORT and --https ADDR:PORT")
             })?;
 
         let desired = Agent::recall(&agent_directory);
-        let (ending, standing) = (CancellationToken::new(), watch::Sender::new(ControlPlaneState::Opening));
-        let mut stands = standing.subscribe();
+        let control_stop = CancellationToken::new();
+        let state_sender = watch::Sender::new(ControlPlaneState::Opening);
+        let mut control_state = state_sender.subscribe();
         let advertise = config.advertise.clone();
-        let ControlPlaneHandle { identity, listens, founded, mut control } = match agent_identity(&config.data_dir) {
-            Some(identity) => ControlPlaneHandle::elsewhere(identity, &standing, &ending),
-            None => {
-                if predecessor.is_some() {
-                    wait_for_port(listen).await;
+        let ControlPlaneHandle { identity, local_address: control_address, bootstrap_info, mut control } =
+            match agent_identity(&config.data_dir) {
+                Some(identity) => ControlPlaneHandle::for_agent(identity, &state_sender, &control_stop),
+                None => {
+                    if predecessor.is_some() {
+                        wait_for_port(listen).await;
+                    }
+                    ControlPlaneHandle::start(config, desired.as_ref(), state_sender, &control_stop).await?
                 }
-                ControlPlaneHandle::here(config, desired.as_ref(), standing, &ending).await?
-            }
-        };
-        let own = match identity.borrow().peer() {
-            Peer::Node { node, .. } => listens.map(|address| (*node, address)),
+            };
+        let own_server = match identity.borrow().peer() {
+            Peer::Node { node, .. } => control_address.map(|address| (*node, address)),
             Peer::User { .. } | Peer::Anonymous => None,
         };
 
@@ -123,8 +134,8 @@ impl Server {
             runtime_directory: PathBuf::from("/run/orca"),
             state_directories: std::iter::once(data.clone()).chain(unseal_file).chain(sealing_file).collect(),
             docker_socket: socket_from_environment(),
-            servers: Servers::open(data.join(data_dir::SERVERS_FILE), own),
-            address: listens.map(|_| advertise.clone()),
+            servers: Servers::open(data.join(data_dir::SERVERS_FILE), own_server),
+            address: control_address.map(|_| advertise.clone()),
             identity,
             mesh: (!is_witness).then(|| mesh_config(listen, &advertise)),
             is_witness,
@@ -137,64 +148,72 @@ impl Server {
         };
         // Runs for the lifetime of the process and needs no shutdown.
         tokio::spawn(memory::trim_periodically());
-        let begun = async {
-            let (ancestor, legacy) = match predecessor {
+
+        let start_agent = async {
+            let (connection, predecessor_counters) = match predecessor {
                 // The proxy accepts connections once the agent has started. A successor that cannot continue must fail
                 // before that, while the predecessor still has all connections.
                 Some(predecessor) => {
-                    let decided = timeout(DECISION_MAX, decided(&mut control, &mut stands)).await;
-                    decided.unwrap_or(Ok(()))?;
-                    reload::check_control(&stands.borrow())?;
-                    Some(predecessor.commit().await.map_err(|error| failed(&error))?)
+                    let attempt = timeout(DECISION_MAX, wait_for_open_attempt(&mut control, &mut control_state)).await;
+                    attempt.unwrap_or(Ok(()))?;
+                    reload::check_control(&control_state.borrow())?;
+                    Some(predecessor.commit().await.map_err(|error| to_failure(&error))?)
                 }
                 None => None,
             }
             .unzip();
-            let config = orca_agent::Config { legacy: legacy.clone(), ..config };
-            let mut agent = Agent::start(config, modules, dataplane.clone()).await.map_err(|error| failed(&error))?;
-            let predecessor = ancestor.as_ref().and_then(handover::PredecessorConnection::process);
-            if let Some(ancestor) = ancestor {
+
+            let config = orca_agent::Config { legacy: predecessor_counters.clone(), ..config };
+            let mut agent =
+                Agent::start(config, modules, dataplane.clone()).await.map_err(|error| to_failure(&error))?;
+
+            let predecessor = connection.as_ref().and_then(handover::PredecessorConnection::process);
+            if let Some(connection) = connection {
                 let names_opened = agent.names_opened();
                 tokio::select! {
                     () = async { dataplane.serving().await; names_opened.await } => {}
-                    ended = &mut control => {
-                        ended.map_err(|panicked| failed(&panicked))??;
+                    result = &mut control => {
+                        result.map_err(|panicked| to_failure(&panicked))??;
                         return Err(Failure::general("the control plane stopped unexpectedly"));
                     }
-                    ended = agent.ended() => return Err(failed(&ended)),
+                    error = agent.ended() => return Err(to_failure(&error)),
                 }
-                ancestor.release().await;
+                connection.release().await;
                 info!("took over from the previous server");
             }
-            Ok::<_, Failure>((agent, legacy, predecessor))
+
+            Ok::<_, Failure>((agent, predecessor_counters, predecessor))
         };
-        let (agent, legacy, predecessor) = match begun.await {
-            Ok(begun) => begun,
+        let (agent, predecessor_counters, predecessor) = match start_agent.await {
+            Ok(started) => started,
             Err(failure) => {
                 // Finish the requests that were already accepted.
                 dataplane.shutdown(FAILED_START_GRACE).await;
-                stop_control(&ending, control).await;
+                stop_control(&control_stop, control).await;
                 return Err(failure);
             }
         };
-        // Not earlier: the stored sockets of a successor that failed would take the traffic from its predecessor.
+
+        // This must not happen earlier: the stored sockets of a successor that failed would take the traffic from its
+        // predecessor.
         tokio::spawn(listeners::store_discovery_sockets(socket_updates));
-        // In a handover, only after the predecessor has been released.
-        if let Some(address) = listens {
+        // In a handover, the address is written only after the predecessor has been released.
+        if let Some(address) = control_address {
             data_dir::write_address(&data, address);
         }
+
         Ok(Server {
             proxy: dataplane.addresses(),
             data,
-            founded,
-            control_address: listens,
+            founded: bootstrap_info,
+            control_address,
             dataplane,
             mesh,
             agent,
             control,
-            standing: stands,
-            ending,
-            legacy,
+            control_state,
+            control_stop,
+            predecessor_counters,
             predecessor,
             lock,
             _modules: modules_runtime,

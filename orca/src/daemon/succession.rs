@@ -20,63 +20,74 @@ use crate::daemon::systemd;
 
 /// How long both processes serve DNS queries. The successor starts when it has its first tables.
 const RESOLVER_OVERLAP: Duration = Duration::from_secs(1);
-/// For nodes without a connection to this one to learn the successor's mesh port. Nodes with one close it when they have.
+/// The time for nodes without a connection to this one to learn the successor's mesh port. Nodes with a connection
+/// close it once they have learned the port.
 const MESH_OVERLAP: Duration = Duration::from_secs(5);
 const MESH_POLL: Duration = Duration::from_millis(250);
 
 impl Server {
     /// Lets a successor take over. The agent and the control plane stop first; the proxy stops accepting when the successor
     /// serves. A signal stops this process as it stops any other.
-    pub(super) async fn hand_over(self, door: HandoverListener, mut successor: Successor) {
+    pub(super) async fn hand_over(self, listener: HandoverListener, mut successor: Successor) {
         info!("handing over to a successor");
         let Server {
             dataplane,
             mesh,
             agent,
             control,
-            ending,
-            legacy: before,
+            control_stop,
+            predecessor_counters,
             predecessor,
-            lock: held,
+            lock: data_lock,
             data,
             _modules,
             ..
         } = self;
+
         let mut signals = Signals::new();
         // Containers can resolve services until the successor serves their queries.
         let resolver = agent.leave();
         let forwarded = resolver.forwarded();
-        stop_control(&ending, control).await;
-        let mut held = Some(held);
-        let mut estate = HandoverState { dataplane: dataplane.clone(), forwarded: forwarded.clone(), before, lost: 0 };
-        let mut telling = None;
+        stop_control(&control_stop, control).await;
+
+        let mut data_lock = Some(data_lock);
+        let mut state = HandoverState {
+            dataplane: dataplane.clone(),
+            forwarded: forwarded.clone(),
+            predecessor_counters,
+            lost_successors: 0,
+        };
+        let mut reporter = None;
+
         let handed_over = async {
-            let heir = loop {
+            let connection = loop {
                 // The lock now belongs to the successor.
-                drop(held.take());
-                let given = match dataplane.listeners() {
-                    Ok(listeners) => successor.give(listeners).await,
+                drop(data_lock.take());
+                let sent = match dataplane.listeners() {
+                    Ok(listeners) => successor.send_listeners(listeners).await,
                     Err(error) => Err(error),
                 };
-                let serves = match given {
-                    Ok(mut heir) => {
-                        let serves = heir.serves(|| estate.left()).await;
-                        estate.lost += u64::from(serves.is_err());
-                        serves.map(|()| heir)
+                let serving = match sent {
+                    Ok(mut connection) => {
+                        let serving = connection.wait_until_serving(|| state.counters()).await;
+                        state.lost_successors += u64::from(serving.is_err());
+                        serving.map(|()| connection)
                     }
                     Err(error) => Err(error),
                 };
-                match serves {
-                    Ok(heir) => break Some(heir),
+
+                match serving {
+                    Ok(connection) => break Some(connection),
                     Err(error) => warn!(
                         %error,
                         "the successor failed; this process keeps serving with its current routes, but without \
                          a control plane or agent; run `orca server --take-over` again"
                     ),
                 }
+
                 // No other server may start here while this process serves. Another process may already hold the lock.
-                held = lock(&data).ok();
-                match door.accept().await {
+                data_lock = lock(&data).ok();
+                match listener.accept().await {
                     Ok(next) => successor = next,
                     Err(error) => {
                         warn!(%error, "handovers are no longer possible: the handover socket cannot be used");
@@ -84,35 +95,39 @@ impl Server {
                     }
                 }
             };
+
             systemd::resign();
             forwarded.hand_over();
-            // A separate task, so that it continues while a signal stops this process.
-            telling = heir.map(|heir| tokio::spawn(tell(heir, estate)));
+            // The reports run in a separate task, so that they continue while a signal stops this process.
+            reporter = connection.map(|connection| tokio::spawn(report_counters(connection, state)));
+
             let forwarding = async {
                 sleep(RESOLVER_OVERLAP).await;
                 drop(resolver);
                 forwarded.drain(Duration::MAX).await;
             };
             tokio::join!(dataplane.clone().shutdown(Duration::MAX), forwarding, close_when_unused(&mesh, &dataplane));
-            told(&mut telling).await;
+
+            wait_for_final_report(&mut reporter).await;
             // A stop reaches earlier processes only through this one.
             if let Some(predecessor) = &predecessor {
                 predecessor.exited().await;
             }
             info!("all connections of the previous server process have closed");
         };
+
         tokio::select! {
             () = handed_over => {}
             () = signals.told() => {
                 systemd::stopping();
                 forwarded.prepare_stop();
-                let ending = async {
+                let shutdown = async {
                     let drain = Drain { dataplane: &dataplane, mesh: &mesh, predecessor: predecessor.as_ref(), data: &data };
                     drain.run(async {}).await;
                     forwarded.drain(Duration::ZERO).await;
-                    told(&mut telling).await;
+                    wait_for_final_report(&mut reporter).await;
                 };
-                stop_within(STOP_MAX, ending).await;
+                stop_within(STOP_MAX, shutdown).await;
             }
         }
     }
@@ -134,34 +149,34 @@ struct HandoverState {
     dataplane: DataPlane,
     forwarded: ForwardedConnections,
     /// The counts received from the predecessor.
-    before: Option<watch::Receiver<HandoverCounters>>,
+    predecessor_counters: Option<watch::Receiver<HandoverCounters>>,
     /// The number of successors that committed and then died. Their counts are lost, and may already have been
     /// reported.
-    lost: u64,
+    lost_successors: u64,
 }
 
 impl HandoverState {
-    fn left(&self) -> HandoverCounters {
-        let mut legacy = self.dataplane.legacy(orca_wire::clock::steady());
-        self.forwarded.add_to(&mut legacy);
-        legacy.traffic.gaps += self.lost;
-        if let Some(before) = &self.before {
-            legacy.inherit(&before.borrow());
+    fn counters(&self) -> HandoverCounters {
+        let mut counters = self.dataplane.legacy(orca_wire::clock::steady());
+        self.forwarded.add_to(&mut counters);
+        counters.traffic.gaps += self.lost_successors;
+        if let Some(inherited) = &self.predecessor_counters {
+            counters.inherit(&inherited.borrow());
         }
-        legacy
+        counters
     }
 }
 
-async fn tell(heir: SuccessorConnection, estate: HandoverState) {
-    if let Err(error) = heir.follow(|| estate.left()).await {
+async fn report_counters(connection: SuccessorConnection, state: HandoverState) {
+    if let Err(error) = connection.report_until_final(|| state.counters()).await {
         warn!(%error, "failed to report in-flight requests to the successor");
     }
 }
 
 /// Waits until the final counters have been sent. They may come from this server's predecessor.
-async fn told(telling: &mut Option<JoinHandle<()>>) {
-    if let Some(telling) = telling {
+async fn wait_for_final_report(reporter: &mut Option<JoinHandle<()>>) {
+    if let Some(reporter) = reporter {
         // A panic in the task was already reported.
-        let _ = telling.await;
+        let _ = reporter.await;
     }
 }

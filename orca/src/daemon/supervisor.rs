@@ -20,7 +20,7 @@ const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(15);
 pub enum ControlPlaneState {
     Opening,
     Open,
-    Failed { why: String },
+    Failed { reason: String },
 }
 
 /// Runs the control plane behind the API ports. A control plane that fails is reopened indefinitely, because the cause
@@ -28,64 +28,71 @@ pub enum ControlPlaneState {
 /// changes are refused, and clients receive the reason.
 pub struct Supervisor {
     pub config: orca_control::Config,
-    pub front: ApiListener,
-    pub standing: watch::Sender<ControlPlaneState>,
-    pub ending: CancellationToken,
+    pub listener: ApiListener,
+    pub state: watch::Sender<ControlPlaneState>,
+    pub stop: CancellationToken,
 }
 
 impl Supervisor {
     /// Runs until stopped. Fails at start-up if the key belongs to another cluster, which is an operator error that
     /// should be visible immediately.
-    pub async fn keep(self, mut opened: Option<(Control, Handle)>) -> Result<(), Failure> {
+    pub async fn supervise(self, mut opened: Option<(Control, Handle)>) -> Result<(), Failure> {
         let mut pause = REOPEN_PAUSE;
-        let mut said = String::new();
+        let mut logged_reason = String::new();
+
         loop {
             let attempt = match opened.take() {
                 Some(opened) => Ok(opened),
                 None => tokio::select! {
-                    attempt = Control::open(&self.config, &self.front) => attempt,
-                    () = self.rest(Duration::MAX) => {
-                        self.front.close().await;
+                    attempt = Control::open(&self.config, &self.listener) => attempt,
+                    () = self.pause_unless_stopped(Duration::MAX) => {
+                        self.listener.close().await;
                         return Ok(());
                     }
                 },
             };
-            let why = match attempt {
+
+            let reason = match attempt {
                 Ok((control, handle)) => {
-                    if !said.is_empty() {
+                    if !logged_reason.is_empty() {
                         info!("the control plane has started");
                     }
-                    self.standing.send_replace(ControlPlaneState::Open);
-                    let begun = Instant::now();
-                    let Err(fault) = Box::pin(self.run(control, handle)).await else { return Ok(()) };
-                    if matches!(fault, RunError::Endpoint(_)) {
+                    self.state.send_replace(ControlPlaneState::Open);
+
+                    let started = Instant::now();
+                    let Err(error) = Box::pin(self.run(control, handle)).await else { return Ok(()) };
+
+                    if matches!(error, RunError::Endpoint(_)) {
                         // No client can be served any more, and only a process restart reopens the endpoint.
-                        return Err(Failure::from_error(Exit::General, &fault));
+                        return Err(Failure::from_error(Exit::General, &error));
                     }
-                    if begun.elapsed() > REOPEN_PAUSE_MAX {
+                    if started.elapsed() > REOPEN_PAUSE_MAX {
                         pause = REOPEN_PAUSE;
-                        said.clear();
+                        logged_reason.clear();
                     }
-                    chain(&fault)
+                    chain(&error)
                 }
-                Err(fault) if fault.is_wrong_key() && *self.standing.borrow() == ControlPlaneState::Opening => {
-                    return Err(not_started(fault));
+                Err(error) if error.is_wrong_key() && *self.state.borrow() == ControlPlaneState::Opening => {
+                    return Err(not_started(error));
                 }
-                Err(fault) => chain(&fault),
+                Err(error) => chain(&error),
             };
-            if said != why {
+
+            if logged_reason != reason {
                 error!(
-                    why,
+                    why = reason,
                     "the control plane cannot start: running services are not affected, but nothing can be changed; \
                      Orca retries until the cause is fixed"
                 );
-                said.clone_from(&why);
+                logged_reason.clone_from(&reason);
             }
-            self.front.say(why.clone());
-            self.standing.send_replace(ControlPlaneState::Failed { why });
-            self.rest(pause).await;
-            if self.ending.is_cancelled() {
-                self.front.close().await;
+
+            self.listener.say(reason.clone());
+            self.state.send_replace(ControlPlaneState::Failed { reason });
+
+            self.pause_unless_stopped(pause).await;
+            if self.stop.is_cancelled() {
+                self.listener.close().await;
                 return Ok(());
             }
             pause = (pause * 2).min(REOPEN_PAUSE_MAX);
@@ -95,8 +102,8 @@ impl Supervisor {
     async fn run(&self, control: Control, handle: Handle) -> Result<(), RunError> {
         let mut running = std::pin::pin!(control.run());
         tokio::select! {
-            ended = &mut running => ended,
-            () = self.ending.cancelled() => {
+            result = &mut running => result,
+            () = self.stop.cancelled() => {
                 handle.shutdown();
                 running.await
             }
@@ -104,11 +111,11 @@ impl Supervisor {
     }
 
     /// Pauses, and responds to clients with the reason meanwhile. Returns early on a stop request.
-    async fn rest(&self, pause: Duration) {
+    async fn pause_unless_stopped(&self, pause: Duration) {
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = self.ending.cancelled() => {}
-            never = self.front.answer_without_control() => match never {},
+            () = self.stop.cancelled() => {}
+            never = self.listener.answer_without_control() => match never {},
         }
     }
 }
@@ -125,13 +132,13 @@ pub fn not_started(error: StartError) -> Failure {
 }
 
 /// Waits until the control plane has opened or failed to open. Returns an error if this process must not continue.
-pub async fn decided(
+pub async fn wait_for_open_attempt(
     control: &mut JoinHandle<Result<(), Failure>>,
-    standing: &mut watch::Receiver<ControlPlaneState>,
+    state: &mut watch::Receiver<ControlPlaneState>,
 ) -> Result<(), Failure> {
     tokio::select! {
         // A dropped sender means that the task has exited. The other branch reports the cause.
-        Ok(_) = standing.wait_for(|standing| *standing != ControlPlaneState::Opening) => Ok(()),
-        ended = control => ended.map_err(|panicked| Failure::from_error(Exit::General, &panicked))?,
+        Ok(_) = state.wait_for(|state| *state != ControlPlaneState::Opening) => Ok(()),
+        result = control => result.map_err(|panicked| Failure::from_error(Exit::General, &panicked))?,
     }
 }

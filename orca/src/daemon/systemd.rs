@@ -49,14 +49,17 @@ impl DescriptorStore for Store {
 /// Reports readiness, then sends watchdog pings for as long as the server's tasks run.
 pub fn ready() {
     notify("READY=1");
-    let Some(max) = std::env::var(WATCHDOG).ok().and_then(|text| text.parse().ok()).filter(|max| *max > 0) else {
+    let Some(timeout_micros) =
+        std::env::var(WATCHDOG).ok().and_then(|text| text.parse().ok()).filter(|timeout_micros| *timeout_micros > 0)
+    else {
         return;
     };
-    let mut often = interval(Duration::from_micros(max) / 3);
-    often.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    let mut ticks = interval(Duration::from_micros(timeout_micros) / 3);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     tokio::spawn(async move {
         loop {
-            often.tick().await;
+            ticks.tick().await;
             notify("WATCHDOG=1");
         }
     });
@@ -81,18 +84,18 @@ pub fn resign() {
     HAS_RESIGNED.store(true, Ordering::Relaxed);
 }
 
-/// Has systemd keep these open until the service is stopped. It ignores those that it already has.
+/// Stores the descriptors in systemd, which keeps them open until the service is stopped. It ignores duplicates.
 pub fn store(name: &str, descriptors: &[BorrowedFd<'_>]) {
-    for some in descriptors.chunks(DESCRIPTORS_MAX) {
-        notify_with(&format!("FDSTORE=1\nFDNAME={name}"), some);
+    for chunk in descriptors.chunks(DESCRIPTORS_MAX) {
+        notify_with(&format!("FDSTORE=1\nFDNAME={name}"), chunk);
     }
 }
 
-/// Has systemd keep these open in place of all descriptors with this name. It keeps them even after a socket error.
+/// Stores the descriptors in place of all others with this name. systemd keeps them even after a socket error.
 pub fn replace_stored(name: &str, descriptors: &[BorrowedFd<'_>]) {
     notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"));
-    for some in descriptors.chunks(DESCRIPTORS_MAX) {
-        notify_with(&format!("FDSTORE=1\nFDNAME={name}\nFDPOLL=0"), some);
+    for chunk in descriptors.chunks(DESCRIPTORS_MAX) {
+        notify_with(&format!("FDSTORE=1\nFDNAME={name}\nFDPOLL=0"), chunk);
     }
 }
 
@@ -107,6 +110,7 @@ pub fn take_stored() -> Vec<(String, OwnedFd)> {
     if IS_TAKEN.swap(true, Ordering::Relaxed) {
         return Vec::new();
     }
+
     let [pid, count, names] =
         ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"].map(|name| std::env::var(name).unwrap_or_default());
     let take = |(name, number): (&str, RawFd)| {
@@ -125,32 +129,34 @@ fn passed<'a>(pid: &str, count: &str, names: &'a str) -> Vec<&'a str> {
     if is_ours { names } else { Vec::new() }
 }
 
-fn notify(what: &str) {
-    notify_with(what, &[]);
+fn notify(message: &str) {
+    notify_with(message, &[]);
 }
 
-fn notify_with(what: &str, descriptors: &[BorrowedFd<'_>]) {
+fn notify_with(message: &str, descriptors: &[BorrowedFd<'_>]) {
     let Some(socket) = std::env::var_os(SOCKET).filter(|_| !HAS_RESIGNED.load(Ordering::Relaxed)) else { return };
-    if let Err(error) = send(&socket, what, descriptors) {
-        warn!(%error, what, "failed to notify systemd");
+    if let Err(error) = send(&socket, message, descriptors) {
+        warn!(%error, what = message, "failed to notify systemd");
     }
 }
 
-fn send(socket: &OsStr, what: &str, descriptors: &[BorrowedFd<'_>]) -> std::io::Result<()> {
+fn send(socket: &OsStr, message: &str, descriptors: &[BorrowedFd<'_>]) -> std::io::Result<()> {
     // `@` stands for the leading zero byte of an abstract socket name.
     let address = match socket.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(OsString::from(socket))?,
     };
-    let from = UnixDatagram::unbound()?;
-    from.set_write_timeout(Some(SEND_MAX))?;
-    from.connect_addr(&address)?;
+
+    let sender = UnixDatagram::unbound()?;
+    sender.set_write_timeout(Some(SEND_MAX))?;
+    sender.connect_addr(&address)?;
+
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     if !descriptors.is_empty() && !ancillary.push(SendAncillaryMessage::ScmRights(descriptors)) {
         return Err(std::io::Error::other("too many file descriptors for one message"));
     }
-    sendmsg(&from, &[IoSlice::new(what.as_bytes())], &mut ancillary, SendFlags::empty())?;
+    sendmsg(&sender, &[IoSlice::new(message.as_bytes())], &mut ancillary, SendFlags::empty())?;
     Ok(())
 }
 
@@ -159,18 +165,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_service_manager_hears_it_at_a_path_and_at_a_name() {
+    fn notifications_reach_a_path_socket_and_an_abstract_socket() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
         let name = format!("orca-notify-{}", std::process::id());
         let abstract_name = SocketAddr::from_abstract_name(&name).unwrap();
         let at_path = (UnixDatagram::bind(&path).unwrap(), path.into_os_string());
         let at_name = (UnixDatagram::bind_addr(&abstract_name).unwrap(), OsString::from(format!("@{name}")));
-        for (listens, socket) in [at_path, at_name] {
+        for (receiver, socket) in [at_path, at_name] {
             send(&socket, "READY=1", &[]).unwrap();
-            let mut heard = [0; 16];
-            let length = listens.recv(&mut heard).unwrap();
-            assert_eq!(&heard[..length], b"READY=1");
+            let mut received = [0; 16];
+            let length = receiver.recv(&mut received).unwrap();
+            assert_eq!(&received[..length], b"READY=1");
         }
         assert!(send(OsStr::new("/nowhere/notify"), "READY=1", &[]).is_err());
     }

@@ -31,6 +31,7 @@ pub fn find(directory: &Path) -> Vec<PathBuf> {
     if !listed.is_empty() {
         return listed.iter().map(|name| join(name)).collect();
     }
+
     let first = |names: &[&str]| names.iter().map(|name| join(name)).find(|path| path.is_file());
     first(&FILES).map(|file| std::iter::once(file).chain(first(&OVERRIDES)).collect()).unwrap_or_default()
 }
@@ -44,6 +45,7 @@ pub fn directory(file: &Path) -> &Path {
 pub fn convert(paths: &[PathBuf], profiles: Vec<String>, consequence: &str, colour: bool) -> Result<Imported, Failure> {
     let sources = paths.iter().map(|path| source(path)).collect::<Result<Vec<SourceFile>, Failure>>()?;
     let request = Request { sources, profiles, default_name: super::default_name(&paths[0])?.to_string() };
+
     import(request, &ProjectDirectory { directory: directory(&paths[0]).to_owned() }).map_err(|problems| {
         let problems = problems.into_iter().map(|mut problem| {
             let mut text = plain(read(Path::new(&problem.file)).unwrap_or_default());
@@ -71,7 +73,7 @@ fn without_values(text: &str) -> String {
 }
 
 fn source(path: &Path) -> Result<SourceFile, Failure> {
-    let text = read(path).map_err(|why| Failure::input(format!("{} cannot be read", path.display())).why(why))?;
+    let text = read(path).map_err(|reason| Failure::input(format!("{} cannot be read", path.display())).why(reason))?;
     Ok(SourceFile { name: path.display().to_string(), text })
 }
 
@@ -108,20 +110,22 @@ impl Files for ProjectDirectory {
 
     fn kind(&self, path: &str) -> PathKind {
         let path = self.path(path);
-        let about = match fs::metadata(&path) {
-            Ok(about) => about,
+        let metadata = match fs::metadata(&path) {
+            Ok(metadata) => metadata,
             // A path that cannot be examined may hold data.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return PathKind::Directory,
             Err(_) => return PathKind::Missing,
         };
-        if about.is_dir() {
+
+        if metadata.is_dir() {
             return PathKind::Directory;
         }
+
         let is_text = || fs::read(&path).is_ok_and(|bytes| String::from_utf8(bytes).is_ok());
-        if !about.is_file() || about.len() > CONTENT_BYTES_MAX || !is_text() {
+        if !metadata.is_file() || metadata.len() > CONTENT_BYTES_MAX || !is_text() {
             return PathKind::Other;
         }
-        if about.permissions().mode() & 0o111 != 0 { PathKind::Program } else { PathKind::File }
+        if metadata.permissions().mode() & 0o111 != 0 { PathKind::Program } else { PathKind::File }
     }
 
     fn list(&self, path: &str) -> Option<Vec<String>> {
@@ -130,49 +134,55 @@ impl Files for ProjectDirectory {
 
     fn fingerprint(&self, path: &str) -> Option<String> {
         let root = fs::canonicalize(self.path(path)).ok()?;
-        let (mut digest, mut bytes, mut buffer) = (Context::new(&SHA256), 0, vec![0; 64 << 10]);
+        let mut digest = Context::new(&SHA256);
+        let mut bytes = 0;
+        let mut buffer = vec![0; 64 << 10];
         let mut pending = vec![root.clone()];
+
         while let Some(path) = pending.pop() {
-            let about = fs::symlink_metadata(&path).ok()?;
-            let length = if about.is_dir() { 0 } else { about.len() };
+            let metadata = fs::symlink_metadata(&path).ok()?;
+            let length = if metadata.is_dir() { 0 } else { metadata.len() };
             bytes += length.max(ENTRY_BYTES);
             if bytes > VERSIONED_BYTES_MAX {
                 return None;
             }
+
             digest.update(path.strip_prefix(&root).ok()?.as_os_str().as_bytes());
-            digest.update(format!("\0{:o} {length}\0", about.permissions().mode()).as_bytes());
-            if about.is_dir() {
+            digest.update(format!("\0{:o} {length}\0", metadata.permissions().mode()).as_bytes());
+            if metadata.is_dir() {
                 let start = pending.len();
                 for entry in fs::read_dir(&path).ok()? {
                     pending.push(entry.ok()?.path());
                 }
                 pending[start..].sort();
-            } else if about.is_symlink() {
+            } else if metadata.is_symlink() {
                 digest.update(fs::read_link(&path).ok()?.as_os_str().as_bytes());
-            } else if about.is_file() {
+            } else if metadata.is_file() {
                 let mut file = fs::File::open(&path).ok()?;
                 while let read @ 1.. = file.read(&mut buffer).ok()? {
                     digest.update(&buffer[..read]);
                 }
             }
         }
+
         Some(format!("{:012x}", u64::from_be_bytes(*digest.finish().as_ref().first_chunk()?) >> 16))
     }
 
     fn absolute(&self, path: &str) -> String {
         let path = self.path(path);
         let full = std::path::absolute(&path).unwrap_or(path);
-        // `/srv/app/./data` and `/srv/app/../data`, as people write them.
-        let mut plain = PathBuf::new();
+
+        // Users write paths such as `/srv/app/./data` and `/srv/app/../data`.
+        let mut normalized = PathBuf::new();
         for part in full.components() {
             match part {
                 std::path::Component::ParentDir => {
-                    plain.pop();
+                    normalized.pop();
                 }
-                part => plain.push(part),
+                part => normalized.push(part),
             }
         }
-        plain.display().to_string()
+        normalized.display().to_string()
     }
 
     fn directory_name(&self) -> Option<String> {
@@ -190,10 +200,10 @@ mod tests {
 
     #[test]
     fn a_volume_is_seeded_from_the_name_that_compose_gave_it() {
-        let place = tempfile::tempdir().unwrap();
+        let root = tempfile::tempdir().unwrap();
         for (directory, volume) in [("my_shop", "my_shop_data"), ("Shop.example.com", "shopexamplecom_data")] {
-            let file = place.path().join(directory).join("compose.yaml");
-            fs::create_dir(place.path().join(directory)).unwrap();
+            let file = root.path().join(directory).join("compose.yaml");
+            fs::create_dir(root.path().join(directory)).unwrap();
             fs::write(&file, "services: {a: {image: a, volumes: ['data:/data']}}\nvolumes: {data: {}}\n").unwrap();
             let imported = convert(&[file], Vec::new(), "", false).unwrap();
             let expected = orca_compose::SeedSource::Docker { name: volume.to_owned(), subpath: String::new() };
@@ -208,15 +218,15 @@ mod tests {
 
     #[test]
     fn a_fingerprint_depends_only_on_the_content() {
-        let place = tempfile::tempdir().unwrap();
+        let root = tempfile::tempdir().unwrap();
         for (name, content) in [("a", "one"), ("b", "one"), ("c", "two")] {
-            fs::create_dir_all(place.path().join(name).join("images")).unwrap();
-            fs::write(place.path().join(name).join("images/logo"), content).unwrap();
+            fs::create_dir_all(root.path().join(name).join("images")).unwrap();
+            fs::write(root.path().join(name).join("images/logo"), content).unwrap();
         }
-        let files = ProjectDirectory { directory: place.path().to_owned() };
+        let files = ProjectDirectory { directory: root.path().to_owned() };
         let [a, b, c] = ["a", "b", "c"].map(|name| files.fingerprint(name).unwrap());
         assert!(a == b && a != c, "{a} {b} {c}");
-        fs::File::create(place.path().join("a/video")).unwrap().set_len(VERSIONED_BYTES_MAX).unwrap();
+        fs::File::create(root.path().join("a/video")).unwrap().set_len(VERSIONED_BYTES_MAX).unwrap();
         assert_eq!(files.fingerprint("a"), None);
     }
 }

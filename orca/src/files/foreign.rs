@@ -21,35 +21,37 @@ enum ForeignFormat {
 }
 
 /// Files of other tools that a directory may contain instead of Orca's.
-const BESIDE: [&str; 4] = ["config/deploy.yml", "fly.toml", "Procfile", "kustomization.yaml"];
+const FOREIGN_FILES: [&str; 4] = ["config/deploy.yml", "fly.toml", "Procfile", "kustomization.yaml"];
 
 /// Returns a failure if the name or content identifies the file as another tool's.
 pub fn refuse(path: &Path, text: Option<&str>) -> Option<Failure> {
-    let foreign = by_name(path).map(|named| by_text(text.unwrap_or_default()).unwrap_or(named));
+    let foreign = format_by_name(path).map(|named| format_by_content(text.unwrap_or_default()).unwrap_or(named));
     // TOML never has a line `word:`, whatever the file is called.
-    let foreign = foreign.or_else(|| by_text(text?))?;
-    let failure = Failure::input(format!("{} is {}; Orca reads TOML", path.display(), foreign.what()));
-    Some(foreign.steps().iter().fold(failure.why(foreign.why()), |failure, step| failure.fix(*step)))
+    let foreign = foreign.or_else(|| format_by_content(text?))?;
+
+    let failure = Failure::input(format!("{} is {}; Orca reads TOML", path.display(), foreign.description()));
+    Some(foreign.migration_steps().iter().fold(failure.why(foreign.reason()), |failure, step| failure.fix(*step)))
 }
 
 /// Whether this is a Compose file. A `.toml` file never is, whatever it contains.
 pub fn is_compose(path: &Path, text: &str) -> bool {
-    let named = by_name(path);
+    let named = format_by_name(path);
     named == Some(ForeignFormat::Compose)
-        || (named == Some(ForeignFormat::Yaml) && by_text(text) == Some(ForeignFormat::Compose))
+        || (named == Some(ForeignFormat::Yaml) && format_by_content(text) == Some(ForeignFormat::Compose))
 }
 
 /// Describes other tools' files in a directory without Orca files.
 pub fn beside(directory: &Path) -> Option<String> {
-    let found = BESIDE.iter().find(|name| directory.join(name).is_file())?;
-    let foreign = by_name(Path::new(found))?;
-    Some(format!("found {found}, {}, which Orca does not read", foreign.what()))
+    let found = FOREIGN_FILES.iter().find(|name| directory.join(name).is_file())?;
+    let foreign = format_by_name(Path::new(found))?;
+    Some(format!("found {found}, {}, which Orca does not read", foreign.description()))
 }
 
-fn by_name(path: &Path) -> Option<ForeignFormat> {
+fn format_by_name(path: &Path) -> Option<ForeignFormat> {
     let name = path.file_name()?.to_string_lossy().to_ascii_lowercase();
     let extension = Path::new(&name).extension().map(|extension| extension.to_string_lossy().into_owned());
     let is_kamal = name == "deploy.yml" && path.parent().is_some_and(|parent| parent.ends_with("config"));
+
     match (name.as_str(), extension.as_deref()) {
         (_, Some("yml" | "yaml")) if name.contains("compose") => Some(ForeignFormat::Compose),
         (_, Some("yml" | "yaml")) if is_kamal => Some(ForeignFormat::Kamal),
@@ -66,22 +68,19 @@ fn by_name(path: &Path) -> Option<ForeignFormat> {
     }
 }
 
-fn by_text(text: &str) -> Option<ForeignFormat> {
+fn format_by_content(text: &str) -> Option<ForeignFormat> {
     let text = text.trim_start_matches('\u{feff}');
     let mut lines = text.lines().filter(|line| !line.trim().is_empty() && !line.trim_start().starts_with('#'));
     let first = lines.next()?;
     if first.starts_with('{') {
         return Some(ForeignFormat::Json);
     }
-    let key = |line: &str| {
-        let (key, rest) = line.split_once(':')?;
-        let is_key = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
-        (is_key && (rest.is_empty() || rest.starts_with(' '))).then(|| key.to_owned())
-    };
-    if key(first).is_none() && !first.starts_with("---") && !first.starts_with("- ") {
+
+    if yaml_key(first).is_none() && !first.starts_with("---") && !first.starts_with("- ") {
         return None;
     }
-    let keys: Vec<String> = std::iter::once(first).chain(lines).filter_map(key).collect();
+
+    let keys: Vec<String> = std::iter::once(first).chain(lines).filter_map(yaml_key).collect();
     let has = |name: &str| keys.iter().any(|key| key == name);
     Some(if has("apiVersion") {
         ForeignFormat::Kubernetes
@@ -94,8 +93,15 @@ fn by_text(text: &str) -> Option<ForeignFormat> {
     })
 }
 
+/// The key of a line of the form `key:` or `key: value`.
+fn yaml_key(line: &str) -> Option<String> {
+    let (key, rest) = line.split_once(':')?;
+    let is_key = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
+    (is_key && (rest.is_empty() || rest.starts_with(' '))).then(|| key.to_owned())
+}
+
 impl ForeignFormat {
-    fn what(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
             ForeignFormat::Compose => "a Compose file (YAML)",
             ForeignFormat::Kubernetes => "a Kubernetes manifest (YAML)",
@@ -111,7 +117,7 @@ impl ForeignFormat {
         }
     }
 
-    fn why(self) -> &'static str {
+    fn reason(self) -> &'static str {
         match self {
             ForeignFormat::Compose => "a Compose project is deployed on its own, from files that end in .yaml or .yml",
             ForeignFormat::Kubernetes
@@ -127,7 +133,7 @@ impl ForeignFormat {
         }
     }
 
-    fn steps(self) -> &'static [&'static str] {
+    fn migration_steps(self) -> &'static [&'static str] {
         match self {
             ForeignFormat::Compose => {
                 &["generate an equivalent service.toml: `orca import compose`", "then deploy it: `orca deploy`"]
@@ -159,8 +165,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_another_tool_is_known_by_its_name_or_by_what_is_in_it() {
-        let what = |path: &str, text: &str| {
+    fn a_file_of_another_tool_is_recognized_by_its_name_or_content() {
+        let refusal_message = |path: &str, text: &str| {
             refuse(Path::new(path), Some(text)).map(|failure| {
                 assert!(!failure.why.is_empty() && !failure.fix.is_empty(), "{failure}");
                 failure.message.clone()
@@ -183,17 +189,17 @@ mod tests {
             ("service.toml", "[service]\nname = 1\nservices: x\n", None),
             ("shop", "", None),
         ] {
-            let expected = expected.map(|what| format!("{path} is {what}; Orca reads TOML"));
-            assert_eq!(what(path, text), expected, "{path}: {text}");
+            let expected = expected.map(|description| format!("{path} is {description}; Orca reads TOML"));
+            assert_eq!(refusal_message(path, text), expected, "{path}: {text}");
         }
     }
 
     #[test]
-    fn a_directory_says_what_is_in_it_instead() {
+    fn a_foreign_file_in_a_directory_is_named() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(beside(directory.path()), None);
         std::fs::write(directory.path().join("fly.toml"), "").unwrap();
-        let told = beside(directory.path()).unwrap();
-        assert_eq!(told, "found fly.toml, a Fly.io file, which Orca does not read");
+        let hint = beside(directory.path()).unwrap();
+        assert_eq!(hint, "found fly.toml, a Fly.io file, which Orca does not read");
     }
 }

@@ -19,11 +19,13 @@ pub fn assume(directory: &Path) -> Result<Option<SourceFile>, Failure> {
         Some(port) => (port, "from the Dockerfile"),
         None => (DEFAULT_PORT, "the application must listen on $PORT"),
     };
+
     let text = format!(
         "project = \"{name}\"\n\n[[service]]\nname = \"{name}\"\nbuild = \".\"  # found {}\nport = {port}  # {reason}\n\
          env = {{ PORT = \"{port}\" }}\nroutes = [\"/*\"]  # on every host; for HTTPS, add domain = \"app.example.com\"\n",
         detected.file
     );
+
     let path = if directory == Path::new(".") { SERVICE_FILE.into() } else { directory.join(SERVICE_FILE) };
     Ok(Some(SourceFile { name: format!("{} (assumed)", path.display()), text }))
 }

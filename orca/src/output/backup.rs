@@ -16,12 +16,13 @@ use crate::moment;
 pub const STATE: &str = "cluster state";
 
 /// One line per volume, followed by all its backups if requested.
-pub fn list(screen: &Screen, listed: &BackupList, all: bool) -> Vec<Text> {
+pub fn list(screen: &Screen, backups_list: &BackupList, shows_all: bool) -> Vec<Text> {
     let mut lines = Vec::new();
-    if let Some(repository) = &listed.repository {
+    if let Some(repository) = &backups_list.repository {
         lines.push(Text::of(TextStyle::Dim, format!("repository {repository}")));
     }
-    let rows = listed.volumes.iter().map(|volume| {
+
+    let rows = backups_list.volumes.iter().map(|volume| {
         let count = match volume.snapshots.len() {
             0 => Text::new(),
             1 => Text::of(TextStyle::Dim, "1 backup"),
@@ -34,13 +35,14 @@ pub fn list(screen: &Screen, listed: &BackupList, all: bool) -> Vec<Text> {
             count,
             newest(volume).map_or_else(
                 || Text::of(TextStyle::Yellow, "never backed up"),
-                |snapshot| made(screen, snapshot, snapshot.copied.to_string()),
+                |snapshot| snapshot_age(screen, snapshot, snapshot.copied.to_string()),
             ),
-            volume.backup.record.drill.as_ref().map_or_else(Text::new, |done| drill(screen, done)),
+            volume.backup.record.drill.as_ref().map_or_else(Text::new, |result| drill(screen, result)),
         ]
     });
     let rows = table(0, &[Align::Left; 5], rows.collect());
-    for (row, volume) in rows.into_iter().zip(&listed.volumes) {
+
+    for (row, volume) in rows.into_iter().zip(&backups_list.volumes) {
         lines.push(row);
         if let Some(failure) = &volume.backup.record.failure {
             let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.why);
@@ -49,24 +51,30 @@ pub fn list(screen: &Screen, listed: &BackupList, all: bool) -> Vec<Text> {
         if let Some(warning) = newest(volume).and_then(Snapshot::warning) {
             lines.push(Text::of(TextStyle::Yellow, format!("  warning: {warning}")));
         }
-        for snapshot in volume.snapshots.iter().filter(|_| all) {
+        for snapshot in volume.snapshots.iter().filter(|_| shows_all) {
             let at = moment::date(snapshot.at, &screen.zone);
             let text = format!("  {}  {at}  {}", snapshot.short_id(), megabytes(snapshot.bytes));
             lines.push(Text::plain(text).and(TextStyle::Dim, format!("  {}", snapshot.copied)));
         }
     }
-    for state in &listed.states {
-        lines.extend(of_state(screen, state, all));
+
+    for state in &backups_list.states {
+        lines.extend(state_lines(screen, state, shows_all));
     }
     lines.extend(
-        listed.unread.iter().map(|why| Text::of(TextStyle::Red, format!("the repository cannot be read: {why}"))),
+        backups_list
+            .unread
+            .iter()
+            .map(|reason| Text::of(TextStyle::Red, format!("the repository cannot be read: {reason}"))),
     );
+
     lines
 }
 
-fn of_state(screen: &Screen, state: &StateBackups, all: bool) -> Vec<Text> {
+fn state_lines(screen: &Screen, state: &StateBackups, shows_all: bool) -> Vec<Text> {
     let StateBackups { cluster, record, backups } = state;
     let count = if backups.len() == 1 { "1 backup".to_owned() } else { format!("{} backups", backups.len()) };
+
     let mut line = Text::of(TextStyle::Bold, STATE).and(TextStyle::Dim, format!("  of {cluster}  {count}  "));
     line = match backups.first().or(record.last.as_ref()) {
         Some(newest) => {
@@ -77,15 +85,17 @@ fn of_state(screen: &Screen, state: &StateBackups, all: bool) -> Vec<Text> {
     if let Some(drilled) = &record.drill {
         line = line.and(TextStyle::Plain, "  ").then(drill(screen, drilled));
     }
+
     let mut lines = vec![line];
     if let Some(failure) = &record.failure {
         let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.why);
         lines.push(Text::of(TextStyle::Red, text));
     }
-    for backup in backups.iter().filter(|_| all) {
+    for backup in backups.iter().filter(|_| shows_all) {
         let at = moment::date(backup.at, &screen.zone);
         lines.push(Text::plain(format!("  {}  {at}  {}", backup.short_id(), megabytes(backup.bytes))));
     }
+
     lines
 }
 
@@ -98,32 +108,32 @@ pub fn newest(volume: &VolumeBackups) -> Option<&Snapshot> {
     }
 }
 
-fn made(screen: &Screen, snapshot: &Snapshot, manner: String) -> Text {
-    let ink = if snapshot.copied.is_point_in_time() { TextStyle::Dim } else { TextStyle::Yellow };
-    Text::plain(format!("{} ago", screen.ago(snapshot.at))).and(ink, format!(", {manner}"))
+fn snapshot_age(screen: &Screen, snapshot: &Snapshot, consistency: String) -> Text {
+    let style = if snapshot.copied.is_point_in_time() { TextStyle::Dim } else { TextStyle::Yellow };
+    Text::plain(format!("{} ago", screen.ago(snapshot.at))).and(style, format!(", {consistency}"))
 }
 
 /// `restorable as of …, took …`
 pub fn drill(screen: &Screen, drill: &Drill) -> Text {
     match drill {
-        Drill { why: Some(why), at, .. } => {
-            Text::of(TextStyle::Red, format!("cannot be restored (tried {} ago): {why}", screen.ago(*at)))
+        Drill { why: Some(reason), at, .. } => {
+            Text::of(TextStyle::Red, format!("cannot be restored (tried {} ago): {reason}", screen.ago(*at)))
         }
         Drill { snapshot, took_ms, .. } => {
-            let of = snapshot.as_ref().map_or_else(String::new, |(_, at)| moment::date(*at, &screen.zone));
+            let date = snapshot.as_ref().map_or_else(String::new, |(_, at)| moment::date(*at, &screen.zone));
             let took = std::time::Duration::from_millis(*took_ms);
-            Text::of(TextStyle::Green, format!("restorable as of {of}, took {:.1} s", took.as_secs_f64()))
+            Text::of(TextStyle::Green, format!("restorable as of {date}, took {:.1} s", took.as_secs_f64()))
         }
     }
 }
 
 /// One line for the cluster status, if any backups need attention.
-pub fn troubled(services: &[ServiceStatus]) -> Option<Text> {
+pub fn attention_line(services: &[ServiceStatus]) -> Option<Text> {
     let backups = services.iter().flat_map(|service| &service.backups);
     let volumes = backups.filter(|backup| backup.record.trouble().is_some()).map(|backup| &backup.volume);
     // Services can share a volume.
-    let troubled = volumes.collect::<BTreeSet<_>>().len() as u64;
-    if troubled == 0 {
+    let failing_count = volumes.collect::<BTreeSet<_>>().len() as u64;
+    if failing_count == 0 {
         let backups = services.iter().flat_map(|service| &service.backups);
         let inexact: BTreeSet<_> = backups.filter_map(|backup| warning(backup).map(|_| &backup.volume)).collect();
         let text =
@@ -131,7 +141,8 @@ pub fn troubled(services: &[ServiceStatus]) -> Option<Text> {
         return (!inexact.is_empty())
             .then(|| Text::of(TextStyle::Yellow, text).and(TextStyle::Dim, ": see `orca backup list` for details"));
     }
-    let text = format!("  backups are failing for {}", count(troubled, "volume"));
+
+    let text = format!("  backups are failing for {}", count(failing_count, "volume"));
     Some(Text::of(TextStyle::Red, text).and(TextStyle::Dim, ": see `orca backup list` for details"))
 }
 
@@ -148,21 +159,24 @@ pub fn remarks(service: &ServiceStatus) -> Vec<Text> {
     service.backups.iter().filter_map(remark).collect()
 }
 
-/// For the status of a service.
+/// The backup state of one volume, for the status of its service.
 pub fn of_service(screen: &Screen, backup: &VolumeBackup) -> Text {
     let VolumeBackup { volume, prepared, skipped, record } = backup;
     let Record { last, failure, drill: drilled, lost } = record;
+
     let mut text = Text::plain(format!("{volume}: "));
-    if let Some(why) = skipped {
-        return text.and(TextStyle::Yellow, format!("not backed up: {why}"));
+    if let Some(reason) = skipped {
+        return text.and(TextStyle::Yellow, format!("not backed up: {reason}"));
     }
+
     text = match last {
         Some(last) if *prepared && last.copied == CopyConsistency::Frozen => {
-            text.then(made(screen, last, format!("{}, {}", CopyConsistency::Prepared, last.copied)))
+            text.then(snapshot_age(screen, last, format!("{}, {}", CopyConsistency::Prepared, last.copied)))
         }
-        Some(last) => text.then(made(screen, last, last.copied.to_string())),
+        Some(last) => text.then(snapshot_age(screen, last, last.copied.to_string())),
         None => text.and(TextStyle::Yellow, "never backed up"),
     };
+
     if let Some(warning) = warning(backup) {
         text = text.and(TextStyle::Yellow, format!("; warning: {warning}"));
     }
@@ -175,5 +189,6 @@ pub fn of_service(screen: &Screen, backup: &VolumeBackup) -> Text {
     if let Some(drilled) = drilled {
         text = text.and(TextStyle::Plain, "; ").then(drill(screen, drilled));
     }
+
     text
 }

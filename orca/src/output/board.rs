@@ -13,7 +13,7 @@ pub enum OutputStream {
 
 #[derive(Debug)]
 pub struct LiveBlock {
-    place: OutputStream,
+    stream: OutputStream,
     /// Lines drawn last.
     drawn: usize,
 }
@@ -22,25 +22,27 @@ pub struct LiveBlock {
 const HEIGHT: usize = 24;
 
 impl LiveBlock {
-    pub fn new(place: OutputStream) -> LiveBlock {
-        LiveBlock { place, drawn: 0 }
+    pub fn new(stream: OutputStream) -> LiveBlock {
+        LiveBlock { stream, drawn: 0 }
     }
 
     /// Draws the block over the previous one. Lines beyond the terminal's height could not be redrawn, so they are
     /// omitted.
     pub fn draw(&mut self, lines: &[Text], width: usize, colour: bool) {
         let height = self.height().saturating_sub(1).max(1);
-        let mut text = self.above();
+
+        let mut text = self.erase_sequence();
         for line in lines.iter().take(height) {
             text.push_str(&line.clone().fit(width).render(colour));
             text.push('\n');
         }
+
         self.drawn = lines.len().min(height);
         self.write(&text);
     }
 
     /// The sequence that moves the cursor to the block's first line and erases everything from there.
-    fn above(&self) -> String {
+    fn erase_sequence(&self) -> String {
         match self.drawn {
             0 => String::new(),
             lines => format!("\x1b[{lines}A\r\x1b[J"),
@@ -48,7 +50,7 @@ impl LiveBlock {
     }
 
     fn height(&self) -> usize {
-        let size = match self.place {
+        let size = match self.stream {
             OutputStream::Out => rustix::termios::tcgetwinsize(io::stdout()),
             OutputStream::Err => rustix::termios::tcgetwinsize(io::stderr()),
         };
@@ -57,7 +59,7 @@ impl LiveBlock {
 
     fn write(&self, text: &str) {
         // The command continues if the terminal is gone.
-        let _ = match self.place {
+        let _ = match self.stream {
             OutputStream::Out => io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush()),
             OutputStream::Err => io::stderr().write_all(text.as_bytes()),
         };

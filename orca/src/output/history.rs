@@ -13,7 +13,7 @@ use crate::moment;
 const INDENT: usize = 6;
 const NOT_COUNTED: &str = "not counted";
 /// The reason why the counts may be too low.
-const MISSING: &str = "a proxy was restarted or unreachable, so its last counts are missing";
+const INCOMPLETE_REASON: &str = "a proxy was restarted or unreachable, so its last counts are missing";
 
 pub fn history(screen: &Screen, service: &ServiceName, revisions: &[RevisionInfo], receipts: &[Receipt]) -> Vec<Text> {
     let mut lines = vec![Text::of(TextStyle::Bold, service.to_string())];
@@ -25,13 +25,13 @@ pub fn history(screen: &Screen, service: &ServiceName, revisions: &[RevisionInfo
 pub fn revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &[Receipt]) -> Vec<Text> {
     let mut lines = Vec::new();
     let rows = revisions.iter().rev().map(|info| {
-        let (ink, mark) = match (info.is_target, info.is_settled) {
+        let (style, mark) = match (info.is_target, info.is_settled) {
             (true, true) => (TextStyle::Green, "●"),
             (true, false) => (TextStyle::Cyan, "◐"),
             (false, _) => (TextStyle::Dim, " "),
         };
         vec![
-            Text::of(ink, mark).and(TextStyle::Plain, format!(" {}", info.revision)),
+            Text::of(style, mark).and(TextStyle::Plain, format!(" {}", info.revision)),
             Text::of(TextStyle::Dim, moment::date(info.at, &screen.zone)),
             Text::plain(info.by.clone()),
             Text::plain(info.note.clone()),
@@ -39,13 +39,15 @@ pub fn revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &[Receip
             Text::of(TextStyle::Dim, format!("x{}", info.replicas)),
         ]
     });
-    let sides = [Align::Left, Align::Left, Align::Left, Align::Left, Align::Left, Align::Left];
-    let shown = table(2, &sides, rows.collect());
+
+    let alignments = [Align::Left, Align::Left, Align::Left, Align::Left, Align::Left, Align::Left];
+    let shown = table(2, &alignments, rows.collect());
+
     for (line, info) in shown.into_iter().zip(revisions.iter().rev()) {
         lines.push(line);
-        for (at, receipt) in receipts.iter().enumerate().filter(|(_, receipt)| receipt.revision == info.revision) {
+        for (index, receipt) in receipts.iter().enumerate().filter(|(_, receipt)| receipt.revision == info.revision) {
             lines.push(Text::plain(" ".repeat(INDENT)).then(ending(screen, receipt)));
-            lines.extend(windows(receipt, at + 1 == receipts.len()));
+            lines.extend(windows(receipt, index + 1 == receipts.len()));
             lines.extend(receipt.failure.iter().flat_map(failed));
         }
     }
@@ -82,15 +84,18 @@ fn windows(receipt: &Receipt, is_newest: bool) -> Vec<Text> {
         Some(after) => row("after", after, before),
         None => vec![Text::of(TextStyle::Dim, "after"), Text::new(), Text::of(TextStyle::Dim, absent)],
     });
-    let all = || [Some(before), Some(during), after.as_ref()].into_iter().flatten();
-    if all().any(has_counted) {
+
+    let all_windows = || [Some(before), Some(during), after.as_ref()].into_iter().flatten();
+    if all_windows().any(has_counted) {
         rows.insert(0, ["", "", "requests", "5xx", "cut", "p99"].map(|head| Text::of(TextStyle::Dim, head)).to_vec());
     }
+
     if let Some(gap_ms) = receipt.gap_ms {
         let gap = moment::took(std::time::Duration::from_millis(gap_ms));
         rows.push(vec![Text::of(TextStyle::Dim, "gap"), Text::plain(gap), Text::of(TextStyle::Dim, "requests waited")]);
     }
-    let moved: u64 = all().map(|window| window.moved).sum();
+
+    let moved: u64 = all_windows().map(|window| window.moved).sum();
     if moved > 0 {
         rows.push(vec![
             Text::of(TextStyle::Dim, "moved"),
@@ -98,10 +103,12 @@ fn windows(receipt: &Receipt, is_newest: bool) -> Vec<Text> {
             Text::plain(format!("{} WebSockets", grouped(moved))),
         ]);
     }
-    let sides = [Align::Left, Align::Left, Align::Right, Align::Right, Align::Right, Align::Right, Align::Left];
-    let mut lines = table(INDENT + 2, &sides, rows);
-    if all().any(|window| window.at_least) {
-        lines.push(Text::plain(" ".repeat(INDENT + 2)).and(TextStyle::Yellow, format!("at least: {MISSING}")));
+
+    let alignments = [Align::Left, Align::Left, Align::Right, Align::Right, Align::Right, Align::Right, Align::Left];
+    let mut lines = table(INDENT + 2, &alignments, rows);
+    if all_windows().any(|window| window.at_least) {
+        lines
+            .push(Text::plain(" ".repeat(INDENT + 2)).and(TextStyle::Yellow, format!("at least: {INCOMPLETE_REASON}")));
     }
     lines
 }
@@ -112,6 +119,7 @@ fn row(label: &str, window: &Window, before: &Window) -> Vec<Text> {
         row.extend([Text::new(), Text::of(TextStyle::Dim, NOT_COUNTED)]);
         return row;
     }
+
     row.push(Text::of(TextStyle::Dim, moment::took(window.to.since(window.from))));
     if has_counted(window) {
         let red_if = |bad: bool| if bad { TextStyle::Red } else { TextStyle::Plain };
@@ -122,6 +130,7 @@ fn row(label: &str, window: &Window, before: &Window) -> Vec<Text> {
     } else {
         row.extend([Text::of(TextStyle::Dim, "no requests"), Text::new(), Text::new(), Text::new()]);
     }
+
     if window.at_least {
         row.push(Text::of(TextStyle::Yellow, "at least"));
     }
@@ -145,14 +154,16 @@ pub fn failed(failure: &RolloutFailure) -> Vec<Text> {
 
 /// A one-line receipt: the counts during the rollout, next to those before it.
 pub fn receipt_line(screen: &Screen, receipt: &Receipt) -> Text {
-    let (during, before) = (&receipt.during, &receipt.before);
+    let during = &receipt.during;
+    let before = &receipt.before;
     let errors = if during.errors > before.errors { TextStyle::Red } else { TextStyle::Plain };
     let cut = if during.cut > 0 { TextStyle::Red } else { TextStyle::Plain };
     let moved = match during.moved {
         0 => String::new(),
         moved => format!(", {} WebSockets moved", grouped(moved)),
     };
-    let missing = if during.at_least { format!(" ({MISSING})") } else { String::new() };
+    let missing = if during.at_least { format!(" ({INCOMPLETE_REASON})") } else { String::new() };
+
     outcome(receipt)
         .and(TextStyle::Plain, format!("; {}{} requests, ", at_least(during), grouped(during.requests)))
         .and(errors, format!("{} 5xx", grouped(during.errors)))
@@ -187,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_receipt_that_may_miss_something_says_so() {
+    fn a_receipt_with_incomplete_counts_is_marked() {
         let mut receipt = receipt(4, Outcome::Done, None);
         receipt.during.at_least = true;
         expect![[r#"
@@ -211,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_come_newest_first_with_what_they_cost() {
+    fn revisions_are_listed_newest_first_with_their_receipts() {
         let revisions = [info(4, "myorg/api:1.4.2", true), info(5, "myorg/api:1.4.3", false)];
         let mut done = receipt(4, Outcome::Done, None);
         done.after = Some(Window { from: at(7_200), to: at(7_190), cut: 2, ..sample::window(84, 1, 39_000) });
@@ -238,12 +249,16 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_counted_is_no_zero() {
+    fn an_uncounted_window_is_not_shown_as_zero() {
         let quiet = |from: u64, to: u64| Window { from: at(from), to: at(to), ..Window::default() };
         let mut first = receipt(3, Outcome::Done, None);
-        (first.replaced, first.before, first.during) = (0, Window::default(), quiet(7_211, 7_200));
+        first.replaced = 0;
+        first.before = Window::default();
+        first.during = quiet(7_211, 7_200);
         let mut missing = receipt(4, Outcome::Done, None);
-        (missing.replaced, missing.before, missing.after) = (1, quiet(60, 0), Some(quiet(10, 0)));
+        missing.replaced = 1;
+        missing.before = quiet(60, 0);
+        missing.after = Some(quiet(10, 0));
         missing.during.at_least = true;
         let revisions = [info(3, "myorg/api:1.4.1", false), info(4, "myorg/api:1.4.2", true)];
         expect![[r#"

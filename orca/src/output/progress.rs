@@ -27,105 +27,112 @@ struct TrackedRollout {
     awaited: Awaited,
     /// The replicas that existed before the rollout.
     old: BTreeSet<ReplicaId>,
-    seen: BTreeMap<ReplicaId, TrackedReplica>,
+    replicas: BTreeMap<ReplicaId, TrackedReplica>,
     latest: Option<ServiceStatus>,
     verdict: Verdict,
     /// Its failure was reported when it occurred.
-    told: bool,
+    is_failure_reported: bool,
     /// The awaited revision was seen serving as a canary.
     was_canary: bool,
 }
 
 #[derive(Debug)]
 struct TrackedReplica {
-    first: Timestamp,
+    first_seen: Timestamp,
     status: ReplicaStatus,
     /// Its number of connections when it started draining.
-    moved: Option<u64>,
-    gone: Option<Timestamp>,
+    connections_at_drain: Option<u64>,
+    stopped_at: Option<Timestamp>,
 }
 
 /// Tracks all rollouts that one command waits for.
 #[derive(Debug)]
 pub struct Tracker {
     started: Timestamp,
-    tracks: BTreeMap<ServiceName, TrackedRollout>,
-    needs: ServiceDependencies,
+    rollouts: BTreeMap<ServiceName, TrackedRollout>,
+    dependencies: ServiceDependencies,
 }
 
 impl Tracker {
     pub fn new(
         awaited: impl IntoIterator<Item = (ServiceName, Awaited)>,
-        needs: ServiceDependencies,
+        dependencies: ServiceDependencies,
         started: Timestamp,
     ) -> Tracker {
-        let track = |awaited| TrackedRollout {
-            awaited,
-            old: BTreeSet::new(),
-            seen: BTreeMap::new(),
-            latest: None,
-            verdict: Verdict::Going,
-            told: false,
-            was_canary: false,
-        };
-        let tracks = awaited.into_iter().map(|(name, awaited)| (name, track(awaited))).collect();
-        Tracker { started, tracks, needs }
+        let rollouts = awaited.into_iter().map(|(name, awaited)| (name, TrackedRollout::new(awaited))).collect();
+        Tracker { started, rollouts, dependencies }
     }
 
     /// Applies a progress report, and returns one line for each change.
     pub fn take(&mut self, progress: &Progress) -> Vec<Text> {
-        let mut news = Vec::new();
-        let verdicts = verdicts(self.tracks.iter().map(|(name, track)| (name, track.awaited)), &progress.services);
+        let mut lines = Vec::new();
+        let verdicts =
+            verdicts(self.rollouts.iter().map(|(name, rollout)| (name, rollout.awaited)), &progress.services);
         let services: BTreeMap<&ServiceName, &ServiceStatus> =
             progress.services.iter().map(|service| (&service.name, service)).collect();
-        for (name, track) in self.tracks.iter_mut().filter(|(_, track)| !track.is_final()) {
+
+        for (name, rollout) in self.rollouts.iter_mut().filter(|(_, rollout)| !rollout.is_final()) {
             let service = services.get(name).copied();
-            news.extend(track.take(name, service, progress.at));
-            track.verdict = verdicts[name];
+            lines.extend(rollout.take(name, service, progress.at));
+            rollout.verdict = verdicts[name];
         }
+
         // The failure of a single service is reported in full immediately.
-        if self.tracks.len() > 1 {
-            for (name, track) in &mut self.tracks {
-                let fails = track.verdict.is_failure();
-                if fails && !track.told {
+        if self.rollouts.len() > 1 {
+            for (name, rollout) in &mut self.rollouts {
+                let has_failed = rollout.verdict.is_failure();
+                if has_failed && !rollout.is_failure_reported {
                     let text = Text::of(TextStyle::Bold, name.to_string()).and(TextStyle::Plain, ": ");
-                    news.push(text.then(track.failure_line(name)));
+                    lines.push(text.then(rollout.failure_line(name)));
                 }
-                track.told = fails;
+                rollout.is_failure_reported = has_failed;
             }
         }
-        news
+
+        lines
     }
 
     /// Follows the revision that continues the rollout of a service.
     pub fn redirect(&mut self, name: &ServiceName, awaited: Awaited) {
-        if let Some(track) = self.tracks.get_mut(name).filter(|track| !track.is_final()) {
-            track.awaited = awaited;
+        if let Some(rollout) = self.rollouts.get_mut(name).filter(|rollout| !rollout.is_final()) {
+            rollout.awaited = awaited;
         }
     }
 
     pub fn is_over(&self) -> bool {
-        self.tracks.values().all(|track| track.verdict != Verdict::Going)
+        self.rollouts.values().all(|rollout| rollout.verdict != Verdict::Going)
     }
 
     /// The block that is redrawn during the rollout.
     pub fn draw(&self, screen: &Screen) -> Vec<Text> {
-        let several = self.tracks.len() > 1;
-        self.tracks.iter().flat_map(|(name, track)| track.draw(screen, name, several)).collect()
+        let has_several = self.rollouts.len() > 1;
+        self.rollouts.iter().flat_map(|(name, rollout)| rollout.draw(screen, name, has_several)).collect()
     }
 
     /// Describes the pending work, for output without a redrawn block.
     pub fn heartbeat(&self, screen: &Screen) -> Vec<Text> {
-        let spent = age(screen.now.since(self.started));
-        let going = self.tracks.iter().filter(|(_, track)| track.verdict == Verdict::Going);
-        let line = |(name, track): (&ServiceName, &TrackedRollout)| {
-            Text::plain(format!("{name}: still waiting after {spent}: {}", track.reasons(screen)))
+        let elapsed = age(screen.now.since(self.started));
+        let pending = self.rollouts.iter().filter(|(_, rollout)| rollout.verdict == Verdict::Going);
+        let line = |(name, rollout): (&ServiceName, &TrackedRollout)| {
+            Text::plain(format!("{name}: still waiting after {elapsed}: {}", rollout.reasons(screen)))
         };
-        going.map(line).collect()
+        pending.map(line).collect()
     }
 }
 
 impl TrackedRollout {
+    fn new(awaited: Awaited) -> TrackedRollout {
+        TrackedRollout {
+            awaited,
+            old: BTreeSet::new(),
+            replicas: BTreeMap::new(),
+            latest: None,
+            verdict: Verdict::Going,
+            is_failure_reported: false,
+            was_canary: false,
+        }
+    }
+
     /// Later changes of the service, made while the command waits for other services, do not alter a final verdict.
     fn is_final(&self) -> bool {
         match self.verdict {
@@ -144,161 +151,184 @@ impl TrackedRollout {
     }
 
     fn take(&mut self, name: &ServiceName, service: Option<&ServiceStatus>, at: Timestamp) -> Vec<Text> {
-        let mut news = Vec::new();
-        let mut say = |replica: Option<&ReplicaStatus>, ink: TextStyle, text: String| {
+        let mut lines = Vec::new();
+        let mut emit = |replica: Option<&ReplicaStatus>, style: TextStyle, text: String| {
             let mut line = Text::of(TextStyle::Bold, name.to_string());
             if let Some(replica) = replica {
                 line = line.and(TextStyle::Plain, format!(" {} on {}", replica.id, replica.node_name));
             }
-            news.push(line.and(TextStyle::Plain, ": ").and(ink, text));
+            lines.push(line.and(TextStyle::Plain, ": ").and(style, text));
         };
-        let first = self.latest.is_none();
+
+        let is_first_report = self.latest.is_none();
         let replicas = service.map_or(&[][..], |service| &service.replicas);
         for replica in replicas {
             let is_new = self.awaited.revision() == Some(replica.revision);
-            if first && !is_new {
+            if is_first_report && !is_new {
                 self.old.insert(replica.id);
             }
-            let before = self.seen.get(&replica.id).map(|seen| &seen.status);
+
+            let before = self.replicas.get(&replica.id).map(|tracked| &tracked.status);
             if !self.old.contains(&replica.id) {
-                new_replica_news(before, replica, |ink, text| say(Some(replica), ink, text));
+                report_new_replica(before, replica, |style, text| emit(Some(replica), style, text));
             }
+
             if !replica.leaving
                 && (before.is_some() || !self.old.contains(&replica.id))
                 && let Some(exit) = &replica.last_exit
                 && before.and_then(|before| before.last_exit.as_ref()).is_none_or(|known| !is_same_exit(known, exit))
             {
-                let how = if exit.out_of_memory {
+                let outcome = if exit.out_of_memory {
                     "ran out of memory and was killed".to_owned()
                 } else {
                     format!("exited with code {}", exit.code)
                 };
-                let span = moment::took(std::time::Duration::from_millis(exit.after_ms));
-                let last = exit.last_lines.last().map(|line| format!("; last log line: {line}")).unwrap_or_default();
-                say(Some(replica), TextStyle::Red, format!("{how} after {span}{last}"));
+                let runtime = moment::took(std::time::Duration::from_millis(exit.after_ms));
+                let last_line =
+                    exit.last_lines.last().map(|line| format!("; last log line: {line}")).unwrap_or_default();
+                emit(Some(replica), TextStyle::Red, format!("{outcome} after {runtime}{last_line}"));
             }
-            if let (Some(service), Some(trouble)) = (service, &replica.trouble)
-                && before.is_none_or(|before| !same_trouble(before, replica))
+
+            if let (Some(service), Some(error)) = (service, &replica.trouble)
+                && before.is_none_or(|before| !has_same_error(before, replica))
                 && !replica.leaving
             {
-                match trouble.cause {
+                match error.cause {
                     // An exit is reported separately, and the first probe of every start is too early.
                     Cause::Exited | Cause::ProbeFailing { .. } => {}
-                    _ => say(Some(replica), TextStyle::Red, trouble_words(service, replica, &trouble.cause)),
+                    _ => emit(Some(replica), TextStyle::Red, error_text(service, replica, &error.cause)),
                 }
             }
-            let leaves = replica.leaving && before.is_none_or(|before| !before.leaving);
-            let busy = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
-            if leaves && !(first && before.is_none()) {
-                let text = if replica.once { "running to completion".to_owned() } else { draining(busy) };
-                say(Some(replica), TextStyle::Plain, text);
+
+            let starts_leaving = replica.leaving && before.is_none_or(|before| !before.leaving);
+            let connections = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
+            if starts_leaving && !(is_first_report && before.is_none()) {
+                let text = if replica.once { "running to completion".to_owned() } else { draining(connections) };
+                emit(Some(replica), TextStyle::Plain, text);
             }
-            let seen = self.seen.entry(replica.id).or_insert_with(|| TrackedReplica {
-                first: at,
+
+            let tracked = self.replicas.entry(replica.id).or_insert_with(|| TrackedReplica {
+                first_seen: at,
                 status: replica.clone(),
-                moved: None,
-                gone: None,
+                connections_at_drain: None,
+                stopped_at: None,
             });
-            if leaves {
-                seen.moved = Some(busy);
+            if starts_leaving {
+                tracked.connections_at_drain = Some(connections);
             }
-            seen.status = replica.clone();
+            tracked.status = replica.clone();
         }
-        for seen in self.seen.values_mut() {
-            let there = replicas.iter().any(|replica| replica.id == seen.status.id && replica.phase != Phase::Gone);
-            if !there && seen.gone.is_none() {
-                seen.gone = Some(at);
-                say(Some(&seen.status), TextStyle::Dim, "stopped".to_owned());
+
+        for tracked in self.replicas.values_mut() {
+            let is_present =
+                replicas.iter().any(|replica| replica.id == tracked.status.id && replica.phase != Phase::Gone);
+            if !is_present && tracked.stopped_at.is_none() {
+                tracked.stopped_at = Some(at);
+                emit(Some(&tracked.status), TextStyle::Dim, "stopped".to_owned());
             }
         }
-        let back = |service: &ServiceStatus| service.rollout.as_ref().is_some_and(|rollout| rollout.back);
+
+        let is_rolling_back = |service: &ServiceStatus| service.rollout.as_ref().is_some_and(|rollout| rollout.back);
         if let Some(service) = service
-            && back(service)
-            && !self.latest.as_ref().is_some_and(back)
+            && is_rolling_back(service)
+            && !self.latest.as_ref().is_some_and(is_rolling_back)
         {
-            let because = service.rollout.as_ref().and_then(|rollout| rollout.because.clone()).unwrap_or_default();
-            say(None, TextStyle::Red, format!("rolling back to {}: {because}", service.revision));
+            let reason = service.rollout.as_ref().and_then(|rollout| rollout.because.clone()).unwrap_or_default();
+            emit(None, TextStyle::Red, format!("rolling back to {}: {reason}", service.revision));
         }
+
         // A removed service keeps its last observed status.
         if let Some(service) = service {
             self.was_canary |= service.state == ServiceState::Canary;
             self.latest = Some(service.clone());
         }
-        news
+
+        lines
     }
 
-    fn draw(&self, screen: &Screen, name: &ServiceName, several: bool) -> Vec<Text> {
+    fn draw(&self, screen: &Screen, name: &ServiceName, has_several: bool) -> Vec<Text> {
         let mut lines = Vec::new();
         let Some(service) = &self.latest else {
             return vec![Text::of(TextStyle::Dim, format!("  {name}: waiting for the first report"))];
         };
-        let indent = if several { 4 } else { 2 };
-        if several {
-            let (ink, symbol, word) = status::state(service.state);
+
+        let indent = if has_several { 4 } else { 2 };
+        if has_several {
+            let (style, symbol, word) = status::state(service.state);
             lines.push(
-                Text::of(ink, format!("  {symbol} "))
+                Text::of(style, format!("  {symbol} "))
                     .and(TextStyle::Bold, name.to_string())
-                    .and(ink, format!("  {word}")),
+                    .and(style, format!("  {word}")),
             );
         }
+
         let mut new: Vec<&TrackedReplica> =
-            self.seen.values().filter(|seen| !self.old.contains(&seen.status.id)).collect();
+            self.replicas.values().filter(|tracked| !self.old.contains(&tracked.status.id)).collect();
         let mut old: Vec<&TrackedReplica> = self
-            .seen
+            .replicas
             .values()
-            .filter(|seen| self.old.contains(&seen.status.id) && (seen.status.leaving || seen.gone.is_some()))
+            .filter(|tracked| {
+                self.old.contains(&tracked.status.id) && (tracked.status.leaving || tracked.stopped_at.is_some())
+            })
             .collect();
-        new.sort_by_key(|seen| (seen.first, seen.status.id));
-        old.sort_by_key(|seen| (seen.gone.is_none(), seen.status.id));
-        let rows =
-            (0..new.len().max(old.len())).map(|at| row(screen, service, new.get(at).copied(), old.get(at).copied()));
-        let sides = [Align::Left, Align::Left, Align::Right];
-        lines.extend(table(indent, &sides, rows.collect()));
+        new.sort_by_key(|tracked| (tracked.first_seen, tracked.status.id));
+        old.sort_by_key(|tracked| (tracked.stopped_at.is_none(), tracked.status.id));
+
+        let rows = (0..new.len().max(old.len()))
+            .map(|index| row(screen, service, new.get(index).copied(), old.get(index).copied()));
+        let alignments = [Align::Left, Align::Left, Align::Right];
+        lines.extend(table(indent, &alignments, rows.collect()));
+
         if let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.back) {
-            let because = rollout.because.clone().unwrap_or_default();
+            let reason = rollout.because.clone().unwrap_or_default();
             lines.push(
                 Text::of(TextStyle::Yellow, format!("{}rolling back to {}: ", " ".repeat(indent), service.revision))
-                    .and(TextStyle::Plain, because),
+                    .and(TextStyle::Plain, reason),
             );
         }
-        let front = " ".repeat(indent);
+
+        let prefix = " ".repeat(indent);
         if self.verdict == Verdict::Going {
             let waiting = status::waits(screen, &[], service).into_iter();
-            lines.extend(waiting.map(|text| Text::of(TextStyle::Dim, format!("{front}waiting {text}"))));
+            lines.extend(waiting.map(|text| Text::of(TextStyle::Dim, format!("{prefix}waiting {text}"))));
         }
-        if several && self.verdict.is_failure() {
-            lines.push(Text::plain(front).then(self.failure_line(name)));
+        if has_several && self.verdict.is_failure() {
+            lines.push(Text::plain(prefix).then(self.failure_line(name)));
         }
+
         lines.into_iter().map(|line| line.fit(screen.width)).collect()
     }
 }
 
-fn new_replica_news(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut say: impl FnMut(TextStyle, String)) {
+fn report_new_replica(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut emit: impl FnMut(TextStyle, String)) {
     if let Some(pulled) = now.pulled
         && before.is_none_or(|before| before.pulled.is_none())
     {
-        say(TextStyle::Plain, pulled_words(pulled));
+        emit(TextStyle::Plain, pulled_text(pulled));
     }
+
     if let Some(reason) = &now.unasked
         && before.is_none_or(|before| before.unasked.is_none())
     {
-        say(TextStyle::Yellow, format!("using the node's cached image because the pull failed: {reason}"));
+        emit(TextStyle::Yellow, format!("using the node's cached image because the pull failed: {reason}"));
     }
+
     let phase = before.map(|before| before.phase);
     if phase == Some(now.phase) {
         return;
     }
+
     match now.phase {
-        Phase::Ready if now.once => say(TextStyle::Plain, "running".to_owned()),
-        Phase::Ready => say(TextStyle::Green, ready_words(now)),
-        Phase::Unknown => say(TextStyle::Yellow, "its node is unreachable".to_owned()),
-        Phase::Unready => say(TextStyle::Red, "no longer ready".to_owned()),
+        Phase::Ready if now.once => emit(TextStyle::Plain, "running".to_owned()),
+        Phase::Ready => emit(TextStyle::Green, ready_text(now)),
+        Phase::Unknown => emit(TextStyle::Yellow, "its node is unreachable".to_owned()),
+        Phase::Unready => emit(TextStyle::Red, "no longer ready".to_owned()),
         Phase::Pulling | Phase::Starting => {
             let word = phase_word(now.phase);
             let failed = before.filter(|before| before.phase == Phase::BackOff);
             match failed.and_then(|before| before.trouble.as_ref()) {
-                Some(trouble) => say(TextStyle::Plain, format!("{word} again: {}", status::cause(&trouble.cause))),
-                None => say(TextStyle::Plain, word.to_owned()),
+                Some(error) => emit(TextStyle::Plain, format!("{word} again: {}", status::cause(&error.cause))),
+                None => emit(TextStyle::Plain, word.to_owned()),
             }
         }
         Phase::Pending
@@ -311,8 +341,8 @@ fn new_replica_news(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut say
     }
 }
 
-fn same_trouble(before: &ReplicaStatus, now: &ReplicaStatus) -> bool {
-    let kind = |replica: &ReplicaStatus| replica.trouble.as_ref().map(|trouble| std::mem::discriminant(&trouble.cause));
+fn has_same_error(before: &ReplicaStatus, now: &ReplicaStatus) -> bool {
+    let kind = |replica: &ReplicaStatus| replica.trouble.as_ref().map(|error| std::mem::discriminant(&error.cause));
     kind(before) == kind(now)
 }
 
@@ -322,15 +352,19 @@ fn is_same_exit(known: &replica::Exit, exit: &replica::Exit) -> bool {
     known.at.0.abs_diff(exit.at.0) <= SHIFT_MAX_MS && *exit == replica::Exit { at: exit.at, ..known.clone() }
 }
 
-fn pulled_words(pulled: replica::Pulled) -> String {
+fn pulled_text(pulled: replica::Pulled) -> String {
     format!("pulled {} in {}", megabytes(pulled.bytes), moment::took(std::time::Duration::from_millis(pulled.millis)))
 }
 
-fn draining(busy: u64) -> String {
-    if busy == 0 { "draining".to_owned() } else { format!("draining, {} left", count(busy, "connection")) }
+fn draining(connections: u64) -> String {
+    if connections == 0 {
+        "draining".to_owned()
+    } else {
+        format!("draining, {} left", count(connections, "connection"))
+    }
 }
 
-fn ready_words(replica: &ReplicaStatus) -> String {
+fn ready_text(replica: &ReplicaStatus) -> String {
     match replica.ready_after_ms {
         Some(millis) => format!("ready after {}", moment::took(std::time::Duration::from_millis(millis))),
         None => "ready".to_owned(),
@@ -344,54 +378,61 @@ fn row(
     new: Option<&TrackedReplica>,
     old: Option<&TrackedReplica>,
 ) -> Vec<Text> {
-    let node = new.or(old).map(|seen| seen.status.node_name.clone()).unwrap_or_default();
+    let node = new.or(old).map(|tracked| tracked.status.node_name.clone()).unwrap_or_default();
     let mut parts: Vec<(TextStyle, String)> = Vec::new();
-    if let Some(seen) = new {
-        let replica = &seen.status;
-        parts.extend(replica.pulled.map(|pulled| (TextStyle::Plain, pulled_words(pulled))));
-        let trouble = replica.trouble.as_ref().map(|trouble| trouble_words(service, replica, &trouble.cause));
-        parts.push(match (replica.phase, seen.gone, trouble) {
+
+    if let Some(tracked) = new {
+        let replica = &tracked.status;
+        parts.extend(replica.pulled.map(|pulled| (TextStyle::Plain, pulled_text(pulled))));
+        let error = replica.trouble.as_ref().map(|error| error_text(service, replica, &error.cause));
+        parts.push(match (replica.phase, tracked.stopped_at, error) {
             (_, Some(_), _) => (TextStyle::Dim, "stopped".to_owned()),
-            (Phase::Ready, None, _) => (TextStyle::Green, ready_words(replica)),
-            (phase, None, Some(trouble)) => (TextStyle::Red, format!("{}: {trouble}", phase_word(phase))),
+            (Phase::Ready, None, _) => (TextStyle::Green, ready_text(replica)),
+            (phase, None, Some(error)) => (TextStyle::Red, format!("{}: {error}", phase_word(phase))),
             (Phase::Pulling, None, None) => (TextStyle::Cyan, status::pulling(screen, replica)),
             (phase, None, None) => {
                 (TextStyle::Cyan, format!("{} {}", phase_word(phase), moment::took(screen.now.since(replica.since))))
             }
         });
     }
-    if let Some(seen) = old {
-        let moved = seen.moved.unwrap_or(0);
-        let busy = u64::from(seen.status.in_flight.requests) + u64::from(seen.status.in_flight.upgraded);
-        match seen.gone {
-            Some(_) if moved > 0 => parts.push((TextStyle::Plain, format!("{} drained", count(moved, "connection")))),
+
+    if let Some(tracked) = old {
+        let connections_at_drain = tracked.connections_at_drain.unwrap_or(0);
+        let connections = u64::from(tracked.status.in_flight.requests) + u64::from(tracked.status.in_flight.upgraded);
+        match tracked.stopped_at {
+            Some(_) if connections_at_drain > 0 => {
+                parts.push((TextStyle::Plain, format!("{} drained", count(connections_at_drain, "connection"))))
+            }
             Some(_) => {}
-            None => parts.push((TextStyle::Plain, draining(busy) + " ...")),
+            None => parts.push((TextStyle::Plain, draining(connections) + " ...")),
         }
-        if seen.gone.is_some() {
+        if tracked.stopped_at.is_some() {
             parts.push((TextStyle::Dim, if new.is_some() { "old stopped" } else { "stopped" }.to_owned()));
         }
     }
+
     let mut text = Text::new();
-    for (at, (ink, part)) in parts.into_iter().enumerate() {
-        if at > 0 {
+    for (index, (style, part)) in parts.into_iter().enumerate() {
+        if index > 0 {
             text = text.and(TextStyle::Dim, " | ");
         }
-        text = text.and(ink, part);
+        text = text.and(style, part);
     }
-    let first = new.or(old).map(|seen| seen.first);
-    let ended = old.and_then(|seen| seen.gone);
-    let spent = match (first, ended) {
-        (Some(first), Some(ended)) => moment::took(ended.since(first)),
+
+    let first_seen = new.or(old).map(|tracked| tracked.first_seen);
+    let stopped_at = old.and_then(|tracked| tracked.stopped_at);
+    let elapsed = match (first_seen, stopped_at) {
+        (Some(first_seen), Some(stopped_at)) => moment::took(stopped_at.since(first_seen)),
         _ => String::new(),
     };
-    vec![Text::plain(node), text, Text::of(TextStyle::Dim, spent)]
+
+    vec![Text::plain(node), text, Text::of(TextStyle::Dim, elapsed)]
 }
 
 /// The service's diagnosis where it is about this replica, else the bare cause.
-fn trouble_words(service: &ServiceStatus, replica: &ReplicaStatus, cause: &Cause) -> String {
-    if let Some(why) = service.why.as_ref().filter(|why| why.replica == Some(replica.id)) {
-        return why.cause.clone();
+fn error_text(service: &ServiceStatus, replica: &ReplicaStatus, cause: &Cause) -> String {
+    if let Some(diagnosis) = service.why.as_ref().filter(|diagnosis| diagnosis.replica == Some(replica.id)) {
+        return diagnosis.cause.clone();
     }
     match (cause, &replica.last_exit) {
         (Cause::Exited, Some(exit)) => format!("it exited with code {}", exit.code),
@@ -417,16 +458,16 @@ mod tests {
     }
 
     #[test]
-    fn an_update_is_told_line_by_line_and_drawn_as_a_block() {
+    fn an_update_is_reported_line_by_line_and_drawn_as_a_block() {
         let mut tracker = tracker(Awaited::Revision(Revision(5)));
-        let mut story = String::new();
+        let mut transcript = String::new();
         for progress in sample::update() {
-            story.push_str(&show(&tracker.take(&progress)));
-            story.push_str("----\n");
-            story.push_str(&show(&tracker.draw(&Screen { now: progress.at, ..screen() })));
-            story.push_str("====\n");
+            transcript.push_str(&show(&tracker.take(&progress)));
+            transcript.push_str("----\n");
+            transcript.push_str(&show(&tracker.draw(&Screen { now: progress.at, ..screen() })));
+            transcript.push_str("====\n");
         }
-        story.push_str(&show(&tracker.summary(&screen())));
+        transcript.push_str(&show(&tracker.summary(&screen())));
         expect![[r#"
             ----
             ====
@@ -450,19 +491,20 @@ mod tests {
             ====
             Done in 11.6s.  Requests during deploy: 48,211.  5xx: 0 (before: 0).  p99 41 ms (before: 40 ms).  Cut connections: 0.
             Receipt: orca history shop/api.  Undo: orca rollback shop/api
-        "#]].assert_eq(&story);
+        "#]].assert_eq(&transcript);
         assert!(tracker.is_over() && tracker.failure().is_none());
     }
 
     #[test]
-    fn a_pull_shows_how_far_it_is_and_takes_no_time_from_the_start() {
+    fn a_pull_shows_its_progress_and_does_not_count_towards_the_ready_timeout() {
         let mut tracker =
             Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], ServiceDependencies::new(), at(200));
         let mut service = sample::worker();
         service.why = None;
         service.rollout = Some(RolloutStatus { started: at(200), ..rollout(2, 1) });
         service.waiting = vec![Waiting::ForReady { replica: ReplicaId(9), since: at(190), trouble: None }];
-        let mut story = String::new();
+
+        let mut transcript = String::new();
         let pulling = Pulling { bytes: 12_400_000, total: Some(80_100_000) };
         let pulled = Pulled { bytes: 80_100_000, millis: 180_000 };
         for (phase, pulling, pulled) in [
@@ -474,17 +516,18 @@ mod tests {
             let replica = sample::replica(9, 2, phase);
             service.replicas = vec![ReplicaStatus { since: at(9), placed: at(190), pulling, pulled, ..replica }];
             let services = vec![service.clone()];
-            let news = tracker.take(&Progress {
+            let lines = tracker.take(&Progress {
                 generation: Generation(1),
                 at: at(0),
                 services,
                 events: Vec::new(),
                 gone: None,
             });
-            story.push_str(&show(&news));
-            story.push_str(&show(&tracker.draw(&screen())));
-            story.push_str(&show(&tracker.heartbeat(&screen())));
+            transcript.push_str(&show(&lines));
+            transcript.push_str(&show(&tracker.draw(&screen())));
+            transcript.push_str(&show(&tracker.heartbeat(&screen())));
         }
+
         expect![[r#"
             shop/worker r9 on n1: pulling
               n1  pulling, 9s
@@ -502,7 +545,7 @@ mod tests {
               waiting for r9 to become ready, 10s so far; times out after 2m
             shop/worker: still waiting after 3m 20s: for r9 to become ready, 10s so far; times out after 2m
         "#]]
-        .assert_eq(&story);
+        .assert_eq(&transcript);
     }
 
     #[test]
@@ -514,16 +557,16 @@ mod tests {
         service.waiting = vec![Waiting::ForReady { replica: ReplicaId(9), since: at(12), trouble: None }];
         let crash =
             Progress { generation: Generation(1), at: at(0), services: vec![service], events: Vec::new(), gone: None };
-        let mut story = show(&tracker.take(&crash));
-        story.push_str(&show(&tracker.draw(&screen())));
-        story.push_str(&show(&tracker.heartbeat(&screen())));
+        let mut transcript = show(&tracker.take(&crash));
+        transcript.push_str(&show(&tracker.draw(&screen())));
+        transcript.push_str(&show(&tracker.heartbeat(&screen())));
         expect![[r#"
             shop/worker r9 on n1: exited with code 1 after 0.3s; last log line: no DATABASE_URL
               n1  backing off: it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
               waiting for r9 to become ready, 41s so far; times out after 2m
             shop/worker: still waiting after 41s: for r9 to become ready, 41s so far; times out after 2m
         "#]]
-        .assert_eq(&story);
+        .assert_eq(&transcript);
         assert!(!tracker.is_over());
 
         let mut shifted = crash.clone();

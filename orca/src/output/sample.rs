@@ -195,6 +195,7 @@ pub fn worker() -> ServiceStatus {
         ending: orca_model::report::replica::ExitReason::Own,
     });
     crashing.trouble = Some(ReplicaError { at: at(12), cause: Cause::Exited, retry_at: None });
+
     let mut worker = service("shop/worker", "myorg/worker:2", 2);
     worker.state = ServiceState::CrashLooping;
     worker.ready = 0;
@@ -241,30 +242,32 @@ pub fn update() -> Vec<Progress> {
         events: Vec::new(),
         gone: None,
     };
+
     let mut service = service("shop/api", "myorg/api:1.4.3", 5);
     service.wanted = 2;
     service.state = ServiceState::Updating;
     service.rollout = Some(rollout(5, 4));
-    let mut olds: Vec<ReplicaStatus> = [1, 2].map(|id| replica(id, 4, Phase::Ready)).to_vec();
-    olds[0].in_flight = InFlight { requests: 200, upgraded: 14, ..InFlight::default() };
-    olds[1].in_flight = InFlight { requests: 31, ..InFlight::default() };
-    let begun = ServiceStatus { replicas: olds.clone(), ..service.clone() };
+
+    let mut old_replicas: Vec<ReplicaStatus> = [1, 2].map(|id| replica(id, 4, Phase::Ready)).to_vec();
+    old_replicas[0].in_flight = InFlight { requests: 200, upgraded: 14, ..InFlight::default() };
+    old_replicas[1].in_flight = InFlight { requests: 31, ..InFlight::default() };
+    let started = ServiceStatus { replicas: old_replicas.clone(), ..service.clone() };
 
     let mut new = replica(3, 5, Phase::Ready);
     new.pulled = Some(Pulled { bytes: 12_400_000, millis: 1_100 });
     new.ready_after_ms = Some(800);
-    let mut leaving = olds[0].clone();
+    let mut leaving = old_replicas[0].clone();
     leaving.leaving = true;
-    let first = ServiceStatus { replicas: vec![leaving, olds[1].clone(), new.clone()], ..service.clone() };
+    let first = ServiceStatus { replicas: vec![leaving, old_replicas[1].clone(), new.clone()], ..service.clone() };
 
     let mut second_new = replica(4, 5, Phase::Ready);
     second_new.ready_after_ms = Some(700);
-    let mut second_leaving = olds[1].clone();
+    let mut second_leaving = old_replicas[1].clone();
     second_leaving.leaving = true;
     let last = ServiceStatus { replicas: vec![second_leaving, new.clone(), second_new.clone()], ..service.clone() };
 
     let mut done = ServiceStatus { replicas: vec![new, second_new], rollout: None, ..service };
     done.state = ServiceState::Running;
     done.last_receipt = Some(receipt(5, Outcome::Done, None));
-    vec![progress(0, begun), progress(1, first), progress(3, last), progress(4, done)]
+    vec![progress(0, started), progress(1, first), progress(3, last), progress(4, done)]
 }

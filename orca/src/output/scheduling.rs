@@ -8,7 +8,8 @@ use super::text::{Align, Text, TextStyle, table};
 
 /// One line for each GPU with its replica, and one for each node that cannot list its GPUs.
 pub fn gpus(nodes: &[NodeStatus]) -> Vec<Text> {
-    let (mut rows, mut errors) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut errors = Vec::new();
     for (node, facts) in nodes.iter().filter_map(|node| Some((node, node.facts.as_ref()?))) {
         let row = |gpu: &Gpu| {
             let holder = match node.assigned_gpus.get(&gpu.id) {
@@ -22,9 +23,11 @@ pub fn gpus(nodes: &[NodeStatus]) -> Vec<Text> {
         let error = facts.gpu_error.as_ref().map(|error| format!("  {} cannot list all GPUs: {error}", node.name));
         errors.extend(error.map(|error| Text::of(TextStyle::Yellow, error)));
     }
+
     if rows.is_empty() && errors.is_empty() {
         return Vec::new();
     }
+
     let mut lines = vec![Text::of(TextStyle::Bold, "GPUs")];
     lines.extend(table(2, &[Align::Left; 4], rows));
     lines.extend(errors);

@@ -36,13 +36,14 @@ pub fn cluster(screen: &Screen, status: &Status) -> Vec<Text> {
     let nodes = count(status.nodes.len() as u64, "node");
     let services = count(status.services.len() as u64, "service");
     let mut lines = vec![
-        Text::of(TextStyle::Bold, name_of(status))
+        Text::of(TextStyle::Bold, cluster_title(status))
             .and(TextStyle::Dim, format!("  {nodes}, {services}, index {}", status.generation)),
     ];
     lines.extend(self::nodes(screen, &status.nodes));
-    lines.extend(status.nodes.iter().flat_map(unwritten));
-    lines.extend(backup::troubled(&status.services));
+    lines.extend(status.nodes.iter().flat_map(write_failures));
+    lines.extend(backup::attention_line(&status.services));
     lines.extend(health(status));
+
     if status.services.is_empty() {
         lines.push(Text::new());
         lines.push(
@@ -50,6 +51,7 @@ pub fn cluster(screen: &Screen, status: &Status) -> Vec<Text> {
         );
         return lines;
     }
+
     let mut projects: BTreeMap<&Label, Vec<&ServiceStatus>> = BTreeMap::new();
     for service in &status.services {
         projects.entry(&service.name.project).or_default().push(service);
@@ -59,11 +61,12 @@ pub fn cluster(screen: &Screen, status: &Status) -> Vec<Text> {
         lines.push(Text::of(TextStyle::Bold, project.as_str()));
         lines.extend(project_table(screen, &status.nodes, &services));
         for service in services {
-            lines.extend(trouble(service));
+            lines.extend(problem_lines(service));
             let label = Text::of(TextStyle::Yellow, format!("    {}: ", service.name.service));
             lines.extend(outdated_secrets(service).map(|text| label.then(text)));
         }
     }
+
     lines
 }
 
@@ -73,20 +76,22 @@ fn health(status: &Status) -> Vec<Text> {
     if health.findings.is_empty() {
         return checks(&health.checks);
     }
+
     let is_shown_elsewhere = |finding: &HealthFinding| {
         let is_cause_of = |service: &ServiceStatus| {
             finding.services == std::slice::from_ref(&service.name)
-                && service.why.as_ref().is_some_and(|why| finding.cause.ends_with(&why.cause))
+                && service.why.as_ref().is_some_and(|diagnosis| finding.cause.ends_with(&diagnosis.cause))
         };
         finding.code == HOST_UNWRITABLE || status.services.iter().any(is_cause_of)
     };
+
     let mut lines = Vec::new();
     for finding in health.findings.iter().filter(|finding| !is_shown_elsewhere(finding)) {
-        let (ink, symbol) = match finding.severity {
+        let (style, symbol) = match finding.severity {
             HealthSeverity::Critical => (TextStyle::Red, "✖"),
             HealthSeverity::Warning => (TextStyle::Yellow, "!"),
         };
-        lines.push(Text::of(ink, format!("  {symbol} ")).and(TextStyle::Plain, &finding.cause));
+        lines.push(Text::of(style, format!("  {symbol} ")).and(TextStyle::Plain, &finding.cause));
         lines.extend(finding.fix.iter().map(|fix| Text::of(TextStyle::Cyan, "    fix ").and(TextStyle::Plain, fix)));
     }
     lines
@@ -103,6 +108,7 @@ pub fn checks(checks: &[HealthCheck]) -> Vec<Text> {
             CheckOutcome::Failed => {}
         }
     }
+
     let passed = (!passed.is_empty()).then(|| Text::of(TextStyle::Dim, format!("  checked  {}", passed.join(", "))));
     let unknown = unknown.into_iter().map(|(reason, names)| {
         Text::of(TextStyle::Yellow, "  unknown  ").and(TextStyle::Plain, format!("{}: {reason}", names.join(", ")))
@@ -117,22 +123,22 @@ pub fn outdated_secrets(service: &ServiceStatus) -> Option<Text> {
 }
 
 /// The files that a node cannot write, although its workloads keep running.
-fn unwritten(node: &NodeStatus) -> Vec<Text> {
+fn write_failures(node: &NodeStatus) -> Vec<Text> {
     let Some(facts) = &node.facts else { return Vec::new() };
     let checkpoint =
-        facts.fault.iter().map(|fault| format!("its local state file, so no new replicas start on it: {fault}"));
-    let all = checkpoint.chain(facts.unwritten.iter().cloned());
-    all.map(|what| Text::of(TextStyle::Yellow, format!("  {} cannot write {what}", node.name))).collect()
+        facts.fault.iter().map(|error| format!("its local state file, so no new replicas start on it: {error}"));
+    let files = checkpoint.chain(facts.unwritten.iter().cloned());
+    files.map(|file| Text::of(TextStyle::Yellow, format!("  {} cannot write {file}", node.name))).collect()
 }
 
-fn name_of(status: &Status) -> String {
+fn cluster_title(status: &Status) -> String {
     if status.cluster.is_empty() { "cluster".to_owned() } else { format!("cluster {}", status.cluster) }
 }
 
 /// Shows as many columns for each service as fit. The address is never truncated: it moves to its own line if
 /// necessary.
 fn project_table(screen: &Screen, nodes: &[NodeStatus], services: &[&ServiceStatus]) -> Vec<Text> {
-    const SIDES: [Align; 9] = [Left, Left, Right, Left, Right, Right, Right, Left, Right];
+    const ALIGNMENTS: [Align; 9] = [Left, Left, Right, Left, Right, Right, Right, Left, Right];
     const SOURCE: usize = 3;
     const RATE: usize = 4;
     const P99: usize = 5;
@@ -140,47 +146,53 @@ fn project_table(screen: &Screen, nodes: &[NodeStatus], services: &[&ServiceStat
     const AGE: usize = 8;
     /// The minimum width at which an image is still recognizable.
     const SOURCE_WIDTH_MIN: usize = 12;
-    let row = |service: &&ServiceStatus| {
-        let (ink, symbol, word) = match service.state {
-            ServiceState::Running if service.job => (TextStyle::Dim, "○", "job"),
-            other => state(other),
-        };
-        let ready = if service.ready < service.wanted { TextStyle::Yellow } else { TextStyle::Plain };
-        let mut row = vec![
-            Text::of(ink, symbol).and(TextStyle::Plain, format!(" {}", service.name.service)),
-            Text::of(ink, word),
-            match service.job {
-                true => Text::new(),
-                false => Text::of(ready, ready_count(service)),
-            },
-            Text::plain(short_source(&service.source)).and(TextStyle::Dim, format!(" {}", service.revision)),
-        ];
-        row.extend(traffic(&service.recent));
-        row.push(Text::of(TextStyle::Cyan, first_url(service, nodes)));
-        row.push(Text::of(TextStyle::Dim, service_age(screen, service)));
-        row
-    };
-    let mut rows: Vec<Vec<Text>> = services.iter().map(row).collect();
-    let beside = table_within(screen.width, 2, &SIDES, rows.clone(), &[AGE, P99]);
-    if fits(&beside, screen.width) {
-        return beside;
+
+    let mut rows: Vec<Vec<Text>> = services.iter().map(|service| service_row(screen, nodes, service)).collect();
+    let with_url_column = table_within(screen.width, 2, &ALIGNMENTS, rows.clone(), &[AGE, P99]);
+    if fits(&with_url_column, screen.width) {
+        return with_url_column;
     }
+
     let urls: Vec<Text> = rows.iter_mut().map(|row| std::mem::take(&mut row[URL])).collect();
-    let mut lines = table_within(screen.width, 2, &SIDES, rows.clone(), &[AGE, P99, RATE]);
+    let mut lines = table_within(screen.width, 2, &ALIGNMENTS, rows.clone(), &[AGE, P99, RATE]);
     if !fits(&lines, screen.width) {
         let widest = |lines: &[Text]| lines.iter().map(Text::width).max().unwrap_or(0);
-        let image = rows.iter().map(|row| row[SOURCE].width()).max().unwrap_or(0);
-        let left = image.saturating_sub(widest(&lines).saturating_sub(screen.width)).max(SOURCE_WIDTH_MIN);
+        let source_width = rows.iter().map(|row| row[SOURCE].width()).max().unwrap_or(0);
+        let source_width_max =
+            source_width.saturating_sub(widest(&lines).saturating_sub(screen.width)).max(SOURCE_WIDTH_MIN);
         for row in &mut rows {
-            row[SOURCE] = std::mem::take(&mut row[SOURCE]).fit(left);
+            row[SOURCE] = std::mem::take(&mut row[SOURCE]).fit(source_width_max);
         }
-        lines = table_within(screen.width, 2, &SIDES, rows, &[AGE, P99, RATE]);
+        lines = table_within(screen.width, 2, &ALIGNMENTS, rows, &[AGE, P99, RATE]);
     }
+
     let with_urls = lines.into_iter().zip(urls).flat_map(|(line, url)| {
-        let own = (url.width() > 0).then(|| Text::plain("    ").then(url));
-        std::iter::once(line.fit(screen.width)).chain(own)
+        let url_line = (url.width() > 0).then(|| Text::plain("    ").then(url));
+        std::iter::once(line.fit(screen.width)).chain(url_line)
     });
     with_urls.collect()
+}
+
+fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<Text> {
+    let (style, symbol, word) = match service.state {
+        ServiceState::Running if service.job => (TextStyle::Dim, "○", "job"),
+        other => state(other),
+    };
+    let ready_style = if service.ready < service.wanted { TextStyle::Yellow } else { TextStyle::Plain };
+
+    let mut row = vec![
+        Text::of(style, symbol).and(TextStyle::Plain, format!(" {}", service.name.service)),
+        Text::of(style, word),
+        match service.job {
+            true => Text::new(),
+            false => Text::of(ready_style, ready_count(service)),
+        },
+        Text::plain(short_source(&service.source)).and(TextStyle::Dim, format!(" {}", service.revision)),
+    ];
+    row.extend(traffic(&service.recent));
+    row.push(Text::of(TextStyle::Cyan, first_url(service, nodes)));
+    row.push(Text::of(TextStyle::Dim, service_age(screen, service)));
+    row
 }
 
 /// Requests per second, p99 and 5xx. Empty if there were no requests.
@@ -204,7 +216,7 @@ fn first_url(service: &ServiceStatus, nodes: &[NodeStatus]) -> String {
     let urls = urls(service, nodes);
     match urls.as_slice() {
         [] => String::new(),
-        [one] => one.clone(),
+        [only] => only.clone(),
         [first, rest @ ..] => format!("{first} +{}", rest.len()),
     }
 }
@@ -217,14 +229,15 @@ fn service_age(screen: &Screen, service: &ServiceStatus) -> String {
 }
 
 /// The problems of a service, shown below the table.
-fn trouble(service: &ServiceStatus) -> Vec<Text> {
-    let Some(why) = &service.why else { return Vec::new() };
-    if matches!(service.state, ServiceState::Running | ServiceState::Starting) && why.code == Code::Starting {
+fn problem_lines(service: &ServiceStatus) -> Vec<Text> {
+    let Some(diagnosis) = &service.why else { return Vec::new() };
+    if matches!(service.state, ServiceState::Running | ServiceState::Starting) && diagnosis.code == Code::Starting {
         return Vec::new();
     }
-    let (ink, _, _) = state(service.state);
-    let mut lines = vec![Text::of(ink, format!("    {}: ", service.name.service)).and(TextStyle::Plain, &why.cause)];
-    if let Some(fix) = &why.fix {
+    let (style, _, _) = state(service.state);
+    let mut lines =
+        vec![Text::of(style, format!("    {}: ", service.name.service)).and(TextStyle::Plain, &diagnosis.cause)];
+    if let Some(fix) = &diagnosis.fix {
         lines.push(Text::of(TextStyle::Cyan, "      fix ").and(TextStyle::Plain, fix));
     }
     lines
@@ -262,11 +275,13 @@ pub fn urls(service: &ServiceStatus, nodes: &[NodeStatus]) -> Vec<String> {
 fn url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
     let proxy = nodes.iter().find_map(|node| Some((node, *node.facts.as_ref()?.proxy.first()?)));
     let https = nodes.iter().find_map(|node| node.facts.as_ref()?.https.first()).filter(|_| is_https);
+
     let (scheme, port) = match https {
         Some(https) => ("https", Some(https.port()).filter(|port| *port != 443)),
         None => ("http", proxy.map(|(_, proxy)| proxy.port()).filter(|port| *port != 80)),
     };
     let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+
     let (host, path) = route.split_at(route.find('/').unwrap_or(route.len()));
     let host = match (host, proxy) {
         ("", Some((node, proxy))) => proxy_host(node, proxy),
@@ -278,6 +293,7 @@ fn url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
         Some(prefix) => prefix,
         None => path,
     };
+
     format!("{scheme}://{host}{port}{path}")
 }
 
@@ -314,23 +330,25 @@ pub fn nodes(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
         }
         row
     });
+
     // Columns are dropped in this order: address, CPUs, engine, disk. Labels go last, because placement uses them.
-    let sides = [Left, Left, Left, Right, Right, Right, Right, Left, Left];
-    table_within(screen.width, 2, &sides, rows.collect(), &[2, 4, 7, 6, 8])
+    let alignments = [Left, Left, Left, Right, Right, Right, Right, Left, Left];
+    table_within(screen.width, 2, &alignments, rows.collect(), &[2, 4, 7, 6, 8])
 }
 
 /// The role and workloads of each node.
 pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
     let rows = nodes.iter().map(|node| {
         let unseen = if node.condition == NodeCondition::Unknown { "not connected" } else { "never seen" };
-        let heard = node.last_heard.map_or_else(|| unseen.to_owned(), |at| format!("seen {} ago", screen.ago(at)));
+        let last_contact =
+            node.last_heard.map_or_else(|| unseen.to_owned(), |at| format!("seen {} ago", screen.ago(at)));
         let mut row = vec![
             Text::plain(node.name.clone()),
             condition(screen, node),
             role(node),
             Text::of(TextStyle::Dim, node.address.clone()),
             Text::plain(count(node.replicas, "replica")),
-            Text::of(TextStyle::Dim, heard),
+            Text::of(TextStyle::Dim, last_contact),
         ];
         if let Some(facts) = &node.facts {
             row.push(Text::of(TextStyle::Dim, format!("orca {}", facts.version)));
@@ -339,16 +357,17 @@ pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
         }
         row
     });
+
     // The last contact is dropped first, since unreachable nodes show it anyway, then the versions. Labels go last,
     // because placement uses them.
-    let sides = [Left, Left, Left, Left, Right, Left, Left, Left, Left];
-    let mut lines = table_within(screen.width, 2, &sides, rows.collect(), &[5, 6, 7, 8]);
+    let alignments = [Left, Left, Left, Left, Right, Left, Left, Left, Left];
+    let mut lines = table_within(screen.width, 2, &alignments, rows.collect(), &[5, 6, 7, 8]);
     lines.extend(scheduling::gpus(nodes));
     lines
 }
 
 pub fn condition(screen: &Screen, node: &NodeStatus) -> Text {
-    let (ink, word) = match node.condition {
+    let (style, word) = match node.condition {
         NodeCondition::Alive | NodeCondition::Suspect | NodeCondition::Unheard if node.restarting => {
             (TextStyle::Yellow, "restarting".to_owned())
         }
@@ -361,13 +380,14 @@ pub fn condition(screen: &Screen, node: &NodeStatus) -> Text {
         NodeCondition::Unknown => (TextStyle::Yellow, "unknown".to_owned()),
         NodeCondition::Unheard => (TextStyle::Yellow, "no report yet".to_owned()),
     };
-    let duty = match (node.duty, node.replicas) {
-        (Availability::Serve, _) => return Text::of(ink, word),
+
+    let availability = match (node.duty, node.replicas) {
+        (Availability::Serve, _) => return Text::of(style, word),
         (Availability::Drain, 0) => "drained",
         (Availability::Drain, _) => "draining",
         (Availability::Leave, _) => "leaving",
     };
-    Text::of(ink, word).and(TextStyle::Yellow, format!(", {duty}"))
+    Text::of(style, word).and(TextStyle::Yellow, format!(", {availability}"))
 }
 
 pub fn role(node: &NodeStatus) -> Text {
@@ -406,66 +426,75 @@ pub fn service(
     service: &ServiceStatus,
     revisions: &[RevisionInfo],
 ) -> Vec<Text> {
-    let (ink, symbol, word) = state(service.state);
+    let (style, symbol, word) = state(service.state);
     let mut lines = vec![
         Text::of(TextStyle::Bold, service.name.to_string())
-            .and(ink, format!("  {symbol} {word}"))
+            .and(style, format!("  {symbol} {word}"))
             .and(TextStyle::Plain, format!("  {} ready", ready_count(service))),
     ];
-    let mut field = |label: &str, text: Text| lines.push(Text::of(TextStyle::Dim, format!("  {label:<9}")).then(text));
+
+    let mut push_field =
+        |label: &str, text: Text| lines.push(Text::of(TextStyle::Dim, format!("  {label:<9}")).then(text));
     let kind = if service.module { "module" } else { "image" };
-    field(kind, Text::plain(service.source.clone()).and(TextStyle::Dim, digest_text(service.digest.as_deref())));
-    field("revision", Text::plain(format!("{}, {}", service.revision, strategy_words(service.strategy))));
-    for (at, text) in service.autoscale.iter().flat_map(scheduling::autoscale).enumerate() {
-        field(if at == 0 { "scale" } else { "" }, text);
+    push_field(kind, Text::plain(service.source.clone()).and(TextStyle::Dim, digest_text(service.digest.as_deref())));
+    push_field("revision", Text::plain(format!("{}, {}", service.revision, strategy_words(service.strategy))));
+    for (index, text) in service.autoscale.iter().flat_map(scheduling::autoscale).enumerate() {
+        push_field(if index == 0 { "scale" } else { "" }, text);
     }
+
     for url in urls(service, nodes) {
-        field("url", Text::of(TextStyle::Cyan, url));
+        push_field("url", Text::of(TextStyle::Cyan, url));
     }
     for (port, traffic) in &service.ports {
-        field("port", Text::plain(port.to_string()).and(TextStyle::Dim, ", ").then(port_traffic(traffic)));
+        push_field("port", Text::plain(port.to_string()).and(TextStyle::Dim, ", ").then(port_traffic(traffic)));
     }
     for (cron, record) in &service.schedules {
-        field("schedule", schedule(screen, cron, record));
+        push_field("schedule", schedule(screen, cron, record));
     }
+
     if let Some(text) = outdated_secrets(service) {
-        field("secrets", text);
+        push_field("secrets", text);
     }
     for pin in &service.pinned_by {
         let text = Text::plain(format!("to {} by the data in {} (volume {})", pin.node, pin.path, pin.volume));
-        field("pinned", text.and(TextStyle::Dim, format!("; {}", pin.hint)));
+        push_field("pinned", text.and(TextStyle::Dim, format!("; {}", pin.hint)));
     }
     for backup in &service.backups {
-        field("backup", backup::of_service(screen, backup));
+        push_field("backup", backup::of_service(screen, backup));
     }
+
     if service.recent.requests > 0 {
         let recent = &service.recent;
         let p99 = recent.p99_us.map(|p99| format!(", p99 {}", latency(p99))).unwrap_or_default();
         let mut text = Text::plain(format!("{} requests/s{p99}, ", rate(recent)));
         text = if recent.errors == 0 { text.and(TextStyle::Plain, "no 5xx") } else { text.then(errors_text(recent)) };
-        field("traffic", text.and(TextStyle::Dim, " (last minute)"));
+        push_field("traffic", text.and(TextStyle::Dim, " (last minute)"));
     }
+
     if let Some(rollout) = &service.rollout {
         let verb = if rollout.back { "rolling back" } else { "rolling out" };
         let mut text = format!("{verb} {} for {}", rollout.to, screen.ago(rollout.started));
-        if let Some(because) = &rollout.because {
-            text.push_str(&format!(": {because}"));
+        if let Some(reason) = &rollout.because {
+            text.push_str(&format!(": {reason}"));
         }
-        field("rollout", Text::plain(text));
+        push_field("rollout", Text::plain(text));
     }
-    for (at, reason) in waits(screen, nodes, service).into_iter().enumerate() {
-        field(if at == 0 { "waiting" } else { "" }, Text::plain(reason));
+    for (index, reason) in waits(screen, nodes, service).into_iter().enumerate() {
+        push_field(if index == 0 { "waiting" } else { "" }, Text::plain(reason));
     }
-    if let Some(why) = &service.why
-        && why.code != Code::Starting
+
+    if let Some(found) = &service.why
+        && found.code != Code::Starting
     {
         lines.push(Text::new());
-        lines.extend(diagnosis(why));
+        lines.extend(diagnosis(found));
     }
+
     if !service.replicas.is_empty() {
         lines.push(Text::new());
         lines.extend(replicas(screen, std::slice::from_ref(service), false));
     }
+
     if let Some(receipt) = &service.last_receipt {
         lines.push(Text::new());
         lines.push(Text::of(TextStyle::Dim, "last rollout  ").then(history::receipt_line(screen, receipt)));
@@ -473,36 +502,41 @@ pub fn service(
             lines.push(Text::of(TextStyle::Red, "         why  ").and(TextStyle::Plain, &failure.cause));
         }
     }
+
     if !revisions.is_empty() {
         lines.push(Text::new());
         let first = revisions.len().saturating_sub(REVISIONS_SHOWN);
         lines.extend(history::revisions(screen, &revisions[first..], &[]));
     }
+
     lines
 }
 
 /// The cause, the evidence and the fix, as `status` and `why` show them.
 pub fn diagnosis(found: &Diagnosis) -> Vec<Text> {
     let mut lines = Vec::new();
-    let mut labelled = |label: &str, ink: TextStyle, text: &str| {
-        lines.push(Text::of(TextStyle::Cyan, format!("  {label:<5} ")).and(ink, text));
+    let mut push_labelled = |label: &str, style: TextStyle, text: &str| {
+        lines.push(Text::of(TextStyle::Cyan, format!("  {label:<5} ")).and(style, text));
     };
-    labelled("why", TextStyle::Bold, &found.cause);
-    let (mut seen, mut logs) = (Vec::new(), Vec::new());
+    push_labelled("why", TextStyle::Bold, &found.cause);
+
+    let mut seen = Vec::new();
+    let mut logs = Vec::new();
     for evidence in &found.evidence {
         match evidence {
             Evidence::Seen(line) => seen.push(line),
             Evidence::Printed(line) => logs.push(line),
         }
     }
-    for (at, line) in seen.into_iter().enumerate() {
-        labelled(if at == 0 { "seen" } else { "" }, TextStyle::Plain, line);
+
+    for (index, line) in seen.into_iter().enumerate() {
+        push_labelled(if index == 0 { "seen" } else { "" }, TextStyle::Plain, line);
     }
-    for (at, line) in logs.into_iter().enumerate() {
-        labelled(if at == 0 { "logs" } else { "" }, TextStyle::Dim, line);
+    for (index, line) in logs.into_iter().enumerate() {
+        push_labelled(if index == 0 { "logs" } else { "" }, TextStyle::Dim, line);
     }
     if let Some(fix) = &found.fix {
-        labelled("fix", TextStyle::Plain, fix);
+        push_labelled("fix", TextStyle::Plain, fix);
     }
     lines
 }
@@ -528,17 +562,19 @@ pub fn schedule(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Text {
     if let Some(next) = record.next {
         text = text.and(TextStyle::Dim, format!(", next {}", date(next)));
     }
+
     if let Some(Run { due, replica }) = &record.run {
         return text.and(TextStyle::Cyan, format!(", the run due {} is running on {replica}", date(*due)));
     }
+
     let Some(LastRun { due, replica: _, ending }) = &record.last else { return text };
-    let (ink, how) = match ending {
+    let (style, outcome) = match ending {
         RunOutcome::Done => (TextStyle::Dim, "succeeded".to_owned()),
         RunOutcome::Failed { reason } => (TextStyle::Red, format!("failed: {reason}")),
         RunOutcome::Skipped { reason } => (TextStyle::Yellow, format!("skipped: {reason}")),
         RunOutcome::Unknown { reason } => (TextStyle::Yellow, format!("unknown: {reason}")),
     };
-    text.and(TextStyle::Plain, format!(", the run due {} ", date(*due))).and(ink, how)
+    text.and(TextStyle::Plain, format!(", the run due {} ", date(*due))).and(style, outcome)
 }
 
 fn digest_text(digest: Option<&str>) -> String {
@@ -558,7 +594,7 @@ pub fn strategy_words(strategy: Strategy) -> String {
 pub fn replicas(screen: &Screen, services: &[ServiceStatus], with_service: bool) -> Vec<Text> {
     let rows = services.iter().flat_map(|service| service.replicas.iter().map(move |replica| (service, replica)));
     let rows = rows.map(|(service, replica)| {
-        let (ink, word) = phase(replica);
+        let (style, word) = phase(replica);
         let service = if with_service { service.name.to_string() } else { String::new() };
         let address = replica.address.map(|address| address.to_string()).unwrap_or_default();
         vec![
@@ -566,14 +602,15 @@ pub fn replicas(screen: &Screen, services: &[ServiceStatus], with_service: bool)
             Text::plain(replica.id.to_string()),
             Text::plain(replica.node_name.clone()),
             Text::of(TextStyle::Dim, replica.revision.to_string()),
-            Text::of(ink, word),
+            Text::of(style, word),
             Text::of(TextStyle::Dim, address),
             Text::plain(usage(replica)),
-            Text::plain(busy(replica)),
+            Text::plain(in_flight_text(replica)),
             restarts(replica),
             Text::of(TextStyle::Dim, screen.ago(replica.since)),
         ]
     });
+
     // Columns are dropped in this order: addresses, requests in flight, age.
     table_within(
         screen.width,
@@ -585,7 +622,7 @@ pub fn replicas(screen: &Screen, services: &[ServiceStatus], with_service: bool)
 }
 
 pub fn phase(replica: &ReplicaStatus) -> (TextStyle, String) {
-    let ink = match replica.phase {
+    let style = match replica.phase {
         Phase::Ready if replica.leaving => TextStyle::Dim,
         Phase::Ready => TextStyle::Green,
         Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Prepared | Phase::Starting => TextStyle::Cyan,
@@ -593,13 +630,14 @@ pub fn phase(replica: &ReplicaStatus) -> (TextStyle, String) {
         Phase::Unknown => TextStyle::Yellow,
         Phase::Ended | Phase::Stopping | Phase::Gone => TextStyle::Dim,
     };
+
     let word = match replica.phase {
         Phase::Ready if replica.once => "running once",
         Phase::Ready if replica.leaving => "draining",
         Phase::Unknown => "unknown, no recent report",
         phase => phase_word(phase),
     };
-    (ink, replica.pulling.map_or_else(|| word.to_owned(), |pulling| pulling.to_string()))
+    (style, replica.pulling.map_or_else(|| word.to_owned(), |pulling| pulling.to_string()))
 }
 
 /// `pulling 12.4 of 80.1 MB, 9s`.
@@ -616,9 +654,9 @@ pub fn usage(replica: &ReplicaStatus) -> String {
     format!("{:.2} CPU, {}", f64::from(usage.cpu.0) / 1000.0, usage.memory)
 }
 
-fn busy(replica: &ReplicaStatus) -> String {
-    let all = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
-    if all == 0 { String::new() } else { format!("{} in flight", grouped(all)) }
+fn in_flight_text(replica: &ReplicaStatus) -> String {
+    let in_flight = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
+    if in_flight == 0 { String::new() } else { format!("{} in flight", grouped(in_flight)) }
 }
 
 pub fn restarts(replica: &ReplicaStatus) -> Text {
@@ -635,48 +673,54 @@ pub fn restarts(replica: &ReplicaStatus) -> Text {
 /// Describes why a service is not done yet. The wait for a replica counts from its placement by the rollout, regardless
 /// of restarts, until it is abandoned.
 pub fn waits(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<String> {
-    let forward = service.rollout.as_ref().filter(|rollout| !rollout.back);
-    let words = |reason: &Waiting| {
-        let Waiting::ForReady { replica, trouble, .. } = reason else {
-            return waiting(screen, nodes, &service.replicas, reason);
-        };
-        let replica = service.replicas.iter().find(|known| known.id == *replica);
-        let Some((rollout, replica)) = forward.zip(replica).filter(|(rollout, it)| it.placed >= rollout.started) else {
-            return waiting(screen, nodes, &service.replicas, reason);
-        };
-        if replica.phase == Phase::Pulling && trouble.is_none() {
-            let what = if service.module { "module" } else { "image" };
-            return format!("for the {what} of {}: {}", replica.id, pulling(screen, replica));
-        }
-        // The same start time that the rollout uses.
-        let since = replica.placed + Duration::from_millis(replica.pulled.map_or(0, |pulled| pulled.millis));
-        let reason = Waiting::ForReady { replica: replica.id, since, trouble: trouble.clone() };
-        let text = waiting(screen, nodes, &service.replicas, &reason);
-        match rollout.ready_timeout_secs {
-            _ if replica.phase == Phase::Pulling => text,
-            0 => text,
-            seconds => format!("{text}; times out after {}", age(Duration::from_secs(seconds))),
-        }
+    service.waiting.iter().map(|reason| describe_wait(screen, nodes, service, reason)).collect()
+}
+
+/// Describes one reason, with the pull progress and the timeout if it concerns a replica of the current rollout.
+fn describe_wait(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus, reason: &Waiting) -> String {
+    let Waiting::ForReady { replica, trouble: error, .. } = reason else {
+        return waiting(screen, nodes, &service.replicas, reason);
     };
-    service.waiting.iter().map(words).collect()
+    let forward = service.rollout.as_ref().filter(|rollout| !rollout.back);
+    let replica = service.replicas.iter().find(|known| known.id == *replica);
+    let Some((rollout, replica)) = forward.zip(replica).filter(|(rollout, replica)| replica.placed >= rollout.started)
+    else {
+        return waiting(screen, nodes, &service.replicas, reason);
+    };
+
+    if replica.phase == Phase::Pulling && error.is_none() {
+        let kind = if service.module { "module" } else { "image" };
+        return format!("for the {kind} of {}: {}", replica.id, pulling(screen, replica));
+    }
+
+    // This is the same start time that the rollout uses.
+    let since = replica.placed + Duration::from_millis(replica.pulled.map_or(0, |pulled| pulled.millis));
+    let reason = Waiting::ForReady { replica: replica.id, since, trouble: error.clone() };
+    let text = waiting(screen, nodes, &service.replicas, &reason);
+    match rollout.ready_timeout_secs {
+        _ if replica.phase == Phase::Pulling => text,
+        0 => text,
+        seconds => format!("{text}; times out after {}", age(Duration::from_secs(seconds))),
+    }
 }
 
 fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], waiting: &Waiting) -> String {
     // An id would be mistaken for the name of another node, so a node whose name is unknown is not identified.
-    let named = |id: NodeId| {
+    let node_name = |id: NodeId| {
         let listed = nodes.iter().find(|node| node.id == id).map(|node| &node.name);
         listed.or_else(|| replicas.iter().find(|replica| replica.node == id).map(|replica| &replica.node_name))
     };
+
     match waiting {
-        Waiting::ForReady { replica, since, trouble } => {
+        Waiting::ForReady { replica, since, trouble: error } => {
             let mut text = format!("for {replica} to become ready, {} so far", screen.ago(*since));
-            if let Some(trouble) = trouble {
-                text.push_str(&format!(": {}", cause(&trouble.cause)));
+            if let Some(error) = error {
+                text.push_str(&format!(": {}", cause(&error.cause)));
             }
-            if let Some(at) = trouble.as_ref().and_then(|trouble| trouble.retry_at) {
-                let left = at.since(screen.now);
-                if left > Duration::ZERO {
-                    text.push_str(&format!("; retrying in {}", moment::took(left)));
+            if let Some(at) = error.as_ref().and_then(|error| error.retry_at) {
+                let remaining = at.since(screen.now);
+                if remaining > Duration::ZERO {
+                    text.push_str(&format!("; retrying in {}", moment::took(remaining)));
                 }
             }
             text
@@ -684,7 +728,9 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
         Waiting::ForRoom { refused } => {
             let reasons: Vec<String> = refused
                 .iter()
-                .map(|(node, why)| named(*node).map_or_else(|| why.to_string(), |name| format!("{name}: {why}")))
+                .map(|(node, rejection)| {
+                    node_name(*node).map_or_else(|| rejection.to_string(), |name| format!("{name}: {rejection}"))
+                })
                 .collect();
             match reasons.as_slice() {
                 [] => "for an eligible node: none exists".to_owned(),
@@ -692,7 +738,7 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
             }
         }
         Waiting::ForNode { node, last_heard } => {
-            let node = named(*node).map_or_else(|| "its node".to_owned(), |name| format!("node {name}"));
+            let node = node_name(*node).map_or_else(|| "its node".to_owned(), |name| format!("node {name}"));
             let awaited = match last_heard {
                 Some(at) => format!("{node}, unreachable for {}", screen.ago(*at)),
                 None => format!("the first report of {node}"),
@@ -702,12 +748,12 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
         Waiting::ForDependency { service } => format!("for `{service}`, on which it depends, to become ready"),
         Waiting::ForAttempt { number } => format!("for attempt {number} to finish"),
         Waiting::ForDrain { replica, in_flight, until } => {
-            let left = until.since(screen.now).as_secs();
-            format!("for {replica} to finish {}, at most {left}s more", count(*in_flight, "connection"))
+            let remaining = until.since(screen.now).as_secs();
+            format!("for {replica} to finish {}, at most {remaining}s more", count(*in_flight, "connection"))
         }
         Waiting::ForMinHealthy { revision, until } => {
-            let left = until.since(screen.now).as_millis().div_ceil(1_000);
-            format!("for {revision} to stay healthy, {left}s more")
+            let remaining = until.since(screen.now).as_millis().div_ceil(1_000);
+            format!("for {revision} to stay healthy, {remaining}s more")
         }
         Waiting::ForVolume { volume } => format!("for volume {volume}"),
         Waiting::ForStop { replica } => format!("for {replica} to stop"),
@@ -727,10 +773,10 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
             )
         }
         Waiting::ForMeasurement { revision, weight, until, requests, .. } => {
-            let left = until.since(screen.now).as_secs();
-            let answered = count(*requests, "request");
+            let remaining = until.since(screen.now).as_secs();
+            let served = count(*requests, "request");
             format!(
-                "for the evaluation of {revision}, due in {left}s; it gets {weight}% of the requests, {answered} so far"
+                "for the evaluation of {revision}, due in {remaining}s; it gets {weight}% of the requests, {served} so far"
             )
         }
     }
@@ -769,24 +815,30 @@ pub fn cause(cause: &Cause) -> String {
 /// Usage and traffic, busiest first.
 pub fn top(screen: &Screen, status: &Status) -> Vec<Text> {
     let mut lines = vec![
-        Text::of(TextStyle::Bold, name_of(status))
+        Text::of(TextStyle::Bold, cluster_title(status))
             .and(TextStyle::Dim, format!("  {}", moment::clock(status.at, &screen.zone))),
     ];
     lines.extend(nodes(screen, &status.nodes));
     lines.push(Text::new());
+
     let mut services: Vec<&ServiceStatus> = status.services.iter().collect();
-    let cpu = |service: &ServiceStatus| service.replicas.iter().map(|r| u64::from(r.usage.cpu.0)).sum::<u64>();
+    let cpu =
+        |service: &ServiceStatus| service.replicas.iter().map(|replica| u64::from(replica.usage.cpu.0)).sum::<u64>();
     services.sort_by_key(|service| std::cmp::Reverse((cpu(service), service.recent.requests)));
-    let heads = ["", "ready", "cpu", "memory", "req/s", "p99", "5xx", "in flight"];
-    let mut rows = vec![heads.map(|head| Text::of(TextStyle::Dim, head)).to_vec()];
+
+    let headings = ["", "ready", "cpu", "memory", "req/s", "p99", "5xx", "in flight"];
+    let mut rows = vec![headings.map(|heading| Text::of(TextStyle::Dim, heading)).to_vec()];
     rows.extend(services.into_iter().map(|service| {
-        let (ink, symbol, _) = state(service.state);
-        let memory = orca_model::resource::Memory(service.replicas.iter().map(|r| r.usage.memory.0).sum());
-        let in_flight: u64 =
-            service.replicas.iter().map(|r| u64::from(r.in_flight.requests) + u64::from(r.in_flight.upgraded)).sum();
+        let (style, symbol, _) = state(service.state);
+        let memory = orca_model::resource::Memory(service.replicas.iter().map(|replica| replica.usage.memory.0).sum());
+        let in_flight: u64 = service
+            .replicas
+            .iter()
+            .map(|replica| u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded))
+            .sum();
         let errors = if service.recent.errors > 0 { TextStyle::Red } else { TextStyle::Plain };
         vec![
-            Text::of(ink, symbol).and(TextStyle::Plain, format!(" {}", service.name)),
+            Text::of(style, symbol).and(TextStyle::Plain, format!(" {}", service.name)),
             Text::plain(ready_count(service)),
             Text::plain(format!("{:.2}", cpu(service) as f64 / 1000.0)),
             Text::plain(memory.to_string()),
@@ -796,6 +848,7 @@ pub fn top(screen: &Screen, status: &Status) -> Vec<Text> {
             Text::plain(grouped(in_flight)),
         ]
     }));
+
     lines.extend(table(2, &[Left, Right, Right, Right, Right, Right, Right, Right], rows));
     lines
 }
@@ -850,6 +903,7 @@ mod tests {
                   fix read its last lines for the reason; more with `orca logs shop/worker`
         "#]]
         .assert_eq(&show(&cluster(&screen, &status)));
+
         // Use long names everywhere.
         let long = &mut status.services[1];
         long.name = sample::name("shop/a-service-with-a-rather-long-name");
@@ -871,6 +925,7 @@ mod tests {
                   fix read its last lines for the reason; more with `orca logs shop/worker`
         "#]]
         .assert_eq(&show(&lines));
+
         for width in [40, 60, 80, 100] {
             let shown = show(&cluster(&Screen { width, ..screen.clone() }, &status));
             assert!(shown.contains(&urls(&status.services[1], &status.nodes)[0]), "{shown}");
@@ -889,7 +944,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_say_what_they_are_to_the_cluster() {
+    fn nodes_are_listed_with_their_role_and_condition() {
         let first = sample::node();
         let agent = NodeStatus {
             name: "n2".to_owned(),
@@ -909,6 +964,7 @@ mod tests {
             facts: None,
             ..first.clone()
         };
+
         let nodes = [first, agent, learner];
         expect![[r#"
             nodes
@@ -927,7 +983,7 @@ mod tests {
     }
 
     #[test]
-    fn one_service_says_what_runs_and_what_is_wrong() {
+    fn the_view_of_one_service_shows_its_replicas_and_its_diagnosis() {
         let nodes = [sample::node()];
         expect![[r#"
             shop/worker  ✖ crash-looping  0/1 ready
@@ -944,7 +1000,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_says_how_it_went_and_when_it_is_next() {
+    fn a_schedule_shows_its_last_outcome_and_its_next_run() {
         let due = at(60);
         let failed = RunOutcome::Failed { reason: "exit code 1".to_owned() };
         let last = |ending| Some(LastRun { due, replica: Some(ReplicaId(1)), ending });
@@ -967,7 +1023,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_is_listed_with_what_is_known_of_it() {
+    fn a_replica_is_listed_with_its_last_known_phase() {
         let mut api = sample::status().services.remove(1);
         api.replicas[0].phase = Phase::Unknown;
         api.replicas[1].phase = Phase::Pulling;
@@ -1007,14 +1063,18 @@ mod tests {
 
     #[test]
     fn every_reason_to_wait_is_a_sentence() {
-        let room = NodeRejection::Memory { wanted: Memory(1 << 30), free: Memory(256 << 20), total: Memory(2 << 30) };
-        let measured = |until, requests| {
-            let (revision, weight, requests_min) = (Revision(5), 20, 20);
-            Waiting::ForMeasurement { revision, weight, until, requests, requests_min }
+        let rejection =
+            NodeRejection::Memory { wanted: Memory(1 << 30), free: Memory(256 << 20), total: Memory(2 << 30) };
+        let measured = |until, requests| Waiting::ForMeasurement {
+            revision: Revision(5),
+            weight: 20,
+            until,
+            requests,
+            requests_min: 20,
         };
         let reasons = [
             Waiting::ForReady { replica: ReplicaId(7), since: at(12), trouble: None },
-            Waiting::ForRoom { refused: BTreeMap::from([(NodeId(1), room)]) },
+            Waiting::ForRoom { refused: BTreeMap::from([(NodeId(1), rejection)]) },
             Waiting::ForRoom { refused: BTreeMap::new() },
             Waiting::ForNode { node: NodeId(2), last_heard: Some(at(90)) },
             Waiting::ForDependency { service: Label::new("db").unwrap() },
@@ -1030,6 +1090,7 @@ mod tests {
             measured(sample::NOW + Duration::from_secs(250), 1_200),
             measured(sample::NOW, 7),
         ];
+
         let nodes = [sample::node()];
         let text: Vec<String> = reasons.iter().map(|reason| waiting(&screen(), &nodes, &[], reason)).collect();
         expect![[r#"

@@ -49,14 +49,14 @@ impl Text {
         Text::of(TextStyle::Plain, text)
     }
 
-    pub fn of(ink: TextStyle, text: impl Into<String>) -> Text {
+    pub fn of(style: TextStyle, text: impl Into<String>) -> Text {
         let text: String = text.into();
-        Text { spans: vec![(ink, printable(&text))] }
+        Text { spans: vec![(style, printable(&text))] }
     }
 
-    pub fn and(mut self, ink: TextStyle, text: impl Into<String>) -> Text {
+    pub fn and(mut self, style: TextStyle, text: impl Into<String>) -> Text {
         let text: String = text.into();
-        self.spans.push((ink, printable(&text)));
+        self.spans.push((style, printable(&text)));
         self
     }
 
@@ -66,7 +66,7 @@ impl Text {
     }
 
     pub fn spans(&self) -> impl Iterator<Item = (TextStyle, &str)> {
-        self.spans.iter().map(|(ink, text)| (*ink, text.as_str()))
+        self.spans.iter().map(|(style, text)| (*style, text.as_str()))
     }
 
     pub fn width(&self) -> usize {
@@ -78,32 +78,34 @@ impl Text {
         if self.width() <= columns {
             return self;
         }
-        let mut left = columns.saturating_sub(3);
-        let mut short = Text::new();
-        for (ink, text) in self.spans {
+
+        let mut remaining = columns.saturating_sub(3);
+        let mut truncated = Text::new();
+        for (style, text) in self.spans {
             let mut part = String::new();
-            for c in text.chars() {
-                let width = c.width().unwrap_or(0);
-                if width > left {
-                    left = 0;
+            for character in text.chars() {
+                let width = character.width().unwrap_or(0);
+                if width > remaining {
+                    remaining = 0;
                     break;
                 }
-                left -= width;
-                part.push(c);
+                remaining -= width;
+                part.push(character);
             }
-            short.spans.push((ink, part));
-            if left == 0 {
+            truncated.spans.push((style, part));
+            if remaining == 0 {
                 break;
             }
         }
-        short.and(TextStyle::Dim, &"..."[..columns.min(3)])
+
+        truncated.and(TextStyle::Dim, &"..."[..columns.min(3)])
     }
 
     pub fn render(&self, colour: bool) -> String {
         let mut out = String::new();
-        for (ink, text) in &self.spans {
-            if colour && *ink != TextStyle::Plain && !text.is_empty() {
-                let _ = write!(out, "{}{text}\x1b[0m", ink.code()); // Writing to a String cannot fail.
+        for (style, text) in &self.spans {
+            if colour && *style != TextStyle::Plain && !text.is_empty() {
+                let _ = write!(out, "{}{text}\x1b[0m", style.code()); // Writing to a String cannot fail.
             } else {
                 out.push_str(text);
             }
@@ -121,44 +123,56 @@ pub enum Align {
 
 const GAP: usize = 2;
 
-/// Rows with columns as wide as their widest cell; a column without any text takes no room.
-pub fn table(indent: usize, sides: &[Align], rows: Vec<Vec<Text>>) -> Vec<Text> {
+/// Lays out rows in columns that are as wide as their widest cell. A column without any text takes no space.
+pub fn table(indent: usize, alignments: &[Align], rows: Vec<Vec<Text>>) -> Vec<Text> {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let widths: Vec<usize> =
-        (0..columns).map(|at| rows.iter().filter_map(|row| row.get(at)).map(Text::width).max().unwrap_or(0)).collect();
-    let line = |row: Vec<Text>| {
-        let last = row.iter().rposition(|cell| cell.width() > 0);
-        let mut line = Text::plain(" ".repeat(indent));
-        let mut first = true;
-        for (at, cell) in row.into_iter().enumerate() {
-            if widths[at] == 0 || last.is_none_or(|last| at > last) {
-                continue;
-            }
-            if !std::mem::take(&mut first) {
-                line = line.and(TextStyle::Plain, " ".repeat(GAP));
-            }
-            let padding = " ".repeat(widths[at] - cell.width());
-            line = match sides.get(at).copied().unwrap_or(Align::Left) {
-                Align::Right => line.and(TextStyle::Plain, padding).then(cell),
-                Align::Left if Some(at) == last => line.then(cell),
-                Align::Left => line.then(cell).and(TextStyle::Plain, padding),
-            };
+    let widths: Vec<usize> = (0..columns)
+        .map(|index| rows.iter().filter_map(|row| row.get(index)).map(Text::width).max().unwrap_or(0))
+        .collect();
+
+    rows.into_iter().map(|row| table_line(indent, alignments, &widths, row)).collect()
+}
+
+fn table_line(indent: usize, alignments: &[Align], widths: &[usize], row: Vec<Text>) -> Text {
+    let last = row.iter().rposition(|cell| cell.width() > 0);
+    let mut line = Text::plain(" ".repeat(indent));
+    let mut is_first = true;
+
+    for (index, cell) in row.into_iter().enumerate() {
+        if widths[index] == 0 || last.is_none_or(|last| index > last) {
+            continue;
         }
-        line
-    };
-    rows.into_iter().map(line).collect()
+        if !std::mem::take(&mut is_first) {
+            line = line.and(TextStyle::Plain, " ".repeat(GAP));
+        }
+
+        let padding = " ".repeat(widths[index] - cell.width());
+        line = match alignments.get(index).copied().unwrap_or(Align::Left) {
+            Align::Right => line.and(TextStyle::Plain, padding).then(cell),
+            Align::Left if Some(index) == last => line.then(cell),
+            Align::Left => line.then(cell).and(TextStyle::Plain, padding),
+        };
+    }
+
+    line
 }
 
 /// Like `table`, but drops the given columns, in order, until the table fits `width`.
-pub fn table_within(width: usize, indent: usize, sides: &[Align], rows: Vec<Vec<Text>>, spare: &[usize]) -> Vec<Text> {
+pub fn table_within(
+    width: usize,
+    indent: usize,
+    alignments: &[Align],
+    rows: Vec<Vec<Text>>,
+    optional: &[usize],
+) -> Vec<Text> {
     let mut rows = rows;
-    let mut spare = spare.iter();
+    let mut optional = optional.iter();
     loop {
-        let lines = table(indent, sides, rows.clone());
+        let lines = table(indent, alignments, rows.clone());
         if fits(&lines, width) {
             return lines;
         }
-        let Some(column) = spare.next() else { return lines };
+        let Some(column) = optional.next() else { return lines };
         for cell in rows.iter_mut().filter_map(|row| row.get_mut(*column)) {
             *cell = Text::new();
         }
@@ -194,12 +208,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_is_never_obeyed() {
+    fn control_sequences_in_text_are_neutralized() {
         assert_eq!(Text::plain("a\x1b[2Jb\u{202e}c").render(true), "a\u{fffd}[2Jb\u{fffd}c");
     }
 
     #[test]
-    fn empty_columns_take_no_room() {
+    fn empty_columns_take_no_space() {
         let row = |a: &str, b: &str, c: &str| vec![Text::plain(a), Text::plain(b), Text::plain(c)];
         let lines = table(1, &[Align::Left, Align::Left, Align::Right], vec![row("a", "", "1"), row("bbb", "", "10")]);
         let lines: Vec<String> = lines.iter().map(|line| line.render(false)).collect();

@@ -8,12 +8,13 @@ use super::status::{diagnosis, ready_count, state};
 use super::text::{Text, TextStyle};
 
 pub fn why(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
-    let (ink, symbol, word) = state(service.state);
+    let (style, symbol, word) = state(service.state);
     let mut lines = vec![
         Text::of(TextStyle::Bold, service.name.to_string())
-            .and(ink, format!("  {symbol} {word}"))
+            .and(style, format!("  {symbol} {word}"))
             .and(TextStyle::Plain, format!("  {} ready", ready_count(service))),
     ];
+
     match found {
         Some(found) => lines.extend(diagnosis(found)),
         None if service.state == ServiceState::Unknown => {
@@ -22,9 +23,10 @@ pub fn why(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
         None if service.state == ServiceState::Running && service.waiting.is_empty() => {
             lines.push(Text::plain("  nothing is wrong: it runs as deployed"));
         }
-        // Still in progress, and no obstacle has appeared.
-        None => lines.push(Text::plain(format!("  nothing is wrong so far: it is {}", under_way(service.state)))),
+        // The service is still in progress, and no problem has been diagnosed.
+        None => lines.push(Text::plain(format!("  nothing is wrong so far: it is {}", progress_text(service.state)))),
     }
+
     for waiting in &service.waiting {
         if let Waiting::ForMeasurement { requests, requests_min, .. } = waiting
             && requests < requests_min
@@ -34,14 +36,15 @@ pub fn why(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
             lines.push(Text::of(TextStyle::Cyan, "  note  ").and(TextStyle::Plain, note));
         }
     }
-    for (at, text) in service.autoscale.iter().flat_map(super::scheduling::autoscale).enumerate() {
-        lines.push(Text::of(TextStyle::Cyan, if at == 0 { "  scale " } else { "        " }).then(text));
+
+    for (index, text) in service.autoscale.iter().flat_map(super::scheduling::autoscale).enumerate() {
+        lines.push(Text::of(TextStyle::Cyan, if index == 0 { "  scale " } else { "        " }).then(text));
     }
     lines.extend(super::backup::remarks(service));
     lines
 }
 
-fn under_way(state: ServiceState) -> &'static str {
+fn progress_text(state: ServiceState) -> &'static str {
     match state {
         ServiceState::Running => "running as deployed; old replicas are stopping",
         ServiceState::Starting => "starting",
@@ -81,10 +84,11 @@ mod tests {
     }
 
     #[test]
-    fn a_canary_with_too_few_requests_says_so() {
+    fn a_canary_with_too_few_requests_gets_a_note() {
         let note = |requests| {
             let mut api = sample::api();
-            let (revision, until) = (api.revision, sample::NOW);
+            let revision = api.revision;
+            let until = sample::NOW;
             api.waiting = vec![Waiting::ForMeasurement { revision, weight: 20, until, requests, requests_min: 20 }];
             show(&why(&api, None))
         };
@@ -107,6 +111,7 @@ mod tests {
               nothing is wrong: it runs as deployed
         "#]]
         .assert_eq(&show(&why(&sample::api(), None)));
+
         let mut unbacked = sample::api();
         unbacked.backups = vec![sample::unbacked("shop/data")];
         expect![[r#"

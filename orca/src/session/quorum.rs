@@ -1,4 +1,4 @@
-//! Tells a change of leader from a missing quorum, before a command fails or falls back to stale data.
+//! Distinguishes a change of leader from a missing quorum, before a command fails or falls back to stale data.
 
 use std::time::Duration;
 
@@ -41,10 +41,12 @@ where
 {
     let start = Instant::now();
     let task = |server: S, is_repeated: bool| run_probe(server.clone(), probe(server), is_repeated);
+
     let mut probes = JoinSet::new();
     probes.spawn(task(first, false));
     let mut without_quorum: Option<S> = None;
     let mut probes_all = false;
+
     loop {
         let end = start + if without_quorum.is_some() { SEARCH_MIN } else { limit };
         tokio::select! {
@@ -99,7 +101,7 @@ mod tests {
     use super::*;
 
     /// Searches servers 1 and 2. `respond` maps a server and the elapsed milliseconds to a delay and a result.
-    async fn searched(respond: fn(u8, u128) -> (u64, Probe)) -> (Outcome<u8>, u64) {
+    async fn run_search(respond: fn(u8, u128) -> (u64, Probe)) -> (Outcome<u8>, u64) {
         let start = Instant::now();
         let probe = move |server: u8| async move {
             let (delay, result) = respond(server, start.elapsed().as_millis());
@@ -112,30 +114,31 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_server_with_quorum_is_preferred_to_one_that_is_cut_off() {
-        let found = searched(|server, _| (1, if server == 1 { Probe::NoQuorum } else { Probe::Quorum })).await;
+        let found = run_search(|server, _| (1, if server == 1 { Probe::NoQuorum } else { Probe::Quorum })).await;
         assert_eq!(found, (Outcome::Quorum(2), 0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_election_and_a_slow_leader_are_waited_for() {
-        let election = searched(|server, at| match (server, at) {
+        let election = run_search(|server, at| match (server, at) {
             (1, ..2_000) => (1, Probe::NoQuorum),
             (1, _) => (1, Probe::Quorum),
             _ => (1, Probe::Failed),
         });
         assert_eq!(election.await, (Outcome::Quorum(1), 2));
-        assert_eq!(searched(|_, _| (8_000, Probe::Quorum)).await, (Outcome::Quorum(1), 8));
+        assert_eq!(run_search(|_, _| (8_000, Probe::Quorum)).await, (Outcome::Quorum(1), 8));
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_unreachable_server_does_not_delay_the_fallback() {
-        let found = searched(|server, _| if server == 1 { (1, Probe::NoQuorum) } else { (60_000, Probe::Failed) });
+        let found = run_search(|server, _| if server == 1 { (1, Probe::NoQuorum) } else { (60_000, Probe::Failed) });
         assert_eq!(found.await, (Outcome::NoQuorum(1), 3));
     }
 
     /// Sends a request that fails with `exit` for this many milliseconds. Returns the result and the number of attempts.
-    async fn requested(exit: Exit, fails_for: u128, limit_secs: u64) -> (Result<(), Exit>, u32) {
-        let (start, attempts) = (Instant::now(), std::cell::Cell::new(0));
+    async fn run_request(exit: Exit, fails_for: u128, limit_secs: u64) -> (Result<(), Exit>, u32) {
+        let start = Instant::now();
+        let attempts = std::cell::Cell::new(0);
         let request = || async {
             attempts.set(attempts.get() + 1);
             if start.elapsed().as_millis() < fails_for { Err(Failure::new(exit, "refused")) } else { Ok(()) }
@@ -146,16 +149,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_is_repeated_during_a_change_of_leader_only() {
-        assert_eq!(requested(Exit::NoQuorum, 500, 15).await, (Ok(()), 4));
-        assert_eq!(requested(Exit::NoQuorum, 60_000, 15).await, (Err(Exit::NoQuorum), 15));
-        assert_eq!(requested(Exit::NoQuorum, 60_000, 1).await, (Err(Exit::NoQuorum), 5));
+        assert_eq!(run_request(Exit::NoQuorum, 500, 15).await, (Ok(()), 4));
+        assert_eq!(run_request(Exit::NoQuorum, 60_000, 15).await, (Err(Exit::NoQuorum), 15));
+        assert_eq!(run_request(Exit::NoQuorum, 60_000, 1).await, (Err(Exit::NoQuorum), 5));
         // This request may have been applied.
-        assert_eq!(requested(Exit::TimedOut, 500, 15).await, (Err(Exit::TimedOut), 1));
+        assert_eq!(run_request(Exit::TimedOut, 500, 15).await, (Err(Exit::TimedOut), 1));
     }
 
     #[tokio::test(start_paused = true)]
     async fn there_is_no_fallback_without_a_refusal() {
-        assert_eq!(searched(|_, _| (1, Probe::Failed)).await, (Outcome::Failed, 0));
-        assert_eq!(searched(|_, _| (60_000, Probe::Quorum)).await, (Outcome::TimedOut, 15));
+        assert_eq!(run_search(|_, _| (1, Probe::Failed)).await, (Outcome::Failed, 0));
+        assert_eq!(run_search(|_, _| (60_000, Probe::Quorum)).await, (Outcome::TimedOut, 15));
     }
 }

@@ -15,39 +15,40 @@ use crate::moment;
 
 impl Tracker {
     pub fn verdicts(&self) -> impl Iterator<Item = (&ServiceName, Verdict, Option<&Receipt>)> {
-        self.tracks.iter().map(|(name, track)| (name, track.verdict, track.receipt()))
+        self.rollouts.iter().map(|(name, rollout)| (name, rollout.verdict, rollout.receipt()))
     }
 
     /// The combined verdict of all finished rollouts: the failure that determines the exit code, if any.
     pub fn verdict(&self) -> Verdict {
-        let failed = self.tracks.values().map(|track| track.verdict).filter(|verdict| verdict.is_failure());
+        let failed = self.rollouts.values().map(|rollout| rollout.verdict).filter(|verdict| verdict.is_failure());
         failed.max_by_key(|verdict| exit(*verdict)).unwrap_or(Verdict::Done)
     }
 
-    /// Adds the pending work and its obstacles to the failure of a command that stops waiting.
+    /// Adds the pending work and its diagnosis to the failure of a command that stops waiting.
     pub fn explain(&self, mut failure: Failure, screen: &Screen) -> Failure {
-        for (name, track) in self.tracks.iter().filter(|(_, track)| track.verdict == Verdict::Going) {
-            failure = failure.why(format!("{name} is waiting {}", track.reasons(screen)));
-            let why = track.latest.as_ref().and_then(|service| service.why.as_ref());
-            if let Some(why) = why.filter(|why| why.code != Code::Starting) {
-                failure = failure.why(format!("{name}: {}", why.cause)).evidence(&why.evidence);
-                failure.fix.extend(why.fix.clone());
+        for (name, rollout) in self.rollouts.iter().filter(|(_, rollout)| rollout.verdict == Verdict::Going) {
+            failure = failure.why(format!("{name} is waiting {}", rollout.reasons(screen)));
+            let diagnosis = rollout.latest.as_ref().and_then(|service| service.why.as_ref());
+            if let Some(diagnosis) = diagnosis.filter(|diagnosis| diagnosis.code != Code::Starting) {
+                failure = failure.why(format!("{name}: {}", diagnosis.cause)).evidence(&diagnosis.evidence);
+                failure.fix.extend(diagnosis.fix.clone());
             }
         }
+
         failure.others = self.failures();
         failure
     }
 
     /// The summary shown when all rollouts succeeded.
     pub fn summary(&self, screen: &Screen) -> Vec<Text> {
-        let several = self.tracks.len() > 1;
+        let has_several = self.rollouts.len() > 1;
         let mut lines = Vec::new();
-        for (name, track) in &self.tracks {
-            let front = if several { format!("{name}: ") } else { String::new() };
-            match (&track.verdict, track.receipt().filter(|receipt| receipt.outcome.is_done())) {
-                (Verdict::Done, Some(receipt)) => lines.extend(receipt_lines(name, &front, receipt)),
+        for (name, rollout) in &self.rollouts {
+            let prefix = if has_several { format!("{name}: ") } else { String::new() };
+            match (&rollout.verdict, rollout.receipt().filter(|receipt| receipt.outcome.is_done())) {
+                (Verdict::Done, Some(receipt)) => lines.extend(receipt_lines(name, &prefix, receipt)),
                 (Verdict::Done, None) => {
-                    let word = match track.awaited {
+                    let word = match rollout.awaited {
                         Awaited::Removed => "Removed",
                         Awaited::Stopped => "Stopped",
                         Awaited::Revision(_)
@@ -56,21 +57,23 @@ impl Tracker {
                         | Awaited::Settled
                         | Awaited::Started => "Done",
                     };
-                    let spent = moment::took(screen.now.since(self.started));
+                    let elapsed = moment::took(screen.now.since(self.started));
                     lines.push(
-                        Text::plain(front.clone())
+                        Text::plain(prefix.clone())
                             .and(TextStyle::Green, word)
-                            .and(TextStyle::Plain, format!(" in {spent}.")),
+                            .and(TextStyle::Plain, format!(" in {elapsed}.")),
                     );
                 }
-                (Verdict::Canary, _) => lines.extend(canary_lines(name, &front, track)),
+                (Verdict::Canary, _) => lines.extend(canary_lines(name, &prefix, rollout)),
                 (Verdict::Going | Verdict::RolledBack | Verdict::Degraded | Verdict::Overtaken, _) => {}
             }
-            if track.verdict == Verdict::Done && track.stays_stopped() {
-                let text = format!("{front}The service is stopped: nothing runs until `orca start {name}`.");
+
+            if rollout.verdict == Verdict::Done && rollout.stays_stopped() {
+                let text = format!("{prefix}The service is stopped: nothing runs until `orca start {name}`.");
                 lines.push(Text::of(TextStyle::Yellow, text));
             }
         }
+
         lines
     }
 
@@ -80,23 +83,24 @@ impl Tracker {
     }
 
     pub fn failure_of(&self, name: &ServiceName) -> Option<Failure> {
-        self.tracks.get(name)?.failure(name)
+        self.rollouts.get(name)?.failure(name)
     }
 
     /// Orders dependencies before their dependants, so that the root cause is reported first.
     fn failures(&self) -> Vec<Failure> {
-        let mut left: Vec<(&ServiceName, &TrackedRollout)> =
-            self.tracks.iter().filter(|(_, track)| track.verdict.is_failure()).collect();
+        let mut remaining: Vec<(&ServiceName, &TrackedRollout)> =
+            self.rollouts.iter().filter(|(_, rollout)| rollout.verdict.is_failure()).collect();
         let mut failures = Vec::new();
-        while !left.is_empty() {
-            let waits = |name: &ServiceName| {
-                let needs = self.needs.get(name);
-                needs.is_some_and(|needs| left.iter().any(|(other, _)| needs.contains(*other)))
+        while !remaining.is_empty() {
+            let has_failed_dependency = |name: &ServiceName| {
+                let dependencies = self.dependencies.get(name);
+                dependencies
+                    .is_some_and(|dependencies| remaining.iter().any(|(other, _)| dependencies.contains(*other)))
             };
             // One always exists, because files with a dependency cycle are rejected.
-            let at = left.iter().position(|(name, _)| !waits(name)).unwrap_or(0);
-            let (name, track) = left.remove(at);
-            failures.extend(track.failure(name));
+            let index = remaining.iter().position(|(name, _)| !has_failed_dependency(name)).unwrap_or(0);
+            let (name, rollout) = remaining.remove(index);
+            failures.extend(rollout.failure(name));
         }
         failures
     }
@@ -109,8 +113,8 @@ impl TrackedRollout {
 
     /// Whether the service was changed but remains stopped.
     fn stays_stopped(&self) -> bool {
-        let is_meant = matches!(self.awaited, Awaited::Stopped | Awaited::Removed);
-        !is_meant && self.latest.as_ref().is_some_and(|service| service.state == ServiceState::Stopped)
+        let is_intended = matches!(self.awaited, Awaited::Stopped | Awaited::Removed);
+        !is_intended && self.latest.as_ref().is_some_and(|service| service.state == ServiceState::Stopped)
     }
 
     /// The failure in one line: the outcome and its cause.
@@ -129,58 +133,67 @@ impl TrackedRollout {
         let service = self.latest.as_ref();
         if self.verdict == Verdict::Overtaken {
             let failure = Failure::new(exit, format!("{name}: another change replaced this one"));
-            let why = match service.map(|service| service.state) {
+            let reason = match service.map(|service| service.state) {
                 Some(ServiceState::Removing) | None => "the service was removed".to_owned(),
                 Some(_) if self.awaited == Awaited::Removed => "the service was deployed again".to_owned(),
                 Some(_) if self.awaited == Awaited::Stopped => "the service was started again".to_owned(),
                 Some(ServiceState::Stopped) if self.awaited == Awaited::Started => {
                     "the service was stopped again".to_owned()
                 }
-                Some(_) => format!("the target is now {}", service.map_or(Revision(0), |s| s.revision)),
+                Some(_) => format!("the target is now {}", service.map_or(Revision(0), |service| service.revision)),
             };
-            return Some(failure.why(why).more(format!("orca events {name}")));
+            return Some(failure.why(reason).more(format!("orca events {name}")));
         }
+
         let receipt = self.receipt();
         let cause = receipt.and_then(|receipt| receipt.failure.as_ref());
-        let asked = cause.is_some_and(|cause| cause.asked);
+        let was_cancelled = cause.is_some_and(|cause| cause.asked);
         // The replicas of a rolled-back revision are gone with their logs, but the history keeps their last output.
-        let more = if exit == Exit::RolledBack { "history" } else { "logs" };
-        let mut failure =
-            Failure::new(exit, self.failure_message(name, exit, asked)).more(format!("orca {more} {name}"));
+        let subcommand = if exit == Exit::RolledBack { "history" } else { "logs" };
+        let mut failure = Failure::new(exit, self.failure_message(name, exit, was_cancelled))
+            .more(format!("orca {subcommand} {name}"));
+
         match (cause, service.and_then(|service| service.why.as_ref())) {
             (Some(cause), _) => {
                 failure = failure.why(&cause.cause).evidence(&cause.evidence);
                 failure.fix.extend(cause.fix.clone());
             }
-            (None, Some(why)) => {
-                failure = failure.why(&why.cause).evidence(&why.evidence);
-                failure.fix.extend(why.fix.clone());
+            (None, Some(diagnosis)) => {
+                failure = failure.why(&diagnosis.cause).evidence(&diagnosis.evidence);
+                failure.fix.extend(diagnosis.fix.clone());
             }
             (None, None) => {}
         }
+
         Some(failure)
     }
 
-    fn failure_message(&self, name: &ServiceName, exit: Exit, asked: bool) -> String {
+    fn failure_message(&self, name: &ServiceName, exit: Exit, was_cancelled: bool) -> String {
         let was_ready = self.receipt().is_some_and(|receipt| receipt.was_ready);
-        let what = match (self.awaited.revision(), asked) {
+        let summary = match (self.awaited.revision(), was_cancelled) {
             (Some(revision), false) if self.was_canary => format!("the canary {name} {revision} failed"),
             (Some(revision), false) if was_ready => format!("{name} {revision} failed after it became ready"),
             (Some(revision), false) => format!("{name} {revision} did not become ready"),
             (Some(revision), true) => format!("{name} {revision} was cancelled"),
             (None, _) => format!("{name} did not become ready"),
         };
+
         let (Some(service), Exit::RolledBack) = (&self.latest, exit) else {
-            let first = self.receipt().is_some_and(|receipt| receipt.outcome == Outcome::Failed);
-            let end = if first { "there is no earlier version to roll back to" } else { "the service is degraded" };
-            return format!("{what}; {end}");
+            let is_first_revision = self.receipt().is_some_and(|receipt| receipt.outcome == Outcome::Failed);
+            let consequence = if is_first_revision {
+                "there is no earlier version to roll back to"
+            } else {
+                "the service is degraded"
+            };
+            return format!("{summary}; {consequence}");
         };
-        let serves = format!("{} ({})", short_source(&service.source), service.revision);
-        let switched = was_ready || self.was_canary || self.receipt().is_none_or(|receipt| receipt.replaced > 0);
-        if switched {
-            format!("{what} and was rolled back; {serves} is serving again")
+
+        let serving = format!("{} ({})", short_source(&service.source), service.revision);
+        let was_switched = was_ready || self.was_canary || self.receipt().is_none_or(|receipt| receipt.replaced > 0);
+        if was_switched {
+            format!("{summary} and was rolled back; {serving} is serving again")
         } else {
-            format!("{what}; no traffic was moved, {serves} still serves all of it")
+            format!("{summary}; no traffic was moved, {serving} still serves all of it")
         }
     }
 }
@@ -195,9 +208,11 @@ fn exit(verdict: Verdict) -> Option<Exit> {
     }
 }
 
-fn receipt_lines(name: &ServiceName, front: &str, receipt: &Receipt) -> Vec<Text> {
+fn receipt_lines(name: &ServiceName, prefix: &str, receipt: &Receipt) -> Vec<Text> {
     let span = moment::took(receipt.ended.since(receipt.started));
-    let (during, before) = (&receipt.during, &receipt.before);
+    let during = &receipt.during;
+    let before = &receipt.before;
+
     let p99 = match (during.p99_us, before.p99_us) {
         (Some(now), Some(before)) => format!("  p99 {} (before: {}).", latency(now), latency(before)),
         (Some(now), None) => format!("  p99 {}.", latency(now)),
@@ -209,16 +224,19 @@ fn receipt_lines(name: &ServiceName, front: &str, receipt: &Receipt) -> Vec<Text
         0 => String::new(),
         moved => format!("  WebSockets moved: {}.", grouped(moved)),
     };
+
     let (style, outcome) = match receipt.failed_requests() {
         0 => (TextStyle::Green, "Done".to_owned()),
         failed => (TextStyle::Yellow, format!("Finished with {}", count(failed, "failed request"))),
     };
-    let mut last = format!("Receipt: orca history {name}.");
+
+    let mut commands = format!("Receipt: orca history {name}.");
     if receipt.from.is_some() {
-        last.push_str(&format!("  Undo: orca rollback {name}"));
+        commands.push_str(&format!("  Undo: orca rollback {name}"));
     }
+
     vec![
-        Text::plain(front)
+        Text::plain(prefix)
             .and(style, outcome)
             .and(
                 TextStyle::Plain,
@@ -232,18 +250,18 @@ fn receipt_lines(name: &ServiceName, front: &str, receipt: &Receipt) -> Vec<Text
             .and(TextStyle::Plain, p99)
             .and(cut, format!("  Cut connections: {}.", grouped(during.cut)))
             .and(TextStyle::Plain, moved),
-        Text::of(TextStyle::Dim, last),
+        Text::of(TextStyle::Dim, commands),
     ]
 }
 
-fn canary_lines(name: &ServiceName, front: &str, track: &TrackedRollout) -> Vec<Text> {
-    let revision = track.latest.as_ref().and_then(|service| service.rollout.as_ref()).map(|rollout| rollout.to);
+fn canary_lines(name: &ServiceName, prefix: &str, rollout: &TrackedRollout) -> Vec<Text> {
+    let revision = rollout.latest.as_ref().and_then(|service| service.rollout.as_ref()).map(|rollout| rollout.to);
     let revision = revision.map(|revision| format!("{revision} ")).unwrap_or_default();
-    if track.latest.as_ref().is_some_and(|service| service.state == ServiceState::Updating) {
-        return vec![Text::plain(format!("{front}{revision}starts after the canary that it depends on is promoted."))];
+    if rollout.latest.as_ref().is_some_and(|service| service.state == ServiceState::Updating) {
+        return vec![Text::plain(format!("{prefix}{revision}starts after the canary that it depends on is promoted."))];
     }
     vec![
-        Text::plain(front)
+        Text::plain(prefix)
             .and(TextStyle::Magenta, "Canary")
             .and(TextStyle::Plain, format!(" {revision}is ready and is receiving its share of the requests.")),
         Text::of(
@@ -268,18 +286,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_deploy_says_that_the_old_version_serves_and_why() {
+    fn a_failed_deploy_reports_its_cause_and_that_the_old_version_serves() {
         let mut tracker = tracker(Awaited::Revision(Revision(5)));
         let mut service = sample::service("shop/api", "myorg/api:1.4.2", 4);
         service.last_receipt = Some(sample::receipt(5, Outcome::RolledBack, Some(sample::loopback())));
-        let over = Progress {
+        let finished = Progress {
             generation: Generation(4200),
             at: at(0),
             services: vec![service],
             events: Vec::new(),
             gone: None,
         };
-        tracker.take(&over);
+        tracker.take(&finished);
         let failure = tracker.failure().unwrap();
         assert_eq!(failure.exit, Exit::RolledBack);
         expect![[r#"
@@ -301,7 +319,8 @@ mod tests {
     fn a_canary_that_auto_promote_rejects_ends_the_deploy_with_a_rollback() {
         let mut tracker = tracker(Awaited::Revision(Revision(5)));
         let mut canary = sample::service("shop/api", "myorg/api:1.4.3", 5);
-        (canary.state, canary.rollout) = (ServiceState::Canary, Some(sample::rollout(5, 4)));
+        canary.state = ServiceState::Canary;
+        canary.rollout = Some(sample::rollout(5, 4));
         tracker.take(&report(vec![canary]));
         assert!(!tracker.is_over());
         let mut old = sample::service("shop/api", "myorg/api:1.4.2", 4);
@@ -332,11 +351,13 @@ mod tests {
     /// A shop whose database fails, and the services that wait for it.
     fn failed_shop() -> (Tracker, Progress) {
         let [api, db, worker] = ["shop/api", "shop/db", "shop/worker"].map(name);
-        let needs = ServiceDependencies::from([
+        let dependencies = ServiceDependencies::from([
             (api.clone(), BTreeSet::from([db.clone()])),
             (worker.clone(), BTreeSet::from([api.clone()])),
         ]);
-        let tracker = Tracker::new([api, db, worker].map(|name| (name, Awaited::Revision(Revision(1)))), needs, at(4));
+        let tracker =
+            Tracker::new([api, db, worker].map(|name| (name, Awaited::Revision(Revision(1)))), dependencies, at(4));
+
         let failed = |text: &str, cause: &str| {
             let mut service = sample::service(text, "myorg/a:1", 1);
             service.state = ServiceState::Failing;
@@ -349,6 +370,7 @@ mod tests {
             service.last_receipt = Some(Receipt { from: None, ..sample::receipt(1, Outcome::Failed, Some(failure)) });
             service
         };
+
         let services = vec![
             failed("shop/api", "it depends on `db`, which is not ready"),
             failed("shop/db", "no Docker engine answers on its node"),
@@ -358,15 +380,15 @@ mod tests {
     }
 
     #[test]
-    fn of_several_failures_each_is_told_and_first_the_one_the_others_follow_from() {
-        let (mut tracker, over) = failed_shop();
+    fn several_failures_are_all_reported_with_the_root_cause_first() {
+        let (mut tracker, finished) = failed_shop();
         expect![[r#"
             shop/api: failed: it depends on `db`, which is not ready
             shop/db: failed: no Docker engine answers on its node
             shop/worker: failed: it depends on `api`, which is not ready
         "#]]
-        .assert_eq(&show(&tracker.take(&over)));
-        assert!(tracker.take(&over).is_empty(), "once");
+        .assert_eq(&show(&tracker.take(&finished)));
+        assert!(tracker.take(&finished).is_empty(), "once");
         expect![[r#"
             error: shop/db v1 did not become ready; there is no earlier version to roll back to
               why   no Docker engine answers on its node
@@ -382,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_a_stopped_service_says_that_nothing_runs() {
+    fn a_change_of_a_stopped_service_warns_that_nothing_runs() {
         let mut tracker = tracker(Awaited::Settled);
         let mut service = sample::service("shop/api", "myorg/api:1.4.2", 4);
         service.state = ServiceState::Stopped;
