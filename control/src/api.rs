@@ -57,7 +57,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 use tracing::debug;
 
-pub use self::error::{blob, conflict, failed, invalid, not_found, refused, unauthenticated};
+pub use self::error::{blob_refusal, conflict, failed, invalid, not_found, refused, unauthenticated};
 use self::error::{new_refusal, no_quorum, no_service};
 use self::streaming::{reply, send_items, send_mapped_items};
 use crate::auth::{self, Caller, Refusals};
@@ -89,7 +89,7 @@ pub struct Core {
     pub peers: Peers,
     pub vault: Arc<Vault>,
     pub cluster: ClusterId,
-    pub authority: Fingerprint,
+    pub ca_fingerprint: Fingerprint,
     pub blobs: Blobs,
     pub sessions: Sessions,
     pub inbox: Arc<Inbox>,
@@ -111,7 +111,7 @@ pub struct Core {
     /// Held from the check of a change to mounts until the change is applied.
     pub mount_changes: tokio::sync::Mutex<()>,
     /// The requests that are awaited when the control plane shuts down.
-    pub under_way: TaskTracker,
+    pub in_flight_requests: TaskTracker,
 }
 
 /// A change that was applied, or was already in effect.
@@ -136,7 +136,7 @@ impl Changed {
 }
 
 /// The token that authenticated a connection of the client plane.
-pub fn shown(connection: &Connection) -> Option<&TokenId> {
+pub fn connection_token(connection: &Connection) -> Option<&TokenId> {
     match (connection.peer(), connection.token()) {
         (Peer::User { token }, _) | (Peer::Anonymous, Some(token)) => Some(token),
         (Peer::Anonymous, None) | (Peer::Node { .. }, _) => None,
@@ -168,7 +168,7 @@ pub async fn serve(core: Arc<Core>, token: TokenId, connection: Connection) {
 
     tokio::select! {
         end = serving => debug!(%source, %end, "client connection closed"),
-        () = core.revoked(&token) => connection.close("the token was revoked or has expired"),
+        () = core.wait_for_revocation(&token) => connection.close("the token was revoked or has expired"),
     }
 }
 
@@ -217,7 +217,7 @@ async fn dispatch(
     stream: Stream,
 ) -> Result<(), StreamError> {
     // Shutdown does not wait for requests that run until the client disconnects.
-    let _in_flight = (!request.is_lasting()).then(|| core.under_way.token());
+    let _in_flight = (!request.is_lasting()).then(|| core.in_flight_requests.token());
 
     let result = match request {
         Request::Plan(deploy) => deploy::plan(core, caller, deploy).await,
@@ -278,7 +278,7 @@ async fn dispatch(
         Request::RevokeToken { id } => token::revoke(core, caller, id).await,
         Request::Join(_) => Err(invalid("joining a machine requires a join token".to_owned(), None)),
         Request::CreateJoinToken { role, expires } => node::create_join_token(core, caller, role, expires).await,
-        Request::SetNodeDuty { node, duty } => node::set_duty(core, caller, &node, duty).await,
+        Request::SetNodeDuty { node, duty } => node::set_availability(core, caller, &node, duty).await,
         Request::PlanRebalance => node::rebalance::plan(core, caller).await,
         Request::Rebalance { targets } => node::rebalance::start(core, caller, targets).await,
         Request::Moves => node::rebalance::progress(core, caller).await,
@@ -357,11 +357,11 @@ async fn receive_module(
     while !upload.is_complete() {
         let Some(bytes) = stream.next_bytes().await? else { break };
         if let Err(error) = upload.push(&bytes).await {
-            return stream.answer(&Response::Refused(blob(error))).await;
+            return stream.answer(&Response::Refused(blob_refusal(error))).await;
         }
     }
 
-    let result = deploy::keep_module(core, upload).await;
+    let result = deploy::store_module(core, upload).await;
     stream.answer(&result.unwrap_or_else(Response::Refused)).await
 }
 

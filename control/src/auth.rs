@@ -244,7 +244,7 @@ pub struct Unauthenticated;
 
 /// Identifies a caller by the token ID that its certificate or connection has already proven.
 pub fn identify(state: &State, token: &TokenId, source: SocketAddr, now: Timestamp) -> Result<Caller, Unauthenticated> {
-    let record = state.tokens.get(token).filter(|record| is_good(record, now)).ok_or(Unauthenticated)?;
+    let record = state.tokens.get(token).filter(|record| is_unexpired(record, now)).ok_or(Unauthenticated)?;
     Ok(Caller {
         token: token.clone(),
         name: record.name.clone(),
@@ -276,7 +276,7 @@ pub fn may_join(state: &State, token: &TokenId, secret: &TokenSecret, now: Times
 }
 
 /// Whether the token has not expired.
-pub fn is_good(token: &Token, now: Timestamp) -> bool {
+pub fn is_unexpired(token: &Token, now: Timestamp) -> bool {
     token.expires.is_none_or(|expires| now < expires)
 }
 

@@ -50,7 +50,7 @@ const HEAD_BYTES_MAX: usize = 32 << 10;
 /// allow for a script with many concurrent requests. Large bodies, of 4 MiB each, are held in memory, up to 96 MiB in
 /// total.
 const LIMITS: ConnectionLimits =
-    ConnectionLimits { strangers: 128, holders: 384, each: 64, bodies: 24, bodies_each: 8 };
+    ConnectionLimits { unauthenticated: 128, authenticated: 384, per_token: 64, bodies: 24, bodies_per_token: 8 };
 
 /// Timeouts for reading a request.
 #[derive(Debug, Clone, Copy)]

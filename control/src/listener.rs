@@ -103,10 +103,10 @@ impl ApiListener {
     /// Opens the ports of a node that has an identity. No client is admitted until the control plane is up.
     pub async fn open(config: &Config) -> Result<ApiListener, StartError> {
         let http = HttpPorts::bind(config).await?;
-        ApiListener::with(config, http)
+        ApiListener::with_http_ports(config, http)
     }
 
-    pub(crate) fn with(config: &Config, http: HttpPorts) -> Result<ApiListener, StartError> {
+    pub(crate) fn with_http_ports(config: &Config, http: HttpPorts) -> Result<ApiListener, StartError> {
         let layout = Layout::new(&config.data_dir);
         // An expired certificate still identifies this node. It is renewed when the control plane opens.
         let identity = Identity::load(&layout.node(), None, Timestamp(0))
@@ -135,7 +135,7 @@ impl ApiListener {
     }
 
     /// The reason that the control plane is down, if it is.
-    pub(crate) fn said(&self) -> Option<String> {
+    pub(crate) fn unavailable_reason(&self) -> Option<String> {
         match &*self.shared.admission.0.read().unwrap_or_else(PoisonError::into_inner) {
             ControlPlane::Down { reason } => Some(reason.clone()),
             ControlPlane::Up { .. } => None,
@@ -143,7 +143,7 @@ impl ApiListener {
     }
 
     /// Starts admitting the callers that the cluster state knows.
-    pub(crate) fn let_in(&self, raft: &Raft, refusals: Arc<Refusals>) {
+    pub(crate) fn start_admitting(&self, raft: &Raft, refusals: Arc<Refusals>) {
         self.shared.admission.set(ControlPlane::Up { states: raft.watch(), applied: raft.applied(), refusals });
     }
 
@@ -161,7 +161,7 @@ impl ApiListener {
     }
 
     /// Replaces the TLS certificate of the HTTP API.
-    pub(crate) fn certified(&self, certificate: ServerCertificate) {
+    pub(crate) fn set_certificate(&self, certificate: ServerCertificate) {
         let ServerCertificate { chain, key } = certificate;
         let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
@@ -174,7 +174,7 @@ impl ApiListener {
     }
 
     /// Publishes the node's renewed identity.
-    pub(crate) fn renewed(&self, identity: Identity) {
+    pub(crate) fn set_identity(&self, identity: Identity) {
         self.shared.identity.send_replace(identity);
     }
 

@@ -320,7 +320,7 @@ pub struct Metrics {
     /// On the leader, the index up to which each member's log matches its own.
     pub matched: BTreeMap<RaftId, Option<u64>>,
     /// On the leader, the time since each member last responded.
-    pub silent: BTreeMap<RaftId, Duration>,
+    pub since_response: BTreeMap<RaftId, Duration>,
 }
 
 /// A handle to this node's Raft instance. Clones share the instance.
@@ -591,7 +591,7 @@ impl Raft {
     }
 
     /// Resolves when this node knows of a leader other than `leader`.
-    pub async fn left(&self, leader: RaftId) {
+    pub async fn wait_for_leader_change(&self, leader: RaftId) {
         let mut metrics = self.inner.node.server_metrics();
         while metrics.borrow_watched().current_leader.is_none_or(|current| current == leader) {
             if metrics.changed().await.is_err() {
@@ -635,7 +635,7 @@ impl Raft {
     }
 
     /// The store failure that stopped Raft, if any.
-    pub fn failed(&self) -> Option<Fatal> {
+    pub fn store_failure(&self) -> Option<Fatal> {
         self.inner.store_failure.borrow().clone().map(Fatal::Store)
     }
 
@@ -681,7 +681,7 @@ impl Raft {
             learners: nodes.filter(|id| !voters.contains(id)).collect(),
             voters,
             matched: matched_indexes(&metrics),
-            silent: time_since_response(&metrics),
+            since_response: time_since_response(&metrics),
         }
     }
 

@@ -112,18 +112,18 @@ impl Control {
             () = &mut connections => Err(RunError::Endpoint(api_listener.quic_address())),
             () = &mut http => Err(RunError::Endpoint(api_listener.http_address())),
             never = acme_issuer.run() => match never {},
-            never = backup::keep(core.clone()) => match never {},
+            never = backup::run(core.clone()) => match never {},
             never = api::volume::recover(core.clone()) => match never {},
             () = wait_for_clone_marker(layout.node().join(CLONE_MARKER)) => Err(RunError::Cloned),
             never = notifier.run() => match never {},
             never = monitor::run(core.clone()) => match never {},
             never = Box::pin(metrics::run(core.clone())) => match never {},
             never = record_refusals(core.clone(), refused) => match never {},
-            never = membership::look_after(raft.clone()) => match never {},
+            never = membership::run(raft.clone()) => match never {},
             never = health::compare_periodically(raft.clone(), core.peers.clone()) => match never {},
-            never = api::deploy::replication::complete(core.clone()) => match never {},
+            never = api::deploy::replication::fetch_missing_modules(core.clone()) => match never {},
             never = Box::pin(images::run(core.clone())) => match never {},
-            never = gitops::carry_out(core.clone()) => match never {},
+            never = gitops::run(core.clone()) => match never {},
             never = renew_periodically(core.clone(), api_listener.clone(), layout, names) => match never {},
         };
 
@@ -139,10 +139,10 @@ impl Control {
 
         if !matches!(result, Err(RunError::Endpoint(_))) {
             // Every accepted request gets a result or an error.
-            core.under_way.close();
+            core.in_flight_requests.close();
             let drained = async {
                 tokio::select! {
-                    () = core.under_way.wait() => {}
+                    () = core.in_flight_requests.wait() => {}
                     ((), ()) = async { tokio::join!(&mut connections, &mut http) } => {}
                 }
             };
@@ -226,7 +226,7 @@ async fn record_refusals(core: Arc<Core>, mut refused: mpsc::Receiver<Refusal>) 
         let command = Command::Announce(vec![announcement]);
         let entry = Entry { at: clock::steady(), actor, source: Some(source.to_string()), command };
         // Without a leader, the refusal appears only in the local log.
-        if core.led().await.is_ok()
+        if core.wait_for_leadership().await.is_ok()
             && let Err(error) = core.raft.propose(entry).await
         {
             debug!(error = chain(&error), "a refusal could not be logged as an event");

@@ -131,18 +131,18 @@ async fn summarize(
     turns: &[(String, String)],
 ) -> Result<Prose, ModelError> {
     let instructions = Message::system(format!("{}\n\n{}", prompt::RULES, prompt::evidence(diagnosis)));
-    let mut messages = vec![instructions.at_most(prompt::RULES.len() + prompt::SHOWN_MAX)];
+    let mut messages = vec![instructions.with_length_max(prompt::RULES.len() + prompt::SHOWN_MAX)];
     for (earlier_question, reply) in turns.iter().skip(turns.len().saturating_sub(TURNS_MAX)) {
         messages.extend(
             [Message::user(earlier_question), Message::assistant(reply)]
-                .map(|message| message.at_most(TURN_LENGTH_MAX)),
+                .map(|message| message.with_length_max(TURN_LENGTH_MAX)),
         );
     }
 
     let question = if question.trim().is_empty() { "What is wrong in the cluster now?" } else { question };
     messages.push(Message::user(question));
 
-    let text = model.ask(&messages).await?;
+    let text = model.complete(&messages).await?;
     Ok(Prose { model: model.name().to_owned(), claims: cite::claims(&text, diagnosis.evidence.len()) })
 }
 
@@ -192,7 +192,7 @@ async fn generate_with_model(
     let mut messages = vec![Message::system(generate::rules()), Message::user(generate::request(description, draft))];
     let mut last_error = String::new();
     for _ in 0..TRIES_MAX {
-        let reply = model.ask(&messages).await.map_err(|error| error.to_string())?;
+        let reply = model.complete(&messages).await.map_err(|error| error.to_string())?;
         let file = SourceFile { name: "service.toml".to_owned(), text: generate::file_in(&reply) };
         match toml::project(&file, project) {
             Ok(parsed) if !parsed.services.is_empty() => {

@@ -36,7 +36,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-pub use self::checkout::{Checkout, WantedCommit};
+pub use self::checkout::{Checkout, CommitSelector};
 use self::node::Candidate;
 use super::git::Tree;
 use super::{Core, conflict, failed, image, invalid, new_refusal, secret, version};
@@ -71,7 +71,7 @@ pub async fn serve(core: &Core, caller: &Caller, request: BuildRequest, mut clie
         let mut build = Build::new(core, caller, request, Some(&mut client)).await?;
         match build.request.manifest.take() {
             Some(manifest) => build.build_context(manifest, None).await,
-            None => build.repository().await,
+            None => build.build_repository().await,
         }
     });
 
@@ -85,7 +85,7 @@ pub async fn serve(core: &Core, caller: &Caller, request: BuildRequest, mut clie
 /// Ensures that the cluster has the image of every service with a build. Only a repository can be built here.
 pub async fn complete(core: &Core, caller: &Caller, put: &mut PutServices) -> Result<(), Refused> {
     for service in put.services.values_mut() {
-        let Some(mut build) = Build::of(core, caller, &put.project, service, false).await? else { continue };
+        let Some(mut build) = Build::for_service(core, caller, &put.project, service, false).await? else { continue };
         let state = core.raft.state();
         let name = build.request.service.clone();
         if let Source::Image(image) = &service.source
@@ -105,7 +105,7 @@ pub async fn complete(core: &Core, caller: &Caller, put: &mut PutServices) -> Re
             let message = format!("{name} is built from a directory, and no reachable node has its image");
             return Err(invalid(message, Some("run `orca deploy` in that directory, or set `repo` in its build")));
         }
-        service.source = Source::Image(Box::pin(build.repository()).await?.image);
+        service.source = Source::Image(Box::pin(build.build_repository()).await?.image);
     }
     Ok(())
 }
@@ -149,7 +149,7 @@ fn current_record<'a>(state: &'a State, service: &ServiceName, image: &str) -> O
 
 impl<'a> Build<'a> {
     /// The build of a service, if it has one, without a client.
-    pub async fn of(
+    pub async fn for_service(
         core: &'a Core,
         caller: &'a Caller,
         project: &Label,
@@ -185,13 +185,13 @@ impl<'a> Build<'a> {
     }
 
     /// Builds the head of the repository's branch.
-    pub async fn repository(&mut self) -> Result<Built, Refused> {
-        let checkout = Box::pin(self.check_out(WantedCommit::default())).await?;
-        Box::pin(self.commit(&checkout)).await
+    pub async fn build_repository(&mut self) -> Result<Built, Refused> {
+        let checkout = Box::pin(self.check_out(CommitSelector::default())).await?;
+        Box::pin(self.build_commit(&checkout)).await
     }
 
     /// Fetches a commit of the repository's branch, or its head.
-    pub async fn check_out(&self, selector: WantedCommit<'_>) -> Result<Checkout, Refused> {
+    pub async fn check_out(&self, selector: CommitSelector<'_>) -> Result<Checkout, Refused> {
         let BuildRequest { service, spec, .. } = &self.request;
         let Some(repo) = &spec.repo else {
             return Err(invalid(format!("{service} is built from a directory, not from a repository"), None));
@@ -200,14 +200,14 @@ impl<'a> Build<'a> {
     }
 
     /// Builds a commit that is checked out.
-    pub async fn commit(&mut self, checkout: &Checkout) -> Result<Built, Refused> {
+    pub async fn build_commit(&mut self, checkout: &Checkout) -> Result<Built, Refused> {
         self.log(format!("Commit {}: {}", checkout.commit.short(), checkout.commit.subject)).await?;
-        let built = Box::pin(self.directory(&checkout.tree, checkout.tree.root.clone())).await?;
+        let built = Box::pin(self.build_directory(&checkout.tree, checkout.tree.root.clone())).await?;
         Ok(Built { commit: Some(checkout.commit.id.clone()), ..built })
     }
 
     /// Builds from a checkout. The build's `path` is relative to `directory`.
-    pub async fn directory(&mut self, tree: &Arc<Tree>, directory: PathBuf) -> Result<Built, Refused> {
+    pub async fn build_directory(&mut self, tree: &Arc<Tree>, directory: PathBuf) -> Result<Built, Refused> {
         let service = self.request.service.clone();
         let spec = self.request.spec.clone();
         let tree = Arc::clone(tree);

@@ -186,7 +186,7 @@ fn check_certificate(
                  orca secrets set NAME",
             ),
             ChainError::Form
-            | ChainError::Damaged
+            | ChainError::Corrupt
             | ChainError::KeyForm
             | ChainError::OtherHost { .. }
             | ChainError::Expired(_)

@@ -22,7 +22,9 @@ use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tracing::warn;
 
 use super::volume::{guard, image_warnings};
-use super::{ApiResult, Core, blob, build, certificate, failed, image, invalid, not_found, refused, secret, version};
+use super::{
+    ApiResult, Core, blob_refusal, build, certificate, failed, image, invalid, not_found, refused, secret, version,
+};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
 use crate::store::blob::{Upload, referenced_modules};
@@ -31,7 +33,7 @@ use crate::store::blob::{Upload, referenced_modules};
 const DIGESTS_MAX: usize = 1_000;
 
 /// Maximum retries against a newer state for a deploy that is bound to the state it was authorized in.
-pub(super) const LOOKS_MAX: u32 = 20;
+pub(super) const CONFLICT_ATTEMPTS_MAX: u32 = 20;
 
 pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     core.authorise(caller, Verb::Plan, Object::Project(&deploy.project.name))?;
@@ -150,7 +152,7 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
         match core.propose(caller, command).await {
             Ok(changed) => break (outcome, changed),
             // The state changed for an unrelated reason, and the caller did not request a conflict check.
-            Err(Refused { reason: Reason::Conflict, .. }) if retry_on_conflict && attempts < LOOKS_MAX => {}
+            Err(Refused { reason: Reason::Conflict, .. }) if retry_on_conflict && attempts < CONFLICT_ATTEMPTS_MAX => {}
             Err(refused) => return Err(refused),
         }
     };
@@ -399,7 +401,7 @@ fn check_modules(core: &Core, services: &BTreeMap<Label, Service>) -> Result<(),
         let Some(digest) = &module.digest else {
             return Err(invalid(format!("service {label}: module {} has no digest", module.path), None));
         };
-        if !core.blobs.has(digest).map_err(blob)? {
+        if !core.blobs.has(digest).map_err(blob_refusal)? {
             missing.push(format!("{} of service {label} (sha256:{digest})", module.path));
         }
     }
@@ -422,7 +424,7 @@ pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> Ap
 
     let mut missing = Vec::new();
     for digest in digests {
-        if !core.blobs.has(&digest).map_err(blob)? {
+        if !core.blobs.has(&digest).map_err(blob_refusal)? {
             missing.push(digest);
         }
     }
@@ -433,12 +435,12 @@ pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> Ap
 pub async fn receive_module(core: &Core, caller: &Caller, digest: &str, size: u64) -> Result<Upload, Refused> {
     core.authorise(caller, Verb::UploadModule, Object::Cluster)?;
     let state = core.raft.state();
-    core.blobs.receive(digest, size, &referenced_modules(&state)).await.map_err(blob)
+    core.blobs.receive(digest, size, &referenced_modules(&state)).await.map_err(blob_refusal)
 }
 
 /// Stores an uploaded module and removes unreferenced ones.
-pub async fn keep_module(core: &Core, upload: Upload) -> ApiResult {
-    upload.finish().await.map_err(blob)?;
+pub async fn store_module(core: &Core, upload: Upload) -> ApiResult {
+    upload.finish().await.map_err(blob_refusal)?;
 
     let state = core.raft.state();
     let blobs = core.blobs.clone();

@@ -57,9 +57,9 @@ pub(super) fn no_service(name: &ServiceName) -> Refused {
 }
 
 /// Converts an error of the module store.
-pub fn blob(error: BlobError) -> Refused {
+pub fn blob_refusal(error: BlobError) -> Refused {
     match error {
-        BlobError::Digest(_) | BlobError::TooLarge(_) | BlobError::Short { .. } | BlobError::Other { .. } => {
+        BlobError::Digest(_) | BlobError::TooLarge(_) | BlobError::Short { .. } | BlobError::DigestMismatch { .. } => {
             invalid(error.to_string(), None)
         }
         BlobError::Full(_) => new_refusal(Reason::Conflict, error.to_string(), None),

@@ -90,22 +90,22 @@ pub async fn route_request(
                 continue;
             }
             ForwardOutcome::LeaderTooOld(refused) => refused,
-            ForwardOutcome::Refused(reason) => unreachable(&leader, &reason),
-            ForwardOutcome::Lost(reason) => lost(&leader, &reason),
+            ForwardOutcome::Refused(reason) => leader_unreachable(&leader, &reason),
+            ForwardOutcome::Lost(reason) => leader_lost(&leader, &reason),
         };
         return stream.answer(&Response::Refused(refused)).await;
     }
 }
 
 /// The error for a request that cannot reach the leader.
-pub fn unreachable(leader: &Member, reason: &str) -> Refused {
+pub fn leader_unreachable(leader: &Member, reason: &str) -> Refused {
     let message =
         format!("{} is the leader, but this server cannot reach it at {}: {reason}", leader.name, leader.address);
     new_refusal(Reason::NoQuorum, message, Some("`orca doctor` shows which servers are reachable"))
 }
 
 /// The error for a request that the leader received but reported no result for.
-pub fn lost(leader: &Member, reason: &str) -> Refused {
+pub fn leader_lost(leader: &Member, reason: &str) -> Refused {
     let message = format!(
         "lost the connection to the leader {} before it responded ({reason}); the request may have been applied",
         leader.name
@@ -131,7 +131,7 @@ pub async fn check_quorum(core: &Core, caller: &Caller) -> Result<(), Refused> {
         };
 
         if Instant::now() >= deadline {
-            return Err(unreachable(&leader, &reason));
+            return Err(leader_unreachable(&leader, &reason));
         }
         sleep(RETRY_DELAY).await;
     }
@@ -150,13 +150,13 @@ pub async fn query(core: &Core, caller: &Caller, leader: &Member, request: Reque
 async fn submit(core: &Core, leader: &Member, forward: Forward) -> Result<Stream, String> {
     let request = PeerRequest::Forward(Box::new(forward));
     let mut stream = tokio::select! {
-        opened = core.peers.ask(leader, &request) => opened.map_err(|error| error.to_string())?,
-        () = core.raft.left(leader.id) => return Err("the leader changed".to_owned()),
+        opened = core.peers.open_request(leader, &request) => opened.map_err(|error| error.to_string())?,
+        () = core.raft.wait_for_leader_change(leader.id) => return Err("the leader changed".to_owned()),
     };
 
     let acceptance = tokio::select! {
         acceptance = timeout(ACCEPT_TIMEOUT, stream.next::<Forwarded>()) => acceptance.unwrap_or(Err(StreamError::Deadline(ACCEPT_TIMEOUT))),
-        () = core.raft.left(leader.id) => return Err("the leader changed".to_owned()),
+        () = core.raft.wait_for_leader_change(leader.id) => return Err("the leader changed".to_owned()),
     };
     match acceptance.map_err(|error| chain(&error))? {
         Some(Forwarded::Taken) => {}
@@ -206,7 +206,7 @@ async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &
     };
 
     let leader_changed = async {
-        core.raft.left(leader.id).await;
+        core.raft.wait_for_leader_change(leader.id).await;
         sleep(LEADER_CHANGE_GRACE).await;
         "the leader changed".to_owned()
     };
@@ -238,7 +238,7 @@ async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &
 }
 
 /// Serves a request forwarded by another server, if this one is the leader.
-pub async fn forwarded(core: &Arc<Core>, forward: Forward, mut stream: Stream) -> Result<(), StreamError> {
+pub async fn serve_forwarded(core: &Arc<Core>, forward: Forward, mut stream: Stream) -> Result<(), StreamError> {
     let Forward { token, source, request, client_version } = forward;
     if !matches!(core.leader().await, Ok(LeaderLocation::Here)) {
         return stream.answer(&Forwarded::NotLeader).await;

@@ -22,7 +22,7 @@ pub async fn history(core: &Core, caller: &Caller, subject: MetricSubject) -> Ap
     let history = match &subject {
         MetricSubject::Cluster => recorder.cluster(view),
         MetricSubject::Service(service) => recorder.service(view, service).ok_or_else(|| no_service(service))?,
-        MetricSubject::Node(name) => recorder.node(view, node::named(view.state, name)?),
+        MetricSubject::Node(name) => recorder.node(view, node::find_node(view.state, name)?),
     };
     Ok(Response::Metrics(Box::new(history)))
 }

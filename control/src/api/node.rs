@@ -41,7 +41,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Admits a machine that presents a join token as a node.
 pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) -> ApiResult {
-    core.led().await?;
+    core.wait_for_leadership().await?;
     let state = core.read().await?;
     let Join { name, address, role, witness, key, sealing_key, version, clock } = join;
     super::version::require(core, requirement::witness(witness)).await?;
@@ -169,22 +169,22 @@ pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRo
         return Err(invalid("the token would expire before it is created".to_owned(), None));
     }
 
-    let token = Token::create(core.authority);
+    let token = Token::create(core.ca_fingerprint);
     let record = JoinToken { hash: token.secret.hash(), role, created, expires, used: None };
     core.propose(caller, Command::CreateJoinToken { id: token.id.clone(), token: record }).await?;
     Ok(Response::Token { id: token.id.clone(), text: token.reveal().to_string() })
 }
 
-pub async fn set_duty(core: &Core, caller: &Caller, node: &str, duty: Availability) -> ApiResult {
+pub async fn set_availability(core: &Core, caller: &Caller, node: &str, duty: Availability) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
-    let node = named(&*core.read().await?, node)?;
+    let node = find_node(&*core.read().await?, node)?;
     Ok(core.propose(caller, Command::SetNodeDuty { node, duty }).await?.response())
 }
 
 pub async fn switch_dataplane(core: &Core, caller: &Caller, node: &str, on: bool) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     let state = core.read().await?;
-    let id = named(&state, node)?;
+    let id = find_node(&state, node)?;
 
     let switching = async {
         let mut stream = core.call_agent(id, &AgentRpc::TurnDataPlane { on }).await.map_err(|error| chain(&error))?;
@@ -209,12 +209,12 @@ pub async fn switch_dataplane(core: &Core, caller: &Caller, node: &str, on: bool
 
 pub async fn remove(core: &Core, caller: &Caller, node: &str) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
-    let node = named(&*core.read().await?, node)?;
+    let node = find_node(&*core.read().await?, node)?;
     Ok(core.propose(caller, Command::RemoveNode { node }).await?.response())
 }
 
 /// Finds a node by name, or else by ID.
-pub fn named(state: &State, text: &str) -> Result<NodeId, Refused> {
+pub fn find_node(state: &State, text: &str) -> Result<NodeId, Refused> {
     let by_name = state.nodes.iter().find(|(_, node)| node.name == text).map(|(id, _)| *id);
     let by_id = || text.parse().ok().filter(|id| state.nodes.contains_key(id));
     let hint = Some("`orca nodes` lists all nodes");

@@ -23,7 +23,7 @@ use orca_model::time::Timestamp;
 use orca_wire::message::client::{PreviewInfo, PreviewRequest, Reason, Refused, Response};
 use tokio::time::timeout;
 
-use super::deploy::{LOOKS_MAX, authorise_put, caller_scope, resolve_node_images};
+use super::deploy::{CONFLICT_ATTEMPTS_MAX, authorise_put, caller_scope, resolve_node_images};
 use super::volume::copy::Copies;
 use super::{ApiResult, Core, certificate, conflict, failed, refused, version};
 use crate::auth::{Caller, Object, Verb};
@@ -178,7 +178,7 @@ async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: 
         match core.propose(caller, command).await {
             Ok(changed) => break (outcome, notes, inherited_secrets, changed),
             // The state changed for an unrelated reason, and the caller did not request a conflict check.
-            Err(Refused { reason: Reason::Conflict, .. }) if retry_on_conflict && attempts < LOOKS_MAX => {}
+            Err(Refused { reason: Reason::Conflict, .. }) if retry_on_conflict && attempts < CONFLICT_ATTEMPTS_MAX => {}
             Err(refused) => return Err(refused),
         }
     };

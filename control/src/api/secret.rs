@@ -73,7 +73,7 @@ async fn set_one(core: &Core, caller: &Caller, name: SecretName, secret: &Secret
     for _ in 0..TRIES_MAX {
         let key = data_key(core, caller, name.scope()).await?;
         let version = core.raft.state().secrets.get(&name).map_or(0, |record| record.version) + 1;
-        let value = core.vault.seal(&key, &SealContext::secret(&name, version), secret).map_err(vault)?;
+        let value = core.vault.seal(&key, &SealContext::secret(&name, version), secret).map_err(vault_refusal)?;
         let command = Command::SetSecret { name: name.clone(), version, value };
         match core.apply(caller, command).await? {
             Ok(changed) => return Ok(changed),
@@ -184,7 +184,7 @@ async fn rotate_scope(core: &Core, caller: &Caller, scope: Scope) -> ApiResult {
     let mut last_conflict = None;
     let mut conflict_count = 0;
     while conflict_count < TRIES_MAX {
-        let command = next_rotation_command(&core.raft.state(), &core.vault, &scope).map_err(vault)?;
+        let command = next_rotation_command(&core.raft.state(), &core.vault, &scope).map_err(vault_refusal)?;
         let is_last_step = matches!(command, Command::FinishRotation { .. });
         match core.apply(caller, command).await? {
             Ok(changed) if is_last_step => return Ok(changed.response()),
@@ -221,7 +221,7 @@ fn next_rotation_command(state: &State, vault: &Vault, scope: &Scope) -> Result<
     })
 }
 
-pub(super) fn vault(error: VaultError) -> Refused {
+pub(super) fn vault_refusal(error: VaultError) -> Refused {
     match error {
         VaultError::TooLong(_) => invalid(error.to_string(), None),
         VaultError::WrongUnsealKey { .. }

@@ -89,7 +89,7 @@ impl Core {
             return Ok(self.raft.state());
         }
 
-        self.led().await?;
+        self.wait_for_leadership().await?;
         let mut leadership = self.raft.leadership();
         let state = tokio::select! {
             biased;
@@ -112,7 +112,7 @@ impl Core {
 
     /// As [`propose`](Core::propose), for callers that act on some refusals.
     pub async fn apply(&self, caller: &Caller, command: Command) -> Result<Result<Changed, Refusal>, Refused> {
-        self.led().await?;
+        self.wait_for_leadership().await?;
         self.proposals.fetch_add(1, Ordering::Relaxed);
 
         // For a push, the commit is the relevant source.
@@ -126,7 +126,7 @@ impl Core {
         let entry = Entry { at: steady(), actor: caller.actor(), source, command };
         let proposed = tokio::select! {
             proposed = self.raft.propose(entry) => proposed,
-            () = self.given_up() => Err(ProposeError::Unknown(UnknownOutcome::LeaderChanged)),
+            () = self.leadership_lost() => Err(ProposeError::Unknown(UnknownOutcome::LeaderChanged)),
         };
 
         let committed = proposed.map_err(|error| match &error {
@@ -154,7 +154,7 @@ impl Core {
     }
 
     /// Resolves shortly after this node has lost leadership. The next leader then commits or discards its proposals.
-    pub async fn given_up(&self) {
+    pub async fn leadership_lost(&self) {
         let mut leadership = self.raft.leadership();
         loop {
             // If Raft stops, the proposal reports the error.
@@ -174,7 +174,7 @@ impl Core {
     }
 
     /// Waits briefly for this node to become the leader.
-    pub async fn led(&self) -> Result<(), Refused> {
+    pub async fn wait_for_leadership(&self) -> Result<(), Refused> {
         let mut leadership = self.raft.leadership();
         match timeout(LEADER_DEADLINE, leadership.wait_for(Option::is_some)).await {
             Ok(Ok(_)) => Ok(()),
@@ -183,7 +183,7 @@ impl Core {
     }
 
     fn not_leader_error(&self) -> Refused {
-        if let Some(fatal) = self.raft.failed() {
+        if let Some(fatal) = self.raft.store_failure() {
             return control_plane_stopped(&fatal);
         }
 
@@ -199,13 +199,13 @@ impl Core {
     }
 
     /// Resolves when the caller's token is no longer valid.
-    pub async fn revoked(&self, token: &TokenId) {
+    pub async fn wait_for_revocation(&self, token: &TokenId) {
         let mut states = self.raft.watch();
         loop {
             let expires = {
                 let state = states.borrow_and_update();
                 let join_token_expiry = state.join_tokens.get(token).map(|record| Some(record.expires));
-                let valid_token = state.tokens.get(token).filter(|record| auth::is_good(record, now()));
+                let valid_token = state.tokens.get(token).filter(|record| auth::is_unexpired(record, now()));
                 match join_token_expiry.or(valid_token.map(|record| record.expires)) {
                     Some(expires) => expires,
                     None => return,

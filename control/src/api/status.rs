@@ -245,7 +245,7 @@ pub async fn watch(
             () = send_updates(&core, &target, only_changes, &sender) => {}
             () = sender.closed() => {}
             // Only a leader has reports. The end of the stream makes the client reconnect.
-            () = core.given_up() => {}
+            () = core.leadership_lost() => {}
         }
     });
     Ok(progress)

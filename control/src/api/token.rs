@@ -33,7 +33,7 @@ pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiRes
         return Err(invalid("the token would expire before it is created".to_owned(), None));
     }
 
-    let token = Token::create(core.authority);
+    let token = Token::create(core.ca_fingerprint);
     let record =
         TokenRecord { name: name.as_str().to_owned(), hash: token.secret.hash(), role, project, created: now, expires };
     core.propose(caller, Command::CreateToken { id: token.id.clone(), token: record }).await?;

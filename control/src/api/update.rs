@@ -38,7 +38,7 @@ pub async fn handle(core: &Core, caller: &Caller, request: UpdateRequest, client
         UpdateRequest::Node { node, rpc } => (node, rpc),
         UpdateRequest::Record(event) => return record_event(core, caller, event).await,
     };
-    let id = node::named(&*core.read().await?, &name)?;
+    let id = node::find_node(&*core.read().await?, &name)?;
 
     let deadline = if is_upload { UPLOAD_TIMEOUT } else { RESPONSE_TIMEOUT };
     let mut response = match timeout(deadline, relay(core, id, rpc, is_upload.then_some(client))).await {
@@ -90,7 +90,7 @@ async fn replication_error(core: &Core, node: NodeId) -> Option<String> {
 /// A server that has replaced its store is briefly no member, and then a member with a higher Raft ID.
 fn is_replicating(metrics: &Metrics, node: NodeId, committed: Option<u64>) -> bool {
     let Some(id) = metrics.voters.union(&metrics.learners).filter(|id| id.node() == node).max() else { return false };
-    let responds = metrics.silent.get(id).is_some_and(|since_contact| *since_contact < REPLICATION_TIMEOUT);
+    let responds = metrics.since_response.get(id).is_some_and(|since_contact| *since_contact < REPLICATION_TIMEOUT);
     *id == metrics.id || (responds && metrics.matched.get(id).copied().flatten() >= committed)
 }
 
@@ -128,7 +128,7 @@ mod tests {
             voters: [leader].into(),
             learners: learners.iter().copied().collect(),
             matched: [(old, Some(9)), (old.next(), Some(matched))].into(),
-            silent: [(old, Duration::ZERO), (old.next(), Duration::ZERO)].into(),
+            since_response: [(old, Duration::ZERO), (old.next(), Duration::ZERO)].into(),
         };
 
         assert!(is_replicating(&metrics(&[], 9), leader.node(), Some(9)));

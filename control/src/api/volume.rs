@@ -115,7 +115,7 @@ pub async fn restore_node(
     let Some(RestoreTarget { node, force }) = target else { return Ok(None) };
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
-    let target = node::named(&state, &node)?;
+    let target = node::find_node(&state, &node)?;
 
     let group = state.volume_group(&state.volumes_of(service));
     let data_nodes = group.volumes.iter().map(|volume| state.volumes[volume].node);
@@ -141,7 +141,7 @@ pub async fn restore_node(
 async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<MovePlan, Refused> {
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
-    let to = to.map(|to| node::named(&state, to)).transpose()?;
+    let to = to.map(|to| node::find_node(&state, to)).transpose()?;
     let overview = core.overview().await?;
     volume_move::plan(overview.view(steady()), volume, to).map_err(to_refused)
 }

@@ -23,7 +23,7 @@ use orca_model::webhook::repo::{Repo, Scheme};
 use orca_model::webhook::{Ignored, POLLED, Progress, Webhook, WebhookTarget, WebhookUpdate};
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
 
-use super::secret::{authorise_change, data_key, vault};
+use super::secret::{authorise_change, data_key, vault_refusal};
 use super::{ApiResult, Core, actor_name, conflict, invalid, not_found, refused, version};
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
@@ -116,7 +116,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
         repo,
         branch,
         target,
-        secret: sealed.map_err(vault)?,
+        secret: sealed.map_err(vault_refusal)?,
         credential,
         role: role.unwrap_or(Role::Deployer),
         project,
@@ -313,10 +313,10 @@ pub fn verify(core: &Core, id: &TokenId, signature: Signature<'_>, body: &[u8]) 
     let Some(webhook) = state.webhooks.hooks.get(id) else { return Ok(false) };
 
     let missing_key = || VaultError::Value { place: format!("the secret of webhook {}", webhook.name) };
-    let key = state.data_keys.get(&webhook.secret.key).ok_or_else(missing_key).map_err(vault)?;
+    let key = state.data_keys.get(&webhook.secret.key).ok_or_else(missing_key).map_err(vault_refusal)?;
     let secret =
         core.vault.open_value(&key.key, &SealContext::key(&seal_name(id), webhook.secret.version), &webhook.secret);
-    let secret = secret.map_err(vault)?;
+    let secret = secret.map_err(vault_refusal)?;
 
     Ok(match signature {
         Signature::Hmac(tag) => {

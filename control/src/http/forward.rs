@@ -27,7 +27,7 @@ use super::problem::{Authenticated, Problem, origin};
 use super::webhook::{SignedDelivery, verify_delivery};
 use super::{LIMITS, Origin, Timeouts, routes, serve_connection};
 use crate::api::Core;
-use crate::api::forward::{lost, unreachable};
+use crate::api::forward::{leader_lost, leader_unreachable};
 use crate::api::version::older_leader;
 use crate::listener::limits::Slots;
 use crate::raft::{LeaderLocation, Member};
@@ -65,12 +65,14 @@ async fn forward(core: &Arc<Core>, leader: &Member, request: Request) -> Result<
     let source = origin(&parts)?.source;
     let tunnel = PeerRequest::Http { source };
     let stream = tokio::select! {
-        stream = core.peers.ask(leader, &tunnel) => stream,
-        () = core.raft.left(leader.id) => return Err(unreachable(leader, "the leader changed").into()),
+        stream = core.peers.open_request(leader, &tunnel) => stream,
+        () = core.raft.wait_for_leader_change(leader.id) => {
+            return Err(leader_unreachable(leader, "the leader changed").into());
+        }
     };
-    let stream = stream.map_err(|error| Problem::from(unreachable(leader, &error.to_string())))?;
+    let stream = stream.map_err(|error| Problem::from(leader_unreachable(leader, &error.to_string())))?;
 
-    let connection_lost = |error: hyper::Error| Problem::from(lost(leader, &chain(&error)));
+    let connection_lost = |error: hyper::Error| Problem::from(leader_lost(leader, &chain(&error)));
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream.into_pipe())).await.map_err(connection_lost)?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
@@ -81,7 +83,9 @@ async fn forward(core: &Arc<Core>, leader: &Member, request: Request) -> Result<
     let pending_response = sender.send_request(Request::from_parts(parts, body));
     let response = tokio::select! {
         response = pending_response => response.map_err(connection_lost)?,
-        () = core.raft.left(leader.id) => return Err(lost(leader, "the leader changed").into()),
+        () = core.raft.wait_for_leader_change(leader.id) => {
+            return Err(leader_lost(leader, "the leader changed").into());
+        }
     };
     Ok(response.map(Body::new))
 }
@@ -106,7 +110,7 @@ async fn check_body_version(core: &Core, leader: &Member, parts: &Parts, body: B
     match older_leader(core, leader, requirement.unwrap_or(Requirement::NONE)).await {
         Ok(None) => Ok(Body::from(bytes)),
         Ok(Some(refused)) => Err(refused.into()),
-        Err(error) => Err(unreachable(leader, &error.to_string()).into()),
+        Err(error) => Err(leader_unreachable(leader, &error.to_string()).into()),
     }
 }
 

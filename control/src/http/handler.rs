@@ -105,7 +105,7 @@ fn stream_body<T: Send + 'static>(
         Some((Ok(item), (items, has_failed)))
     });
 
-    let revoked = async move { core.revoked(&token).await };
+    let revoked = async move { core.wait_for_revocation(&token).await };
     let body = items.map(move |item| item.map(|item| Bytes::from(encode(item)))).take_until(revoked);
     Body::from_stream(boxed(body))
 }
@@ -536,9 +536,9 @@ pub async fn put_module(
 
     let mut upload = deploy::receive_module(&core, &caller, &digest, size).await?;
     while let Some(bytes) = body.next().await? {
-        upload.push(&bytes).await.map_err(api::blob)?;
+        upload.push(&bytes).await.map_err(api::blob_refusal)?;
     }
-    json_response(deploy::keep_module(&core, upload).await)
+    json_response(deploy::store_module(&core, upload).await)
 }
 
 pub async fn nodes(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
@@ -550,7 +550,7 @@ pub async fn drain(
     Authenticated(caller): Authenticated,
     PathParams(name): PathParams<String>,
 ) -> JsonResult {
-    json_response(node::set_duty(&core, &caller, &name, Availability::Drain).await)
+    json_response(node::set_availability(&core, &caller, &name, Availability::Drain).await)
 }
 
 pub async fn undrain(
@@ -558,7 +558,7 @@ pub async fn undrain(
     Authenticated(caller): Authenticated,
     PathParams(name): PathParams<String>,
 ) -> JsonResult {
-    json_response(node::set_duty(&core, &caller, &name, Availability::Serve).await)
+    json_response(node::set_availability(&core, &caller, &name, Availability::Serve).await)
 }
 
 #[derive(Deserialize)]

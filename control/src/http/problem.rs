@@ -220,7 +220,7 @@ fn is_loopback_host(host: &str) -> bool {
 }
 
 pub async fn control_unavailable(State(listener): State<ApiListener>) -> Problem {
-    let reason = listener.said().unwrap_or_else(|| "the control plane is starting; try again".to_owned());
+    let reason = listener.unavailable_reason().unwrap_or_else(|| "the control plane is starting; try again".to_owned());
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, crate::api::failed(reason))
 }
 

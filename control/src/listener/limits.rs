@@ -17,15 +17,15 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionLimits {
     /// For connections without a valid token.
-    pub strangers: usize,
+    pub unauthenticated: usize,
     /// For connections with a valid token.
-    pub holders: usize,
+    pub authenticated: usize,
     /// Of these, for one token.
-    pub each: usize,
+    pub per_token: usize,
     /// Large requests that are received at the same time, since each is held in memory.
     pub bodies: usize,
     /// Of these, for one token.
-    pub bodies_each: usize,
+    pub bodies_per_token: usize,
 }
 
 /// The reason that an authenticated connection gets no slot.
@@ -81,7 +81,7 @@ impl Slots {
     /// Allocates a slot for an unauthenticated connection.
     pub fn enter(&self, source: SocketAddr) -> Slot {
         let slot = self.add(source);
-        self.table().evict_unauthenticated_above(self.limits.strangers);
+        self.table().evict_unauthenticated_above(self.limits.unauthenticated);
         slot
     }
 
@@ -153,7 +153,7 @@ impl Slot {
         let mut table = self.slots.table();
         // A connection that was just evicted is about to close.
         let Some(entry) = table.entries.get(&self.id) else {
-            return Err(LimitExceeded::AllConnections(limits.holders));
+            return Err(LimitExceeded::AllConnections(limits.authenticated));
         };
         if entry.token.as_ref() == Some(token) {
             return Ok(());
@@ -163,13 +163,13 @@ impl Slot {
         let authenticated: Vec<(u64, &TokenId)> =
             others.filter_map(|(id, entry)| Some((*id, entry.token.as_ref()?))).collect();
         let count = authenticated.iter().filter(|(_, other)| *other == token).count();
-        if count >= limits.each {
-            return Err(LimitExceeded::TokenConnections(limits.each));
+        if count >= limits.per_token {
+            return Err(LimitExceeded::TokenConnections(limits.per_token));
         }
-        if authenticated.len() >= limits.holders {
+        if authenticated.len() >= limits.authenticated {
             match oldest_in_largest_group(authenticated.into_iter()) {
                 Some((largest_count, oldest)) if largest_count > count + 1 => table.evict(oldest),
-                Some(_) | None => return Err(LimitExceeded::AllConnections(limits.holders)),
+                Some(_) | None => return Err(LimitExceeded::AllConnections(limits.authenticated)),
             }
         }
 
@@ -187,7 +187,7 @@ impl Slot {
         if let Some(entry) = table.entries.get_mut(&self.id) {
             entry.token = None;
         }
-        table.evict_unauthenticated_above(self.slots.limits.strangers);
+        table.evict_unauthenticated_above(self.slots.limits.unauthenticated);
     }
 
     /// Acquires a permit to receive a large body, which is released on drop.
@@ -202,8 +202,8 @@ impl Slot {
             token_count += usize::from(entry.token == token);
         }
 
-        if token_count >= limits.bodies_each {
-            return Err(LimitExceeded::TokenBodies(limits.bodies_each));
+        if token_count >= limits.bodies_per_token {
+            return Err(LimitExceeded::TokenBodies(limits.bodies_per_token));
         }
         if total_count >= limits.bodies {
             return Err(LimitExceeded::AllBodies(limits.bodies));
@@ -248,7 +248,8 @@ impl Drop for BodyPermit<'_> {
 mod tests {
     use super::*;
 
-    const LIMITS: ConnectionLimits = ConnectionLimits { strangers: 4, holders: 6, each: 3, bodies: 3, bodies_each: 2 };
+    const LIMITS: ConnectionLimits =
+        ConnectionLimits { unauthenticated: 4, authenticated: 6, per_token: 3, bodies: 3, bodies_per_token: 2 };
 
     fn address(host: u8) -> SocketAddr {
         SocketAddr::from(([192, 0, 2, host], 1))
@@ -275,7 +276,7 @@ mod tests {
         let other = slots.enter(address(2));
         let many: Vec<Slot> = (0..100).map(|_| slots.enter(address(1))).collect();
         assert!(!is_evicted(&authenticated) && !is_evicted(&other));
-        assert_eq!(many.iter().map(is_evicted).filter(|evicted| !evicted).count(), LIMITS.strangers - 1);
+        assert_eq!(many.iter().map(is_evicted).filter(|evicted| !evicted).count(), LIMITS.unauthenticated - 1);
         assert!(!is_evicted(many.last().unwrap()), "the oldest are evicted first");
     }
 

@@ -22,7 +22,7 @@ pub enum ChainError {
     #[error("the certificate is not in PEM format, which starts with -----BEGIN CERTIFICATE-----")]
     Form,
     #[error("the certificate is corrupt")]
-    Damaged,
+    Corrupt,
     #[error("the key is not a private key in PEM format without a password")]
     KeyForm,
     #[error("the key does not belong to the certificate; the first certificate of the chain must be the service's own")]
@@ -52,9 +52,9 @@ impl Chain {
         let certificates: Vec<_> = certificates.collect::<Result<_, _>>().map_err(|_| ChainError::Form)?;
         let leaf = certificates.first().ok_or(ChainError::Form)?;
         for certificate in &certificates {
-            parse_x509_certificate(certificate).map_err(|_| ChainError::Damaged)?;
+            parse_x509_certificate(certificate).map_err(|_| ChainError::Corrupt)?;
         }
-        let (_, parsed) = parse_x509_certificate(leaf).map_err(|_| ChainError::Damaged)?;
+        let (_, parsed) = parse_x509_certificate(leaf).map_err(|_| ChainError::Corrupt)?;
 
         let issuer = issuer_name(&parsed);
         let names = subject_names(&parsed);
@@ -64,15 +64,15 @@ impl Chain {
     }
 
     /// The server's own certificate.
-    pub fn own(&self) -> &CertificateDer<'static> {
+    pub fn leaf(&self) -> &CertificateDer<'static> {
         // Parsing rejects an empty chain.
         &self.certificates[0]
     }
 
     /// Checks that the certificate is currently valid for this host.
     pub fn check(&self, host: &str, now: Timestamp) -> Result<(), ChainError> {
-        let parsed = ParsedCertificate::try_from(self.own()).map_err(|_| ChainError::Damaged)?;
-        let name = ServerName::try_from(host).map_err(|_| ChainError::Damaged)?;
+        let parsed = ParsedCertificate::try_from(self.leaf()).map_err(|_| ChainError::Corrupt)?;
+        let name = ServerName::try_from(host).map_err(|_| ChainError::Corrupt)?;
 
         if verify_server_name(&parsed, &name).is_err() {
             return Err(ChainError::OtherHost { host: host.to_owned(), names: self.names.clone() });
@@ -93,7 +93,7 @@ impl Chain {
         match CertifiedKey::from_der(self.certificates.clone(), key, &provider) {
             Ok(_) => Ok(()),
             Err(TlsError::InconsistentKeys(InconsistentKeys::KeyMismatch)) => Err(ChainError::OtherKey),
-            Err(TlsError::InvalidCertificate(_)) => Err(ChainError::Damaged),
+            Err(TlsError::InvalidCertificate(_)) => Err(ChainError::Corrupt),
             Err(_) => Err(ChainError::KeyForm),
         }
     }
@@ -167,6 +167,6 @@ mod tests {
         assert_eq!(Chain::parse("").unwrap_err(), ChainError::Form);
         assert_eq!(Chain::parse(&key.serialize_pem()).unwrap_err(), ChainError::Form);
         let truncated = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-        assert_eq!(Chain::parse(truncated).unwrap_err(), ChainError::Damaged);
+        assert_eq!(Chain::parse(truncated).unwrap_err(), ChainError::Corrupt);
     }
 }

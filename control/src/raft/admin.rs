@@ -12,7 +12,7 @@ use orca_wire::cause::chain;
 use orca_wire::identity::file;
 use tracing::{debug, warn};
 
-use super::codec::{self, AdminRequest, AdminResponse, Ask, Request, Response, Status};
+use super::codec::{self, AdminRequest, AdminResponse, Request, RequestBody, Response, Status};
 use super::replace::{RECOVER_FILE, RecoveryOrder, boot_id};
 use super::{DEADLINE, Lane, Peer, PeerTransport, Raft, RaftId, claimed_term, with_timeout};
 use crate::clock::steady;
@@ -37,7 +37,7 @@ pub async fn call(
     deadline: Duration,
 ) -> Result<AdminResponse, AdminError> {
     let to = RaftId::first(node);
-    let request: Request = Request { to, ask: Ask::Admin(request) };
+    let request: Request = Request { to, ask: RequestBody::Admin(request) };
     let response = transport.call(to, address, Lane::Log, codec::encode(&request).into(), deadline).await;
     let response = response.map_err(|error| AdminError::NoResponse(error.to_string()))?;
 

@@ -95,13 +95,13 @@ pub struct Identity {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Request<S = State> {
     pub to: RaftId,
-    pub ask: Ask<S>,
+    pub ask: RequestBody<S>,
 }
 
 /// The content of a [`Request`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ask<S = State> {
+pub enum RequestBody<S = State> {
     Append {
         vote: Vote,
         previous: Option<LogId>,
@@ -263,10 +263,12 @@ impl<S: Borrow<State>> Framed for Request<S> {
 
     fn version(&self) -> ClusterVersion {
         match &self.ask {
-            Ask::Append { entries, .. } => entries.iter().map(Framed::version).max().unwrap_or(ClusterVersion::V1),
-            Ask::Snapshot { snapshot, .. } => snapshot.version(),
-            Ask::PreVote(_) | Ask::Vote(_) | Ask::Transfer { .. } => ClusterVersion::V1,
-            Ask::Retire { .. } | Ask::Admin(_) => ClusterVersion::V2,
+            RequestBody::Append { entries, .. } => {
+                entries.iter().map(Framed::version).max().unwrap_or(ClusterVersion::V1)
+            }
+            RequestBody::Snapshot { snapshot, .. } => snapshot.version(),
+            RequestBody::PreVote(_) | RequestBody::Vote(_) | RequestBody::Transfer { .. } => ClusterVersion::V1,
+            RequestBody::Retire { .. } | RequestBody::Admin(_) => ClusterVersion::V2,
         }
     }
 }
@@ -433,9 +435,9 @@ impl From<Appended> for RaftAppended {
     }
 }
 
-impl From<&RaftTransfer> for Ask {
-    fn from(request: &RaftTransfer) -> Ask {
-        Ask::Transfer {
+impl From<&RaftTransfer> for RequestBody {
+    fn from(request: &RaftTransfer) -> RequestBody {
+        RequestBody::Transfer {
             from: request.from_leader().into(),
             to: *request.to_node_id(),
             last: request.last_log_id().map(|id| LogId::from(*id)),

@@ -38,7 +38,7 @@ impl Raft {
         let id = member.id;
         let is_local = id == metrics.id;
         let matched = metrics.matched.get(&id).copied().flatten();
-        let since_response = if is_local { Some(Duration::ZERO) } else { metrics.silent.get(&id).copied() };
+        let since_response = if is_local { Some(Duration::ZERO) } else { metrics.since_response.get(&id).copied() };
         let is_voter = metrics.voters.contains(&id);
 
         let mut server = ServerReplication {

@@ -18,7 +18,7 @@ use openraft::raft::TransferLeaderRequest;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use orca_model::state::State;
 
-use super::codec::{self, Appended, Ask, Ballot, CodecError, Request, Response, Snapshot, Vote};
+use super::codec::{self, Appended, Ballot, CodecError, Request, RequestBody, Response, Snapshot, Vote};
 use super::fence::{Fence, epoch};
 use super::log::ENTRIES_BYTES_MAX;
 use super::{
@@ -144,7 +144,7 @@ impl<T: PeerTransport> Client<T> {
         &self,
         kind: RPCTypes,
         lane: Lane,
-        body: Ask<S>,
+        body: RequestBody<S>,
         option: &RPCOption,
     ) -> Result<Response, RPCError<Types>> {
         let deadline = option.soft_ttl();
@@ -154,7 +154,7 @@ impl<T: PeerTransport> Client<T> {
 
         // The peer refuses this notice, so its acknowledgements and votes no longer count.
         let body = match sender_vote(&body) {
-            Some(vote) if self.fence.is_reverted(self.to) => Ask::Retire { vote },
+            Some(vote) if self.fence.is_reverted(self.to) => RequestBody::Retire { vote },
             Some(_) | None => body,
         };
 
@@ -186,7 +186,8 @@ impl<T: PeerTransport> Client<T> {
         let floor = self.fence.floor(self.to, vote.term);
         let (None, Some(floor)) = (acknowledged, floor) else { return Ok(()) };
 
-        let body: Ask = Ask::Append { vote, previous: Some(floor), committed: None, entries: Vec::new() };
+        let body: RequestBody =
+            RequestBody::Append { vote, previous: Some(floor), committed: None, entries: Vec::new() };
         match self.send(RPCTypes::AppendEntries, self.lane, body, option).await? {
             Response::Append(Appended::All) => self.fence.note_acknowledged(self.to, vote.term, floor.index),
             Response::Append(Appended::Conflict) => return Err(self.mark_reverted()),
@@ -204,15 +205,15 @@ impl<T: PeerTransport> Client<T> {
 }
 
 /// The sender's vote, which every consensus message carries.
-fn sender_vote<S>(body: &Ask<S>) -> Option<Vote> {
+fn sender_vote<S>(body: &RequestBody<S>) -> Option<Vote> {
     match body {
-        Ask::Append { vote, .. }
-        | Ask::Snapshot { vote, .. }
-        | Ask::Transfer { from: vote, .. }
-        | Ask::Retire { vote }
-        | Ask::Vote(Ballot { vote, .. })
-        | Ask::PreVote(Ballot { vote, .. }) => Some(*vote),
-        Ask::Admin(_) => None,
+        RequestBody::Append { vote, .. }
+        | RequestBody::Snapshot { vote, .. }
+        | RequestBody::Transfer { from: vote, .. }
+        | RequestBody::Retire { vote }
+        | RequestBody::Vote(Ballot { vote, .. })
+        | RequestBody::PreVote(Ballot { vote, .. }) => Some(*vote),
+        RequestBody::Admin(_) => None,
     }
 }
 
@@ -245,7 +246,8 @@ impl<T: PeerTransport> RaftNetworkV2<Types> for Client<T> {
         let is_truncated = entries.len() < total;
         let vote = Vote::from(&request.vote);
         let previous = request.prev_log_id.map(codec::LogId::from);
-        let body: Ask = Ask::Append { vote, previous, committed: request.leader_commit.map(Into::into), entries };
+        let body: RequestBody =
+            RequestBody::Append { vote, previous, committed: request.leader_commit.map(Into::into), entries };
 
         self.check_floor(vote, &option).await?;
         // Read before the call: an acknowledgement on another lane may overtake the response.
@@ -273,7 +275,7 @@ impl<T: PeerTransport> RaftNetworkV2<Types> for Client<T> {
     }
 
     async fn vote(&mut self, request: RaftVoteRequest, option: RPCOption) -> Result<RaftVoteResponse, RPCError<Types>> {
-        let body: Ask = Ask::Vote(request.into());
+        let body: RequestBody = RequestBody::Vote(request.into());
         vote_response(self.send(RPCTypes::Vote, Lane::Heartbeat, body, &option).await?)
     }
 
@@ -282,7 +284,7 @@ impl<T: PeerTransport> RaftNetworkV2<Types> for Client<T> {
         request: RaftVoteRequest,
         option: RPCOption,
     ) -> Result<RaftVoteResponse, RPCError<Types>> {
-        let body: Ask = Ask::PreVote(request.into());
+        let body: RequestBody = RequestBody::PreVote(request.into());
         vote_response(self.send(RPCTypes::Vote, Lane::Heartbeat, body, &option).await?)
     }
 
@@ -294,7 +296,7 @@ impl<T: PeerTransport> RaftNetworkV2<Types> for Client<T> {
         option: RPCOption,
     ) -> Result<RaftSnapshotResponse, StreamingError<Types>> {
         let encodable = Snapshot::new(&snapshot.meta, &*snapshot.snapshot);
-        let body = Ask::Snapshot { vote: (&vote).into(), snapshot: Box::new(encodable) };
+        let body = RequestBody::Snapshot { vote: (&vote).into(), snapshot: Box::new(encodable) };
         let sent = self.send(RPCTypes::InstallSnapshot, Lane::Snapshot, body, &option);
         tokio::select! {
             closed = cancel => Err(closed.into()),
@@ -310,7 +312,7 @@ impl<T: PeerTransport> RaftNetworkV2<Types> for Client<T> {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<RaftTransferResponse, RPCError<Types>> {
-        let body = Ask::from(&request);
+        let body = RequestBody::from(&request);
         match self.send(RPCTypes::TransferLeader, Lane::Heartbeat, body, &option).await? {
             Response::Transferred { accepted: true } => Ok(Ok(())),
             Response::Transferred { accepted: false } => {
@@ -418,23 +420,23 @@ async fn dispatch(local: &Raft, from: RaftId, request: Request) -> Result<Respon
 
     let raft = &local.inner.node;
     Ok(match request.ask {
-        Ask::Retire { .. } => return Err(retire(local, REVERTED)),
-        Ask::Admin(request) => {
+        RequestBody::Retire { .. } => return Err(retire(local, REVERTED)),
+        RequestBody::Admin(request) => {
             Box::pin(local.serve_admin(from.node(), request)).await.map_or_else(Response::Refused, Response::Admin)
         }
-        Ask::Append { vote, previous, committed, entries } => {
+        RequestBody::Append { vote, previous, committed, entries } => {
             let request = codec::append(vote, previous, committed, entries)?;
             Response::Append(raft.append_entries(request).await.map_err(stopped)?.into())
         }
-        Ask::PreVote(ballot) => raft.pre_vote(ballot.into()).await.map_err(stopped)?.into(),
-        Ask::Vote(ballot) => raft.vote(ballot.into()).await.map_err(stopped)?.into(),
-        Ask::Snapshot { vote, snapshot } => {
+        RequestBody::PreVote(ballot) => raft.pre_vote(ballot.into()).await.map_err(stopped)?.into(),
+        RequestBody::Vote(ballot) => raft.vote(ballot.into()).await.map_err(stopped)?.into(),
+        RequestBody::Snapshot { vote, snapshot } => {
             let (meta, state) = snapshot.open()?;
             let snapshot = RaftSnapshot { meta, snapshot: Arc::new(state) };
             let response = raft.install_full_snapshot(vote.into(), snapshot).await.map_err(stopped)?;
             Response::Snapshot { vote: (&response.vote).into() }
         }
-        Ask::Transfer { from, to, last } => {
+        RequestBody::Transfer { from, to, last } => {
             let request = TransferLeaderRequest::new(from.into(), to, last.map(Into::into));
             raft.handle_transfer_leader(request).await.map_err(stopped)?.into()
         }

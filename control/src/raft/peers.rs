@@ -102,7 +102,7 @@ impl Peers {
     }
 
     /// Sends a request to another server and returns the stream for the rest of the exchange.
-    pub async fn ask(&self, server: &Member, request: &PeerRequest) -> Result<Stream, CallError> {
+    pub async fn open_request(&self, server: &Member, request: &PeerRequest) -> Result<Stream, CallError> {
         let purpose = match request {
             PeerRequest::Forward(forward) if forward.request.is_lasting() => ConnectionPurpose::LongLived,
             _ => ConnectionPurpose::Requests,

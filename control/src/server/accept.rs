@@ -15,7 +15,8 @@ use crate::server::peer_plane;
 use crate::session::AgentPlane;
 
 /// Limits on concurrent client connections. All are authenticated at the handshake.
-const CLIENTS: ConnectionLimits = ConnectionLimits { strangers: 0, holders: 800, each: 200, bodies: 0, bodies_each: 0 };
+const CLIENTS: ConnectionLimits =
+    ConnectionLimits { unauthenticated: 0, authenticated: 800, per_token: 200, bodies: 0, bodies_per_token: 0 };
 
 /// A separate limit for nodes, so that clients cannot lock out an agent or a peer. 20 nodes need a tenth of it.
 const NODES_MAX: usize = 200;
@@ -79,7 +80,7 @@ pub(super) async fn accept(
 
 /// Serves a connection authenticated by a token or a token's certificate, for as long as it has a slot.
 async fn serve_client(core: Arc<Core>, slots: Slots, connection: Connection) {
-    let Some(token) = api::shown(&connection).cloned() else {
+    let Some(token) = api::connection_token(&connection).cloned() else {
         // The endpoint admits no other callers to this plane.
         connection.close("a user certificate or a token is required");
         return;

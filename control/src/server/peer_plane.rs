@@ -47,7 +47,7 @@ pub async fn serve(raft: Raft, api: Option<http::Forwarded>, connection: Connect
                 // The peer will reconnect.
                 (_, None) => return connection.close("this server is starting; try again"),
                 (PeerRequest::Forward(forward), Some(api)) => {
-                    Box::pin(forward::forwarded(&api.core, *forward, stream)).await
+                    Box::pin(forward::serve_forwarded(&api.core, *forward, stream)).await
                 }
                 (PeerRequest::Http { source }, Some(api)) => {
                     api.serve(source, stream.into_pipe()).await;
@@ -55,7 +55,7 @@ pub async fn serve(raft: Raft, api: Option<http::Forwarded>, connection: Connect
                 }
                 (PeerRequest::Module { digest }, Some(api)) => send_module(&api.core.blobs, &digest, stream).await,
                 (PeerRequest::KeepModule { digest }, Some(api)) => {
-                    stream.answer(&replication::keep(&api.core, from, &digest).await).await
+                    stream.answer(&replication::ensure_stored(&api.core, from, &digest).await).await
                 }
             };
             if let Err(error) = result {

@@ -89,7 +89,7 @@ pub(super) async fn renew_if_expired(data_dir: &Path, api_listener: &ApiListener
         let installed = response.and_then(|renewed| {
             renewed.save(&Layout::new(data_dir).node()).map_err(|error| chain(&error))?;
             api_listener.endpoint().renew(renewed.clone()).map_err(|error| chain(&error))?;
-            api_listener.renewed(renewed);
+            api_listener.set_identity(renewed);
             Ok(())
         });
         match installed {

@@ -44,9 +44,9 @@ pub(super) async fn renew_periodically(
         match renewal {
             Ok((identity, server_certificate)) => {
                 // The HTTP API certificate has the same lifetime.
-                api_listener.certified(server_certificate);
+                api_listener.set_certificate(server_certificate);
                 info!(not_after = ?identity.not_after(), "the node's certificate was renewed");
-                api_listener.renewed(identity);
+                api_listener.set_identity(identity);
             }
             Err(error) => {
                 warn!(error = chain(&error), "cannot renew the node's certificate; retrying");

@@ -58,7 +58,7 @@ impl Control {
             }
         };
 
-        let api_listener = ApiListener::with(&config, http)?;
+        let api_listener = ApiListener::with_http_ports(&config, http)?;
         let (mut control, handle) = Control::open(&config, &api_listener).await?;
         control.bootstrap_info = bootstrap_info;
         Ok((control, handle))
@@ -92,7 +92,7 @@ impl Control {
 
         let (refusals, refused) = Refusals::new();
         let refusals = Arc::new(refusals);
-        api_listener.let_in(&raft, refusals.clone());
+        api_listener.start_admitting(&raft, refusals.clone());
 
         let opened = async {
             let joining_node = layout.joining().exists().then_some(NodeId(raft_id));
@@ -112,8 +112,8 @@ impl Control {
             }
         };
 
-        api_listener.renewed(identity);
-        api_listener.certified(authority.issue_server(&config.names, now()));
+        api_listener.set_identity(identity);
+        api_listener.set_certificate(authority.issue_server(&config.names, now()));
         // The state may date from when the clock was ahead, and a machine without a battery-backed clock learns the
         // time only after this process has started.
         clock::advance(raft.state().newest().max(now()));
@@ -130,7 +130,7 @@ impl Control {
             peers,
             vault: vault.clone(),
             cluster,
-            authority: authority.fingerprint(),
+            ca_fingerprint: authority.fingerprint(),
             blobs: blobs.clone(),
             sessions: sessions.clone(),
             inbox: inbox.clone(),
@@ -138,7 +138,7 @@ impl Control {
             metrics: std::sync::Mutex::default(),
             service_sizes: std::sync::Mutex::default(),
             refusals,
-            disk: disk::Disk::of(&config.data_dir),
+            disk: disk::Disk::new(&config.data_dir),
             data_dir: config.data_dir.clone(),
             unseal,
             proposals: AtomicU64::new(0),
@@ -146,7 +146,7 @@ impl Control {
             backup_work: std::sync::Mutex::default(),
             volume_move: tokio::sync::Mutex::default(),
             mount_changes: tokio::sync::Mutex::default(),
-            under_way: TaskTracker::new(),
+            in_flight_requests: TaskTracker::new(),
         });
 
         let plane = AgentPlane {

@@ -36,7 +36,7 @@ struct DiskProbe {
 }
 
 impl Disk {
-    pub fn of(directory: &Path) -> Disk {
+    pub fn new(directory: &Path) -> Disk {
         Disk { path: directory.join(FILE_NAME), last: Mutex::default() }
     }
 
@@ -114,7 +114,7 @@ mod tests {
     #[tokio::test]
     async fn a_hung_disk_is_distinguished_from_a_healthy_one() {
         let directory = tempfile::tempdir().unwrap();
-        let disk = Disk::of(directory.path());
+        let disk = Disk::new(directory.path());
         assert_eq!(disk.hangs_for().await, None);
         assert!(directory.path().join(FILE_NAME).exists());
 
@@ -122,7 +122,7 @@ mod tests {
         let hanging = tempfile::tempdir().unwrap();
         let path = hanging.path().join(FILE_NAME);
         rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU, 0).unwrap();
-        let disk = Disk::of(hanging.path());
+        let disk = Disk::new(hanging.path());
         let first = disk.hangs_for().await.unwrap();
         assert!(first >= PROBE_TIMEOUT);
         // A second call immediately reports the same hung write.
@@ -141,7 +141,7 @@ mod tests {
     #[tokio::test]
     async fn a_disk_that_fails_does_not_hang() {
         let directory = tempfile::tempdir().unwrap();
-        let disk = Disk::of(&directory.path().join("none"));
+        let disk = Disk::new(&directory.path().join("none"));
         assert_eq!(disk.hangs_for().await, None);
     }
 }

@@ -569,7 +569,7 @@ fn next_renewal_query(state: &State, query_times: &mut BTreeMap<String, Instant>
 async fn new_order(account: &Account, host: &str, replaces: Option<&Issued>) -> Result<Order, Error> {
     let identifiers = [Identifier::Dns(host.to_owned())];
     let chain = replaces.and_then(|issued| Chain::parse(&issued.chain).ok());
-    if let Some(replaced) = chain.as_ref().and_then(|chain| CertificateIdentifier::try_from(chain.own()).ok()) {
+    if let Some(replaced) = chain.as_ref().and_then(|chain| CertificateIdentifier::try_from(chain.leaf()).ok()) {
         match account.new_order(&NewOrder::new(&identifiers).replaces(replaced)).await {
             // The CA does not support or recognize the replacement, or the certificate is already replaced.
             Err(Error::Unsupported(_) | Error::Api(_)) => {}
@@ -605,7 +605,7 @@ async fn suggested_renewal(
     chain: &Chain,
     previous: Option<Timestamp>,
 ) -> Option<(Timestamp, Duration)> {
-    let id = CertificateIdentifier::try_from(chain.own()).ok()?;
+    let id = CertificateIdentifier::try_from(chain.leaf()).ok()?;
     let (info, query_delay) = match account.renewal_info(&id).await {
         Ok(response) => response,
         Err(error) => {

@@ -22,7 +22,7 @@ use crate::clock::now;
 const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Runs the schedules in `[backup]` whenever this node is the leader.
-pub async fn keep(core: Arc<Core>) -> Infallible {
+pub async fn run(core: Arc<Core>) -> Infallible {
     core.raft.while_leading(|| lead(&core)).await
 }
 

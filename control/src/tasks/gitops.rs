@@ -19,7 +19,7 @@ use crate::api::webhook::sync::{poll, push};
 use crate::clock::steady;
 
 /// Runs whenever this node is the leader, until dropped.
-pub async fn carry_out(core: Arc<Core>) -> Infallible {
+pub async fn run(core: Arc<Core>) -> Infallible {
     core.raft.while_leading(|| lead(&core)).await
 }
 

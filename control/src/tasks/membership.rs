@@ -20,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs on every server until it is dropped, and acts only while this one is the leader.
-pub async fn look_after(raft: Raft) -> Infallible {
+pub async fn run(raft: Raft) -> Infallible {
     let mut leadership = raft.leadership();
     let mut states = raft.watch();
     let mut last_term = None;
@@ -91,7 +91,7 @@ fn member_statuses(raft: &Raft, current: &[Member], leader_for: Duration) -> BTr
             address,
             votes: metrics.voters.contains(&id),
             behind: if is_own { 0 } else { last_index.saturating_sub(matched) },
-            silent: match metrics.silent.get(&id) {
+            silent: match metrics.since_response.get(&id) {
                 _ if is_own => Duration::ZERO,
                 Some(unresponsive_for) => *unresponsive_for,
                 // The member has not responded to this leader. A voter may have responded to the previous one.

@@ -96,9 +96,9 @@ async fn explain(core: &Core, state: &State, finding: &HealthFinding) -> Option<
     let ai = state.settings.ai.as_ref()?;
     let fix = finding.fix.as_deref().unwrap_or("unknown");
     let facts = format!("Problem: {}\nFix: {fix}\nEvidence:\n{}", finding.cause, finding.evidence.join("\n"));
-    let messages = [Message::system(INSTRUCTIONS), Message::user(facts).at_most(FINDING_BYTES_MAX)];
+    let messages = [Message::system(INSTRUCTIONS), Message::user(facts).with_length_max(FINDING_BYTES_MAX)];
 
-    let request = async { Model::open(ai, state, &core.vault).await?.ask(&messages).await };
+    let request = async { Model::open(ai, state, &core.vault).await?.complete(&messages).await };
     let result: Result<Result<String, ModelError>, _> = timeout(EXPLANATION_TIMEOUT, request).await;
     let error = match result {
         Ok(Ok(text)) => return Some(text),

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use orca_control::raft::codec::{self, AdminRequest, AdminResponse, Ask, Ballot, LogId, Request, Response, Vote};
+use orca_control::raft::codec::{
+    self, AdminRequest, AdminResponse, Ballot, LogId, Request, RequestBody, Response, Vote,
+};
 use orca_control::raft::{ProposeError, Raft, RaftConfig, RaftId, ReadError, StartError, health, replace};
 use orca_control::store::FILE_NAME;
 use orca_model::command::{Command, Entry};
@@ -197,7 +199,7 @@ async fn a_peer_with_a_false_identity_or_a_malformed_request_is_refused() {
     let before = cluster.nodes[1].metrics();
     let ballot = |node| {
         let vote = Vote { term: before.term.0 + 100, node, committed: false };
-        Ask::Vote(Ballot { vote, last: Some(LogId { term: 999, index: 999 }), transfer: true })
+        RequestBody::Vote(Ballot { vote, last: Some(LogId { term: 999, index: 999 }), transfer: true })
     };
     let request = |to, node| codec::encode(&Request::<State> { to, ask: ballot(node) });
     let cases = [
@@ -238,7 +240,8 @@ async fn a_new_store_is_admitted_only_when_it_has_applied_its_own_id() {
     // The history before its admission.
     let entries = vec![codec::Entry { term: 1, index: 0, payload: codec::Payload::Change(entry("early").into()) }];
     let vote = Vote { term: 1, node: RaftId(1), committed: true };
-    let append: Ask = Ask::Append { vote, previous: None, committed: Some(LogId { term: 1, index: 0 }), entries };
+    let append: RequestBody =
+        RequestBody::Append { vote, previous: None, committed: Some(LogId { term: 1, index: 0 }), entries };
     node.handle(RaftId(1), codec::encode(&Request { to: id, ask: append }).into()).await;
     wait_until(&node, "the entry", |state| !state.events.is_empty()).await;
     assert!(!node.is_admitted());
@@ -262,7 +265,8 @@ async fn the_leader_reports_a_server_whose_state_differs() {
     let term = leader.metrics().term.0;
     let entries = vec![codec::Entry { term, index, payload: codec::Payload::Change(entry("altered").into()) }];
     let vote = Vote { term, node: leader.id(), committed: true };
-    let append: Ask = Ask::Append { vote, previous: Some(LogId { term, index: index - 1 }), committed: None, entries };
+    let append: RequestBody =
+        RequestBody::Append { vote, previous: Some(LogId { term, index: index - 1 }), committed: None, entries };
     faulty.handle(leader.id(), codec::encode(&Request { to: faulty.id(), ask: append }).into()).await;
     cluster.network.reconnect(faulty.id());
     let state = wait_until(&faulty, "the altered entry", |state| state.events.len() == 2).await;
@@ -395,21 +399,23 @@ async fn a_recovery_keeps_uncommitted_entries_and_retires_the_dropped_servers() 
     }
     cluster.network.isolate(RaftId(1));
 
-    let send = async |ask: Ask| {
+    let send = async |ask: RequestBody| {
         let request = codec::encode(&Request { to: RaftId(1), ask });
         codec::decode::<Response>(&cluster.nodes[0].handle(RaftId(2), request.into()).await).unwrap()
     };
-    let Response::Admin(AdminResponse::Status(status)) = send(Ask::Admin(AdminRequest::Status)).await else { panic!() };
+    let Response::Admin(AdminResponse::Status(status)) = send(RequestBody::Admin(AdminRequest::Status)).await else {
+        panic!()
+    };
     // Unlike the status, this response cannot lag behind the log.
     let ballot = Ballot { vote: Vote { term: 0, node: RaftId(2), committed: false }, last: None, transfer: false };
-    let Response::Vote { last: Some(last), .. } = send(Ask::PreVote(ballot)).await else { panic!() };
+    let Response::Vote { last: Some(last), .. } = send(RequestBody::PreVote(ballot)).await else { panic!() };
 
     // A later leader replicates an entry, and is lost before it announces the commit.
     let term = last.term + 10;
     let index = last.index + 1;
     let entries = vec![codec::Entry { term, index, payload: codec::Payload::Change(entry("acknowledged").into()) }];
     let vote = Vote { term, node: RaftId(2), committed: true };
-    send(Ask::Append { vote, previous: Some(last), committed: None, entries }).await;
+    send(RequestBody::Append { vote, previous: Some(last), committed: None, entries }).await;
     cluster.stop(0).await;
 
     let id = RaftId(1).next();

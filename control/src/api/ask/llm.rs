@@ -56,7 +56,7 @@ impl Message {
 
     /// Limits the message to this many bytes. It is truncated after redaction, because a partial secret would not be
     /// detected.
-    pub fn at_most(self, length_max: usize) -> Message {
+    pub fn with_length_max(self, length_max: usize) -> Message {
         Message { length_max, ..self }
     }
 
@@ -134,7 +134,7 @@ impl Model {
     }
 
     /// Returns the model's next message. All redaction happens here, so that no message is missed.
-    pub async fn ask(&self, messages: &[Message]) -> Result<String, ModelError> {
+    pub async fn complete(&self, messages: &[Message]) -> Result<String, ModelError> {
         let messages: Vec<Message> = messages.iter().map(|message| self.redact(message)).collect();
         let body = serde_json::to_vec(&CompletionRequest { model: &self.name, messages: &messages })
             .expect("strings can be encoded as JSON");

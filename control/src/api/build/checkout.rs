@@ -26,7 +26,7 @@ pub struct Checkout {
 
 /// Selects a commit of the branch. The default is its head.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct WantedCommit<'a> {
+pub struct CommitSelector<'a> {
     /// The commit that the branch must have, and the progress of the webhook that accepted it.
     pub pushed: Option<(&'a Commit, &'a Progress)>,
     /// The caller will not wait any longer for the host to serve that commit.
@@ -39,7 +39,7 @@ impl Checkout {
         core: &Core,
         project: &Label,
         repo: &BuildRepo,
-        selector: WantedCommit<'_>,
+        selector: CommitSelector<'_>,
         may_reach_host: bool,
     ) -> Result<Checkout, Refused> {
         let BuildRepo { url, branch, credential } = repo;

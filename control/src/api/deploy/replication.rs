@@ -56,7 +56,7 @@ async fn request_copies(core: &Core, server: &Member, digests: &BTreeSet<String>
     for digest in digests {
         let copying = async {
             let request = PeerRequest::KeepModule { digest: digest.clone() };
-            let mut stream = core.peers.ask(server, &request).await.map_err(|error| error.to_string())?;
+            let mut stream = core.peers.open_request(server, &request).await.map_err(|error| error.to_string())?;
             match stream.next_within(TRANSFER_MAX).await.map_err(|error| chain(&error))? {
                 KeepModuleResponse::Here => Ok(()),
                 KeepModuleResponse::Failed { failed } => Err(failed),
@@ -68,7 +68,7 @@ async fn request_copies(core: &Core, server: &Member, digests: &BTreeSet<String>
 }
 
 /// Ensures that a module is stored locally. The requesting server has it.
-pub async fn keep(core: &Core, from: RaftId, digest: &str) -> KeepModuleResponse {
+pub async fn ensure_stored(core: &Core, from: RaftId, digest: &str) -> KeepModuleResponse {
     let storing = async {
         if core.blobs.has(digest).map_err(|error| chain(&error))? {
             return Ok(());
@@ -88,7 +88,7 @@ pub async fn keep(core: &Core, from: RaftId, digest: &str) -> KeepModuleResponse
 /// Gets a module from another server; false if it has none.
 async fn fetch(core: &Core, from: &Member, digest: &str) -> Result<bool, String> {
     let request = PeerRequest::Module { digest: digest.to_owned() };
-    let mut stream = core.peers.ask(from, &request).await.map_err(|error| error.to_string())?;
+    let mut stream = core.peers.open_request(from, &request).await.map_err(|error| error.to_string())?;
     let size = match stream.next_within(TRANSFER_MAX).await.map_err(|error| chain(&error))? {
         Blob::Missing => return Ok(false),
         Blob::Here { size } => size,
@@ -107,7 +107,7 @@ async fn fetch(core: &Core, from: &Member, digest: &str) -> Result<bool, String>
 }
 
 /// Continuously fetches modules that the state references and this server lacks.
-pub async fn complete(core: Arc<Core>) -> Infallible {
+pub async fn fetch_missing_modules(core: Arc<Core>) -> Infallible {
     let mut states = core.raft.watch();
     loop {
         let state = states.borrow_and_update().clone();

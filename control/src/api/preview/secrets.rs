@@ -11,7 +11,7 @@ use orca_model::state::{SecretRecord, State};
 use orca_wire::message::client::{Refused, SetSecret};
 use zeroize::Zeroizing;
 
-use crate::api::secret::{data_key, vault};
+use crate::api::secret::{data_key, vault_refusal};
 use crate::api::{Core, conflict, invalid};
 use crate::auth::Caller;
 use crate::pki::vault::{SealContext, Secret};
@@ -38,7 +38,7 @@ pub async fn seal(
         }
 
         let context = SealContext::secret(&name, record.map_or(0, |record| record.version) + 1);
-        let value = core.vault.seal(&key, &context, &Secret::new(value.as_bytes().to_vec())).map_err(vault)?;
+        let value = core.vault.seal(&key, &context, &Secret::new(value.as_bytes().to_vec())).map_err(vault_refusal)?;
         sealed.insert(name, value);
     }
     Ok(sealed)

@@ -43,7 +43,7 @@ impl Copies {
 
             let copied = tokio::select! {
                 copied = Box::pin(self.copy(core, &preview.project, &group)) => copied,
-                () = core.given_up() => Err(no_quorum("this server is no longer the leader".to_owned())),
+                () = core.leadership_lost() => Err(no_quorum("this server is no longer the leader".to_owned())),
             };
             copied.map_err(|refused| Refused {
                 message: format!("cannot copy {names}: {}", refused.message),

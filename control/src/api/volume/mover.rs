@@ -78,7 +78,7 @@ pub async fn run(
     let mover = Mover { core, caller, steps, id: rand::random(), plan };
     let moved = tokio::select! {
         moved = Box::pin(mover.execute()) => moved,
-        () = core.given_up() => Err(no_quorum("this server is no longer the leader".to_owned())),
+        () = core.leadership_lost() => Err(no_quorum("this server is no longer the leader".to_owned())),
     };
     let Err(refused) = moved else { return moved };
 

@@ -89,7 +89,7 @@ async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Strea
         return Err(conflict(format!("volume {volume} already exists"), "deploy again to use its current data"));
     }
 
-    let from = source.as_ref().map(|source| node::named(&state, &source.node)).transpose()?;
+    let from = source.as_ref().map(|source| node::find_node(&state, &source.node)).transpose()?;
     let node = choose_node(core, volume, services, from).await?;
     let location = unique_location(volume);
     let seed_command = |is_complete| {

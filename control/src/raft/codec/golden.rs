@@ -118,7 +118,7 @@ fn ballot() -> Ballot {
     Ballot { vote: Vote { committed: false, ..VOTE }, last: Some(LOG_ID), transfer: true }
 }
 
-fn request(body: Ask) -> Request {
+fn request(body: RequestBody) -> Request {
     Request { to: RaftId(5), ask: body }
 }
 
@@ -143,17 +143,17 @@ fn samples() -> Vec<Sample> {
         sample("identity", Identity { cluster: "c1".into(), id: RaftId(2) }),
         sample(
             "request-append",
-            request(Ask::Append {
+            request(RequestBody::Append {
                 vote: VOTE,
                 previous: Some(LogId { term: 3, index: 6 }),
                 committed: None,
                 entries: vec![entry(Payload::Change(change().into()))],
             }),
         ),
-        sample("request-pre-vote", request(Ask::PreVote(ballot()))),
-        sample("request-vote", request(Ask::Vote(ballot()))),
-        sample("request-snapshot", request(Ask::Snapshot { vote: VOTE, snapshot: Box::new(snapshot()) })),
-        sample("request-transfer", request(Ask::Transfer { from: VOTE, to: RaftId(5), last: Some(LOG_ID) })),
+        sample("request-pre-vote", request(RequestBody::PreVote(ballot()))),
+        sample("request-vote", request(RequestBody::Vote(ballot()))),
+        sample("request-snapshot", request(RequestBody::Snapshot { vote: VOTE, snapshot: Box::new(snapshot()) })),
+        sample("request-transfer", request(RequestBody::Transfer { from: VOTE, to: RaftId(5), last: Some(LOG_ID) })),
         sample("response-append-all", Response::Append(Appended::All)),
         sample("response-append-upto", Response::Append(Appended::Upto(Some(LOG_ID)))),
         sample("response-append-conflict", Response::Append(Appended::Conflict)),
@@ -262,8 +262,10 @@ fn an_entry_is_stored_and_forwarded_with_the_fields_that_this_build_does_not_kno
     let stored = RaftEntry::try_from(decode::<Entry>(&received).unwrap()).unwrap();
     assert_eq!(encode(&Entry::from(stored.clone())), received);
 
-    let append = Ask::Append { vote: VOTE, previous: None, committed: None, entries: vec![stored.into()] };
-    let Ask::Append { entries, .. } = decode::<Request>(&encode(&request(append))).unwrap().ask else { panic!() };
+    let append = RequestBody::Append { vote: VOTE, previous: None, committed: None, entries: vec![stored.into()] };
+    let RequestBody::Append { entries, .. } = decode::<Request>(&encode(&request(append))).unwrap().ask else {
+        panic!()
+    };
     assert_eq!(encode(&entries[0]), received);
 }
 
@@ -280,8 +282,8 @@ fn every_frame_with_a_version_raise_has_a_format_that_older_releases_reject() {
     let frames = [
         encode(&raise),
         encode(&raised),
-        encode(&request(Ask::Append { vote: VOTE, previous: None, committed: None, entries })),
-        encode(&request(Ask::Snapshot { vote: VOTE, snapshot: Box::new(raised.clone()) })),
+        encode(&request(RequestBody::Append { vote: VOTE, previous: None, committed: None, entries })),
+        encode(&request(RequestBody::Snapshot { vote: VOTE, snapshot: Box::new(raised.clone()) })),
     ];
     assert_eq!(frames.map(|frame| frame[4]), [2; 4]);
 

@@ -340,7 +340,7 @@ async fn stop_services(
         tokio::select! {
             released = states.wait_for(|state| plan.is_free(state)) => released.is_ok(),
             // The next leader starts the services. Volumes that were exchanged after that would undo its own restores.
-            () = core.given_up() => false,
+            () = core.leadership_lost() => false,
         }
     };
 

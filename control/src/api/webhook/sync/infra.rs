@@ -234,11 +234,11 @@ impl InfraSource {
         for (project, file) in config.projects.iter_mut().zip(&config.sources) {
             let directory = Path::new(&file.name).parent().unwrap_or(&tree.root);
             for service in project.services.values_mut() {
-                let build = Build::of(core, caller, &project.name, service, dry_run).await.map_err(failed)?;
+                let build = Build::for_service(core, caller, &project.name, service, dry_run).await.map_err(failed)?;
                 let Some(mut build) = build else { continue };
                 let built = match service.build.as_ref().is_some_and(|spec| spec.repo.is_some()) {
-                    true => Box::pin(build.repository()).await,
-                    false => Box::pin(build.directory(&tree, directory.to_owned())).await,
+                    true => Box::pin(build.build_repository()).await,
+                    false => Box::pin(build.build_directory(&tree, directory.to_owned())).await,
                 };
                 service.source = spec::Source::Image(built.map_err(failed)?.image);
             }
@@ -383,10 +383,10 @@ fn format_load_error(error: &ConfigLoadError) -> String {
 }
 
 async fn upload_module(core: &Core, caller: &Caller, digest: &str, bytes: &[u8]) -> Result<(), Refused> {
-    if core.blobs.has(digest).map_err(crate::api::blob)? {
+    if core.blobs.has(digest).map_err(crate::api::blob_refusal)? {
         return Ok(());
     }
     let mut upload = deploy::receive_module(core, caller, digest, bytes.len() as u64).await?;
-    upload.push(&Bytes::copy_from_slice(bytes)).await.map_err(crate::api::blob)?;
-    deploy::keep_module(core, upload).await.map(drop)
+    upload.push(&Bytes::copy_from_slice(bytes)).await.map_err(crate::api::blob_refusal)?;
+    deploy::store_module(core, upload).await.map(drop)
 }

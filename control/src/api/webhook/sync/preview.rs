@@ -178,12 +178,13 @@ impl PreviewUpdate<'_> {
         let tree = Arc::new(Box::pin(self.check_out(&Mirror::at(scratch.0.clone()), head)).await?);
 
         for service in services {
-            let Some(mut build) = Build::of(self.core, self.caller, self.project, service, false).await? else {
+            let Some(mut build) = Build::for_service(self.core, self.caller, self.project, service, false).await?
+            else {
                 continue;
             };
             let is_local = service.build.as_ref().is_some_and(|spec| spec.repo.is_none());
             let base = self.path.filter(|_| is_local).map_or_else(|| tree.root.clone(), |path| tree.root.join(path));
-            images.insert(service.name.clone(), Box::pin(build.directory(&tree, base)).await?.image);
+            images.insert(service.name.clone(), Box::pin(build.build_directory(&tree, base)).await?.image);
         }
         Ok(images)
     }

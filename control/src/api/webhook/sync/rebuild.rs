@@ -12,7 +12,7 @@ use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tokio::time::sleep;
 
 use super::{PROPOSAL_PAUSE, READ_PAUSES, handled, one_line, retry_while_unavailable, with_image_warnings};
-use crate::api::build::{Build, WantedCommit};
+use crate::api::build::{Build, CommitSelector};
 use crate::api::webhook::caller;
 use crate::api::{Core, deploy, invalid, no_service};
 use crate::auth::Caller;
@@ -28,7 +28,7 @@ pub async fn rebuild(
     // CI may have reported on an earlier commit again since the last push.
     let pushed = pushed.map(|pushed| webhook.progress.newest.as_ref().unwrap_or(pushed));
     let builder = caller(id, webhook, pushed);
-    let request = WantedCommit { pushed: pushed.map(|pushed| (pushed, &webhook.progress)), is_last_attempt: false };
+    let request = CommitSelector { pushed: pushed.map(|pushed| (pushed, &webhook.progress)), is_last_attempt: false };
     let (commit, missing, result) = match Box::pin(build_commit(core, &builder, name, request)).await {
         Ok((commit, missing, built)) => {
             let deployer = caller(id, webhook, Some(&commit));
@@ -62,23 +62,23 @@ async fn build_commit(
     core: &Core,
     caller: &Caller,
     name: &ServiceName,
-    request: WantedCommit<'_>,
+    request: CommitSelector<'_>,
 ) -> Result<(Commit, Option<Commit>, Service), Refused> {
     let mut service = current_spec(&core.raft.state(), name)?;
-    let build = Build::of(core, caller, &name.project, &service, false).await?;
+    let build = Build::for_service(core, caller, &name.project, &service, false).await?;
     let mut build = build.ok_or_else(|| invalid("it no longer has a build".to_owned(), None))?;
 
     let mut pauses = READ_PAUSES.into_iter();
     let checkout = loop {
         // A host may not serve a commit that it has just announced yet, or may be briefly unreachable.
         let pause = pauses.next();
-        match (build.check_out(WantedCommit { is_last_attempt: pause.is_none(), ..request }).await, pause) {
+        match (build.check_out(CommitSelector { is_last_attempt: pause.is_none(), ..request }).await, pause) {
             (Err(Refused { reason: Reason::Failed | Reason::NoQuorum, .. }), Some(pause)) => sleep(pause).await,
             (result, _) => break result?,
         }
     };
 
-    service.source = spec::Source::Image(Box::pin(build.commit(&checkout)).await?.image);
+    service.source = spec::Source::Image(Box::pin(build.build_commit(&checkout)).await?.image);
     Ok((checkout.commit.clone(), checkout.missing.clone(), service))
 }
 
@@ -108,7 +108,7 @@ async fn deploy_image(core: &Core, caller: &Caller, name: &ServiceName, built: &
         match Box::pin(retry_while_unavailable(|| deploy::deploy(core, caller, deploy.clone()))).await {
             Ok(Response::Deployed { outcome, .. }) => return Ok(outcome.changes_anything()),
             Ok(_) => return Ok(false),
-            Err(Refused { reason: Reason::Conflict, .. }) if attempts < deploy::LOOKS_MAX => {
+            Err(Refused { reason: Reason::Conflict, .. }) if attempts < deploy::CONFLICT_ATTEMPTS_MAX => {
                 sleep(PROPOSAL_PAUSE).await
             }
             Err(refused) => return Err(refused),
