@@ -33,7 +33,7 @@ use tracing::info;
 
 use self::cache::HistoryFile;
 use self::program::DockerCli;
-use crate::docker::{Docker, words};
+use crate::docker::{Docker, cause_message};
 
 /// The chunks that may wait for the disk. Each has at most 64 KiB.
 const CHUNKS_QUEUED: usize = 16;
@@ -105,7 +105,7 @@ impl Builds {
         };
 
         // The other build may have had the same source.
-        if !job.rebuild && docker.has_built(&job.image).await.map_err(|cause| words(&cause))? {
+        if !job.rebuild && docker.has_built(&job.image).await.map_err(|cause| cause_message(&cause))? {
             return Ok(());
         }
 
@@ -124,8 +124,8 @@ impl Builds {
             |_| format!("it exceeded its time limit of {seconds} s; set `timeout_secs` to raise the limit");
         let bytes = timeout(job.spec.timeout, Box::pin(build)).await.map_err(timeout_error)??;
 
-        docker.mark_built(&job.image).await.map_err(|cause| words(&cause))?;
-        if !docker.has_built(&job.image).await.map_err(|cause| words(&cause))? {
+        docker.mark_built(&job.image).await.map_err(|cause| cause_message(&cause))?;
+        if !docker.has_built(&job.image).await.map_err(|cause| cause_message(&cause))? {
             return Err("it produced no image with layers; a Dockerfile must add at least one file".to_owned());
         }
 

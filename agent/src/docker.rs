@@ -56,9 +56,9 @@ use self::address_owners::AddressOwners;
 pub use self::attach::{AttachedInput, Attachment, RunState};
 pub use self::build::CacheRecord;
 pub use self::error::Error;
-pub(crate) use self::error::words;
+pub(crate) use self::error::cause_message;
 pub use self::events::{ContainerEvent, Events};
-pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, RunError, Size, StartErrorFilter, ending};
+pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, RunError, Size, StartErrorFilter, output_tail};
 pub use self::image::{Export, TransferError};
 pub use self::logs::{LogEntry, LogLine, LogRequest, Source};
 pub use self::network::{DnsMode, NetworkMember};
@@ -169,7 +169,7 @@ impl Docker {
         match version {
             Ok(version) => Engine::Ready { version: version.version.unwrap_or_default() },
             Err(Cause::NoEngine { reason }) => Engine::Unreachable { reason },
-            Err(other) => Engine::Unreachable { reason: words(&other) },
+            Err(other) => Engine::Unreachable { reason: cause_message(&other) },
         }
     }
 

@@ -213,7 +213,7 @@ impl Driver {
 
     fn facts(&self, engine: &Engine, checkpoint_error: Option<&str>) -> HostFacts {
         let PortsStatus { closed: closed_ports, served: exposes, hooks, traffic: ports } =
-            self.executor.exposed_ports().seen();
+            self.executor.exposed_ports().status();
         let peers = self.mesh.links().borrow().clone();
         let HostGpus { devices, error: gpu_error } = self.gpus.borrow().clone();
 
@@ -230,9 +230,9 @@ impl Driver {
             fault: checkpoint_error.map(str::to_owned),
             unwritten: self.executor.write_errors(),
             module_memory: self.executor.module_memory(),
-            names: self.executor.discovery().fault(),
-            connects: self.executor.discovery().connects(),
-            nearsighted: self.executor.discovery().nearsighted(),
+            names: self.executor.discovery().resolution_error(),
+            connects: self.executor.discovery().connection_description(),
+            nearsighted: self.executor.discovery().local_dns_replicas(),
             closed_ports,
             exposes,
             hooks,

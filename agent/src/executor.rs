@@ -201,7 +201,7 @@ impl Executor {
     pub async fn scan_volumes(self: Arc<Executor>, desired: DesiredVolumes) -> Option<VolumeReport> {
         let scanned = self.config.docker.scan_volumes(desired, &self.config.anonymous_volumes).await;
         // A debug message is enough, because the node's report already shows an unresponsive engine.
-        scanned.inspect_err(|cause| debug!(error = docker::words(cause), "cannot scan volumes")).ok()
+        scanned.inspect_err(|cause| debug!(error = docker::cause_message(cause), "cannot scan volumes")).ok()
     }
 
     pub fn start(self: &Arc<Executor>, action: Action) {
@@ -387,10 +387,10 @@ impl Executor {
             Err(Cause::SecretMissing { name }) => {
                 return Some(Err(ProbeFailure::Error(format!("the required secret {name} is not set"))));
             }
-            Err(cause) => return Some(Err(ProbeFailure::Error(docker::words(&cause)))),
+            Err(cause) => return Some(Err(ProbeFailure::Error(docker::cause_message(&cause)))),
         };
 
-        let mut pauses = self.config.docker.standing();
+        let mut pauses = self.config.docker.pause_watcher();
         let result = loop {
             let pause_state = pauses.begin();
             let result = match &resolved {
@@ -401,7 +401,7 @@ impl Executor {
                 }
             };
             // A probe that fails while a backup has paused containers does not indicate the replica's health.
-            if result.is_ok() || !pauses.disturbed(pause_state).await {
+            if result.is_ok() || !pauses.was_paused_since_begin(pause_state).await {
                 break result;
             }
         };
@@ -411,7 +411,7 @@ impl Executor {
         let secret_values: Vec<_> = spec.secrets().filter_map(open_named).collect();
         Some(result.map_err(|failure| match failure {
             ProbeFailure::Exit { code, output } => {
-                ProbeFailure::Exit { code, output: docker::ending(&concealed(output, &secret_values)) }
+                ProbeFailure::Exit { code, output: docker::output_tail(&concealed(output, &secret_values)) }
             }
             ProbeFailure::Error(reason) => ProbeFailure::Error(concealed(reason, &secret_values)),
             ProbeFailure::Refused | ProbeFailure::TimedOut | ProbeFailure::Status(_) => failure,
@@ -610,7 +610,7 @@ impl Executor {
         if stored.is_empty()
             && let Err(cause) = self.config.secret_sets.write(replica, desired, secrets)
         {
-            warn!(%replica, error = docker::words(&cause), "cannot store the secrets of a replica");
+            warn!(%replica, error = docker::cause_message(&cause), "cannot store the secrets of a replica");
         }
 
         let log = self.config.logs.writer(replica);

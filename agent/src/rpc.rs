@@ -174,7 +174,7 @@ impl RpcHandler {
     }
 
     async fn switch_dataplane(&self, on: bool, stream: Stream) -> Result<(), StreamError> {
-        let response = match self.exposed_ports.turn(on).await {
+        let response = match self.exposed_ports.set_ebpf_enabled(on).await {
             Ok(how) => DataPlaneSwitched::Done { how },
             Err(error) => DataPlaneSwitched::Failed { failed: error.to_string() },
         };

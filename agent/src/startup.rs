@@ -227,7 +227,7 @@ impl Agent {
         if let Err(reason) = docker::storage::renames::undo(docker.restore_journal()) {
             error!(why = reason, "containers with volumes cannot start");
         }
-        tokio::spawn(backup::resume_left(docker.clone()));
+        tokio::spawn(backup::resume_paused_containers(docker.clone()));
 
         let endpoint = Endpoint::client(Access::Certificate(current_identity))?;
         let fence = Fence::new(&keys);
@@ -258,10 +258,10 @@ impl Agent {
             Discovery::start(direct, switch.clone(), docker.clone(), forwarders, previous, &mut network_tasks);
 
         let ports = expose::Config {
-            own: dataplane.addresses().iter().map(SocketAddr::port).collect(),
+            own_ports: dataplane.addresses().iter().map(SocketAddr::port).collect(),
             http_limit: expose::HttpLimit::new(&dataplane),
             is_successor: legacy.is_some(),
-            left: handed_over.clone(),
+            handed_over: handed_over.clone(),
             forwarded: forwarded.clone(),
             switch: Some(switch),
         };

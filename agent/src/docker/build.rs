@@ -10,7 +10,7 @@ use orca_model::time::Timestamp;
 use serde_json::Value;
 
 use super::image::content_id;
-use super::{Docker, timestamp, words};
+use super::{Docker, cause_message, timestamp};
 
 /// How long the engine may take to measure or to prune its cache.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -40,14 +40,14 @@ impl Docker {
     /// bollard's model of this response lacks the field that engines before version 29 use.
     pub async fn build_cache(&self) -> Result<Vec<CacheRecord>, String> {
         let usage = self.get_json("/system/df?type=build-cache&verbose=true", CACHE_TIMEOUT).await;
-        let usage = usage.map_err(|error| words(&self.cause(error)))?;
+        let usage = usage.map_err(|error| cause_message(&self.cause(error)))?;
         let records = usage["BuildCache"].as_array().or_else(|| usage["BuildCacheUsage"]["Items"].as_array());
         Ok(records.into_iter().flatten().filter_map(cache_record).collect())
     }
 
     /// Removes these records, except those that other records depend on. Returns the space that was freed.
     pub async fn prune_build_cache(&self, records: &[&CacheRecord]) -> Result<u64, String> {
-        let client = self.client_with_timeout(CACHE_TIMEOUT).map_err(|cause| words(&cause))?;
+        let client = self.client_with_timeout(CACHE_TIMEOUT).map_err(|cause| cause_message(&cause))?;
 
         // A record is newer than its parent, which can be removed only after it.
         let mut records = records.to_vec();
@@ -59,7 +59,7 @@ impl Docker {
             let pattern = batch.iter().map(|record| record.id.as_str()).collect::<Vec<_>>().join("|");
             let filters = HashMap::from([("id", vec![pattern])]);
             let options = PruneBuildOptionsBuilder::default().all(true).filters(&filters).build();
-            let pruned = client.prune_build(Some(options)).await.map_err(|error| words(&self.cause(error)))?;
+            let pruned = client.prune_build(Some(options)).await.map_err(|error| cause_message(&self.cause(error)))?;
             freed_bytes += u64::try_from(pruned.space_reclaimed.unwrap_or_default()).unwrap_or_default();
         }
 

@@ -78,7 +78,7 @@ impl Docker {
         }
 
         let gpus = Box::pin(self.gpu_access(&container.gpus)).await?;
-        let dns_mode = self.naming().await;
+        let dns_mode = self.dns_mode().await;
         let mut endpoint = self.endpoint(desired).await?;
 
         let mut allocations = self.inner.networks.lock().await;

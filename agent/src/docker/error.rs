@@ -28,7 +28,7 @@ impl From<Cause> for Error {
     fn from(cause: Cause) -> Error {
         match cause {
             Cause::NoEngine { reason } => Error::NoEngine(reason),
-            other => Error::Refused(words(&other)),
+            other => Error::Refused(cause_message(&other)),
         }
     }
 }
@@ -78,7 +78,7 @@ pub fn cause(error: EngineError, socket: &Path) -> Cause {
 }
 
 /// The message of a cause returned by [`cause`].
-pub fn words(cause: &Cause) -> String {
+pub fn cause_message(cause: &Cause) -> String {
     match cause {
         Cause::NoEngine { reason } | Cause::DiskFull { reason } | Cause::Refused { reason } => reason.clone(),
         other => format!("{other:?}"),

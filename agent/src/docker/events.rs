@@ -215,14 +215,17 @@ impl EventWatcher {
                         if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= GAP_WARNING_INTERVAL) =>
                     {
                         last_warning = Some(Instant::now());
-                        let cause = error::words(&cause);
+                        let cause = error::cause_message(&cause);
                         tracing::warn!(
                             cause,
                             "the Docker event stream was interrupted; Orca will resynchronize after reconnecting"
                         );
                     }
                     Err(Gap::Engine(cause)) => {
-                        tracing::debug!(cause = error::words(&cause), "the Docker event stream was interrupted again");
+                        tracing::debug!(
+                            cause = error::cause_message(&cause),
+                            "the Docker event stream was interrupted again"
+                        );
                     }
                 }
             }
@@ -473,7 +476,7 @@ impl EventWatcher {
             Ok(None) => Ok(Inspection::Removed),
             Err(cause @ Cause::NoEngine { .. }) => Err(cause.into()),
             Err(cause) => {
-                let cause = error::words(&cause);
+                let cause = error::cause_message(&cause);
                 if !self.unreadable.contains(id) {
                     tracing::warn!(
                         container = id,

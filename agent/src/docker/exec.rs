@@ -146,7 +146,7 @@ impl Docker {
 }
 
 /// The displayed tail of a probe's output.
-pub fn ending(output: &str) -> String {
+pub fn output_tail(output: &str) -> String {
     let mut start = output.len().saturating_sub(PROBE_OUTPUT_MAX);
     while !output.is_char_boundary(start) {
         start += 1;

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 
 use super::address_owners::Owner;
 use super::create::{container, volume_name};
-use super::listening::holder;
+use super::listening::port_holder;
 use super::network::static_address;
 use super::secrets::{Environment, Open, concealed};
 use super::{
@@ -375,7 +375,7 @@ fn command_secrets(desired: &DesiredReplica, open: Open<'_>) -> Vec<(String, Zer
 /// reach the process that holds the port.
 async fn check_port(desired: &DesiredReplica) -> Result<(), Cause> {
     let Some(port) = desired.port else { return Ok(()) };
-    let lookup = tokio::task::spawn_blocking(move || holder(port, Transport::Tcp, |_| false)).await;
+    let lookup = tokio::task::spawn_blocking(move || port_holder(port, Transport::Tcp, |_| false)).await;
     match lookup.expect("the lookup neither panics nor is cancelled") {
         Some(by) => Err(Cause::PortTaken { port, by }),
         None => Ok(()),

@@ -45,7 +45,7 @@ impl Docker {
 
 /// The process listening on a host port, such as `nginx (process 812)`, or [`None`]. The name of another user's process
 /// may be unavailable. Sockets whose address satisfies `is_ignored` are skipped.
-pub fn holder(port: u16, transport: Transport, is_ignored: impl Fn(IpAddr) -> bool) -> Option<String> {
+pub fn port_holder(port: u16, transport: Transport, is_ignored: impl Fn(IpAddr) -> bool) -> Option<String> {
     let mut is_taken = false;
     let (tables, state) = match transport {
         Transport::Tcp => (["tcp", "tcp6"], LISTEN),
@@ -173,11 +173,11 @@ mod tests {
     fn the_holder_of_a_port_is_named() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let holder = holder(port, Transport::Tcp, |_| false).unwrap();
+        let holder = port_holder(port, Transport::Tcp, |_| false).unwrap();
         assert!(holder.ends_with(&format!("(process {})", std::process::id())), "{holder}");
 
         drop(listener);
-        assert_eq!(super::holder(port, Transport::Tcp, |_| false), None);
+        assert_eq!(port_holder(port, Transport::Tcp, |_| false), None);
     }
 
     /// Formats an address as the kernel does (`tcp4_seq_show`, `tcp6_seq_show`).

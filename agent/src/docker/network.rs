@@ -152,7 +152,7 @@ impl Docker {
                         return Ok(network);
                     }
                     tracing::info!(
-                        %project, %subnet, reason = error::words(&cause),
+                        %project, %subnet, reason = error::cause_message(&cause),
                         "Docker refused the project's subnet; other nodes reach its containers through the mesh"
                     );
                     allocations.refused.insert(project.clone(), subnet);
@@ -307,7 +307,7 @@ impl Docker {
         desired: &DesiredReplica,
         keep_address: bool,
     ) -> Result<(), Cause> {
-        let dns_mode = self.naming().await;
+        let dns_mode = self.dns_mode().await;
         let mut endpoint = self.endpoint(desired).await?;
         let inspected = self.inspect(container).await?.ok_or(Cause::Vanished)?;
         let previous = inspected.host_config.and_then(|host| host.network_mode);
@@ -359,7 +359,7 @@ impl Docker {
         let ServiceName { project, service } = &desired.service;
         let name = service.to_string();
         let qualified_name = format!("{service}.{project}");
-        let mut aliases = match self.naming().await {
+        let mut aliases = match self.dns_mode().await {
             DnsMode::Pending | DnsMode::Aliases => {
                 let settings = self.inner.network_settings.borrow();
                 let of_service = settings.aliases.iter().filter(|(_, target)| **target == desired.service);
@@ -401,8 +401,8 @@ impl Docker {
 
     /// The replicas that resolve only this node's services, because they were created while Orca's resolver was
     /// unavailable.
-    pub(crate) async fn nearsighted(&self) -> Result<BTreeSet<ReplicaId>, Cause> {
-        let Some(resolver) = self.naming().await.resolver() else { return Ok(BTreeSet::new()) };
+    pub(crate) async fn replicas_without_resolver(&self) -> Result<BTreeSet<ReplicaId>, Cause> {
+        let Some(resolver) = self.dns_mode().await.resolver() else { return Ok(BTreeSet::new()) };
         Ok(self.containers_without_resolver(resolver).await?.into_iter().map(|identity| identity.replica).collect())
     }
 
@@ -412,7 +412,7 @@ impl Docker {
     }
 
     /// Returns the DNS mode as soon as it is known.
-    pub(crate) async fn naming(&self) -> DnsMode {
+    pub(crate) async fn dns_mode(&self) -> DnsMode {
         let mut dns_mode = self.inner.dns_mode.subscribe();
         let determined = timeout(DNS_MODE_TIMEOUT, dns_mode.wait_for(|dns_mode| *dns_mode != DnsMode::Pending)).await;
         // The sender lives in `self`.
@@ -425,7 +425,7 @@ impl Docker {
     }
 
     /// The running containers in the networks of their projects.
-    pub async fn residents(&self) -> Result<Vec<NetworkMember>, Cause> {
+    pub async fn network_members(&self) -> Result<Vec<NetworkMember>, Cause> {
         Ok(self.list(&[]).await?.into_iter().filter_map(network_member).collect())
     }
 

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
 
 pub use self::guard::{GUARD_ARGUMENT, guard};
-use super::{Docker, LABEL_CLUSTER, error, is_running, words};
+use super::{Docker, LABEL_CLUSTER, cause_message, error, is_running};
 
 /// How long a pause waits for the commands that are starting in its containers.
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,9 +71,9 @@ struct Writer {
 impl Docker {
     /// Pauses every container that can write to these locations. The caller resumes them within `limit`.
     pub async fn pause_writers(&self, locations: &[Location], limit: Duration) -> Result<Paused, String> {
-        self.resume_left().await?;
+        self.resume_leftover_pauses().await?;
 
-        let writers = self.writers(locations, false).await.map_err(|cause| words(&cause))?;
+        let writers = self.writers(locations, false).await.map_err(|cause| cause_message(&cause))?;
         let (paused_by_user, running): (Vec<_>, Vec<_>) = writers.into_iter().partition(|writer| writer.is_paused);
         let containers: BTreeMap<_, _> = running.into_iter().map(|writer| (writer.id, writer.name)).collect();
 
@@ -100,7 +100,9 @@ impl Docker {
         let execs_started = timeout(EXEC_START_TIMEOUT, execs_started).await;
         let execs_started =
             execs_started.map_err(|_| "timed out waiting for a command in the container to start".to_owned());
-        if let Err(reason) = execs_started.and_then(|execs_started| execs_started.map_err(|cause| words(&cause))) {
+        if let Err(reason) =
+            execs_started.and_then(|execs_started| execs_started.map_err(|cause| cause_message(&cause)))
+        {
             // No container was paused.
             self.finish_pause(Ok(()));
             return Err(reason);
@@ -151,11 +153,11 @@ impl Docker {
         let container_id = id.to_owned();
         // The engine completes the request even if the caller is cancelled, so a separate task awaits the response.
         let pausing = tokio::spawn(async move {
-            let client = docker.client().map_err(|cause| words(&cause))?;
+            let client = docker.client().map_err(|cause| cause_message(&cause))?;
             let result = client.pause_container(&container_id).await;
             let is_still_needed = docker.inner.pause_state.borrow().containers.contains_key(&container_id);
             if !is_still_needed && let Err(cause) = docker.unpause_one(&container_id).await {
-                docker.resume_later(words(&cause));
+                docker.resume_later(cause_message(&cause));
             }
             result.map_err(|error| error::message(&error).to_string())
         });
@@ -171,7 +173,7 @@ impl Docker {
 
     /// Fails if any container, running or not, can write to these locations.
     pub async fn check_no_writers(&self, locations: &[Location]) -> Result<(), String> {
-        let writers = self.writers(locations, true).await.map_err(|cause| words(&cause))?;
+        let writers = self.writers(locations, true).await.map_err(|cause| cause_message(&cause))?;
         writers.first().map_or(Ok(()), |writer| Err(format!("the container {} still mounts the volume", writer.name)))
     }
 
@@ -192,7 +194,7 @@ impl Docker {
     }
 
     /// Returns a watcher for whether any containers are paused.
-    pub fn standing(&self) -> PauseWatcher {
+    pub fn pause_watcher(&self) -> PauseWatcher {
         PauseWatcher(self.inner.pause_state.subscribe())
     }
 
@@ -202,7 +204,7 @@ impl Docker {
     }
 
     /// Resumes the containers that this process or its predecessor left paused.
-    pub async fn resume_left(&self) -> Result<(), String> {
+    pub async fn resume_leftover_pauses(&self) -> Result<(), String> {
         let pause_list_path = self.pause_list_path();
         let Ok(ids) = std::fs::read_to_string(&pause_list_path) else { return Ok(()) };
 
@@ -223,8 +225,8 @@ impl Docker {
         Ok(())
     }
 
-    /// Repeats [`resume_left`](Docker::resume_left) until it succeeds. Each attempt holds `lock`, and the guard of the
-    /// successful attempt is returned.
+    /// Repeats [`resume_leftover_pauses`](Docker::resume_leftover_pauses) until it succeeds. Each attempt holds
+    /// `lock`, and the guard of the successful attempt is returned.
     pub(crate) async fn resume_with_retries<'a>(&self, lock: Option<&'a Mutex<()>>) -> Option<MutexGuard<'a, ()>> {
         let mut is_logged = false;
         loop {
@@ -232,7 +234,7 @@ impl Docker {
                 Some(lock) => Some(lock.lock().await),
                 None => None,
             };
-            let Err(reason) = self.resume_left().await else { return guard };
+            let Err(reason) = self.resume_leftover_pauses().await else { return guard };
             drop(guard);
 
             if !is_logged {
@@ -244,7 +246,7 @@ impl Docker {
     }
 
     /// The IDs of the containers that a backup may have paused.
-    pub fn noted_pauses(&self) -> Vec<String> {
+    pub fn recorded_pauses(&self) -> Vec<String> {
         std::fs::read_to_string(self.pause_list_path()).unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
@@ -275,7 +277,7 @@ impl Docker {
     async fn unpause<'a>(&self, ids: impl Iterator<Item = &'a str>) -> Result<Vec<&'a str>, String> {
         let resumed = join_all(ids.map(async |id| match self.unpause_one(id).await {
             Ok(was_paused) => Ok((!was_paused).then_some(id)),
-            Err(cause) => Err(format!("`docker unpause {id}` failed: {}", words(&cause))),
+            Err(cause) => Err(format!("`docker unpause {id}` failed: {}", cause_message(&cause))),
         }));
         Ok(resumed.await.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
     }
@@ -369,7 +371,7 @@ impl Paused {
             return Err(format!("{name} did not remain paused"));
         }
 
-        let writers = self.docker.writers(&self.locations, false).await.map_err(|cause| words(&cause))?;
+        let writers = self.docker.writers(&self.locations, false).await.map_err(|cause| cause_message(&cause))?;
         let new_writer = writers.iter().find(|writer| match self.paused_by_user.contains(&writer.id) {
             true => !writer.is_paused,
             false => !containers.contains_key(&writer.id),
@@ -400,14 +402,14 @@ impl Drop for ResumeGuard {
 pub struct PauseWatcher(watch::Receiver<PauseState>);
 
 impl PauseWatcher {
-    /// Starts the period that [`disturbed`](PauseWatcher::disturbed) checks.
+    /// Starts the period that [`was_paused_since_begin`](PauseWatcher::was_paused_since_begin) checks.
     pub fn begin(&mut self) -> bool {
         !self.0.borrow_and_update().containers.is_empty()
     }
 
     /// Whether containers were paused at any time since [`begin`](PauseWatcher::begin); `was_paused` is whether they
     /// were paused at that call. Returns once none is paused.
-    pub async fn disturbed(&mut self, was_paused: bool) -> bool {
+    pub async fn was_paused_since_begin(&mut self, was_paused: bool) -> bool {
         if !was_paused && !self.0.has_changed().unwrap_or(false) {
             return false;
         }

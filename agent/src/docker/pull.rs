@@ -23,7 +23,7 @@ use super::create::container;
 use super::image::content_id;
 use super::reference::Reference;
 use super::secrets::{Open, resolve};
-use super::{Docker, error, words};
+use super::{Docker, cause_message, error};
 
 /// The name of Docker's own registry in credentials.
 const REGISTRY_DEFAULT: &str = "https://index.docker.io/v1/";
@@ -77,7 +77,11 @@ impl Docker {
                         let name =
                             (container.digest.is_none() && reference.digest.is_none()).then_some(requested.as_str());
                         if let Err(cause) = self.mark_pulled(image, name).await {
-                            warn!(image = container.image, error = words(&cause), "cannot tag an image for cleanup");
+                            warn!(
+                                image = container.image,
+                                error = cause_message(&cause),
+                                "cannot tag an image for cleanup"
+                            );
                         }
                     }
                 }
@@ -100,7 +104,7 @@ impl Docker {
             && self.is_pulled_by_other(&image)
             && let Err(cause) = self.mark_pulled(&image, None).await
         {
-            warn!(image = container.image, error = words(&cause), "cannot tag an image to keep it");
+            warn!(image = container.image, error = cause_message(&cause), "cannot tag an image to keep it");
         }
 
         let id = image.id.clone().unwrap_or_default();

@@ -68,7 +68,7 @@ impl Docker {
 
     pub async fn running_containers(&self) -> Result<Vec<RunningContainer>, Cause> {
         let mut running = Vec::new();
-        for NetworkMember { replica, service, address, .. } in self.residents().await? {
+        for NetworkMember { replica, service, address, .. } in self.network_members().await? {
             let pid = match self.inner.processes.observed_pid(replica) {
                 Some(pid) => Some(pid),
                 None => self.process(replica).await?.map(|(pid, _)| pid),

@@ -21,10 +21,10 @@ pub fn read() -> String {
 }
 
 /// The devices that have a default route, and therefore receive client traffic, without duplicates.
-pub fn of_clients() -> Vec<String> {
+pub fn default_route_devices() -> Vec<String> {
     let text = read();
     let mut devices: Vec<String> = Vec::new();
-    for (device, _) in of(&text).filter(|(_, route)| route.prefix_len() == 0) {
+    for (device, _) in parse(&text).filter(|(_, route)| route.prefix_len() == 0) {
         if !devices.iter().any(|known| known == device) {
             devices.push(device.to_owned());
         }
@@ -55,7 +55,7 @@ fn first_address_in(blocks: &[Ipv4Net], addresses: impl IntoIterator<Item = IpAd
 }
 
 fn parse_foreign(text: &str) -> Vec<HostRoute> {
-    let routes = of(text).filter(|(_, network)| network.prefix_len() >= FOREIGN_PREFIX_MIN);
+    let routes = parse(text).filter(|(_, network)| network.prefix_len() >= FOREIGN_PREFIX_MIN);
     let routes = routes.filter(|(device, network)| !is_own_route(device, network));
     // Unreachable routes have no device. The tunnel adds one for the whole range.
     let routes = routes.filter(|(device, _)| *device != "*");
@@ -76,7 +76,7 @@ pub fn carries_containers(device: &str) -> bool {
 
 /// The networks that are reached without a router.
 pub fn connected(text: &str) -> Vec<IpNet> {
-    of(text).map(|(_, route)| IpNet::V4(route)).filter(|route| route.prefix_len() > 0).collect()
+    parse(text).map(|(_, route)| IpNet::V4(route)).filter(|route| route.prefix_len() > 0).collect()
 }
 
 /// The gateways to other networks.
@@ -87,7 +87,7 @@ pub fn routers(text: &str) -> Vec<IpAddr> {
 }
 
 /// The interface and destination of each line. Numbers are in the kernel's in-memory byte order.
-pub fn of(text: &str) -> impl Iterator<Item = (&str, Ipv4Net)> {
+pub fn parse(text: &str) -> impl Iterator<Item = (&str, Ipv4Net)> {
     text.lines().skip(1).filter_map(|line| {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         let device = *words.first()?;
@@ -142,7 +142,7 @@ mod tests {
         let text = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
                     eth0\t00000000\t0100000A\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
                     br-1\t000012AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0\nx\n";
-        let routes: Vec<_> = of(text).map(|(interface, route)| format!("{interface} {route}")).collect();
+        let routes: Vec<_> = parse(text).map(|(interface, route)| format!("{interface} {route}")).collect();
         assert_eq!(routes, ["eth0 0.0.0.0/0", "br-1 172.18.0.0/16"]);
         assert_eq!(routers(text), ["10.0.0.1".parse::<IpAddr>().unwrap()]);
     }

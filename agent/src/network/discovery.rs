@@ -231,7 +231,7 @@ impl Discovery {
     }
 
     /// How containers reach local replicas, and why the resolver's port is bound on the host if it is.
-    pub fn connects(&self) -> Option<String> {
+    pub fn connection_description(&self) -> Option<String> {
         let not_steered = self.status.lock().unwrap_or_else(PoisonError::into_inner).not_steered.clone();
         let bound = not_steered
             .map(|reason| format!("port 53 conflicts with host processes that listen on all addresses: {reason}"));
@@ -244,12 +244,12 @@ impl Discovery {
     }
 
     /// Containers that resolve only this node's services.
-    pub fn nearsighted(&self) -> BTreeSet<ReplicaId> {
+    pub fn local_dns_replicas(&self) -> BTreeSet<ReplicaId> {
         self.local_dns_replicas.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Why containers do not find services of other nodes.
-    pub fn fault(&self) -> Option<String> {
+    pub fn resolution_error(&self) -> Option<String> {
         self.status.lock().unwrap_or_else(PoisonError::into_inner).error.clone()
     }
 }
@@ -257,7 +257,7 @@ impl Discovery {
 /// Tracks containers that do not use Orca's resolver and never will. New containers do use it, so the set only shrinks.
 async fn track_local_dns_replicas(docker: Docker, tracked: Arc<Mutex<BTreeSet<ReplicaId>>>) {
     loop {
-        if let Ok(replicas) = docker.nearsighted().await {
+        if let Ok(replicas) = docker.replicas_without_resolver().await {
             *tracked.lock().unwrap_or_else(PoisonError::into_inner) = replicas;
         }
         tokio::time::sleep(SCAN_INTERVAL).await;

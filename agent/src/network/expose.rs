@@ -34,7 +34,7 @@ pub use self::http_limit::HttpLimit;
 pub use self::kernel::KernelForwarder;
 pub use self::switch::{EbpfSwitch, PINS_OF_SERVICE, remove_from_kernel};
 use crate::clock::{steady, until};
-use crate::docker::listening::holder;
+use crate::docker::listening::port_holder;
 use crate::network::forward::{ForwardedConnections, Forwarder, Ingress, PortLimiter};
 use crate::network::socket;
 use crate::network::socket::{Datagrams, Share};
@@ -50,12 +50,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub struct Config {
     /// Orca's own TCP ports, which no service can expose.
-    pub own: BTreeSet<u16>,
+    pub own_ports: BTreeSet<u16>,
     pub http_limit: HttpLimit,
     /// The node's previous process is still serving these ports and is about to hand over.
     pub is_successor: bool,
     /// Cancelled when another process has taken over.
-    pub left: CancellationToken,
+    pub handed_over: CancellationToken,
     pub forwarded: ForwardedConnections,
     /// Whether eBPF may be used.
     pub switch: Option<EbpfSwitch>,
@@ -115,12 +115,12 @@ impl ExposedPorts {
 
     /// Enables or disables eBPF load balancing. Returns once the change is in effect, with a description of how the
     /// ports are served.
-    pub async fn turn(&self, on: bool) -> io::Result<Option<String>> {
+    pub async fn set_ebpf_enabled(&self, on: bool) -> io::Result<Option<String>> {
         if let Some(switch) = &self.switch {
             switch.turn(on)?;
         }
         self.send_request(None).await;
-        Ok(self.seen().served)
+        Ok(self.status().served)
     }
 
     async fn send_request(&self, tables: Option<Arc<Tables>>) {
@@ -132,7 +132,7 @@ impl ExposedPorts {
         }
     }
 
-    pub fn seen(&self) -> PortsStatus {
+    pub fn status(&self) -> PortsStatus {
         self.reported.lock().unwrap_or_else(PoisonError::into_inner).status.clone()
     }
 
@@ -171,7 +171,7 @@ async fn run(
                 // The successor process has taken over: it now writes the kernel's tables and also opens these ports.
                 None => return std::future::pending().await,
             },
-            () = config.left.cancelled() => return std::future::pending().await,
+            () = config.handed_over.cancelled() => return std::future::pending().await,
             () = until(retry_at) => None,
             _ = poll_ticks.tick(), if was_off || has_http_limit || !open.is_empty() => {
                 let kernel_traffic = kernel.traffic();
@@ -300,7 +300,7 @@ async fn listen(
     config: &Config,
     service_cidr: Option<Ipv4Net>,
 ) -> Result<JoinSet<()>, String> {
-    if port.transport == Transport::Tcp && config.own.contains(&port.number.get()) {
+    if port.transport == Transport::Tcp && config.own_ports.contains(&port.number.get()) {
         return Err("the port is in use by Orca's proxy".to_owned());
     }
 
@@ -343,5 +343,5 @@ async fn find_port_holder(port: ExposedPort, service_cidr: Option<Ipv4Net>) -> O
         (IpAddr::V6(_), _) | (_, None) => false,
     };
     // This reads the open files of all processes.
-    spawn_blocking(move || holder(port.number.get(), port.transport, is_virtual)).await.ok().flatten()
+    spawn_blocking(move || port_holder(port.number.get(), port.transport, is_virtual)).await.ok().flatten()
 }

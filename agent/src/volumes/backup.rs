@@ -277,7 +277,7 @@ impl Backups<'_> {
             match self.with_heartbeats(self.docker.run(replica, &command, PRE_BACKUP_TIMEOUT)).await {
                 Ok(docker::ExecResult { code: 0, .. }) => {}
                 Ok(docker::ExecResult { code, output }) => {
-                    let output = docker::ending(&output);
+                    let output = docker::output_tail(&output);
                     return Err(format!("the pre-backup command `{program}` exited with {code}: {output}"));
                 }
                 Err(error @ (docker::RunError::Failed(_) | docker::RunError::EngineUnavailable(_))) => {
@@ -434,8 +434,8 @@ fn worker_reply(result: Result<(), String>) -> WorkerInput {
 }
 
 /// Resumes the containers that a backup left paused when the previous server process was killed.
-pub async fn resume_left(docker: Docker) {
-    let recorded_pauses = docker.noted_pauses();
+pub async fn resume_paused_containers(docker: Docker) {
+    let recorded_pauses = docker.recorded_pauses();
     // The lock keeps a new backup from pausing other containers or running a check container in the meantime.
     let guard = docker.resume_with_retries(Some(&STAGING_LOCK)).await;
     // After a failure, the next backup tries again.

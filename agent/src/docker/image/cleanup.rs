@@ -13,7 +13,7 @@ use orca_wire::message::image::{Cleanup, NodeCleanup, RemovedImage};
 use super::{MARKER_PREFIX, Marker, changed_at, name_digest};
 use crate::clock::now;
 use crate::docker::reference::Reference;
-use crate::docker::{Docker, error, words};
+use crate::docker::{Docker, cause_message, error};
 
 /// A tar archive without files.
 static EMPTY_ARCHIVE: [u8; 1024] = [0; 1024];
@@ -31,7 +31,7 @@ impl Docker {
     pub async fn clean_up(&self, cleanup: &Cleanup) -> NodeCleanup {
         let mut report = NodeCleanup::default();
         if let Err(cause) = self.remove_unused(cleanup, &mut report).await {
-            report.errors.push(words(&cause));
+            report.errors.push(cause_message(&cause));
         }
         report
     }
@@ -62,7 +62,7 @@ impl Docker {
                     report.removed.push(RemovedImage { id: image.id, names, bytes });
                 }
                 (Ok(()), Removal::Markers { .. }) => {}
-                (Err(cause), _) => report.errors.push(format!("cannot remove {}: {}", image.id, words(&cause))),
+                (Err(cause), _) => report.errors.push(format!("cannot remove {}: {}", image.id, cause_message(&cause))),
             }
         }
         Ok(())

@@ -21,7 +21,7 @@ use tracing::{debug, info};
 use super::archive::Part;
 use super::{Marker, content_id, layers, name_digest};
 use crate::docker::reference::Reference;
-use crate::docker::{Docker, words};
+use crate::docker::{Docker, cause_message};
 
 /// The number of chunks, of at most 64 KiB each, that can be queued for the engine.
 const QUEUE_CAPACITY: usize = 16;
@@ -35,7 +35,7 @@ const SPOOL_RETENTION: Duration = Duration::from_secs(60);
 pub enum TransferError {
     #[error("the image does not exist")]
     Missing,
-    #[error("{}", words(.0))]
+    #[error("{}", cause_message(.0))]
     Engine(Cause),
     #[error("{0}")]
     Failed(String),
@@ -295,7 +295,7 @@ impl Docker {
             while let Some(line) = lines.next().await {
                 match line {
                     Ok(line) => output.push_str(line.stream.as_deref().unwrap_or_default()),
-                    Err(error) => return Ok(Err(words(&self.cause(error)))),
+                    Err(error) => return Ok(Err(cause_message(&self.cause(error)))),
                 }
             }
             Ok::<_, TransferError>(loaded_id(&output))

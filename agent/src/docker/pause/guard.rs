@@ -48,7 +48,7 @@ pub fn guard() -> ExitCode {
 
         // The next server deletes the list when it takes over.
         let pause_list_path = docker.pause_list_path();
-        docker.resume_when_paused(docker.noted_pauses(), || pause_list_path.exists()).await;
+        docker.resume_when_paused(docker.recorded_pauses(), || pause_list_path.exists()).await;
     });
     ExitCode::SUCCESS
 }

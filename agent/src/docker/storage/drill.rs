@@ -18,7 +18,7 @@ use crate::clock::now;
 use crate::docker;
 use crate::docker::create::{PIDS_MAX, saturating_i64};
 use crate::docker::volume::{LABEL_COPY, name};
-use crate::docker::{Docker, LABEL_CLUSTER, error, words};
+use crate::docker::{Docker, LABEL_CLUSTER, cause_message, error};
 
 /// Marks a check container, which is not a replica. Its value is the cluster's ID.
 const LABEL_CHECK: &str = "orca.backup-check";
@@ -60,7 +60,7 @@ impl Docker {
         match state.and_then(|state| state.exit_code) {
             Some(0) => Ok(()),
             Some(code) => {
-                let output = docker::ending(&self.last_lines(&inspected, None).await.join("\n"));
+                let output = docker::output_tail(&self.last_lines(&inspected, None).await.join("\n"));
                 Err(format!("the check command exited with {code}: {output}"))
             }
             None => Err("Docker did not report the result of the check command".to_owned()),
@@ -124,7 +124,7 @@ impl Docker {
 }
 
 fn not_run_message(cause: Cause) -> String {
-    format!("the check command did not run: {}", words(&cause))
+    format!("the check command did not run: {}", cause_message(&cause))
 }
 
 /// Mounts a restored copy at `path`, with the service's subpath. Returns `None` for a host directory.

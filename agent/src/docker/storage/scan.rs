@@ -24,7 +24,7 @@ use tracing::warn;
 use crate::docker::create::container;
 use crate::docker::resolv_conf;
 use crate::docker::volume::{LABEL_COPY, is_anonymous};
-use crate::docker::{Docker, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, words};
+use crate::docker::{Docker, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, cause_message};
 
 /// The notes about anonymous volumes: one file for each, named after the volume.
 #[derive(Debug, Clone)]
@@ -78,7 +78,7 @@ impl Docker {
             if let Location::Docker(name) = &copy.location
                 && let Err(cause) = self.erase_volume(name).await
             {
-                undeletable.insert(name.clone(), words(&cause));
+                undeletable.insert(name.clone(), cause_message(&cause));
             }
         }
 
@@ -129,7 +129,7 @@ impl Docker {
 
         for volume in disposable.iter().filter(|_| removed == ActionResult::Removed) {
             if let Err(cause) = self.erase_volume(volume).await {
-                warn!(%replica, volume, error = words(&cause), "cannot delete an empty anonymous volume");
+                warn!(%replica, volume, error = cause_message(&cause), "cannot delete an empty anonymous volume");
             }
         }
         removed

@@ -44,8 +44,8 @@ pub(super) async fn run(docker: Docker, tables: watch::Receiver<Arc<Tables>>, ch
 
 /// Returns `None` if the resolver is not running or Docker does not respond. Both are reported elsewhere.
 async fn check_projects(docker: &Docker, tables: &watch::Receiver<Arc<Tables>>) -> Option<Checks> {
-    let DnsMode::Resolver(resolver) = docker.naming().await else { return None };
-    let members = timeout(DOCKER_TIMEOUT, docker.residents()).await.ok()?.ok()?;
+    let DnsMode::Resolver(resolver) = docker.dns_mode().await else { return None };
+    let members = timeout(DOCKER_TIMEOUT, docker.network_members()).await.ok()?.ok()?;
     let tables = Arc::clone(&tables.borrow());
 
     let mut by_project = BTreeMap::new();

@@ -265,7 +265,7 @@ impl DirectTask {
         let Ok(Ok(networks)) = timeout(DOCKER_TIMEOUT, self.docker.projects()).await else { return };
         self.networks = networks.into_iter().map(|(project, network)| (network, project)).collect();
         // Any replica that is missing from the tables may be draining.
-        let Ok(Ok(members)) = timeout(DOCKER_TIMEOUT, self.docker.residents()).await else { return };
+        let Ok(Ok(members)) = timeout(DOCKER_TIMEOUT, self.docker.network_members()).await else { return };
         self.drains.serving =
             members.into_iter().map(|member| (member.replica, (member.service, member.port.unwrap_or(0)))).collect();
     }
@@ -418,7 +418,7 @@ impl DirectTask {
     /// The container at this address. `None` without a lookup if it could not be admitted anyway.
     async fn find_container(&mut self, address: Ipv4Addr, project: Label) -> Option<RunningContainer> {
         self.kernel.as_ref()?;
-        let members = timeout(DOCKER_TIMEOUT, self.docker.residents()).await.ok()?.ok()?;
+        let members = timeout(DOCKER_TIMEOUT, self.docker.network_members()).await.ok()?.ok()?;
         let replica = members.into_iter().find(|member| member.address == address)?.replica;
         let (pid, is_on_host_network) = timeout(DOCKER_TIMEOUT, self.docker.process(replica)).await.ok()?.ok()??;
         (!is_on_host_network).then_some(RunningContainer { replica, project, address, pid })

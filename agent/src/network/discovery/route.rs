@@ -37,7 +37,7 @@ pub(super) fn host_address_in(range: Ipv4Net) -> Option<Ipv4Addr> {
 /// Describes an existing route that overlaps the range.
 pub(super) fn overlapping_route(range: Ipv4Net) -> Option<String> {
     let text = routes::read();
-    routes::of(&text)
+    routes::parse(&text)
         // The default route overlaps every range and is not a conflict.
         .find(|(_, route)| route.prefix_len() > 0 && (route.contains(&range) || range.contains(route)))
         .map(|(interface, route)| format!("{route} on {interface}"))

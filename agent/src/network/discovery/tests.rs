@@ -124,7 +124,12 @@ fn with_node_and_container(
             let tables = Arc::new(tables());
             dataplane.apply(Arc::clone(&tables)).await;
             discovery.apply(tables).await;
-            assert_eq!(docker.naming().await, DnsMode::Resolver([10, 212, 0, 1].into()), "{:?}", discovery.fault());
+            assert_eq!(
+                docker.dns_mode().await,
+                DnsMode::Resolver([10, 212, 0, 1].into()),
+                "{:?}",
+                discovery.resolution_error()
+            );
 
             attached.send(()).unwrap();
             let joined = tokio::task::spawn_blocking(move || container.join());

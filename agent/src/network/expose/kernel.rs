@@ -198,7 +198,7 @@ impl KernelForwarder {
     pub async fn maintain(&mut self) -> bool {
         let Some(mut kernel) = self.kernel.take() else {
             // Loading fails without a default route. Other causes do not depend on the network.
-            return self.failure.is_some() && routes::of_clients() != self.devices;
+            return self.failure.is_some() && routes::default_route_devices() != self.devices;
         };
 
         let maintained = spawn_blocking(move || {
@@ -217,7 +217,7 @@ impl KernelForwarder {
 
     async fn write(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, proxy: &BTreeSet<ExposedPort>) {
         let outgoing = outgoing_ports();
-        self.devices = routes::of_clients();
+        self.devices = routes::default_route_devices();
         self.plan(tables, open, &outgoing);
 
         let proxy_limits =

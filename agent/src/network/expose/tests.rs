@@ -91,7 +91,7 @@ impl Node {
 
     /// Waits until the port's status has at least this many drops.
     async fn wait_for_drops(&self, port: ExposedPort, reason: DropReason, count: u64) {
-        let drops = || self.ports.seen().traffic.get(&port).and_then(|traffic| traffic.drops.get(&reason).copied());
+        let drops = || self.ports.status().traffic.get(&port).and_then(|traffic| traffic.drops.get(&reason).copied());
         let mut checks = interval(Duration::from_millis(20));
         let reported = async {
             while drops() < Some(count) {
@@ -220,7 +220,7 @@ async fn a_port_in_use_is_reported_with_the_process_that_holds_it() {
         ExposedPort { number: other.local_addr().unwrap().port().try_into().unwrap(), transport: Transport::Tcp };
     let node = Node::new(([127, 0, 0, 1], 9).into());
     node.expose(port, &[], false).await;
-    let reason = &node.ports.seen().closed[&port];
+    let reason = &node.ports.status().closed[&port];
     assert!(reason.ends_with(&format!("(process {})", std::process::id())), "{reason}");
 }
 

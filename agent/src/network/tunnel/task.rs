@@ -343,7 +343,7 @@ impl TunnelTask {
         let addresses: Vec<IpAddr> = self.peers.eligible.values().map(|peer| peer.underlay).collect();
         let text = routes::read();
         let bridges =
-            routes::of(&text).filter(|(device, route)| device.starts_with("br-") && overlay.block.contains(route));
+            routes::parse(&text).filter(|(device, route)| device.starts_with("br-") && overlay.block.contains(route));
         bridges.filter_map(|(device, _)| device_mtu(device)).fold(mtu::container_mtu(&addresses), u32::max)
     }
 

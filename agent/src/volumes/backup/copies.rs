@@ -22,7 +22,7 @@ use super::{Backups, STAGING_DIRECTORY, exchange_directories, remove_directory, 
 use crate::clock::now;
 use crate::docker::storage::renames;
 use crate::docker::storage::renames::{Rename, sync_parent};
-use crate::docker::{Docker, words};
+use crate::docker::{Docker, cause_message};
 
 const MARKER: &str = ".orca-staged";
 
@@ -52,7 +52,7 @@ impl Backups<'_> {
     ) -> Result<(Location, Snapshot), String> {
         let location = match use_plain_name {
             true => self.docker.create_volume(volume).await.map_err(|error| chain(&error))?,
-            false => self.docker.create_spare(volume).await.map_err(|cause| words(&cause))?,
+            false => self.docker.create_spare(volume).await.map_err(|cause| cause_message(&cause))?,
         };
         let directory = self.directory_of(&location).await?;
         fs::write(sibling_path(&directory, MARKER), "").map_err(path_error(&directory))?;
@@ -205,11 +205,11 @@ impl Backups<'_> {
 
 /// Deletes check containers and uncommitted copies. `directories` are those of the cluster's Docker volumes.
 pub(super) async fn discard(docker: &Docker, directories: &[PathBuf]) {
-    let mut results = vec![docker.remove_checks().await.map_err(|cause| words(&cause))];
+    let mut results = vec![docker.remove_checks().await.map_err(|cause| cause_message(&cause))];
     for directory in directories.iter().filter(|directory| sibling_path(directory, MARKER).is_file()) {
         // Docker stores a volume in `NAME/_data`.
         let Some(name) = directory.parent().and_then(Path::file_name) else { continue };
-        results.push(docker.remove_spare(&name.to_string_lossy()).await.map_err(|cause| words(&cause)));
+        results.push(docker.remove_spare(&name.to_string_lossy()).await.map_err(|cause| cause_message(&cause)));
     }
 
     let host_directories = std::mem::take(&mut *STAGED_HOST_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner));

@@ -107,7 +107,7 @@ impl LegacyAddresses {
 
 async fn list_legacy_containers(docker: &Docker) -> Containers {
     loop {
-        if let (Ok(members), Ok(networks)) = tokio::join!(docker.residents(), docker.projects()) {
+        if let (Ok(members), Ok(networks)) = tokio::join!(docker.network_members(), docker.projects()) {
             let legacy = members.into_iter().filter(|member| !member.has_resolv_conf);
             let containers = legacy.filter_map(|NetworkMember { replica, service, address, .. }| {
                 let (_, network) = networks.iter().find(|(_, network)| network.contains(&address))?;

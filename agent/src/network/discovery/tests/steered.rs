@@ -116,7 +116,7 @@ fn host_processes_and_services_use_the_same_ports_in_either_start_order() {
     with_host(|directory| {
         let first = (bind_wildcard(6379), bind_wildcard(53));
         let orca = Process::start(directory, "cache", false);
-        assert_eq!((orca.discovery.fault(), orca.discovery.connects()), (None, None));
+        assert_eq!((orca.discovery.resolution_error(), orca.discovery.connection_description()), (None, None));
         assert_served("cache");
         drop(first);
 
@@ -186,7 +186,7 @@ fn a_second_server_does_not_take_the_range_until_the_first_has_exited() {
         let first = Process::start(directory, "first", false);
         let other = Directory::new();
         let second = Process::start(&other, "second", false);
-        assert!(second.discovery.fault().unwrap().contains("another Orca server"));
+        assert!(second.discovery.resolution_error().unwrap().contains("another Orca server"));
         assert_served("first");
         drop((first, second));
 
@@ -203,7 +203,9 @@ fn nftables_replaces_ebpf_while_it_is_disabled() {
     with_host(|directory| {
         let orca = Process::start(directory, "cache", false);
         directory.switch().turn(false).unwrap();
-        wait_until(|| orca.discovery.connects().is_some_and(|description| description.contains("orca dataplane on")));
+        wait_until(|| {
+            orca.discovery.connection_description().is_some_and(|description| description.contains("orca dataplane on"))
+        });
         assert_served("cache");
         assert_eq!(orca.discovery.unstable_names(), None);
 
@@ -214,7 +216,7 @@ fn nftables_replaces_ebpf_while_it_is_disabled() {
         assert_served("cache");
 
         directory.switch().turn(true).unwrap();
-        wait_until(|| orca.discovery.connects().is_none());
+        wait_until(|| orca.discovery.connection_description().is_none());
         assert!(!table.exists());
         assert_served("cache");
     });
@@ -236,7 +238,7 @@ fn a_host_address_in_the_range_stays_reachable() {
         ip("address add 10.212.7.7/32 dev lo");
         let _ssh = bind_wildcard(22);
         let orca = Process::start(directory, "cache", false);
-        assert!(orca.discovery.connects().unwrap().contains("10.212.7.7, an address of this host"));
+        assert!(orca.discovery.connection_description().unwrap().contains("10.212.7.7, an address of this host"));
         TcpStream::connect("10.212.7.7:22").unwrap();
 
         assert!(orca.discovery.unstable_names().unwrap().contains("10.212.7.7"));
@@ -279,7 +281,7 @@ fn a_query_sent_while_no_process_runs_is_served_from_the_stored_sockets() {
             waiting.set_read_timeout(Some(TIMEOUT)).unwrap();
             waiting.shutdown(std::net::Shutdown::Write).unwrap();
             assert_eq!(io::read_to_string(&waiting).unwrap(), "second ");
-            assert_eq!(second.discovery.fault(), None);
+            assert_eq!(second.discovery.resolution_error(), None);
             assert_served("second");
             assert_eq!(updates.try_recv().unwrap().len(), stored.len(), "they are stored again");
         });
