@@ -332,7 +332,8 @@ impl Refusals {
         (Refusals { window: Mutex::default(), announce, total: AtomicU64::new(0) }, announcements)
     }
 
-    /// Whether this source has failed so often that it is refused without checking its token.
+    /// Whether this source has failed so often that its further failures are answered with [`SHUT_OUT`] and are not
+    /// recorded. Callers check the token first, so a valid token from this source is still accepted.
     pub fn is_shut_out(&self, source: IpAddr, now: Timestamp) -> bool {
         self.with_window(now, |window| match window.failures.get(&network(source)) {
             Some(failures) => *failures >= FAILURES_MAX,

@@ -316,7 +316,7 @@ fn mutate_bytes(bytes: &mut Vec<u8>, mutations: &[(usize, u8, u8)]) {
 proptest! {
     #[test]
     fn corrupt_bytes_are_rejected_without_a_panic(
-        sample_index in 0..25_usize,
+        sample_index in 0..samples().len(),
         mutations in prop::collection::vec((0..100_000_usize, 0..4_u8, 1..=255_u8), 1..4),
     ) {
         let (name, original, reencode) = samples().swap_remove(sample_index);
@@ -334,7 +334,7 @@ proptest! {
     /// Intact frames with invalid content, as a faulty peer or another version might send.
     #[test]
     fn invalid_content_with_a_valid_checksum_never_causes_a_panic(
-        sample_index in 0..25_usize,
+        sample_index in 0..samples().len(),
         mutations in prop::collection::vec((0..100_000_usize, 0..4_u8, 1..=255_u8), 1..4),
     ) {
         let (_, original, reencode) = samples().swap_remove(sample_index);
