@@ -14,10 +14,10 @@ macro_rules! requires_docker {
 mod attach;
 mod bed;
 mod engine;
+mod exec;
 mod image;
-mod life;
+mod init_and_healthcheck;
+mod lifecycle;
 mod logs;
 mod network;
-mod own;
 mod probe;
-mod talk;
