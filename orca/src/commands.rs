@@ -32,31 +32,31 @@ use crate::session::{Session, unexpected};
 
 /// Connects for a command whose `--timeout` applies to each response.
 async fn session(global: &GlobalOptions) -> Result<Session, Failure> {
-    opened(global, global.timeout).await
+    open_session(global, global.timeout).await
 }
 
 /// Connects for a command whose `--timeout` applies to the wait for a change to complete.
-async fn patient_session(global: &GlobalOptions) -> Result<Session, Failure> {
-    opened(global, None).await
+async fn waiting_session(global: &GlobalOptions) -> Result<Session, Failure> {
+    open_session(global, None).await
 }
 
-async fn opened(global: &GlobalOptions, answer: Option<Duration>) -> Result<Session, Failure> {
-    let around = ClientEnvironment::read();
-    let mut session = Session::open(chosen(global, &around)?, answer).await?;
-    session.learn_servers(around);
+async fn open_session(global: &GlobalOptions, response_timeout: Option<Duration>) -> Result<Session, Failure> {
+    let environment = ClientEnvironment::read();
+    let mut session = Session::open(chosen(global, &environment)?, response_timeout).await?;
+    session.learn_servers(environment);
     if let Some(marker) = &global.stale {
         Box::pin(session.allow_stale(marker.clone())).await?;
     }
     Ok(session)
 }
 
-/// The cluster of the chosen context; without one, the cluster of the server on this machine.
-fn chosen(global: &GlobalOptions, around: &ClientEnvironment) -> Result<ClusterTarget, Failure> {
-    match choose(global.context.as_deref(), around) {
+/// The cluster of the selected context or, if there is no context, the cluster of the server on this machine.
+fn chosen(global: &GlobalOptions, environment: &ClientEnvironment) -> Result<ClusterTarget, Failure> {
+    match choose(global.context.as_deref(), environment) {
         Err(failure) if failure.exit == Exit::Unreachable => {
             install::installed_server().or_else(project::up::own_server).ok_or(failure)
         }
-        chosen => chosen,
+        result => result,
     }
 }
 
@@ -74,11 +74,13 @@ fn changed(output: &Output, response: Response, text: &str) -> Result<ExitCode, 
         index: Generation,
         changed: bool,
     }
+
     let (index, changed) = match response {
         Response::Done { generation } => (generation, true),
         Response::Unchanged { generation } => (generation, false),
         other => return Err(unexpected(&other)),
     };
+
     if output.json {
         output.object("change", &Changed { index, changed });
     } else if changed {

@@ -14,7 +14,7 @@ use orca_wire::message::image::{ImageMessage, NodeCleanup};
 use orca_wire::stream::StreamError;
 use serde::Serialize;
 
-use super::{done, patient_session};
+use super::{done, waiting_session};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::text::Text;
@@ -52,6 +52,7 @@ struct Pushed<'a> {
 pub async fn push(args: &PushArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let image = args.image.as_str();
     check(image).map_err(|error| Failure::input(error.to_string()))?;
+
     // An export needs only the socket.
     let docker = Docker::new(Config {
         socket: socket_from_environment(),
@@ -60,14 +61,16 @@ pub async fn push(args: &PushArgs, global: &GlobalOptions, output: &Output) -> R
         state_directories: Vec::new(),
         restore_journal: PathBuf::new(),
     });
-    let session = patient_session(global).await?;
-    let failure = |error: TransferError| push_failure(&session, image, error);
-    let export = docker.export_named(image).await.map_err(failure)?;
+
+    let session = waiting_session(global).await?;
+    let to_failure = |error: TransferError| push_failure(&session, image, error);
+    let export = docker.export_named(image).await.map_err(to_failure)?;
     let mut stream = session.stream(&Request::PushImage { name: image.to_owned() }).await?;
-    let mut shown = Instant::now();
+
+    let mut last_progress = Instant::now();
     let mut progress = |Pulling { bytes, total }: Pulling| {
-        if shown.elapsed() >= PROGRESS_INTERVAL {
-            shown = Instant::now();
+        if last_progress.elapsed() >= PROGRESS_INTERVAL {
+            last_progress = Instant::now();
             let total = total.map(|total| format!(" of {}", megabytes(total))).unwrap_or_default();
             output.notice(&Text::plain(format!("Sent {}{total}", megabytes(bytes))));
         }
@@ -76,23 +79,27 @@ pub async fn push(args: &PushArgs, global: &GlobalOptions, output: &Output) -> R
         Ok(bytes) => bytes,
         Err(error @ TransferError::Stream(_)) => {
             let reason = stream.next_within::<ImageMessage>(REASON_WAIT_MAX).await;
-            return Err(failure(reason.map_or(error, TransferError::from)));
+            return Err(to_failure(reason.map_or(error, TransferError::from)));
         }
-        Err(error) => return Err(failure(error)),
+        Err(error) => return Err(to_failure(error)),
     };
+
     let nodes = loop {
         let message = stream.next::<ImageMessage>().await.and_then(|message| message.ok_or(StreamError::Ended));
         match message.map_err(|error| session.broken(&error))? {
             ImageMessage::Copying { node } => output.notice(&Text::plain(format!("Copying to {node}"))),
             ImageMessage::Stored { nodes } => break nodes,
-            other => return Err(failure(other.into())),
+            other => return Err(to_failure(other.into())),
         }
     };
+
     let content = export.offer.content.as_str();
     if output.json {
         output.object("push", &Pushed { image, content, bytes_sent, nodes: &nodes });
     } else {
-        let (content, nodes, sent) = (short_digest(content), nodes.join(", "), megabytes(bytes_sent));
+        let content = short_digest(content);
+        let nodes = nodes.join(", ");
+        let sent = megabytes(bytes_sent);
         output.print(&format!("Pushed {image} ({content}) to {nodes}: {sent} sent. To run it: orca deploy\n"));
     }
     done()
@@ -111,7 +118,7 @@ fn push_failure(session: &Session, image: &str, error: TransferError) -> Failure
 }
 
 pub async fn cleanup(args: &CleanupArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = patient_session(global).await?;
+    let session = waiting_session(global).await?;
     let mut reports = session.follow(&Request::Cleanup { dry_run: args.dry_run, recent: args.recent }).await?;
     let mut errors = Vec::new();
     while let Some(report) = reports.next::<NodeCleanup>().await.map_err(|error| error.into_failure(&session))? {
@@ -130,6 +137,7 @@ pub async fn cleanup(args: &CleanupArgs, global: &GlobalOptions, output: &Output
             output.print(&format!("  {}  {name}  {}\n", short_digest(&image.id), megabytes(image.bytes)));
         }
     }
+
     if errors.is_empty() {
         return done();
     }

@@ -151,7 +151,10 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
         }
         context = Box::pin(save_context(&user, &unit, next, output)).await?;
     }
-    let (unit, file, arguments) = (unit.name, installed::file(unit.name), unit.arguments);
+
+    let file = installed::file(unit.name);
+    let arguments = unit.arguments;
+    let unit = unit.name;
     let report =
         InstallReport { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing, context };
     show(&report, before.is_none(), output);
@@ -161,7 +164,7 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
     done()
 }
 
-/// Access to the server of the installed unit, for those who can read its data directory.
+/// Access to the server of the installed unit, for a user who can read its data directory.
 pub fn installed_server() -> Option<ClusterTarget> {
     let (_, server) = InstalledUnit::find().ok()??.command().ok()?;
     up::server_of(&server.data_dir?)
@@ -173,7 +176,7 @@ fn tables(data: &Path) -> Option<Tables> {
 }
 
 fn repeat_with_sudo(args: &InstallArgs, output: &Output) -> Result<ExitCode, Failure> {
-    // sudo removes the variables that hold the token and the place of the user's contexts.
+    // sudo removes the variables that hold the token and the path of the user's contexts file.
     let around = ClientEnvironment::read();
     let file = around.file().ok().and_then(|file| std::path::absolute(file.path()).ok());
     let file = file.filter(|_| args.context_file.is_none());

@@ -26,7 +26,7 @@ use tokio::time::sleep;
 use self::add::arguments::NodeAddArgs;
 use super::storage::volume;
 use super::wait::{StopReason, WaitLimit};
-use super::{changed, done, patient_session, session, stopped};
+use super::{changed, done, session, stopped, waiting_session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::options::{GlobalOptions, Wait};
@@ -34,8 +34,8 @@ use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, status as screen};
 use crate::session::{Session, unexpected};
 
-/// Between two looks at a node that is being drained.
-const AGAIN: Duration = Duration::from_millis(500);
+/// The interval between status requests while a node is being drained.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub enum Nodes {
@@ -79,11 +79,13 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
         cluster_version: ClusterVersion,
         nodes: Vec<NodeStatus>,
     }
+
     let nodes = match session(global).await?.ask(&Request::Nodes).await? {
         Response::Nodes { nodes } => nodes,
         other => return Err(unexpected(&other)),
     };
     let cluster_version = nodes.first().map(|node| node.cluster_version).unwrap_or_default();
+
     if output.json {
         output.object("nodes", &NodeList { cluster_version, nodes });
     } else {
@@ -101,12 +103,12 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
 
 /// The cluster version and, during an upgrade, the nodes that do not support the next one.
 fn version_line(current: ClusterVersion, nodes: &[NodeStatus]) -> String {
-    let supported = |node: &NodeStatus| node.facts.as_ref().map_or(current, |facts| facts.cluster_version_max);
-    let Some(newest) = nodes.iter().map(supported).max().filter(|newest| *newest > current) else {
+    let max_version = |node: &NodeStatus| node.facts.as_ref().map_or(current, |facts| facts.cluster_version_max);
+    let Some(newest) = nodes.iter().map(max_version).max().filter(|newest| *newest > current) else {
         return format!("Cluster version {current}");
     };
-    let waits = |node: &&NodeStatus| supported(node) < newest || node.condition != NodeCondition::Alive;
-    let names: Vec<&str> = nodes.iter().filter(waits).map(|node| node.name.as_str()).collect();
+    let blocks_upgrade = |node: &&NodeStatus| max_version(node) < newest || node.condition != NodeCondition::Alive;
+    let names: Vec<&str> = nodes.iter().filter(blocks_upgrade).map(|node| node.name.as_str()).collect();
     match names.is_empty() {
         true => format!("Cluster version {current}; it is about to be raised to {newest}"),
         false => format!(
@@ -117,19 +119,22 @@ fn version_line(current: ClusterVersion, nodes: &[NodeStatus]) -> String {
 }
 
 pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = patient_session(global).await?;
+    let session = waiting_session(global).await?;
     let status = session.status(None).await?;
-    let found = named(&status, &args.node)?;
-    let node = found.name.clone();
-    let mut volumes = match args.move_volumes || found.cluster_version >= ClusterVersion::V2 {
+    let node_status = find_node(&status, &args.node)?;
+    let node = node_status.name.clone();
+
+    let mut volumes = match args.move_volumes || node_status.cluster_version >= ClusterVersion::V2 {
         true => volumes_on(&session, &node).await?,
         false => Vec::new(),
     };
     // An unused host directory cannot be moved, and keeps no service on the node.
-    volumes.retain(|one| !matches!(one.kind, VolumeKind::Host { .. }) || !one.services.is_empty());
+    volumes.retain(|volume| !matches!(volume.kind, VolumeKind::Host { .. }) || !volume.services.is_empty());
+
     let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: Availability::Drain }).await?;
     let users = if args.move_volumes { BTreeSet::new() } else { named_volume_users(&volumes) };
     let mut limit = WaitLimit::start(global.timeout);
+
     if args.move_volumes {
         let moved = move_volumes(&session, &node, volumes, &mut limit, output).await;
         moved
@@ -138,56 +143,60 @@ pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> 
         output.warn(&format!(
             "these volumes stay on {node}, and their services block the drain: {}; to move them: orca drain {node} \
              --move-volumes",
-            described(&volumes)
+            describe_volumes(&volumes)
         ));
     }
+
     if args.wait.detach {
         return changed(output, response, &format!("{node} is being drained"));
     }
-    let leaving = NodeDrain { node: &node, duty: Availability::Drain, since: stored_at(&response)?, users };
-    wait(&session, output, &mut limit, &leaving).await
+    let drain = NodeDrain { node: &node, duty: Availability::Drain, since: committed_generation(&response)?, users };
+    wait(&session, output, &mut limit, &drain).await
 }
 
 async fn volumes_on(session: &Session, node: &str) -> Result<Vec<ListedVolume>, Failure> {
     let mut volumes = volume::listed(session).await?;
-    volumes.retain(|one| one.stored.node == node && !one.stored.node_removed && volume::is_current(one));
+    volumes.retain(|volume| volume.stored.node == node && !volume.stored.node_removed && volume::is_current(volume));
     Ok(volumes)
 }
 
 fn named_volume_users(volumes: &[ListedVolume]) -> BTreeSet<ServiceName> {
-    let named = volumes.iter().filter(|volume| volume.kind == VolumeKind::Named);
-    named.flat_map(|volume| volume.services.iter().cloned()).collect()
+    let named_volumes = volumes.iter().filter(|volume| volume.kind == VolumeKind::Named);
+    named_volumes.flat_map(|volume| volume.services.iter().cloned()).collect()
 }
 
 /// The services on a node, if their volumes keep all of them there. `users` mount one of its named volumes.
 fn blocking_services(services: &[ServiceStatus], node: &str, users: &BTreeSet<ServiceName>) -> Option<Vec<String>> {
     let mut names = Vec::new();
     for service in services {
-        let here: Vec<_> = service.replicas.iter().filter(|replica| replica.node_name == node).collect();
-        if here.is_empty() {
+        let on_node: Vec<_> = service.replicas.iter().filter(|replica| replica.node_name == node).collect();
+        if on_node.is_empty() {
             continue;
         }
+
         let is_pinned = users.contains(&service.name) || service.pinned_by.iter().any(|pin| pin.node == node);
         let may_leave = service.wanted == 0
             || service.rollout.is_some()
-            || here.iter().any(|replica| replica.leaving || replica.once);
+            || on_node.iter().any(|replica| replica.leaving || replica.once);
         if !is_pinned || may_leave {
             return None;
         }
         names.push(service.name.to_string());
     }
+
     (!names.is_empty()).then_some(names)
 }
 
-fn described(volumes: &[ListedVolume]) -> String {
-    let describe = |volume: &ListedVolume| {
-        let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
-        format!("{} ({})", volume.name, if services.is_empty() { "unused".to_owned() } else { services.join(", ") })
-    };
-    volumes.iter().map(describe).collect::<Vec<_>>().join(", ")
+fn describe_volumes(volumes: &[ListedVolume]) -> String {
+    volumes.iter().map(describe_volume).collect::<Vec<_>>().join(", ")
 }
 
-/// Moves one group of volumes at a time. One that cannot be moved does not hold up the others.
+fn describe_volume(volume: &ListedVolume) -> String {
+    let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
+    format!("{} ({})", volume.name, if services.is_empty() { "unused".to_owned() } else { services.join(", ") })
+}
+
+/// Moves one group of volumes at a time. A group that cannot be moved does not block the others.
 async fn move_volumes(
     session: &Session,
     node: &str,
@@ -203,44 +212,49 @@ async fn move_volumes(
             Ok(plan) if plan.from != node => continue,
             Ok(plan) => {
                 volumes.retain(|other| !plan.volumes.contains(&other.name));
-                Box::pin(volume::carry_out(session, &name, &plan, limit, output)).await
+                Box::pin(volume::execute_move(session, &name, &plan, limit, output)).await
             }
             Err(failure) => Err(failure),
         };
+
         let failure = match moved {
-            Ok(Some(ended)) if ended.has_failed() => ended.tell(output).err(),
+            Ok(Some(result)) if result.has_failed() => result.report(output).err(),
             Ok(_) => None,
             Err(failure) => Some(failure),
         };
-        let has_given_up = failure.as_ref().is_some_and(|it| matches!(it.exit, Exit::Interrupted | Exit::TimedOut));
+        let has_stopped_waiting =
+            failure.as_ref().is_some_and(|failure| matches!(failure.exit, Exit::Interrupted | Exit::TimedOut));
         failures.extend(failure);
-        if has_given_up {
+        if has_stopped_waiting {
             break;
         }
     }
+
     Failure::of_all(failures).map_or(Ok(()), Err)
 }
 
 pub async fn undrain(args: &NodeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
-    let node = named(&session.status(None).await?, &args.node)?.name.clone();
+    let node = find_node(&session.status(None).await?, &args.node)?.name.clone();
     let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: Availability::Serve }).await?;
     changed(output, response, &format!("{node} accepts replicas again; replicas that were moved are not moved back"))
 }
 
 pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let NodeRmArgs { node, force, wait: Wait { detach, .. } } = args;
-    let session = patient_session(global).await?;
+    let session = waiting_session(global).await?;
     let status = session.status(None).await?;
-    let NodeStatus { name: node, replicas, cluster_version, .. } = named(&status, &node)?.clone();
+    let NodeStatus { name: node, replicas, cluster_version, .. } = find_node(&status, &node)?.clone();
+
     let volumes = if cluster_version >= ClusterVersion::V2 { volumes_on(&session, &node).await? } else { Vec::new() };
     if !volumes.is_empty() {
         output.warn(&format!(
             "the only current copy of these volumes is on {node}: {}; if the node is reachable, move them first: orca \
              drain {node} --move-volumes",
-            described(&volumes)
+            describe_volumes(&volumes)
         ));
     }
+
     let replicas = count(replicas, "replica");
     if force {
         let question = format!(
@@ -249,27 +263,30 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
         );
         output.confirm(&question)?;
         let response = session.ask(&Request::RemoveNode { node: node.clone() }).await?;
-        leftovers(output, &node);
+        show_rejoin_notice(output, &node);
         return changed(output, response, &format!("Removed {node}"));
     }
+
     output.confirm(&format!("Remove {node}? Its {replicas} move to other nodes first"))?;
     let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: Availability::Leave }).await?;
     if detach {
         return changed(output, response, &format!("{node} will be removed after its replicas have moved"));
     }
-    let (since, users) = (stored_at(&response)?, named_volume_users(&volumes));
-    let leaving = NodeDrain { node: &node, duty: Availability::Leave, since, users };
-    wait(&session, output, &mut WaitLimit::start(global.timeout), &leaving).await
+
+    let since = committed_generation(&response)?;
+    let users = named_volume_users(&volumes);
+    let drain = NodeDrain { node: &node, duty: Availability::Leave, since, users };
+    wait(&session, output, &mut WaitLimit::start(global.timeout), &drain).await
 }
 
-/// What is left on a machine that is no node any more.
-fn leftovers(output: &Output, node: &str) {
+/// A removed node keeps its data directory, which prevents it from joining again.
+fn show_rejoin_notice(output: &Output, node: &str) {
     let text = format!("before {node} joins again, stop Orca on it and delete its data directory");
     output.notice(&Text::of(TextStyle::Dim, text));
 }
 
-/// The node that is meant: by its name, else by its number.
-fn named<'a>(status: &'a Status, text: &str) -> Result<&'a NodeStatus, Failure> {
+/// Finds a node by name or, if no name matches, by ID.
+fn find_node<'a>(status: &'a Status, text: &str) -> Result<&'a NodeStatus, Failure> {
     let by_name = status.nodes.iter().find(|node| node.name == text);
     let by_number = || status.nodes.iter().find(|node| node.id.to_string() == text || node.id.0.to_string() == text);
     by_name.or_else(by_number).ok_or_else(|| {
@@ -283,17 +300,20 @@ fn named<'a>(status: &'a Status, text: &str) -> Result<&'a NodeStatus, Failure> 
 /// The number of replicas left on a draining node, and the reasons why they have not moved yet.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Progress {
-    /// None when the node is gone.
+    /// `None` if the node has been removed.
     left: Option<u32>,
     waits: Vec<String>,
 }
 
 impl Progress {
     fn of(status: &Status, node: &str, output: &Output) -> Progress {
-        let Some(node) = status.nodes.iter().find(|one| one.name == node) else { return Progress::default() };
-        let here = status.services.iter().filter(|one| one.replicas.iter().any(|replica| replica.node == node.id));
+        let Some(node) = status.nodes.iter().find(|candidate| candidate.name == node) else {
+            return Progress::default();
+        };
+        let on_node =
+            status.services.iter().filter(|service| service.replicas.iter().any(|replica| replica.node == node.id));
         let screen = output.side_screen(status.at);
-        let waits = here.flat_map(|service| {
+        let waits = on_node.flat_map(|service| {
             let waits = screen::waits(&screen, &status.nodes, service).into_iter();
             waits.map(|wait| format!("{} waits {wait}", service.name))
         });
@@ -305,7 +325,7 @@ impl Progress {
 struct NodeDrain<'a> {
     node: &'a str,
     duty: Availability,
-    /// An older status does not show it yet.
+    /// The generation that stored the request. An older status does not show the drain yet.
     since: Generation,
     /// The services that mount one of the node's named volumes.
     users: BTreeSet<ServiceName>,
@@ -319,7 +339,7 @@ impl NodeDrain<'_> {
     }
 }
 
-fn stored_at(response: &Response) -> Result<Generation, Failure> {
+fn committed_generation(response: &Response) -> Result<Generation, Failure> {
     match response {
         Response::Done { generation } | Response::Unchanged { generation } => Ok(*generation),
         other => Err(unexpected(other)),
@@ -327,57 +347,63 @@ fn stored_at(response: &Response) -> Result<Generation, Failure> {
 }
 
 /// Shows how replicas leave a node, until it is empty or removed, or until volumes keep all remaining replicas on it.
-async fn follow(session: &Session, output: &Output, leaving: &NodeDrain<'_>) -> Result<(), Failure> {
-    let NodeDrain { node, duty, .. } = *leaving;
-    let (mut last, mut silent) = (None, false);
+async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Result<(), Failure> {
+    let NodeDrain { node, duty, .. } = *drain;
+    let mut last_progress = None;
+    let mut is_failure_shown = false;
+
     loop {
         match session.status(None).await {
             Ok(status) => {
-                if leaving.is_cancelled(&status) {
-                    let what = if duty == Availability::Leave { "removal" } else { "drain" };
-                    let message = format!("another command cancelled the {what} of {node}");
+                if drain.is_cancelled(&status) {
+                    let operation = if duty == Availability::Leave { "removal" } else { "drain" };
+                    let message = format!("another command cancelled the {operation} of {node}");
                     return Err(Failure::new(Exit::Conflict, message).more("orca events"));
                 }
+
                 let progress = Progress::of(&status, node, output);
-                let is_over = match duty {
+                let is_finished = match duty {
                     Availability::Leave => progress.left.is_none(),
                     Availability::Drain | Availability::Serve => progress.left.unwrap_or(0) == 0,
                 };
-                if is_over {
+                if is_finished {
                     return Ok(());
                 }
-                if let Some(names) = blocking_services(&status.services, node, &leaving.users) {
-                    // The exit code of a drain that waits until its timeout, on which scripts may rely.
+
+                if let Some(names) = blocking_services(&status.services, node, &drain.users) {
+                    // Scripts may rely on the exit code of a drain that waits until its timeout, so use the same one.
                     return Err(Failure::new(Exit::TimedOut, format!("{node} still runs {}", names.join(", ")))
                         .why(format!("their volumes are on {node}; all other replicas have moved"))
                         .fix(format!("move the volumes: orca drain {node} --move-volumes"))
                         .fix(format!("or cancel: orca undrain {node}")));
                 }
-                if last.as_ref() != Some(&progress) {
-                    tell(output, node, &progress);
+
+                if last_progress.as_ref() != Some(&progress) {
+                    show_progress(output, node, &progress);
                 }
-                (last, silent) = (Some(progress), false);
+                last_progress = Some(progress);
+                is_failure_shown = false;
             }
             // The contacted server may be the one that is leaving, and another then takes over.
             Err(failure) if failure.is_transient() => {
                 session.start_over();
-                if !silent {
+                if !is_failure_shown {
                     output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; trying again")));
                 }
-                silent = true;
+                is_failure_shown = true;
             }
             Err(failure) => return Err(failure),
         }
-        sleep(AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Follows it within the limit, and prints the result.
+/// Follows the drain until it finishes or `limit` is reached, and prints the result.
 async fn wait(
     session: &Session,
     output: &Output,
     limit: &mut WaitLimit,
-    leaving: &NodeDrain<'_>,
+    drain: &NodeDrain<'_>,
 ) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct DrainResult<'a> {
@@ -385,19 +411,21 @@ async fn wait(
         duty: Availability,
         replicas: u32,
     }
-    let NodeDrain { node, duty, .. } = *leaving;
-    match limit.run(Box::pin(follow(session, output, leaving))).await {
+
+    let NodeDrain { node, duty, .. } = *drain;
+    match limit.run(Box::pin(follow(session, output, drain))).await {
         Ok(followed) => followed?,
-        Err(gave_up) => {
-            if gave_up == StopReason::Interrupted {
+        Err(reason) => {
+            if reason == StopReason::Interrupted {
                 stopped(output);
             }
-            let failure = gave_up.failure(&format!("the cluster continues to move replicas off {node}"));
+            let failure = reason.failure(&format!("the cluster continues to move replicas off {node}"));
             return Err(failure.fix("follow it with `orca nodes`").fix(format!("or cancel: orca undrain {node}")));
         }
     }
+
     if duty == Availability::Leave {
-        leftovers(output, node);
+        show_rejoin_notice(output, node);
     }
     if output.json {
         output.object("node", &DrainResult { node, duty, replicas: 0 });
@@ -412,7 +440,7 @@ async fn wait(
     done()
 }
 
-fn tell(output: &Output, node: &str, progress: &Progress) {
+fn show_progress(output: &Output, node: &str, progress: &Progress) {
     let left = progress.left.unwrap_or(0);
     output.notice(&Text::plain(format!("{node}: {} to move", count(left, "replica"))));
     for wait in &progress.waits {
@@ -429,11 +457,13 @@ mod tests {
 
     #[test]
     fn a_drain_is_cancelled_by_undrain_but_not_by_a_removal() {
-        let cancelled = |duty, now, since| {
+        let cancelled = |requested, current, since| {
             let mut status = crate::output::sample::status();
-            (status.nodes[0].duty, status.generation) = (now, Generation(10));
+            status.nodes[0].duty = current;
+            status.generation = Generation(10);
             let node = status.nodes[0].name.clone();
-            NodeDrain { node: &node, duty, since: Generation(since), users: BTreeSet::new() }.is_cancelled(&status)
+            NodeDrain { node: &node, duty: requested, since: Generation(since), users: BTreeSet::new() }
+                .is_cancelled(&status)
         };
         assert!(cancelled(Availability::Drain, Availability::Serve, 10));
         assert!(!cancelled(Availability::Drain, Availability::Serve, 11), "the status is from before the drain");

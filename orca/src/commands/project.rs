@@ -42,17 +42,19 @@ struct Project<'a> {
     services: usize,
     ready: u32,
     wanted: u32,
-    /// Services that are neither running nor stopped, and what they are instead.
+    /// The state of each service that is neither running nor stopped.
     unsettled: BTreeMap<&'a Label, ServiceState>,
 }
 
 pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     let status = session.status(None).await?;
+
     let mut services: BTreeMap<&Label, Vec<&ServiceStatus>> = BTreeMap::new();
     for service in &status.services {
         services.entry(&service.name.project).or_default().push(service);
     }
+
     let is_settled = |service: &&&ServiceStatus| matches!(service.state, ServiceState::Running | ServiceState::Stopped);
     let projects: Vec<Project<'_>> = services
         .into_iter()
@@ -68,6 +70,7 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
                 .collect(),
         })
         .collect();
+
     if output.json {
         output.object("projects", &Projects { projects });
         return done();
@@ -76,23 +79,28 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
         output.notice(&Text::plain("Nothing is deployed."));
         return done();
     }
-    let row = |project: &Project<'_>| {
-        let state = |(name, state): (&&Label, &ServiceState)| {
+    output.lines(&table(0, &[Align::Left; 4], projects.iter().map(project_row).collect()));
+    done()
+}
+
+fn project_row(project: &Project<'_>) -> Vec<Text> {
+    let is_unknown = project.unsettled.values().any(|state| *state == ServiceState::Unknown);
+    let ready = if is_unknown { "?".to_owned() } else { project.ready.to_string() };
+    let unsettled: Vec<String> = project
+        .unsettled
+        .iter()
+        .map(|(name, state)| {
             let (_, _, word) = crate::output::status::state(*state);
             format!("{name} {word}")
-        };
-        let is_unknown = project.unsettled.values().any(|state| *state == ServiceState::Unknown);
-        let ready = if is_unknown { "?".to_owned() } else { project.ready.to_string() };
-        let unsettled: Vec<String> = project.unsettled.iter().map(state).collect();
-        vec![
-            Text::of(TextStyle::Bold, project.name.as_str()),
-            Text::plain(count(project.services as u64, "service")),
-            Text::plain(format!("{ready}/{} ready", project.wanted)),
-            Text::of(TextStyle::Yellow, unsettled.join(", ")),
-        ]
-    };
-    output.lines(&table(0, &[Align::Left; 4], projects.iter().map(row).collect()));
-    done()
+        })
+        .collect();
+
+    vec![
+        Text::of(TextStyle::Bold, project.name.as_str()),
+        Text::plain(count(project.services as u64, "service")),
+        Text::plain(format!("{ready}/{} ready", project.wanted)),
+        Text::of(TextStyle::Yellow, unsettled.join(", ")),
+    ]
 }
 
 pub async fn down(args: DownArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {

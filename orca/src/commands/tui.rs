@@ -33,9 +33,9 @@ use crate::output::Output;
 use crate::session::Session;
 
 /// The capacity of the update queue. Senders wait when it is full.
-const NEWS_MAX: usize = 1_024;
+const UPDATE_QUEUE_MAX: usize = 1_024;
 /// The frame interval for updates from the cluster. Keys are handled immediately.
-const FRAME: Duration = Duration::from_millis(100);
+const FRAME_INTERVAL: Duration = Duration::from_millis(100);
 
 pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     if !terminal::is_interactive() {
@@ -43,14 +43,20 @@ pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fa
             .why("standard input or standard output is not a terminal")
             .fix("use `orca status`, or `orca status --json` in a script"));
     }
+
     // An initial connection error is reported as in any other command.
     let session = session(global).await?;
     let context = match chosen(global, &ClientEnvironment::read())?.origin {
         Origin::Context(name) => Some(name),
         Origin::Variable(_) | Origin::Data(_) => None,
     };
+
     let dashboard = Dashboard::start(session, context, global.clone(), output);
     Box::pin(dashboard.run()).await
+}
+
+fn terminal_failure(error: std::io::Error) -> Failure {
+    Failure::general("the terminal cannot be used").why(error.to_string())
 }
 
 fn date(at: Timestamp) -> String {
@@ -60,13 +66,13 @@ fn date(at: Timestamp) -> String {
 /// The state for one cluster. A context switch replaces all of it, so that no task, queued update or prompt of the
 /// previous cluster remains.
 struct Dashboard<'a> {
-    link: Arc<FeedConnection>,
+    connection: Arc<FeedConnection>,
     global: GlobalOptions,
     output: &'a Output,
     model: Model,
     pages: Pages,
-    news: mpsc::Sender<FeedMessage>,
-    coming: mpsc::Receiver<FeedMessage>,
+    sender: mpsc::Sender<FeedMessage>,
+    receiver: mpsc::Receiver<FeedMessage>,
     feeds: JoinSet<()>,
     loads: RunningLoads,
     /// The task that fetches the displayed log lines.
@@ -80,43 +86,52 @@ impl<'a> Dashboard<'a> {
         if let Some(name) = &context {
             model.set_context(name);
         }
-        let link = Arc::new(FeedConnection::new(session, context));
-        let (news, coming) = mpsc::channel(NEWS_MAX);
+
+        let connection = Arc::new(FeedConnection::new(session, context));
+        let (sender, receiver) = mpsc::channel(UPDATE_QUEUE_MAX);
         let mut feeds = JoinSet::new();
-        feeds.spawn(feed::cluster(link.clone(), news.clone()));
-        feeds.spawn(feed::events(link.clone(), news.clone()));
-        feeds.spawn(feed::nodes(link.clone(), news.clone()));
-        feeds.spawn(feed::health(link.clone(), news.clone()));
-        let (pages, loads) = (Pages::default(), RunningLoads::default());
-        Dashboard { link, global, output, model, pages, news, coming, feeds, loads, logs: None }
+        feeds.spawn(feed::cluster(connection.clone(), sender.clone()));
+        feeds.spawn(feed::events(connection.clone(), sender.clone()));
+        feeds.spawn(feed::nodes(connection.clone(), sender.clone()));
+        feeds.spawn(feed::health(connection.clone(), sender.clone()));
+
+        let pages = Pages::default();
+        let loads = RunningLoads::default();
+        Dashboard { connection, global, output, model, pages, sender, receiver, feeds, loads, logs: None }
     }
 
     async fn run(mut self) -> Result<ExitCode, Failure> {
-        let unable = |error: std::io::Error| Failure::general("the terminal cannot be used").why(error.to_string());
-        let listen = |kind| signal(kind).map_err(unable);
+        let listen = |kind| signal(kind).map_err(terminal_failure);
         // These signals would otherwise exit without restoring the terminal.
-        let (mut terminated, mut hung_up) = (listen(SignalKind::terminate())?, listen(SignalKind::hangup())?);
+        let mut terminated = listen(SignalKind::terminate())?;
+        let mut hung_up = listen(SignalKind::hangup())?;
         let mut interrupted = listen(SignalKind::interrupt())?;
-        let mut screen = Screen::open().map_err(unable)?;
+
+        let mut screen = Screen::open().map_err(terminal_failure)?;
         let mut keyboard = Keyboard::start();
-        let (width, height) = screen.size().map_err(unable)?;
+        let (width, height) = screen.size().map_err(terminal_failure)?;
         self.model.resize(width, height);
+
         // Displayed ages change every second.
-        let mut second = interval(Duration::from_secs(1));
-        second.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (mut is_stale, mut next_frame) = (true, Instant::now());
+        let mut every_second = interval(Duration::from_secs(1));
+        every_second.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut is_stale = true;
+        let mut next_frame = Instant::now();
+
         loop {
             if is_stale && next_frame <= Instant::now() {
                 self.model.settle();
                 self.write_page();
-                screen.draw(&self.model).map_err(unable)?;
-                (is_stale, next_frame) = (false, Instant::now() + FRAME);
+                screen.draw(&self.model).map_err(terminal_failure)?;
+                is_stale = false;
+                next_frame = Instant::now() + FRAME_INTERVAL;
             }
+
             let intents = tokio::select! {
                 input = keyboard.next() => {
                     next_frame = Instant::now();
                     self.model.tick(moment::now());
-                    match input.map_err(unable)? {
+                    match input.map_err(terminal_failure)? {
                         Input::Key(key) => self.model.press(key),
                         Input::Resize(width, height) => {
                             self.model.resize(width, height);
@@ -125,15 +140,15 @@ impl<'a> Dashboard<'a> {
                         _ => Vec::new(),
                     }
                 }
-                Some(news) = self.coming.recv() => self.learn(news)?,
-                _ = second.tick() => {
+                Some(message) = self.receiver.recv() => self.handle_message(message)?,
+                _ = every_second.tick() => {
                     self.model.tick(moment::now());
                     self.model.refresh().into_iter().collect()
                 }
                 () = sleep_until(next_frame), if is_stale => continue,
-                Some(ended) = self.feeds.join_next() => {
+                Some(result) = self.feeds.join_next() => {
                     // A feed that panicked has overwritten the screen, and its data is no longer updated.
-                    match ended {
+                    match result {
                         Err(error) if error.is_panic() => return Err(Failure::from_error(Exit::General, &error)),
                         Ok(()) | Err(_) => continue,
                     }
@@ -142,6 +157,7 @@ impl<'a> Dashboard<'a> {
                 _ = hung_up.recv() => return Ok(Exit::Interrupted.into()),
                 _ = interrupted.recv() => return Ok(Exit::Interrupted.into()),
             };
+
             is_stale = true;
             for intent in intents {
                 match intent {
@@ -149,14 +165,14 @@ impl<'a> Dashboard<'a> {
                     Intent::Shell(service, replica) => {
                         let name =
                             replica.map_or_else(|| service.to_string(), |replica| format!("{service}/{replica}"));
-                        screen.leave().map_err(unable)?;
-                        let ended = self.shell(&name).await?;
-                        screen.come_back().map_err(unable)?;
-                        if let Some(complaint) = ended {
-                            self.model.learn(ModelUpdate::Failed(complaint));
+                        screen.leave().map_err(terminal_failure)?;
+                        let shell_error = self.shell(&name).await?;
+                        screen.reacquire().map_err(terminal_failure)?;
+                        if let Some(error_message) = shell_error {
+                            self.model.learn(ModelUpdate::Failed(error_message));
                         }
                     }
-                    intent => self.carry_out(intent),
+                    intent => self.execute(intent),
                 }
             }
         }
@@ -169,20 +185,20 @@ impl<'a> Dashboard<'a> {
         tokio::pin!(shell);
         loop {
             tokio::select! {
-                complaint = &mut shell => return Ok(complaint),
-                Some(news) = self.coming.recv() => {
-                    for intent in self.learn(news)? {
-                        self.carry_out(intent);
+                error_message = &mut shell => return Ok(error_message),
+                Some(message) = self.receiver.recv() => {
+                    for intent in self.handle_message(message)? {
+                        self.execute(intent);
                     }
                 }
             }
         }
     }
 
-    fn learn(&mut self, news: FeedMessage) -> Result<Vec<Intent>, Failure> {
+    fn handle_message(&mut self, message: FeedMessage) -> Result<Vec<Intent>, Failure> {
         self.model.tick(moment::now());
-        Ok(match news {
-            FeedMessage::Fact(fact) => self.model.learn(fact),
+        Ok(match message {
+            FeedMessage::Update(update) => self.model.learn(update),
             FeedMessage::History(service, revisions, receipts) => {
                 self.pages.history = Some((service, revisions, receipts));
                 Vec::new()
@@ -202,12 +218,12 @@ impl<'a> Dashboard<'a> {
                 self.model.resize(width, height);
                 Vec::new()
             }
-            FeedMessage::NoPage(why) => {
-                self.pages.trouble = Some(why);
+            FeedMessage::PageUnavailable(reason) => {
+                self.pages.error = Some(reason);
                 Vec::new()
             }
             // Reconnecting would not fix this failure.
-            FeedMessage::Over(failure) => return Err(failure),
+            FeedMessage::Fatal(failure) => return Err(failure),
         })
     }
 
@@ -220,32 +236,35 @@ impl<'a> Dashboard<'a> {
         self.model.write_page(lines);
     }
 
-    fn carry_out(&mut self, intent: Intent) {
-        let (link, news) = (self.link.clone(), self.news.clone());
+    fn execute(&mut self, intent: Intent) {
+        let connection = self.connection.clone();
+        let sender = self.sender.clone();
         match intent {
-            Intent::Load(what) => {
-                if matches!(what, Load::History(_) | Load::Spec(_)) {
-                    self.pages.trouble = None;
+            Intent::Load(load_request) => {
+                if matches!(load_request, Load::History(_) | Load::Spec(_)) {
+                    self.pages.error = None;
                 }
                 // An earlier revision must be neither shown nor written while the current one is loading.
-                self.pages.export.take_if(|(service, _)| what == Load::Spec(service.clone()));
-                if self.loads.request(&what) {
-                    self.feeds.spawn(load::load(link, news, what));
+                self.pages.export.take_if(|(service, _)| load_request == Load::Spec(service.clone()));
+                if self.loads.request(&load_request) {
+                    self.feeds.spawn(load::load(connection, sender, load_request));
                 }
             }
-            Intent::Change(service, change) => drop(self.feeds.spawn(action::change(link, news, service, change))),
-            Intent::Node(change) => drop(self.feeds.spawn(action::node(link, news, change))),
-            Intent::Backup(operation) => drop(self.feeds.spawn(action::backup(link, news, operation))),
-            Intent::Webhook(name, change) => drop(self.feeds.spawn(action::webhook(link, news, name, change))),
-            Intent::SwitchContext(name) => drop(self.feeds.spawn(action::connect(news, name, self.global.timeout))),
+            Intent::Change(service, change) => {
+                drop(self.feeds.spawn(action::change(connection, sender, service, change)))
+            }
+            Intent::Node(change) => drop(self.feeds.spawn(action::node(connection, sender, change))),
+            Intent::Backup(operation) => drop(self.feeds.spawn(action::backup(connection, sender, operation))),
+            Intent::Webhook(name, change) => drop(self.feeds.spawn(action::webhook(connection, sender, name, change))),
+            Intent::SwitchContext(name) => drop(self.feeds.spawn(action::connect(sender, name, self.global.timeout))),
             Intent::Export(service, directory) => {
                 let export = self.pages.export_of(&service).ok_or_else(|| format!("{service} has not been loaded"));
                 let result = export.and_then(|export| action::write_export(export, Path::new(&directory)));
                 self.model.learn(action::notice(result));
             }
-            Intent::Read(of) => {
+            Intent::Read(selector) => {
                 self.stop_reading();
-                self.logs = Some(self.feeds.spawn(feed::logs(link, news, of)));
+                self.logs = Some(self.feeds.spawn(feed::logs(connection, sender, selector)));
             }
             Intent::StopReading => self.stop_reading(),
             Intent::Quit | Intent::Shell(..) => {}

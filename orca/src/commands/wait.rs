@@ -14,7 +14,7 @@ use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
 use crate::session::Session;
 
-/// Between two attempts to reconnect.
+/// The pause between reconnection attempts.
 pub const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 /// How long [`reconnect`] waits for a leader: many elections, or the restart of a single server.
 const RECONNECT_MAX: Duration = Duration::from_secs(30);
@@ -58,8 +58,9 @@ impl WaitLimit {
 
     /// Cancel safe.
     pub async fn reached(&mut self) -> StopReason {
-        let allowed = self.timeout.unwrap_or(Duration::MAX);
-        let left = allowed.saturating_sub(self.started.elapsed());
+        let timeout_or_max = self.timeout.unwrap_or(Duration::MAX);
+        let remaining = timeout_or_max.saturating_sub(self.started.elapsed());
+
         let signals = self.signals.as_mut();
         let interrupted = async move {
             match signals {
@@ -67,16 +68,17 @@ impl WaitLimit {
                 None => std::future::pending().await,
             }
         };
+
         tokio::select! {
-            () = sleep(left) => StopReason::TimedOut(allowed),
+            () = sleep(remaining) => StopReason::TimedOut(timeout_or_max),
             () = interrupted => StopReason::Interrupted,
         }
     }
 
     pub async fn run<T>(&mut self, work: impl Future<Output = T>) -> Result<T, StopReason> {
         tokio::select! {
-            done = work => Ok(done),
-            gave_up = self.reached() => Err(gave_up),
+            output = work => Ok(output),
+            reason = self.reached() => Err(reason),
         }
     }
 }
@@ -99,6 +101,7 @@ pub async fn reconnect(session: &Session, output: &Output, failure: Failure) -> 
         return Err(failure);
     }
     output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; reconnecting")));
+
     let leader = async {
         loop {
             session.start_over();
@@ -123,8 +126,8 @@ mod tests {
 
         let second = Duration::from_secs(1);
         let mut limit = WaitLimit { started: Instant::now() - second, ..WaitLimit::without_signals(Some(second)) };
-        let gave_up = limit.run(std::future::pending::<()>()).await.unwrap_err();
-        let failure = gave_up.failure("the cluster continues");
+        let reason = limit.run(std::future::pending::<()>()).await.unwrap_err();
+        let failure = reason.failure("the cluster continues");
         assert_eq!(
             (failure.exit, failure.message.as_str()),
             (Exit::TimedOut, "not finished after 1s; the cluster continues")

@@ -56,7 +56,7 @@ pub async fn run(command: Contexts, output: &Output) -> Result<ExitCode, Failure
         Contexts::Add(args) => add(args, output).await,
         Contexts::Use(ContextUseArgs { name }) => {
             ClientEnvironment::read().file()?.make_current(&name)?;
-            said(output, &name, "this is now the current context")
+            print_result(output, &name, "this is now the current context")
         }
         Contexts::List => list(output),
     }
@@ -65,12 +65,13 @@ pub async fn run(command: Contexts, output: &Output) -> Result<ExitCode, Failure
 async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure> {
     let ContextAddArgs { name, addresses, identity, keep_current, replace } = args;
     let addresses: Vec<String> = addresses.iter().map(|address| with_port(address)).collect();
-    let around = ClientEnvironment::read();
-    let file = around.file()?;
+    let environment = ClientEnvironment::read();
+    let file = environment.file()?;
     if !replace && file.load()?.contexts.contains_key(&name) {
         return Err(Failure::new(Exit::Conflict, format!("the context `{name}` already exists"))
             .fix("choose another name, or replace it with --replace"));
     }
+
     let access = match identity {
         Some(directory) => {
             let identity = Identity::load(&directory, None, moment::now())
@@ -78,43 +79,46 @@ async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure>
             Access::Certificate(identity)
         }
         None => {
-            let text = match around.token {
+            let text = match environment.token {
                 Some(token) => token.into(),
                 None => terminal::secret("Token")?,
             };
             Access::Token(parse_token(&text)?)
         }
     };
+
     let origin = Origin::Context(name.clone());
-    let chosen = ClusterTarget { origin, addresses: addresses.clone(), access: access.clone() };
-    let answer = async { Session::open(chosen, None).await?.ask(&Request::Whoami).await }.await;
-    let answer = match answer {
+    let target = ClusterTarget { origin, addresses: addresses.clone(), access: access.clone() };
+    let response = async { Session::open(target, None).await?.ask(&Request::Whoami).await }.await;
+    let response = match response {
         // An unreachable server may come back. A wrong server or rejected credentials are permanent errors.
         Err(failure) if failure.exit != Exit::Unreachable || failure.stranger => {
             return Err(failure.why(format!("the context `{name}` was not added")));
         }
-        answer => answer,
+        response => response,
     };
+
     let credential = match &access {
         Access::Certificate(identity) => Credential::Identity(identity),
         Access::Token(token) => Credential::Token(token),
     };
-    file.add(&name, addresses, credential, answer.is_ok() && !keep_current)?;
-    match answer {
+    file.add(&name, addresses, credential, response.is_ok() && !keep_current)?;
+
+    match response {
         Ok(Response::Whoami { cluster, role, .. }) => {
             let role = format!("{role:?}").to_lowercase();
-            said(output, &name, &format!("Added: cluster {cluster}, as {role}"))
+            print_result(output, &name, &format!("Added: cluster {cluster}, as {role}"))
         }
-        Ok(_) => said(output, &name, "Added"),
+        Ok(_) => print_result(output, &name, "Added"),
         Err(failure) => {
-            let when = format!("when the cluster is reachable, switch to it: orca context use {name}");
-            output.warn(&format!("`{name}` was added, but {}; {when}", failure.message));
+            let hint = format!("when the cluster is reachable, switch to it: orca context use {name}");
+            output.warn(&format!("`{name}` was added, but {}; {hint}", failure.message));
             done()
         }
     }
 }
 
-fn said(output: &Output, name: &str, text: &str) -> Result<ExitCode, Failure> {
+fn print_result(output: &Output, name: &str, text: &str) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct ContextOutput<'a> {
         context: &'a str,
@@ -140,6 +144,7 @@ fn list(output: &Output) -> Result<ExitCode, Failure> {
         #[serde(skip_serializing_if = "Option::is_none")]
         authority: Option<String>,
     }
+
     let file = ClientEnvironment::read().file()?;
     let contexts = file.load()?;
     let rows = contexts.contexts.into_iter().map(|(name, entry)| ContextRow {
@@ -149,6 +154,7 @@ fn list(output: &Output) -> Result<ExitCode, Failure> {
         authority: entry.authority,
     });
     let rows: Vec<ContextRow> = rows.collect();
+
     if output.json {
         output.object("contexts", &ContextList { contexts: rows });
         return done();
@@ -156,6 +162,7 @@ fn list(output: &Output) -> Result<ExitCode, Failure> {
     if rows.is_empty() {
         output.notice(&Text::plain(format!("There are no contexts in {}", file.path().display())));
     }
+
     let rows = rows.into_iter().map(|row| {
         let mark = if row.current { Text::of(TextStyle::Green, "●") } else { Text::plain(" ") };
         vec![mark.and(TextStyle::Plain, format!(" {}", row.name)), Text::of(TextStyle::Dim, row.addresses.join(", "))]

@@ -51,7 +51,7 @@ struct UpdateOutput<'a> {
     client: &'a str,
     newest: &'a Release,
     url: String,
-    /// Whether something here is older than the newest release.
+    /// Whether this binary or a node is older than the newest release.
     outdated: bool,
     nodes: Vec<NodeVersion>,
     install: String,
@@ -83,22 +83,25 @@ pub async fn run(args: &UpdateArgs, global: &GlobalOptions, output: &Output) -> 
 
 async fn check(args: &UpdateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let (configured, nodes) = match versions(global).await {
-        Ok(known) => known,
+        Ok(versions) => versions,
         // Without a cluster, this binary can still be checked.
         Err(failure) => {
             output.notice(&Text::of(TextStyle::Dim, format!("The versions of the nodes are unknown: {failure}")));
             (None, Vec::new())
         }
     };
+
     let source = Source::new(args.from.as_deref(), args.key.as_deref(), configured)?;
     let key_text = source.required_key()?;
-    let (index, target) = (&source.index, release::own_target());
+    let index = &source.index;
+    let target = release::own_target();
     let list = source.list().await?;
     let newest = release::newest(&list.releases, &target)
         .ok_or_else(|| Failure::general(format!("{index} lists no release for this machine ({target})")))?;
-    // The script may not know a key that had to be given here.
+
+    // If the key had to be passed to this command, the install script may need it too.
     let key = if args.key.is_some() { format!(" --key {key_text}") } else { String::new() };
-    tell(output, index, &key, newest, nodes);
+    print_check_result(output, index, &key, newest, nodes);
     done()
 }
 
@@ -120,15 +123,17 @@ pub async fn configured(session: &Session) -> Result<Option<Update>, Failure> {
     }
 }
 
-/// `key` is the end of the command that installs it.
-fn tell(output: &Output, index: &str, key: &str, newest: &Release, nodes: Vec<NodeStatus>) {
+/// `key` is the `--key` argument to append to the install command, or an empty string.
+fn print_check_result(output: &Output, index: &str, key: &str, newest: &Release, nodes: Vec<NodeStatus>) {
     let client = env!("CARGO_PKG_VERSION");
     let base = index.rsplit_once('/').map_or(index, |(base, _)| base);
     let is_old = |version: &str| version.parse::<Version>().is_ok_and(|version| version < newest.version);
-    let runs = |node: NodeStatus| NodeVersion { node: node.name, version: node.facts.map(|facts| facts.version) };
-    let nodes: Vec<NodeVersion> = nodes.into_iter().map(runs).collect();
+    let node_version =
+        |node: NodeStatus| NodeVersion { node: node.name, version: node.facts.map(|facts| facts.version) };
+    let nodes: Vec<NodeVersion> = nodes.into_iter().map(node_version).collect();
     let old_nodes = nodes.iter().filter(|node| node.version.as_deref().is_some_and(is_old)).count();
-    let checked = UpdateOutput {
+
+    let report = UpdateOutput {
         client,
         newest,
         url: format!("{base}/{}", newest.file),
@@ -137,9 +142,10 @@ fn tell(output: &Output, index: &str, key: &str, newest: &Release, nodes: Vec<No
         install: format!("curl -fsSL {base}/install.sh | sh -s -- --from {base}{key}"),
     };
     if output.json {
-        output.object("update", &checked);
+        output.object("update", &report);
         return;
     }
+
     let version = &newest.version;
     let line = match (is_old(client), old_nodes) {
         (true, _) => format!("Orca {version} is available; this binary is version {client}"),
@@ -147,6 +153,7 @@ fn tell(output: &Output, index: &str, key: &str, newest: &Release, nodes: Vec<No
         (false, old) => format!("Orca {version} is available; {} run an older version", count(old as u64, "node")),
     };
     output.print(&format!("{line}\n"));
+
     let row = |node: &NodeVersion| {
         let version = match &node.version {
             Some(version) => {
@@ -156,9 +163,10 @@ fn tell(output: &Output, index: &str, key: &str, newest: &Release, nodes: Vec<No
         };
         vec![Text::of(TextStyle::Bold, node.node.clone()), version]
     };
-    output.lines(&table(2, &[Align::Left; 2], checked.nodes.iter().map(row).collect()));
-    if checked.outdated {
-        output.print(&format!("Install it on each machine: {}\n", checked.install));
+    output.lines(&table(2, &[Align::Left; 2], report.nodes.iter().map(row).collect()));
+
+    if report.outdated {
+        output.print(&format!("Install it on each machine: {}\n", report.install));
         output.notice(&Text::of(TextStyle::Dim, "Without --check, this command installs it on all nodes."));
         output.notice(&Text::of(TextStyle::Dim, format!("sha256 of {}: {}", newest.file, newest.sha256)));
     }

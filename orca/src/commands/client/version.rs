@@ -18,19 +18,22 @@ pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fa
         server: Option<&'a str>,
         cluster: Option<&'a str>,
     }
+
     let client = env!("CARGO_PKG_VERSION");
-    let answer = async { session(global).await?.ask(&Request::Whoami).await }.await;
-    let server = match &answer {
+    let response = async { session(global).await?.ask(&Request::Whoami).await }.await;
+    let server = match &response {
         Ok(Response::Whoami { version, cluster, .. }) => Some((version.as_str(), cluster.as_str())),
         Ok(_) | Err(_) => None,
     };
+
     if output.json {
         let (server, cluster) = server.unzip();
         output.object("version", &Versions { client, server, cluster });
         return done();
     }
+
     output.print(&format!("orca {client}\n"));
-    match (server, &answer) {
+    match (server, &response) {
         (Some((server, cluster)), _) => output.print(&format!("server {server} (cluster {cluster})\n")),
         // An unavailable server is not a failure of this command.
         (None, Err(failure)) => output.notice(&Text::of(TextStyle::Dim, format!("server: {failure}"))),

@@ -15,15 +15,15 @@ use serde::Serialize;
 
 use self::output as screen;
 use crate::commands::project::init;
-use crate::commands::{done, opened};
+use crate::commands::{done, open_session};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
 use crate::session::unexpected;
 
-/// Longer than a server lets a model write.
-const ANSWER: Duration = Duration::from_secs(100);
+/// Longer than the server's own timeout for the language model.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(100);
 
 #[derive(Debug, Clone, Args)]
 pub struct AskArgs {
@@ -54,33 +54,38 @@ pub struct GenerateArgs {
 }
 
 pub async fn ask(args: AskArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = opened(global, global.timeout.or(Some(ANSWER))).await?;
+    let session = open_session(global, global.timeout.or(Some(RESPONSE_TIMEOUT))).await?;
     let mut question = args.question.join(" ");
     let mut before: Option<Conversation> = None;
+
     loop {
         let ask = Ask { question: question.clone(), before: before.clone(), without_model: args.no_model };
-        let answered = match session.ask(&Request::Ask(Box::new(ask))).await? {
-            Response::Answered(answered) => *answered,
+        let response = match session.ask(&Request::Ask(Box::new(ask))).await? {
+            Response::Answered(response) => *response,
             other => return Err(unexpected(&other)),
         };
         if output.json {
-            output.object("answer", &answered);
+            output.object("answer", &response);
             return done();
         }
-        let at = output.screen(answered.answer.at);
-        output.lines(&screen::answered(&at, &answered, before.is_none()));
-        if let Some(why) = &answered.model_failed {
-            output.warn(&format!("this is the built-in answer, because the model did not write one: {why}"));
+
+        let display = output.screen(response.answer.at);
+        output.lines(&screen::render_response(&display, &response, before.is_none()));
+        if let Some(reason) = &response.model_failed {
+            output.warn(&format!("this is the built-in answer, because the model did not write one: {reason}"));
         }
+
         // Only a model can handle follow-up questions.
-        let Answered { answer, prose: Some(prose), .. } = answered else { return done() };
+        let Answered { answer, prose: Some(prose), .. } = response else { return done() };
         if !output.can_ask || !output.out_is_terminal || output.quiet {
             return done();
         }
-        let said: Vec<String> = prose.claims.iter().map(|claim| claim.text.clone()).collect();
+
+        let claims: Vec<String> = prose.claims.iter().map(|claim| claim.text.clone()).collect();
         let mut turns = before.map(|before| before.turns).unwrap_or_default();
-        turns.push((question, said.join(" ")));
+        turns.push((question, claims.join(" ")));
         before = Some(Conversation { answer, turns });
+
         output.complain("\nask more, or press Enter to end: ");
         question = match read_line().await {
             Some(line) if !line.trim().is_empty() => line.trim().to_owned(),
@@ -98,25 +103,27 @@ async fn read_line() -> Option<String> {
 }
 
 pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let wanted = args.wanted.join(" ");
+    let description = args.wanted.join(" ");
     let path = args.file.as_deref();
     let project = match &args.project {
         Some(project) => project.clone(),
         None => init::project_of(path.unwrap_or(Path::new("service.toml")))?,
     };
-    let generated = match (args.no_model, opened(global, global.timeout.or(Some(ANSWER))).await) {
+
+    let generated = match (args.no_model, open_session(global, global.timeout.or(Some(RESPONSE_TIMEOUT))).await) {
         // Templates need no cluster.
-        (true, _) => built_in(&wanted, &project)?,
-        (false, Err(failure)) if failure.exit == Exit::Unreachable => built_in(&wanted, &project)?,
+        (true, _) => generate_from_templates(&description, &project)?,
+        (false, Err(failure)) if failure.exit == Exit::Unreachable => generate_from_templates(&description, &project)?,
         (false, Err(failure)) => return Err(failure),
         (false, Ok(session)) => {
-            let generate = Generate { wanted, project, without_model: false };
+            let generate = Generate { wanted: description, project, without_model: false };
             match session.ask(&Request::Generate(generate)).await? {
                 Response::Generated(generated) => generated,
                 other => return Err(unexpected(&other)),
             }
         }
     };
+
     #[derive(Serialize)]
     struct GenerateOutput<'a> {
         #[serde(flatten)]
@@ -126,16 +133,18 @@ pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Outpu
     if let Some(path) = path {
         init::write(path, &generated.file, args.force)?;
     }
+
     if output.json {
         output.object("generated", &GenerateOutput { generated: &generated, written: path });
         return done();
     }
+
     match path {
         Some(path) => output.print(&format!("Wrote {}.\n", path.display())),
         None => output.print(&generated.file),
     }
-    if let Some(why) = &generated.model_failed {
-        output.warn(&format!("this file is made of templates, because the model did not write one: {why}"));
+    if let Some(reason) = &generated.model_failed {
+        output.warn(&format!("this file is made of templates, because the model did not write one: {reason}"));
     }
     for note in &generated.notes {
         output.notice(&Text::of(TextStyle::Dim, "  note  ").and(TextStyle::Plain, note));
@@ -143,8 +152,8 @@ pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Outpu
     done()
 }
 
-fn built_in(wanted: &str, project: &Label) -> Result<Generated, Failure> {
-    let Draft { file, notes } = draft(wanted, project);
+fn generate_from_templates(description: &str, project: &Label) -> Result<Generated, Failure> {
+    let Draft { file, notes } = draft(description, project);
     let Some(file) = file else {
         return Err(Failure::input("nothing in this is known").fix(
             "name what should run, for example \"postgres and a web app on example.com\"; `orca init` lists templates",

@@ -38,13 +38,15 @@ pub async fn run(args: DoctorArgs, global: &GlobalOptions, output: &Output) -> R
     struct DoctorOutput {
         findings: Vec<Finding>,
     }
-    let around = ClientEnvironment::read();
+
+    let environment = ClientEnvironment::read();
     let machine = install::check::machine();
     let mut findings = if machine.is_witness { Vec::new() } else { vec![docker()] };
     findings.extend(args.unseal_key.as_deref().map(unseal_key));
     findings.extend(machine.findings);
-    let is_unconfigured = chosen(global, &around).is_err_and(|failure| failure.exit == Exit::Unreachable);
-    let (reached, server) = match is_unconfigured && machine.is_agent {
+
+    let is_unconfigured = chosen(global, &environment).is_err_and(|failure| failure.exit == Exit::Unreachable);
+    let (connection_findings, server_findings) = match is_unconfigured && machine.is_agent {
         true => {
             let message = "not checked, because this machine is an agent and has no context";
             (
@@ -52,35 +54,37 @@ pub async fn run(args: DoctorArgs, global: &GlobalOptions, output: &Output) -> R
                 Vec::new(),
             )
         }
-        false => cluster(global, &around).await,
+        false => cluster(global, &environment).await,
     };
-    let runs_here = machine.is_running || reached.first().is_some_and(|finding| finding.ok);
-    findings.extend(reached);
+
+    let runs_here = machine.is_running || connection_findings.first().is_some_and(|finding| finding.ok);
+    findings.extend(connection_findings);
     if !runs_here {
         // A running server reports these checks itself, including those for its data directory.
         let proxy = port("proxy", Ipv4Addr::UNSPECIFIED, &[PORT_PUBLIC, PORT_UNPRIVILEGED]);
         findings.extend([disk(), port("API", Ipv4Addr::LOCALHOST, &[6880])]);
         findings.extend((!machine.is_witness).then_some(proxy));
     }
-    findings.extend(server);
-    let bad = findings.iter().filter(|finding| !finding.ok).count();
+    findings.extend(server_findings);
+
+    let problem_count = findings.iter().filter(|finding| !finding.ok).count();
     if output.json {
         output.object("doctor", &DoctorOutput { findings });
     } else {
         output.lines(&findings.iter().flat_map(lines).collect::<Vec<_>>());
     }
-    if bad > 0 { Ok(Exit::General.into()) } else { done() }
+    if problem_count > 0 { Ok(Exit::General.into()) } else { done() }
 }
 
 pub fn lines(finding: &Finding) -> Vec<Text> {
-    let (ink, mark) = match (finding.ok, &finding.fix) {
+    let (style, mark) = match (finding.ok, &finding.fix) {
         (true, _) if finding.unknown => (TextStyle::Yellow, "?"),
         (true, None) => (TextStyle::Green, "✔"),
         (true, Some(_)) => (TextStyle::Yellow, "–"),
         (false, _) => (TextStyle::Red, "✖"),
     };
     let mut lines = vec![
-        Text::of(ink, format!("{mark} "))
+        Text::of(style, format!("{mark} "))
             .and(TextStyle::Bold, finding.subject.clone())
             .and(TextStyle::Plain, format!("  {}", finding.message)),
     ];
@@ -90,38 +94,42 @@ pub fn lines(finding: &Finding) -> Vec<Text> {
     lines
 }
 
-/// Whether the cluster answers, and what it says of itself.
-async fn cluster(global: &GlobalOptions, around: &ClientEnvironment) -> (Vec<Finding>, Vec<Finding>) {
+/// Returns the findings about the connection to the cluster, and the findings that the server reports.
+async fn cluster(global: &GlobalOptions, environment: &ClientEnvironment) -> (Vec<Finding>, Vec<Finding>) {
     const SUBJECT: &str = "cluster";
-    let began = Instant::now();
-    let asked = async {
-        let chosen = chosen(global, around)?;
-        let origin = chosen.origin.clone();
-        let session = Session::open(chosen, global.timeout).await?;
+    let started = Instant::now();
+    let connecting = async {
+        let target = chosen(global, environment)?;
+        let origin = target.origin.clone();
+        let session = Session::open(target, global.timeout).await?;
         match session.ask(&Request::Whoami).await? {
             Response::Whoami { cluster, role, version, .. } => {
-                let spent = began.elapsed().as_millis();
+                let elapsed_ms = started.elapsed().as_millis();
                 let role = format!("{role:?}").to_lowercase();
-                let text = format!("{cluster} ({origin}) responds in {spent} ms; orca {version}, your role: {role}");
+                let text =
+                    format!("{cluster} ({origin}) responds in {elapsed_ms} ms; orca {version}, your role: {role}");
                 Ok((session, Finding::good(SUBJECT, text), version))
             }
             other => Err(unexpected(&other)),
         }
     };
-    let (session, reached, version) = match asked.await {
-        Ok(reached) => reached,
+
+    let (session, connection_finding, version) = match connecting.await {
+        Ok(connected) => connected,
         Err(failure) => {
-            let why: Vec<&str> = std::iter::once(&failure.message).chain(&failure.why).map(String::as_str).collect();
+            let causes: Vec<&str> = std::iter::once(&failure.message).chain(&failure.why).map(String::as_str).collect();
             let fix = failure.fix.join("; ");
-            return (vec![Finding::bad(SUBJECT, why.join(": "), fix)], Vec::new());
+            return (vec![Finding::bad(SUBJECT, causes.join(": "), fix)], Vec::new());
         }
     };
-    let mut findings = vec![reached];
-    let own = env!("CARGO_PKG_VERSION");
-    if version != own {
-        let text = format!("this is orca {own}, but the server runs {version}");
+
+    let mut findings = vec![connection_finding];
+    let client_version = env!("CARGO_PKG_VERSION");
+    if version != client_version {
+        let text = format!("this is orca {client_version}, but the server runs {version}");
         findings.push(Finding::bad("version", text, "update the older one"));
     }
+
     let server = match session.ask(&Request::Doctor).await {
         Ok(Response::Doctor { findings }) => findings,
         Ok(other) => vec![Finding::bad("server", unexpected(&other).to_string(), "update the older one")],
@@ -143,22 +151,23 @@ fn docker() -> Finding {
     }
 }
 
-/// Whether a server could be started here: it takes the first of these that it gets.
-fn port(what: &str, ip: Ipv4Addr, ports: &[u16]) -> Finding {
-    let mut refused = Vec::new();
+/// Checks whether a server could listen on this machine. It would use the first of `ports` that is free.
+fn port(purpose: &str, ip: Ipv4Addr, ports: &[u16]) -> Finding {
+    let mut errors = Vec::new();
     for port in ports {
         match TcpListener::bind((ip, *port)) {
             Ok(_) => {
-                let text = format!("free for the {what} of a server on this machine");
+                let text = format!("free for the {purpose} of a server on this machine");
                 return Finding::good(format!("port {port}"), text);
             }
-            Err(error) => refused.push(format!("{port}: {error}")),
+            Err(error) => errors.push(format!("{port}: {error}")),
         }
     }
+
     let last = ports.last().copied().unwrap_or_default();
     let fix =
         format!("`ss -ltnp 'sport = :{last}'` shows the process that uses it; or start the server with another port");
-    Finding::bad(format!("port {last}"), refused.join("; "), fix)
+    Finding::bad(format!("port {last}"), errors.join("; "), fix)
 }
 
 fn disk() -> Finding {
@@ -179,6 +188,6 @@ fn disk() -> Finding {
 
 fn unseal_key(path: &Path) -> Finding {
     let mode = std::fs::metadata(path).map(|data| data.permissions().mode());
-    let told = format!("only its owner can read {}", path.display());
-    doctor::unseal_key(path, mode.map_err(|error| error.to_string()), &told)
+    let success_message = format!("only its owner can read {}", path.display());
+    doctor::unseal_key(path, mode.map_err(|error| error.to_string()), &success_message)
 }

@@ -24,26 +24,31 @@ pub struct InstallFindings {
 }
 
 pub fn machine() -> InstallFindings {
-    let read = || {
-        let Some(installed) = InstalledUnit::find()? else { return Ok(hand_started()) };
-        let (program, server) = installed.command()?;
-        let data = server.data_dir.clone().unwrap_or_else(|| super::DATA.into());
-        let (name, arguments) = (installed.name, settings::arguments(&server));
-        let expected = Unit { name, program, arguments, data, environment: Vec::new(), migration: Vec::new() };
-        let process = installed.process();
-        let mut findings = vec![unit_finding(&installed, &expected, &server, process.as_ref())];
-        findings.extend(firewall_findings(&server, &expected.data, true));
-        let (is_agent, is_witness) = (name == unit::AGENT, data_dir::is_witness(&expected.data));
-        Ok::<_, Failure>(InstallFindings { findings, is_running: process.is_some(), is_agent, is_witness })
-    };
-    read().unwrap_or_else(|failure| InstallFindings {
+    inspect_machine().unwrap_or_else(|failure| InstallFindings {
         findings: vec![unchecked(UNIT, &failure)],
         ..InstallFindings::default()
     })
 }
 
+fn inspect_machine() -> Result<InstallFindings, Failure> {
+    let Some(installed) = InstalledUnit::find()? else { return Ok(inspect_without_unit()) };
+    let (program, server) = installed.command()?;
+    let data = server.data_dir.clone().unwrap_or_else(|| super::DATA.into());
+    let name = installed.name;
+    let arguments = settings::arguments(&server);
+    let expected = Unit { name, program, arguments, data, environment: Vec::new(), migration: Vec::new() };
+
+    let process = installed.process();
+    let mut findings = vec![unit_finding(&installed, &expected, &server, process.as_ref())];
+    findings.extend(firewall_findings(&server, &expected.data, true));
+
+    let is_agent = name == unit::AGENT;
+    let is_witness = data_dir::is_witness(&expected.data);
+    Ok(InstallFindings { findings, is_running: process.is_some(), is_agent, is_witness })
+}
+
 /// Without a unit, the flags of a server are unknown, but it has recorded its address.
-fn hand_started() -> InstallFindings {
+fn inspect_without_unit() -> InstallFindings {
     let data = std::path::Path::new(super::DATA);
     let is_witness = data_dir::default_data_dir().is_ok_and(|data| data_dir::is_witness(&data));
     let (Some(address), Ok(server)) = (data_dir::written_address(data), settings::parse(&[])) else {
@@ -59,28 +64,34 @@ fn unit_finding(
     server: &ServerArgs,
     process: Option<&installed::UnitProcess>,
 ) -> Finding {
-    let (name, file) = (installed.name, installed::file(installed.name));
-    let (file, restart) = (file.display(), format!("systemctl restart {name}"));
-    let update = format!("orca install-service && {restart} (settings are kept, and containers keep running)");
+    let name = installed.name;
+    let file = installed::file(installed.name);
+    let file = file.display();
+    let restart_hint = format!("systemctl restart {name}");
+    let update_hint =
+        format!("orca install-service && {restart_hint} (settings are kept, and containers keep running)");
+
     if let Some(user) = syntax::value(&installed.text, "User").filter(|user| user != "root") {
         let message = format!(
             "{file} is outdated: it runs Orca as the user `{user}`, so volume backups, file owners and some host mounts fail"
         );
-        return Finding::bad(UNIT, message, update);
+        return Finding::bad(UNIT, message, update_hint);
     }
+
     let present = unit::directives(&installed.text);
     let is_missing = |line: &String| !line.starts_with("ExecStart=") && !present.contains(line);
     if let Some(line) = unit::directives(&expected.text()).into_iter().find(is_missing) {
-        return Finding::bad(UNIT, format!("{file} is outdated: it lacks `{line}`"), update);
+        return Finding::bad(UNIT, format!("{file} is outdated: it lacks `{line}`"), update_hint);
     }
     if let Some(drop_in) = installed.overrides().first() {
         let message = format!("{drop_in} overrides the command or the user of {file}");
         return Finding::note(UNIT, message, "pass the flags to `orca install-service`, and remove the override");
     }
+
     match process {
         None => Finding::bad(UNIT, format!("{name} is not running"), format!("systemctl start {name}")),
         Some(process) if process.differs_from(server) => {
-            Finding::bad(UNIT, format!("{name} still runs with the settings of an earlier unit"), restart)
+            Finding::bad(UNIT, format!("{name} still runs with the settings of an earlier unit"), restart_hint)
         }
         // Only root can read the binary of the process.
         Some(process) if geteuid().is_root() && !process.runs(&expected.program) => {
@@ -96,24 +107,27 @@ fn firewall_findings(server: &ServerArgs, data: &std::path::Path, has_unit: bool
         let note = Finding::note(FIREWALL, "not checked, because only root can read its rules", "sudo orca doctor");
         return vec![Finding { unknown: true, ..note }];
     }
+
     let tables = super::tables(data);
     let listen = data_dir::listen(server, data);
     let needs = match data_dir::is_witness(data) {
         true => firewall::witness_needs(listen),
         false => firewall::needs(server, listen, tables.as_ref()),
     };
-    let found = match firewall::inspect(&needs) {
-        Ok(found) => found,
+    let inspection = match firewall::inspect(&needs) {
+        Ok(inspection) => inspection,
         Err(failure) => return vec![unchecked(FIREWALL, &failure)],
     };
-    let active = found.active.join(" and ");
-    if found.gaps.is_empty() {
-        let message = match found.active.is_empty() {
+
+    let active = inspection.active.join(" and ");
+    if inspection.gaps.is_empty() {
+        let message = match inspection.active.is_empty() {
             true => "neither ufw nor firewalld is active".to_owned(),
             false => format!("the rules of {active} allow the traffic of this node"),
         };
         return vec![Finding::good(FIREWALL, message)];
     }
+
     let has_peers =
         data.join(data_dir::LISTEN_FILE).exists() || tables.is_some_and(|tables| !tables.neighbours.is_empty());
     let finding = |Gap { need, verdict, rule }: &Gap| {
@@ -124,8 +138,8 @@ fn firewall_findings(server: &ServerArgs, data: &std::path::Path, has_unit: bool
             Purpose::Api | Purpose::Tunnel | Purpose::ExposedPort => false,
         };
         let traffic = format!("{} ({})", need.traffic, need.purpose);
-        let all = if has_unit { "; or for all rules: orca install-service --open-firewall" } else { "" };
-        let fix = format!("{}{all}", rule.shown());
+        let alternative = if has_unit { "; or for all rules: orca install-service --open-firewall" } else { "" };
+        let fix = format!("{}{alternative}", rule.shown());
         match verdict {
             Verdict::Blocked if is_required => Finding::bad(FIREWALL, format!("{active} blocks {traffic}"), fix),
             Verdict::Blocked => Finding::note(FIREWALL, format!("{active} blocks {traffic}"), fix),
@@ -134,7 +148,7 @@ fn firewall_findings(server: &ServerArgs, data: &std::path::Path, has_unit: bool
             }
         }
     };
-    found.gaps.iter().map(finding).collect()
+    inspection.gaps.iter().map(finding).collect()
 }
 
 fn unchecked(subject: &str, failure: &Failure) -> Finding {

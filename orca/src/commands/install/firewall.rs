@@ -157,6 +157,7 @@ pub fn needs(server: &ServerArgs, listen: SocketAddr, tables: Option<&Tables>) -
     let any = IpAddr::from(Ipv4Addr::UNSPECIFIED);
     let tcp = |port| Traffic::Tcp { first: port, last: port };
     let need = |purpose, traffic, address| Need { purpose, traffic, address };
+
     let nodes = Traffic::Udp { first: listen.port(), last: listen.port().saturating_add(MESH_PORTS) };
     let http = server.http.unwrap_or(SocketAddr::new(any, PORT_PUBLIC));
     let https = server.https.or_else(|| https_beside(http));
@@ -169,9 +170,10 @@ pub fn needs(server: &ServerArgs, listen: SocketAddr, tables: Option<&Tables>) -
             Transport::Udp => Traffic::Udp { first: number, last: number },
         }
     });
+
     [need(Purpose::Nodes, nodes, listen.ip()), need(Purpose::Api, tcp(listen.port()), listen.ip())]
         .into_iter()
-        .chain([http].into_iter().chain(https).map(|at| need(Purpose::Proxy, tcp(at.port()), at.ip())))
+        .chain([http].into_iter().chain(https).map(|address| need(Purpose::Proxy, tcp(address.port()), address.ip())))
         .chain([need(Purpose::ServiceNames, Traffic::To(range), any)])
         .chain([need(Purpose::Tunnel, Traffic::Udp { first: tunnel, last: tunnel }, listen.ip())])
         .chain(exposed.map(|traffic| need(Purpose::ExposedPort, traffic, any)))
@@ -181,7 +183,9 @@ pub fn needs(server: &ServerArgs, listen: SocketAddr, tables: Option<&Tables>) -
 
 /// A witness has no mesh and no proxy.
 pub fn witness_needs(listen: SocketAddr) -> Vec<Need> {
-    let (first, last, address) = (listen.port(), listen.port(), listen.ip());
+    let first = listen.port();
+    let last = first;
+    let address = listen.ip();
     [(Purpose::Nodes, Traffic::Udp { first, last }), (Purpose::Api, Traffic::Tcp { first, last })]
         .into_iter()
         .map(|(purpose, traffic)| Need { purpose, traffic, address })
@@ -191,11 +195,11 @@ pub fn witness_needs(listen: SocketAddr) -> Vec<Need> {
 
 /// Compares the needs with the rules of each active firewall. This requires root.
 pub fn inspect(needs: &[Need]) -> Result<Inspection, Failure> {
-    let mut found = Inspection::default();
+    let mut inspection = Inspection::default();
     if let Some(status) = ufw::Status::read()? {
-        found.active.push("ufw");
+        inspection.active.push("ufw");
         for need in needs {
-            found.gaps.push(Gap {
+            inspection.gaps.push(Gap {
                 need: *need,
                 verdict: status.verdict(need),
                 rule: Rule::Ufw { traffic: need.traffic },
@@ -203,27 +207,29 @@ pub fn inspect(needs: &[Need]) -> Result<Inspection, Failure> {
         }
     }
     if let Some(mut zones) = firewalld::Zones::read()? {
-        found.active.push("firewalld");
+        inspection.active.push("firewalld");
         for need in needs {
             let (zone, verdict) = zones.verdict(need)?;
-            found.gaps.push(Gap { need: *need, verdict, rule: Rule::Firewalld { zone, traffic: need.traffic } });
+            inspection.gaps.push(Gap { need: *need, verdict, rule: Rule::Firewalld { zone, traffic: need.traffic } });
         }
     }
-    found.gaps.retain(|gap| gap.verdict != Verdict::Allowed);
-    Ok(found)
+
+    inspection.gaps.retain(|gap| gap.verdict != Verdict::Allowed);
+    Ok(inspection)
 }
 
 /// Adds the rules, and removes those added earlier that are no longer needed.
 pub fn open(needs: &[Need], rules: &[Rule]) -> Result<(), Failure> {
     let mut recorded = recorded()?;
     for rule in rules {
-        // Recorded first: removing a rule that was never added is harmless.
+        // The rule is recorded first, because removing a rule that was never added is harmless.
         if !recorded.contains(rule) {
             recorded.push(rule.clone());
             record(&recorded)?;
         }
         rule.apply(Change::Add)?;
     }
+
     let is_obsolete = |rule: &Rule| {
         let (Rule::Ufw { traffic } | Rule::Firewalld { traffic, .. }) = rule;
         !needs.iter().any(|need| need.traffic == *traffic)
@@ -248,9 +254,9 @@ pub fn has_rules() -> bool {
 }
 
 fn recorded() -> Result<Vec<Rule>, Failure> {
-    let unreadable = |why: String| {
+    let unreadable = |reason: String| {
         Failure::general(format!("cannot read {RECORD}"))
-            .why(why)
+            .why(reason)
             .fix("delete it; the firewall rules that Orca added must then be removed manually")
     };
     match std::fs::read(RECORD) {

@@ -29,7 +29,7 @@ pub fn file(name: &str) -> PathBuf {
 impl InstalledUnit {
     pub fn find() -> Result<Option<InstalledUnit>, Failure> {
         // The other name is a symbolic link.
-        let is_unit = |name: &&str| fs::symlink_metadata(file(name)).is_ok_and(|found| found.is_file());
+        let is_unit = |name: &&str| fs::symlink_metadata(file(name)).is_ok_and(|metadata| metadata.is_file());
         let Some(name) = unit::NAMES.into_iter().find(is_unit) else { return Ok(None) };
         let text = fs::read_to_string(file(name)).map_err(|error| {
             Failure::general(format!("cannot read {}", file(name).display())).why(error.to_string())
@@ -43,9 +43,9 @@ impl InstalledUnit {
             let line = syntax::value(&self.text, "ExecStart").ok_or("there is no ExecStart= line")?;
             server_command(&syntax::words(&line)?)
         };
-        read().map_err(|why| {
+        read().map_err(|reason| {
             Failure::general(format!("cannot read the settings in {}", file(self.name).display()))
-                .why(why)
+                .why(reason)
                 .fix("write its command as `ExecStart=/usr/local/bin/orca server FLAGS` with literal values, and repeat this")
         })
     }
@@ -81,7 +81,7 @@ impl InstalledUnit {
 impl UnitProcess {
     /// Whether it was started by an earlier unit: as another user than root, or with other settings.
     pub fn differs_from(&self, server: &ServerArgs) -> bool {
-        let is_other_user = fs::metadata(&self.directory).is_ok_and(|found| found.uid() != 0);
+        let is_other_user = fs::metadata(&self.directory).is_ok_and(|metadata| metadata.uid() != 0);
         let line = fs::read_to_string(self.directory.join("cmdline")).unwrap_or_default();
         let words: Vec<String> = line.split_terminator('\0').map(str::to_owned).collect();
         let running = server_command(&words).map(|(_, running)| settings::arguments(&running));
@@ -91,7 +91,7 @@ impl UnitProcess {
     /// Whether its binary has the same content as this one.
     pub fn runs(&self, program: &Path) -> bool {
         let running = self.directory.join("exe");
-        let inode = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
+        let inode = |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
         inode(&running) == inode(program) || fs::read(&running).ok() == fs::read(program).ok()
     }
 }

@@ -26,7 +26,8 @@ pub fn commands(data: &Path) -> Vec<Vec<String>> {
         return Vec::new();
     };
     // With `/.`, a data directory that is a symbolic link is followed.
-    let (from, data) = (format!("--from={owner}"), format!("{}/.", data.display()));
+    let from = format!("--from={owner}");
+    let data = format!("{}/.", data.display());
     let commands: [&[&str]; 3] = [
         // Not recursive: the files below keep their owners, because running containers read them.
         &["chown", "--quiet", &from, "0:0", RUNTIME],

@@ -43,15 +43,18 @@ pub fn merge(
                 .fix("`systemctl cat orca` shows the current settings"));
         }
     }
+
     let given = settings(&args.server);
     kept.retain(|setting| {
         let is_replaced =
             given.iter().any(|new| key(new) == key(setting)) || (setting.0 == LOG_FORMAT && has_log_format);
         !is_replaced && (!args.reset || LOCATIONS.contains(&setting.0))
     });
+
     let kept = flatten(kept);
-    let server = parse(&[kept.clone(), flatten(given)].concat())
-        .map_err(|why| Failure::input("the given flags conflict with the settings of the installed unit").why(why))?;
+    let server = parse(&[kept.clone(), flatten(given)].concat()).map_err(|reason| {
+        Failure::input("the given flags conflict with the settings of the installed unit").why(reason)
+    })?;
     Ok(MergedSettings { server, kept })
 }
 
@@ -101,11 +104,13 @@ fn settings(server: &ServerArgs) -> Vec<Setting> {
         access_log,
         log_format,
     } = server;
+
     let mut settings = Vec::new();
     let mut add = |flag: &'static str, value: Option<String>| settings.extend(value.map(|value| (flag, value)));
     // The service has another working directory than the command that installs it.
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let path = |path: &Option<PathBuf>| path.as_deref().map(|path| absolute(path).display().to_string());
+
     add("--data-dir", path(data_dir));
     add("--unseal-key", path(unseal_key));
     add("--name", name.clone());

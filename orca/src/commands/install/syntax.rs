@@ -57,7 +57,9 @@ fn quoted(word: &str) -> String {
 
 /// The words of an `Exec...=` line. Variables and specifiers are an error, because only systemd knows their values.
 pub fn words(line: &str) -> Result<Vec<String>, String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     let mut chars = line.chars();
     while let Some(c) = chars.next() {
         let literal = match c {

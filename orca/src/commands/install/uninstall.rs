@@ -84,7 +84,7 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     // These fail while another node on this machine has files there.
     let _ = (fs::remove_dir(migrate::PINS), fs::remove_dir(migrate::RUNTIME));
     remove_route(&data)?;
-    // Late, because a repeated run finds the data directory in the unit.
+    // This comes late, because a repeated run finds the data directory in the unit.
     let firewall_rules_removed = firewall::remove(|_| true)?;
     let unseal_key = cluster.as_deref().filter(|_| purged).map(|id| purge(&server, &data, id)).transpose()?.flatten();
     if let Some(installed) = &installed {
@@ -92,7 +92,8 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
         migrate::remove_obsolete_files()?;
         system::run(&["systemctl", "daemon-reload"])?;
     }
-    let (unit, arguments) = (installed.map(|installed| installed.name), settings::arguments(&server));
+    let unit = installed.map(|installed| installed.name);
+    let arguments = settings::arguments(&server);
     show(
         &UninstallReport { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id: cluster },
         output,

@@ -40,7 +40,7 @@ impl User {
         let address = server.addresses.first().cloned().unwrap_or_default();
         let session = Session::open(server, None).await?;
         let context = match session.ask(&Request::Whoami).await? {
-            // With part of the id, because clusters are named after hosts, and two may have the same name.
+            // The name includes part of the ID, because clusters are named after hosts, and two may have the same name.
             Response::Whoami { cluster, cluster_id, .. } => format!("{cluster:.50}-{cluster_id:.6}"),
             other => return Err(unexpected(&other)),
         };

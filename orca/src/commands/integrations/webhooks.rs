@@ -133,22 +133,27 @@ async fn add(
         #[serde(skip_serializing_if = "Option::is_none")]
         secret: Option<&'a str>,
     }
+
     let WebhookAddArgs { repo, service, infra, previews, branch, path, credential, role, own_secret: _, rules } = args;
     let PreviewRuleArgs { images, with_data, ttl, prefix, inherit } = rules;
     let events = if previews.is_some() { "pull request" } else { "push" };
     let service_name = previews.as_ref().map(ToString::to_string).or(service).unwrap_or_else(|| "infra".to_owned());
-    let (images, lifetime_secs) = (images.into_iter().collect(), ttl.map(|ttl| ttl.as_secs()));
+    let images = images.into_iter().collect();
+    let lifetime_secs = ttl.map(|ttl| ttl.as_secs());
     let previews = previews.map(|_| PreviewRules { prefix, images, with_data, lifetime_secs, inherit });
     let role = Some(role.into());
-    let new = NewWebhook { repo, service_name, branch, secret, infra, path, credential, role, previews };
-    let (id, name, url, secret) = match session.ask(&Request::AddWebhook(Box::new(new))).await? {
+    let webhook = NewWebhook { repo, service_name, branch, secret, infra, path, credential, role, previews };
+
+    let (id, name, url, secret) = match session.ask(&Request::AddWebhook(Box::new(webhook))).await? {
         Response::Webhook { id, name, url, secret } => (id, name, url, secret),
         other => return Err(unexpected(&other)),
     };
+
     if output.json {
         output.object("webhook", &WebhookOutput { id: &id, name: &name, url: &url, secret: secret.as_deref() });
         return done();
     }
+
     output.print(&format!(
         "Created webhook {name}. Configure it for {events} events at the Git host:\n  URL     {url}\n"
     ));
@@ -188,8 +193,8 @@ fn rows(screen: &Screen, webhooks: &[WebhookInfo]) -> Vec<Text> {
             _ if webhook.is_underway() => Text::of(TextStyle::Cyan, "a push is being deployed"),
             None => Text::of(TextStyle::Dim, "no push yet"),
             Some(last) => {
-                let ink = if last.ending == PushOutcome::Failed { TextStyle::Red } else { TextStyle::Plain };
-                Text::of(ink, last.outcome.clone()).and(TextStyle::Dim, format!(", {} ago", screen.ago(last.at)))
+                let style = if last.ending == PushOutcome::Failed { TextStyle::Red } else { TextStyle::Plain };
+                Text::of(style, last.outcome.clone()).and(TextStyle::Dim, format!(", {} ago", screen.ago(last.at)))
             }
         };
         vec![

@@ -95,14 +95,7 @@ pub async fn run(mut args: NodeAddArgs, global: &GlobalOptions, output: &Output)
     }
     let payloads = Box::pin(load_binaries(&hosts, cluster.as_ref().zip(view.as_ref()), &args)).await?;
 
-    let plan_all = |args: &NodeAddArgs| -> Vec<HostPlan> {
-        let plan = |(index, host): (usize, &Host)| {
-            let checksum = payloads.get(&host.facts.architecture).map(|payload| payload.checksum.as_str());
-            plan::host_plan(&hosts, index, view.as_ref(), checksum, args)
-        };
-        hosts.iter().enumerate().map(plan).collect()
-    };
-    let mut plans = plan_all(&args);
+    let mut plans = plan_hosts(&hosts, view.as_ref(), &payloads, &args);
     show_plan(&hosts, &plans, view.as_ref(), args.dry_run, output);
     if args.dry_run {
         return done();
@@ -110,7 +103,7 @@ pub async fn run(mut args: NodeAddArgs, global: &GlobalOptions, output: &Output)
     if plans.iter().any(|plan| !plan.steps().is_empty()) {
         args.no_docker |= !offer("Set up Docker", |plan| !plan.docker.is_empty(), &hosts, &plans, output)?;
         args.no_firewall |= !offer("Open the firewall", |plan| plan.firewall.is_some(), &hosts, &plans, output)?;
-        plans = plan_all(&args);
+        plans = plan_hosts(&hosts, view.as_ref(), &payloads, &args);
     }
     let is_new = plans.iter().any(|plan| plan.membership == Membership::Bootstrap);
     if is_new && settings.is_none() && output.can_ask && !output.yes {
@@ -132,11 +125,21 @@ pub async fn run(mut args: NodeAddArgs, global: &GlobalOptions, output: &Output)
     done()
 }
 
+fn plan_hosts(hosts: &[Host], cluster: Option<&ClusterView>, payloads: &Payloads, args: &NodeAddArgs) -> Vec<HostPlan> {
+    let plans = hosts.iter().enumerate().map(|(index, host)| {
+        let checksum = payloads.get(&host.facts.architecture).map(|payload| payload.checksum.as_str());
+        plan::host_plan(hosts, index, cluster, checksum, args)
+    });
+    plans.collect()
+}
+
 /// Connects to one host at a time, because `ssh` and sudo may prompt. Reports all hosts that fail.
 async fn connect(args: &NodeAddArgs, output: &Output) -> Result<(Vec<Host>, Vec<Ssh>), Failure> {
-    let (mut hosts, mut connections, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+    let mut hosts = Vec::new();
+    let mut connections = Vec::new();
+    let mut failures = Vec::new();
     for destination in &args.hosts {
-        progress(output, destination, "check the host");
+        show_progress(output, destination, "check the host");
         let connected = async {
             let ssh = Ssh::connect(destination, args, output.can_ask).await?;
             let facts = inspect(&ssh, destination).await?;
@@ -156,7 +159,7 @@ async fn connect(args: &NodeAddArgs, output: &Output) -> Result<(Vec<Host>, Vec<
 async fn inspect(ssh: &Ssh, destination: &Destination) -> Result<Facts, Failure> {
     let reply = ssh.call("run the checks", &["inspect"], b"").await?;
     Facts::parse(&reply.stdout, moment::now())
-        .map_err(|why| Failure::general(format!("cannot determine the state of {destination}")).why(why))
+        .map_err(|reason| Failure::general(format!("cannot determine the state of {destination}")).why(reason))
 }
 
 async fn load_binaries(
@@ -233,13 +236,13 @@ async fn apply(
     // The cluster may not have responded before its hosts were started.
     let hosts: Vec<Host> = machines.iter().map(|machine| machine.host.clone()).collect();
     plan::check(&hosts, Some(&view), args)?;
-    // Before the joins: a repeated command does not prompt for the address again.
+    // This precedes the joins, because a repeated command does not prompt for the address again.
     if let Some(settings) = settings {
         retry(limit, Failure::is_transient, || acme::enable(&cluster, settings, output)).await?;
     }
 
     let mut nodes = Vec::new();
-    // Existing nodes first: the cluster may need their votes.
+    // Existing nodes come first, because the cluster may need their votes.
     machines.sort_by_key(|machine| machine.plan.membership == Membership::Join);
     for machine in machines {
         if machine.plan.membership == Membership::Join {
@@ -252,7 +255,8 @@ async fn apply(
         {
             ClientEnvironment::read().file()?.add_address(context, address)?;
         }
-        let (host, changed) = (machine.host.destination.to_string(), !machine.plan.steps().is_empty());
+        let host = machine.host.destination.to_string();
+        let changed = !machine.plan.steps().is_empty();
         nodes.push(AddedNode { host, name, role, witness, changed });
     }
     Ok(AddReport { cluster: view.name, context: cluster.context().map(str::to_owned), nodes })
@@ -266,9 +270,10 @@ async fn save_context(
 ) -> Result<Cluster, Failure> {
     let server = machines.iter().find(|machine| is_server(&machine.host)).ok_or_else(no_server)?;
     let facts = &server.host.facts;
-    let own = args.network.and_then(|network| facts.address_in(network)).or(facts.default_address);
-    let own = own.map(|address| SocketAddr::new(address, facts.orca.port.unwrap_or(PORT)).to_string());
-    let mut addresses: Vec<String> = server.public_address().await.into_iter().chain(own).collect();
+    let node_address = args.network.and_then(|network| facts.address_in(network)).or(facts.default_address);
+    let node_address =
+        node_address.map(|address| SocketAddr::new(address, facts.orca.port.unwrap_or(PORT)).to_string());
+    let mut addresses: Vec<String> = server.public_address().await.into_iter().chain(node_address).collect();
     addresses.dedup();
     Cluster::save_context(&server.ssh, server.host.program(), server.member()?.cluster, name, addresses, limit).await
 }
@@ -277,7 +282,7 @@ impl Machine {
     async fn install_docker(&self, output: &Output) -> Result<(), Failure> {
         for step in &self.plan.docker {
             let action = step.description();
-            progress(output, &self.host.destination, action);
+            show_progress(output, &self.host.destination, action);
             let words = match step {
                 DockerStep::Install(family) => vec!["install_packages", family.word(), "engine"],
                 DockerStep::Start => vec!["start_unit", "docker.service"],
@@ -303,7 +308,7 @@ impl Machine {
     async fn copy_binary(&self, payloads: &Payloads, output: &Output) -> Result<(), Failure> {
         let payload = payloads.get(&self.host.facts.architecture).filter(|_| self.plan.copies_binary);
         let Some(Payload { bytes, checksum, member }) = payload else { return Ok(()) };
-        progress(output, &self.host.destination, &format!("copy the binary ({})", megabytes(bytes.len() as u64)));
+        show_progress(output, &self.host.destination, &format!("copy the binary ({})", megabytes(bytes.len() as u64)));
         let words: Vec<&str> = ["install_binary", checksum.as_str()].into_iter().chain(member.as_deref()).collect();
         self.ssh.call("install the binary", &words, bytes).await.map(drop).map_err(|failure| {
             failure.fix("if the host lacks a library or has an older glibc, use --binary FILE or --from URL")
@@ -314,7 +319,7 @@ impl Machine {
     async fn install_service(&self, join: Option<(&str, &str)>, output: &Output) -> Result<(), Failure> {
         let Some(mut words) = self.plan.install.clone() else { return Ok(()) };
         let action = if join.is_some() { "join the cluster" } else { "install the service" };
-        progress(output, &self.host.destination, action);
+        show_progress(output, &self.host.destination, action);
         let (leader, token) = join.unzip();
         words.extend(leader.map(|leader| format!("--leader={leader}")));
         let reply = self.ssh.call(action, &words, token.unwrap_or_default().as_bytes()).await?;
@@ -330,7 +335,7 @@ impl Machine {
             return Ok(());
         }
         let destination = &self.host.destination;
-        progress(output, destination, "start Orca");
+        show_progress(output, destination, "start Orca");
         self.ssh.call("start Orca", &["start_orca"], b"").await?;
         if self.plan.membership == Membership::Bootstrap {
             output.warn(&format!(
@@ -346,7 +351,7 @@ impl Machine {
         let view = cluster.view().await?;
         let leader = view.address.as_deref().ok_or_else(|| not_joinable(&view))?;
         if self.host.has_incomplete_join(&view) {
-            progress(output, &self.host.destination, REMOVE_NODE);
+            show_progress(output, &self.host.destination, REMOVE_NODE);
             cluster.remove(self.host.node_name()).await?;
         }
         let token = cluster.join_token().await?;
@@ -360,7 +365,8 @@ impl Machine {
     }
 
     async fn wait_until_ready(&self, cluster: &Cluster, limit: Duration) -> Result<NodeStatus, Failure> {
-        let (node, destination) = (self.member()?.node, &self.host.destination);
+        let node = self.member()?.node;
+        let destination = &self.host.destination;
         retry(limit, Failure::is_transient, || cluster.ready_node(node))
             .await
             .map_err(|failure| failure.why(format!("`journalctl -u orca` on {destination} shows the log of the node")))
@@ -376,7 +382,8 @@ impl Machine {
     /// The control plane's port on the address that SSH connects to. There is none behind a forwarded local port, or
     /// for a name that only a jump host resolves.
     async fn public_address(&self) -> Option<String> {
-        let (host, port) = (self.ssh.host_name().await, self.host.facts.orca.port.unwrap_or(PORT));
+        let host = self.ssh.host_name().await;
+        let port = self.host.facts.orca.port.unwrap_or(PORT);
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let mut resolved = tokio::net::lookup_host(address.clone()).await.ok()?;
         resolved.any(|found| !found.ip().is_loopback()).then_some(address)
@@ -393,7 +400,7 @@ fn no_server() -> Failure {
         .fix("also list one of its servers, or select its context with --context")
 }
 
-fn progress(output: &Output, destination: &Destination, step: &str) {
+fn show_progress(output: &Output, destination: &Destination, step: &str) {
     output.notice(&Text::of(TextStyle::Dim, format!("{destination}: {step}")));
 }
 
@@ -408,6 +415,7 @@ fn show_plan(hosts: &[Host], plans: &[HostPlan], cluster: Option<&ClusterView>, 
     if is_dry_run && output.json {
         return output.object("node_plan", &report);
     }
+
     let mut text = report.cluster.map_or_else(|| "Plan:\n".to_owned(), |name| format!("Plan for cluster `{name}`:\n"));
     for PlannedHost { host, architecture, steps, warnings } in &report.hosts {
         let note = if steps.is_empty() { ": nothing to change" } else { "" };
@@ -415,6 +423,7 @@ fn show_plan(hosts: &[Host], plans: &[HostPlan], cluster: Option<&ClusterView>, 
         text.extend(steps.iter().map(|step| format!("    {step}\n")));
         text.extend(warnings.iter().filter(|_| is_dry_run).map(|warning| format!("    warning: {warning}\n")));
     }
+
     if is_dry_run {
         output.print(&text);
     } else if (output.can_ask && !output.yes) || (!output.quiet && !output.json) {
@@ -426,17 +435,18 @@ fn show_result(report: &AddReport, output: &Output) {
     if output.json {
         return output.object("node_add", report);
     }
-    let row = |node: &AddedNode| {
-        let role = match node.role {
-            NodeRole::Server if node.witness => "witness",
-            NodeRole::Server => "server",
-            NodeRole::Agent => "agent",
-        };
-        let state = if node.changed { "ready" } else { "unchanged" };
-        let name = Text::of(TextStyle::Bold, node.name.clone());
-        vec![name, Text::plain(role), Text::of(TextStyle::Dim, node.host.clone()), Text::plain(state)]
-    };
-    output.lines(&table(0, &[Align::Left; 4], report.nodes.iter().map(row).collect()));
+    output.lines(&table(0, &[Align::Left; 4], report.nodes.iter().map(node_row).collect()));
     let context = report.context.as_ref().map(|name| format!(" (context `{name}`)")).unwrap_or_default();
     output.print(&format!("These machines are nodes of cluster `{}`{context}.\n", report.cluster));
+}
+
+fn node_row(node: &AddedNode) -> Vec<Text> {
+    let role = match node.role {
+        NodeRole::Server if node.witness => "witness",
+        NodeRole::Server => "server",
+        NodeRole::Agent => "agent",
+    };
+    let state = if node.changed { "ready" } else { "unchanged" };
+    let name = Text::of(TextStyle::Bold, node.name.clone());
+    vec![name, Text::plain(role), Text::of(TextStyle::Dim, node.host.clone()), Text::plain(state)]
 }

@@ -45,8 +45,8 @@ pub struct DataPlaneArgs {
 pub async fn run(command: Option<DataPlanes>, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         None | Some(DataPlanes::Status) => status(global, output).await,
-        Some(DataPlanes::Off(args)) => turn(args, false, global, output).await,
-        Some(DataPlanes::On(args)) => turn(args, true, global, output).await,
+        Some(DataPlanes::Off(args)) => set_ebpf(args, false, global, output).await,
+        Some(DataPlanes::On(args)) => set_ebpf(args, true, global, output).await,
     }
 }
 
@@ -54,7 +54,7 @@ pub async fn run(command: Option<DataPlanes>, global: &GlobalOptions, output: &O
 #[derive(Debug, Serialize)]
 struct NodeForwarding<'a> {
     node: &'a str,
-    /// In words; absent if it exposes none, or has not said it.
+    /// A description of how the ports are forwarded. Absent if the node exposes no ports or has not reported them.
     #[serde(skip_serializing_if = "Option::is_none")]
     exposed_ports: Option<&'a str>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
@@ -69,27 +69,29 @@ async fn status(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fai
     struct Nodes<'a> {
         nodes: Vec<NodeForwarding<'a>>,
     }
+
     let nodes = match session(global).await?.ask(&Request::Nodes).await? {
         Response::Nodes { nodes } => nodes,
         other => return Err(unexpected(&other)),
     };
-    let served = nodes.iter().map(|node| NodeForwarding {
+    let forwarding = nodes.iter().map(|node| NodeForwarding {
         node: node.name.as_str(),
         exposed_ports: node.facts.as_ref().and_then(|facts| facts.exposes.as_deref()),
         hooks: node.facts.as_ref().map(|facts| facts.hooks.as_slice()).unwrap_or_default(),
         paths: &node.paths,
     });
+
     if output.json {
-        output.object("dataplane", &Nodes { nodes: served.collect() });
+        output.object("dataplane", &Nodes { nodes: forwarding.collect() });
         return done();
     }
-    let rows = served.clone().map(|NodeForwarding { node, exposed_ports, .. }| {
-        let how = exposed_ports.map(str::to_owned);
-        let how = how.map_or_else(|| Text::of(TextStyle::Dim, "has no exposed ports"), Text::plain);
-        vec![Text::plain(node.to_owned()), how]
+    let rows = forwarding.clone().map(|NodeForwarding { node, exposed_ports, .. }| {
+        let description = exposed_ports.map(str::to_owned);
+        let description = description.map_or_else(|| Text::of(TextStyle::Dim, "has no exposed ports"), Text::plain);
+        vec![Text::plain(node.to_owned()), description]
     });
     output.lines(&table(2, &[Align::Left, Align::Left], rows.collect()));
-    output.lines(&path_lines(&served.collect::<Vec<_>>()));
+    output.lines(&path_lines(&forwarding.collect::<Vec<_>>()));
     done()
 }
 
@@ -98,7 +100,9 @@ fn path_lines(nodes: &[NodeForwarding<'_>]) -> Vec<Text> {
     let row = |subject: String, kind: &str, reason: Option<&str>| {
         vec![Text::plain(subject), Text::plain(kind.to_owned()), Text::plain(reason.unwrap_or_default().to_owned())]
     };
-    let (mut peers, mut ports) = (Vec::new(), Vec::new());
+
+    let mut peers = Vec::new();
+    let mut ports = Vec::new();
     for NodeForwarding { node, paths, .. } in nodes {
         for (peer, PeerPath { kind, reason }) in &paths.peers {
             let kind = match kind {
@@ -118,6 +122,7 @@ fn path_lines(nodes: &[NodeForwarding<'_>]) -> Vec<Text> {
             ports.push(row(format!("{node} {port}"), kind, reason.as_deref()));
         }
     }
+
     let mut lines = Vec::new();
     for (title, rows) in [("Between nodes", peers), ("Exposed ports", ports)] {
         if !rows.is_empty() {
@@ -128,15 +133,16 @@ fn path_lines(nodes: &[NodeForwarding<'_>]) -> Vec<Text> {
     lines
 }
 
-async fn turn(args: DataPlaneArgs, on: bool, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+async fn set_ebpf(args: DataPlaneArgs, on: bool, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let DataPlaneArgs { node, data_dir } = args;
-    let (node, how) = match node {
+    let (node, description) = match node {
         Some(node) => {
-            let how = match session(global).await?.ask(&Request::TurnDataPlane { node: node.clone(), on }).await? {
-                Response::DataPlane { how } => how,
-                other => return Err(unexpected(&other)),
-            };
-            (node, how)
+            let description =
+                match session(global).await?.ask(&Request::TurnDataPlane { node: node.clone(), on }).await? {
+                    Response::DataPlane { how: description } => description,
+                    other => return Err(unexpected(&other)),
+                };
+            (node, description)
         }
         None => {
             let data = data_dir.map_or_else(data_dir::default_data_dir, Ok)?;
@@ -145,13 +151,17 @@ async fn turn(args: DataPlaneArgs, on: bool, global: &GlobalOptions, output: &Ou
                 let failure = Failure::new(Exit::NotFound, format!("this machine has no node in {}", data.display()));
                 return Err(failure.fix("specify the node, or its data directory with --data-dir"));
             }
-            switch.turn(on).and_then(|()| if on { Ok(()) } else { switch.clear() }).map_err(not_turned)?;
+            switch.turn(on).and_then(|()| if on { Ok(()) } else { switch.clear() }).map_err(switch_failure)?;
             ("this machine".to_owned(), None)
         }
     };
+
     if output.json {
         let paths = &NodePaths::default();
-        output.object("dataplane", &NodeForwarding { node: &node, exposed_ports: how.as_deref(), hooks: &[], paths });
+        output.object(
+            "dataplane",
+            &NodeForwarding { node: &node, exposed_ports: description.as_deref(), hooks: &[], paths },
+        );
         return done();
     }
     output.print(&match on {
@@ -161,13 +171,13 @@ async fn turn(args: DataPlaneArgs, on: bool, global: &GlobalOptions, output: &Ou
         ),
         true => format!("Enabled eBPF forwarding on {node}. Existing connections are not affected.\n"),
     });
-    if let Some(how) = how.filter(|_| on) {
-        output.notice(&Text::of(TextStyle::Dim, format!("{node} {how}")));
+    if let Some(description) = description.filter(|_| on) {
+        output.notice(&Text::of(TextStyle::Dim, format!("{node} {description}")));
     }
     done()
 }
 
-fn not_turned(error: io::Error) -> Failure {
+fn switch_failure(error: io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::PermissionDenied if !rustix::process::geteuid().is_root() => {
             let failure =

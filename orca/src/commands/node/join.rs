@@ -36,11 +36,11 @@ use crate::session::unexpected;
 /// The variable that may hold the join token.
 const TOKEN_VARIABLE: &str = "ORCA_TOKEN";
 
-/// Where servers listen unless they are told otherwise.
+/// The default port of a server.
 const PORT: u16 = 6880;
 
-/// For the leader to try this machine's address, and for an election meanwhile.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
+/// Long enough for the leader to probe this machine's address, even if an election happens in the meantime.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Args)]
 pub struct JoinArgs {
@@ -115,33 +115,35 @@ fn join_and_serve(
     if let Some(warning) = warning {
         output.warn(&warning);
     }
-    let what = match role {
+
+    let role_name = match role {
         NodeRole::Server if data_dir::is_witness(&data) => "a witness",
         NodeRole::Server => "a server",
         NodeRole::Agent => "an agent",
     };
     let joined = if already { "this machine is already" } else { "joined as" };
-    let named = name.map(|name| format!(" with the node name {name}")).unwrap_or_default();
+    let name_suffix = name.map(|name| format!(" with the node name {name}")).unwrap_or_default();
     let lines = [
-        format!("{joined} {what} of cluster `{cluster}`{named} (data in {})", data.display()),
+        format!("{joined} {role_name} of cluster `{cluster}`{name_suffix} (data in {})", data.display()),
         "to start this node again later, run `orca server`".to_owned(),
     ];
     lines.into_iter().for_each(|line| output.notice(&Text::plain(line)));
+
     daemon::run(args, output)
 }
 
-/// The join token: given, in the environment, or typed.
-pub fn token(given: Option<&str>) -> Result<String, Failure> {
-    if let Some(token) = given {
+/// The join token from the command line, the environment or a prompt, in that order.
+pub fn token(argument: Option<&str>) -> Result<String, Failure> {
+    if let Some(token) = argument {
         return Ok(token.to_owned());
     }
     if let Ok(token) = std::env::var(TOKEN_VARIABLE) {
         return Ok(token);
     }
-    let missing = |failure: Failure| {
+    let add_hint = |failure: Failure| {
         failure.fix("create one on a machine with access to the cluster: `orca token create --join`")
     };
-    terminal::secret("join token").map(|token| token.to_string()).map_err(missing)
+    terminal::secret("join token").map(|token| token.to_string()).map_err(add_hint)
 }
 
 /// Makes this machine a node of the cluster that the token is for, unless it is one already.
@@ -153,15 +155,17 @@ pub async fn enrol(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) -
     if witness && (args.http.is_some() || args.https.is_some()) {
         return Err(Failure::input("a witness does not serve HTTP or HTTPS").fix("omit --http and --https"));
     }
-    let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
+
+    let general_failure = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
     let token: Token = token.trim().parse().map_err(|error| {
         Failure::from_error(Exit::Input, &error).fix("copy the whole line that `orca token create --join` printed")
     })?;
     let leader = with_port(leader);
+
     let data = args.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
-    let _held = data_dir::lock(&data)?;
+    let _lock = data_dir::lock(&data)?;
     let layout = Layout::new(&data);
-    if let Some((identity, role)) = already(&layout, &token, &data)? {
+    if let Some((identity, role)) = existing_identity(&layout, &token, &data)? {
         if witness && !data_dir::is_witness(&data) {
             return Err(Failure::general("this machine is already a node that runs services").fix(
                 "remove the node from the cluster and delete its data directory, or choose another --data-dir DIR",
@@ -169,26 +173,28 @@ pub async fn enrol(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) -
         }
         let cluster = identity.cluster().to_string();
         let updated = Box::pin(update_addresses(&leader, identity, args.listen, &data)).await;
-        let warning = updated.err().map(|why| format!("the address {leader} was not saved: {why}"));
+        let warning = updated.err().map(|reason| format!("the address {leader} was not saved: {reason}"));
         return Ok(Enrolment { name: None, role, cluster, data, already: true, warning });
     }
 
-    let found = tokio::net::lookup_host(&leader).await.map(Iterator::collect::<Vec<_>>);
-    let found: Vec<SocketAddr> = found.map_err(|error| {
+    let addresses = tokio::net::lookup_host(&leader).await.map(Iterator::collect::<Vec<_>>);
+    let addresses: Vec<SocketAddr> = addresses.map_err(|error| {
         Failure::input(format!("cannot resolve the server address {leader}"))
             .why(error.to_string())
             .fix("specify the address as HOST:PORT")
     })?;
-    let listen =
-        args.listen.or_else(|| found.iter().find_map(|leader| Some(SocketAddr::new(daemon::towards(*leader)?, PORT))));
+    let listen = args
+        .listen
+        .or_else(|| addresses.iter().find_map(|leader| Some(SocketAddr::new(daemon::towards(*leader)?, PORT))));
     let listen = listen.ok_or_else(|| Failure::general(format!("there is no route from this machine to {leader}")))?;
     let socket = UdpSocket::bind(listen).await.map_err(|error| {
         Failure::general(format!("cannot listen on {listen}/udp for other servers"))
             .why(error.to_string())
             .fix("stop the process that uses the port, or choose another with --listen ADDR:PORT")
     })?;
+
     // Created before the request, so that the same machine can retry if the response is lost.
-    let sealing = SealingKey::load_or_create(&layout.node()).map_err(|error| failed(&error))?;
+    let sealing = SealingKey::load_or_create(&layout.node()).map_err(|error| general_failure(&error))?;
     let key = KeyRequest::generate();
     let name = args.name.clone().unwrap_or_else(daemon::host_name);
     let request = Request::Join(Box::new(Join {
@@ -201,50 +207,59 @@ pub async fn enrol(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) -
         version: env!("CARGO_PKG_VERSION").to_owned(),
         clock: orca_wire::clock::wall(),
     }));
-    let endpoint = Endpoint::client(Access::Token(token)).map_err(|error| failed(&error))?;
-    let client = Client::new(endpoint, Plane::Client, found);
+
+    let endpoint = Endpoint::client(Access::Token(token)).map_err(|error| general_failure(&error))?;
+    let client = Client::new(endpoint, Plane::Client, addresses);
     if witness {
         // An older server would ignore the field, and admit a server that receives replicas.
-        let server = client.connection(ANSWER_MAX).await.map_err(|error| unanswered(&leader, &error))?;
+        let server = client.connection(RESPONSE_TIMEOUT).await.map_err(|error| request_failure(&leader, &error))?;
         if server.agreed().cluster_version() < ClusterVersion::V2 {
             return Err(Failure::general(format!("the orca on {leader} does not support witnesses"))
                 .fix("upgrade all nodes, and repeat this command"));
         }
     }
-    let answer = tokio::select! {
-        answer = client.request(&request, ANSWER_MAX) => answer.map_err(|error| unanswered(&leader, &error))?,
+
+    let response = tokio::select! {
+        response = client.request(&request, RESPONSE_TIMEOUT) => {
+            response.map_err(|error| request_failure(&leader, &error))?
+        }
         never = echo(&socket) => match never {},
     };
     drop(socket);
-    let joined = match answer {
+
+    let joined = match response {
         Response::Joined(joined) => *joined,
         Response::Refused(refused) => return Err(refused.into()),
         other => return Err(unexpected(&other)),
     };
-    let identity = key.into_identity(&joined.issued).map_err(|error| failed(&error))?;
-    keep(&data, &layout, listen, &joined, &identity)?;
+    let identity = key.into_identity(&joined.issued).map_err(|error| general_failure(&error))?;
+    save_node(&data, &layout, listen, &joined, &identity)?;
     Ok(Enrolment { name: Some(name), role: joined.role, cluster: joined.cluster, data, already: false, warning: None })
 }
 
 /// The identity and role in the data directory, if it belongs to a node. A node of another cluster is refused.
-fn already(layout: &Layout, token: &Token, data: &Path) -> Result<Option<(Identity, NodeRole)>, Failure> {
-    let place = data.display();
-    let other = |why: String| {
-        Failure::general(format!("{place} contains the data of another cluster"))
-            .why(why)
+fn existing_identity(layout: &Layout, token: &Token, data: &Path) -> Result<Option<(Identity, NodeRole)>, Failure> {
+    let directory = data.display();
+    let foreign_data = |reason: String| {
+        Failure::general(format!("{directory} contains the data of another cluster"))
+            .why(reason)
             .fix("choose an empty directory with --data-dir DIR, or move this directory if it is no longer needed")
     };
+
     let identity = match Identity::load(&layout.node(), None, Timestamp(0)) {
         Ok(identity) => identity,
         Err(IdentityError::Missing { .. }) if !layout.raft().exists() => return Ok(None),
-        Err(error) => return Err(other(error.to_string())),
+        Err(error) => return Err(foreign_data(error.to_string())),
     };
     if !identity.trusts(token.authority) {
-        return Err(other("the token was issued by a different cluster than the one this node belongs to".to_owned()));
+        return Err(foreign_data(
+            "the token was issued by a different cluster than the one this node belongs to".to_owned(),
+        ));
     }
     let &Peer::Node { raft, .. } = identity.peer() else {
-        return Err(other("the stored identity is not a node identity".to_owned()));
+        return Err(foreign_data("the stored identity is not a node identity".to_owned()));
     };
+
     let role = if raft.is_some() { NodeRole::Server } else { NodeRole::Agent };
     Ok(Some((identity, role)))
 }
@@ -257,10 +272,12 @@ async fn update_addresses(
     listen: Option<SocketAddr>,
     data: &Path,
 ) -> Result<(), String> {
-    let found: Vec<SocketAddr> = tokio::net::lookup_host(leader).await.map_err(|error| error.to_string())?.collect();
+    let addresses: Vec<SocketAddr> =
+        tokio::net::lookup_host(leader).await.map_err(|error| error.to_string())?.collect();
     let endpoint = Endpoint::client(Access::Certificate(identity)).map_err(|error| chain(&error))?;
-    let server = rejoin::contact(endpoint, found).await.map_err(|error| chain(&error))?;
+    let server = rejoin::contact(endpoint, addresses).await.map_err(|error| chain(&error))?;
     let &Peer::Node { node, .. } = server.peer() else { return Err("it is not a server".to_owned()) };
+
     let file = data.join(data_dir::SERVERS_FILE);
     let mut servers = Servers::open(file.clone(), None).addresses().clone();
     servers.insert(node, leader.to_owned());
@@ -268,20 +285,15 @@ async fn update_addresses(
     listen.map_or(Ok(()), |listen| data_dir::write_listen(data, listen)).map_err(|error| error.to_string())
 }
 
-/// Writes down what this machine needs to be the node. The identity comes last: with it, it is one.
-fn keep(data: &Path, layout: &Layout, listen: SocketAddr, joined: &Joined, identity: &Identity) -> Result<(), Failure> {
-    let kept = || {
-        Servers::keep(&data.join(data_dir::SERVERS_FILE), &joined.servers)?;
-        data_dir::write_listen(data, listen)?;
-        if joined.witness {
-            private::replace(&data.join(data_dir::WITNESS_FILE), b"").map_err(std::io::Error::other)?;
-        }
-        if joined.role == NodeRole::Server {
-            fs::write(layout.joining(), "")?;
-        }
-        identity.save(&layout.node()).map_err(std::io::Error::other)
-    };
-    kept().map_err(|error| {
+/// Saves the node's files. The identity is saved last, because its presence marks the machine as a node.
+fn save_node(
+    data: &Path,
+    layout: &Layout,
+    listen: SocketAddr,
+    joined: &Joined,
+    identity: &Identity,
+) -> Result<(), Failure> {
+    write_node_files(data, layout, listen, joined, identity).map_err(|error| {
         Failure::general(format!("the identity of this node could not be saved in {}", data.display()))
             .why(error.to_string())
             .fix(
@@ -291,7 +303,25 @@ fn keep(data: &Path, layout: &Layout, listen: SocketAddr, joined: &Joined, ident
     })
 }
 
-/// Sends back what comes: the leader finds out whether others can reach this machine.
+fn write_node_files(
+    data: &Path,
+    layout: &Layout,
+    listen: SocketAddr,
+    joined: &Joined,
+    identity: &Identity,
+) -> std::io::Result<()> {
+    Servers::keep(&data.join(data_dir::SERVERS_FILE), &joined.servers)?;
+    data_dir::write_listen(data, listen)?;
+    if joined.witness {
+        private::replace(&data.join(data_dir::WITNESS_FILE), b"").map_err(std::io::Error::other)?;
+    }
+    if joined.role == NodeRole::Server {
+        fs::write(layout.joining(), "")?;
+    }
+    identity.save(&layout.node()).map_err(std::io::Error::other)
+}
+
+/// Echoes each datagram, so that the leader can check that this machine is reachable.
 async fn echo(socket: &UdpSocket) -> std::convert::Infallible {
     let mut bytes = [0; 64];
     loop {
@@ -302,7 +332,7 @@ async fn echo(socket: &UdpSocket) -> std::convert::Infallible {
     }
 }
 
-fn unanswered(leader: &str, error: &ClientError) -> Failure {
+fn request_failure(leader: &str, error: &ClientError) -> Failure {
     Failure::from_error(Exit::General, error).why(format!("the join request was sent to {leader}")).fix(
         "check that the server is running and listens on an address that this machine can reach (`orca server --listen \
          ADDR:PORT`), and that the firewall allows UDP",

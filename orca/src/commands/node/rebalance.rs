@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use self::output as screen;
 use crate::commands::wait::{StopReason, WaitLimit};
-use crate::commands::{done, patient_session, stopped};
+use crate::commands::{done, stopped, waiting_session};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, Wait};
 use crate::output::Output;
@@ -43,7 +43,7 @@ struct Report<'a> {
 }
 
 pub async fn run(args: &RebalanceArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = patient_session(global).await?;
+    let session = waiting_session(global).await?;
     let earlier = moves(&session).await?;
     if earlier.iter().any(MoveStatus::is_running) {
         if args.dry_run || args.wait.detach {
@@ -53,7 +53,7 @@ pub async fn run(args: &RebalanceArgs, global: &GlobalOptions, output: &Output) 
             return finish(output, "running", &earlier, "A rebalance is in progress.");
         }
         output.notice(&Text::plain("Following the rebalance that is in progress."));
-        return wait(&session, global, output, earlier.iter().map(|one| one.replica).collect()).await;
+        return wait(&session, global, output, earlier.iter().map(|entry| entry.replica).collect()).await;
     }
 
     let plan = match session.ask(&Request::PlanRebalance).await? {
@@ -80,7 +80,7 @@ pub async fn run(args: &RebalanceArgs, global: &GlobalOptions, output: &Output) 
     if args.wait.detach {
         return finish(output, "started", &[], &format!("Moving {replicas}. To follow: orca rebalance"));
     }
-    wait(&session, global, output, plan.moves.iter().map(|one| one.replica).collect()).await
+    wait(&session, global, output, plan.moves.iter().map(|entry| entry.replica).collect()).await
 }
 
 async fn moves(session: &Session) -> Result<Vec<MoveStatus>, Failure> {
@@ -99,23 +99,25 @@ async fn wait(
 ) -> Result<ExitCode, Failure> {
     let moves = match WaitLimit::start(global.timeout).run(Box::pin(follow(session, output, &replicas))).await {
         Ok(moves) => moves?,
-        Err(gave_up) => {
-            if gave_up == StopReason::Interrupted {
+        Err(reason) => {
+            if reason == StopReason::Interrupted {
                 stopped(output);
             }
-            return Err(gave_up.failure("the cluster continues the moves").fix("follow them with `orca rebalance`"));
+            return Err(reason.failure("the cluster continues the moves").fix("follow them with `orca rebalance`"));
         }
     };
-    let failed: Vec<&MoveStatus> = moves.iter().filter(|one| one.state == MoveState::Failed).collect();
-    let all = count(moves.len() as u64, "move");
+
+    let failed: Vec<&MoveStatus> = moves.iter().filter(|status| status.state == MoveState::Failed).collect();
+    let move_count = count(moves.len() as u64, "move");
     let Some(first) = failed.first() else {
         return finish(output, "done", &moves, &format!("Moved {}.", count(moves.len() as u64, "replica")));
     };
+
     if output.json {
         output.object("result", &Report { outcome: "failed", exit_code: Exit::General.code(), moves: &moves });
     }
-    let reasons: Vec<String> = failed.iter().map(|one| screen::progress(one).render(false)).collect();
-    Err(Failure::general(format!("{} of {all} failed", failed.len()))
+    let reasons: Vec<String> = failed.iter().map(|status| screen::progress(status).render(false)).collect();
+    Err(Failure::general(format!("{} of {move_count} failed", failed.len()))
         .why(reasons.join("; "))
         .fix("correct the cause, then run `orca rebalance` again")
         .more(format!("orca events {}", first.service)))
@@ -123,21 +125,26 @@ async fn wait(
 
 /// Prints each change until no move is running.
 async fn follow(session: &Session, output: &Output, replicas: &[ReplicaId]) -> Result<Vec<MoveStatus>, Failure> {
-    let (mut shown, mut is_unreachable) = (Vec::new(), false);
+    let mut shown = Vec::new();
+    let mut is_unreachable = false;
+
     loop {
         match moves(session).await {
-            Ok(moves) if !moves.iter().map(|one| one.replica).eq(replicas.iter().copied()) => {
+            Ok(moves) if !moves.iter().map(|status| status.replica).eq(replicas.iter().copied()) => {
                 let failure = Failure::new(Exit::Conflict, "another rebalance started before the result was read");
                 return Err(failure.fix("`orca events` shows the result of each move"));
             }
             Ok(moves) => {
-                for one in moves.iter().filter(|one| one.state != MoveState::Pending && !shown.contains(*one)) {
-                    output.notice(&screen::progress(one));
+                for status in
+                    moves.iter().filter(|status| status.state != MoveState::Pending && !shown.contains(*status))
+                {
+                    output.notice(&screen::progress(status));
                 }
                 if !moves.iter().any(MoveStatus::is_running) {
                     return Ok(moves);
                 }
-                (shown, is_unreachable) = (moves, false);
+                shown = moves;
+                is_unreachable = false;
             }
             // The next leader continues the moves.
             Err(failure) if failure.is_transient() => {

@@ -25,6 +25,7 @@ pub async fn run(args: &RecoverArgs, output: &Output) -> Result<ExitCode, Failur
         index: u64,
         dropped: Vec<String>,
     }
+
     let data = args.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
     let address = data_dir::written_address(&data).ok_or_else(|| {
         Failure::general(format!("no server is running in {}", data.display()))
@@ -32,6 +33,7 @@ pub async fn run(args: &RecoverArgs, output: &Output) -> Result<ExitCode, Failur
     })?;
     let survivor = Survivor::open(&data, address).map_err(|error| failure(&error))?;
     let plan = survivor.plan().await.map_err(|error| failure(&error))?;
+
     let effect = format!(
         "this server becomes the only voter, with its log up to index {}. Dropped servers: {}. Changes that only \
          they have received are lost. Continue only if they are off: servers that are merely unreachable may still \
@@ -41,6 +43,7 @@ pub async fn run(args: &RecoverArgs, output: &Output) -> Result<ExitCode, Failur
     );
     output.warn(&effect);
     output.confirm("Recover the cluster from this server?")?;
+
     let operator = std::env::var("SUDO_USER").or_else(|_| std::env::var("USER")).unwrap_or_else(|_| "root".to_owned());
     let RecoveryPlan { index, dropped } = survivor.recover(operator).await.map_err(|error| failure(&error))?;
     if output.json {

@@ -30,7 +30,7 @@ use self::plan as screen;
 use self::schedule::NextRuns;
 use crate::commands::wait::rollout::{RolloutResult, WaitPolicy};
 use crate::commands::wait::{WaitLimit, rollout};
-use crate::commands::{done, patient_session, session};
+use crate::commands::{done, session, waiting_session};
 use crate::exit::{Exit, Failure};
 use crate::files;
 use crate::files::ProjectFiles;
@@ -40,8 +40,8 @@ use crate::output::progress::ServiceDependencies;
 use crate::output::text::{Text, TextStyle};
 use crate::session::{Session, pick, unexpected};
 
-/// Between two looks at nodes that have not told of their engine yet.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// The interval between requests while nodes have not reported their container engine yet.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct DeployArgs {
@@ -107,7 +107,7 @@ pub struct DeployOptions {
     pub if_index: Option<Generation>,
     pub detach: bool,
     pub rebuild: bool,
-    pub patience: WaitPolicy,
+    pub wait_policy: WaitPolicy,
     pub update_secrets: bool,
     pub no_seed: bool,
     pub allow_empty_volumes: bool,
@@ -140,7 +140,7 @@ struct PlanOutput<'a> {
     index: Generation,
     changes: bool,
     services: &'a Services,
-    /// What becomes different in the cluster's settings.
+    /// The changes to the cluster's settings.
     settings: &'a [String],
     #[serde(skip_serializing_if = "Vec::is_empty")]
     schedules: Vec<NextRuns>,
@@ -151,7 +151,7 @@ struct PlanOutput<'a> {
     /// Hosts whose certificate clients will not trust.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     untrusted: &'a BTreeMap<String, Untrusted>,
-    /// Services for which there are too few nodes as things are.
+    /// Services that currently have too few eligible nodes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     unplaced: &'a BTreeMap<ServiceName, orca_model::state::RolloutFailure>,
     /// Changes that put data at risk, and values that have no effect.
@@ -164,174 +164,196 @@ pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> R
     let options = DeployOptions {
         detach: wait.detach,
         rebuild,
-        patience: WaitPolicy::at_most(global.timeout),
+        wait_policy: WaitPolicy::at_most(global.timeout),
         ..DeployOptions::of(services, &files)
     };
-    let mut written = files::read(&files.files, output.side_screen(crate::moment::now()).colour)?;
-    let session = patient_session(global).await?;
+
+    let mut project_files = files::read(&files.files, output.side_screen(crate::moment::now()).colour)?;
+    let session = waiting_session(global).await?;
     if dry_run {
-        look(&session, output, &mut written, &options).await?;
+        show_plan(&session, output, &mut project_files, &options).await?;
         return done();
     }
-    deploy(&session, output, written, &options).await?.tell(output)
+    deploy(&session, output, project_files, &options).await?.report(output)
 }
 
 pub async fn plan(args: PlanArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let PlanArgs { services, files, exit_code } = args;
     let options = DeployOptions::of(services, &files);
-    let mut written = files::read(&files.files, output.side_screen(crate::moment::now()).colour)?;
+    let mut project_files = files::read(&files.files, output.side_screen(crate::moment::now()).colour)?;
     let session = session(global).await?;
-    let outcome = look(&session, output, &mut written, &options).await?;
+    let outcome = show_plan(&session, output, &mut project_files, &options).await?;
     if exit_code && outcome.changes_anything() { Ok(Exit::Changes.into()) } else { done() }
 }
 
-/// Shows what a deploy would do.
-async fn look(
+/// Shows the changes that a deploy would apply.
+async fn show_plan(
     session: &Session,
     output: &Output,
-    written: &mut ProjectFiles,
+    files: &mut ProjectFiles,
     options: &DeployOptions,
 ) -> Result<PutOutcome, Failure> {
-    let builds = Box::pin(resolve(session, output, written, options)).await?;
-    let written = &*written;
-    let (index, outcome) = match &written.converted {
+    let builds = Box::pin(resolve_builds(session, output, files, options)).await?;
+    let files = &*files;
+    let (index, outcome) = match &files.converted {
         Some(converted) => {
-            let planned = Box::pin(compose::plan(session, output, written, converted, options)).await?;
+            let planned = Box::pin(compose::plan(session, output, files, converted, options)).await?;
             (planned.index, planned.outcome)
         }
-        None => DeployTarget::of(written, options)?.plan(session).await.map_err(|failure| written.place(failure))?,
+        None => DeployTarget::of(files, options)?.plan(session).await.map_err(|failure| files.place(failure))?,
     };
-    show(output, index, &outcome, written);
+
+    print_plan(output, index, &outcome, files);
     builds.show(output);
-    written.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
+    files.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
+    show_notices(output, &outcome);
+    if let Some(text) = screen::taken_away(&outcome.taken_away) {
+        output.notice(&Text::of(TextStyle::Yellow, text));
+    }
+
+    Ok(outcome)
+}
+
+fn show_notices(output: &Output, outcome: &PutOutcome) {
     screen::unlisted(&outcome.unlisted).iter().for_each(|line| output.notice(line));
     screen::untrusted(&outcome.untrusted).iter().for_each(|line| output.notice(line));
     screen::unplaced(&outcome.unplaced).iter().for_each(|line| output.notice(line));
     outcome.warnings.iter().for_each(|warning| output.warn(warning));
-    if let Some(text) = screen::taken_away(&outcome.taken_away) {
-        output.notice(&Text::of(TextStyle::Yellow, text));
-    }
-    Ok(outcome)
 }
 
 /// Determines the images of the services that are built from source, because the plan depends on them.
-async fn resolve(
+async fn resolve_builds(
     session: &Session,
     output: &Output,
-    written: &mut ProjectFiles,
+    files: &mut ProjectFiles,
     options: &DeployOptions,
 ) -> Result<Builds, Failure> {
-    if let Some(text) = &written.assumed {
+    if let Some(text) = &files.assumed {
         output.notice(&Text::plain("There is no service.toml, so this one is assumed. To change it, save it:"));
         text.lines().for_each(|line| output.notice(&Text::of(TextStyle::Dim, format!("  {line}"))));
     }
-    compose::omit_unsupported_aliases(session, output, written).await?;
-    let target = DeployTarget::of(written, options)?;
-    Builds::resolve(session, output, written, target.deploys(), options.rebuild).await
+    compose::omit_unsupported_aliases(session, output, files).await?;
+    let target = DeployTarget::of(files, options)?;
+    Builds::resolve(session, output, files, target.deploys(), options.rebuild).await
 }
 
 /// Deploys the files and waits until the rollouts finish.
 pub async fn deploy(
     session: &Session,
     output: &Output,
-    mut written: ProjectFiles,
+    mut files: ProjectFiles,
     options: &DeployOptions,
 ) -> Result<RolloutResult, Failure> {
-    let builds = Box::pin(resolve(session, output, &mut written, options)).await?;
-    let options = &match &written.converted {
+    let builds = Box::pin(resolve_builds(session, output, &mut files, options)).await?;
+    let options = &match &files.converted {
         Some(converted) => {
-            let planned = Box::pin(compose::plan(session, output, &written, converted, options)).await?;
+            let planned = Box::pin(compose::plan(session, output, &files, converted, options)).await?;
             Box::pin(planned.apply(session, output, options)).await?
         }
         None => options.clone(),
     };
-    let asked = DeployTarget::of(&written, options)?;
-    let (index, outcome) = asked.plan(session).await.map_err(|failure| written.place(failure))?;
-    let is_there = !builds.is_needed()
+
+    let target = DeployTarget::of(&files, options)?;
+    let (index, outcome) = target.plan(session).await.map_err(|failure| files.place(failure))?;
+    let is_up_to_date = !builds.is_needed()
         && options.seeds.is_empty()
         && !outcome.changes_anything()
-        && outcome.services.values().all(|what| rollout::awaited(what).is_none());
+        && outcome.services.values().all(|service_outcome| rollout::awaited(service_outcome).is_none());
+
     if output.json {
-        show(output, index, &outcome, &written);
-    } else if !is_there {
-        lines(index, &outcome, &written).iter().for_each(|line| output.notice(line));
+        print_plan(output, index, &outcome, &files);
+    } else if !is_up_to_date {
+        plan_lines(index, &outcome, &files).iter().for_each(|line| output.notice(line));
         builds.show(output);
-        written.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
+        files.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
     }
-    screen::unlisted(&outcome.unlisted).iter().for_each(|line| output.notice(line));
-    screen::untrusted(&outcome.untrusted).iter().for_each(|line| output.notice(line));
-    screen::unplaced(&outcome.unplaced).iter().for_each(|line| output.notice(line));
-    outcome.warnings.iter().for_each(|warning| output.warn(warning));
+    show_notices(output, &outcome);
     if let Some(text) = screen::taken_away(&outcome.taken_away) {
         output.confirm(&format!("{text}. Continue?"))?;
     }
-    if is_there {
-        let jobs = if options.detach { Vec::new() } else { jobs::awaited(&written.projects, &outcome.services) };
-        let mut limit = options.patience.limit();
+
+    if is_up_to_date {
+        let jobs = if options.detach { Vec::new() } else { jobs::awaited(&files.projects, &outcome.services) };
+        let mut limit = options.wait_policy.limit();
         return Ok(Box::pin(jobs::wait(session, output, &jobs, RolloutResult::unchanged(index), &mut limit)).await);
     }
-    for (name, what) in &outcome.services {
-        if let ServiceOutcome::Unchanged { rolling_out: false, proven: false, .. } = what {
+
+    for (name, service_outcome) in &outcome.services {
+        if let ServiceOutcome::Unchanged { rolling_out: false, proven: false, .. } = service_outcome {
             let text = format!("  {name} is unchanged, but has not become ready yet");
             output.notice(&Text::of(TextStyle::Yellow, text));
         }
     }
-    let starting = containers(&written.projects).into_iter();
-    let starting: Vec<ServiceName> = starting.filter(|name| outcome.services.get(name).is_some_and(starts)).collect();
+    let starting = containers(&files.projects).into_iter();
+    let starting: Vec<ServiceName> =
+        starting.filter(|name| outcome.services.get(name).is_some_and(starts_replicas)).collect();
     if !starting.is_empty()
         && let Some(failure) = no_engine(&nodes(session, Duration::ZERO).await?, &starting)
     {
         // The container engine may come back. Deployed services wait for it as long as they may take to become ready.
         output.warn(&format!("{failure}: {}; to fix it: {}", failure.why.join("; "), failure.fix.join("; ")));
     }
-    let removed = outcome.services.values().filter(|what| matches!(what, ServiceOutcome::Removed)).count();
+
+    let removed =
+        outcome.services.values().filter(|service_outcome| matches!(service_outcome, ServiceOutcome::Removed)).count();
     if removed > 0 {
         output.confirm(&format!("Remove {}?", count(removed as u64, "service")))?;
     }
+
     // A process that a signal terminates does not close its connection, so its build would continue until the idle timeout.
     let mut limit = if builds.is_needed() { WaitLimit::start(None) } else { WaitLimit::without_signals(None) };
-    let built = limit.run(Box::pin(builds.run(session, output, &mut written))).await;
+    let built = limit.run(Box::pin(builds.run(session, output, &mut files))).await;
     built.map_err(|reason| reason.failure("the build was cancelled, and nothing was deployed"))??;
-    let asked = DeployTarget::of(&written, options)?.without_settled(&outcome);
+
+    let target = DeployTarget::of(&files, options)?.without_settled(&outcome);
     let sending = Box::pin(async {
-        upload(session, output, &written).await?;
+        upload_modules(session, output, &files).await?;
         Box::pin(compose::seed::run(session, output, &options.seeds)).await?;
-        asked.deploy(session).await.map_err(|failure| written.place(failure))
+        target.deploy(session).await.map_err(|failure| files.place(failure))
     });
     let sent = limit.run(sending).await;
-    let (reached, deployed) = sent.map_err(|reason| reason.failure("`orca plan` shows whether it was deployed"))??;
+    let (generation, deployed) =
+        sent.map_err(|reason| reason.failure("`orca plan` shows whether it was deployed"))??;
+
     // Settled services were not sent, so their outcome is that of the plan.
-    let settled = outcome.services.into_iter().filter(|(_, what)| what.is_settled());
-    let (reached, mut services) = (reached.max(index), settled.collect::<Services>());
+    let settled = outcome.services.into_iter().filter(|(_, service_outcome)| service_outcome.is_settled());
+    let generation = generation.max(index);
+    let mut services = settled.collect::<Services>();
     services.extend(deployed);
-    let waiting: Vec<_> =
-        services.iter().filter_map(|(name, what)| Some((name.clone(), rollout::awaited(what)?))).collect();
-    if waiting.is_empty() {
+
+    let awaited: Vec<_> = services
+        .iter()
+        .filter_map(|(name, service_outcome)| Some((name.clone(), rollout::awaited(service_outcome)?)))
+        .collect();
+    if awaited.is_empty() {
         return Ok(match outcome.settings.is_empty() {
-            true => RolloutResult::unchanged(reached),
-            false => RolloutResult::settings(reached),
+            true => RolloutResult::unchanged(generation),
+            false => RolloutResult::settings(generation),
         });
     }
     if options.detach {
         return Ok(RolloutResult::detached());
     }
-    let (jobs, mut limit) = (jobs::awaited(&written.projects, &services), options.patience.limit());
-    let rollouts = Box::pin(rollout::within(session, output, waiting, needs(&written.projects), reached, &mut limit));
+
+    let jobs = jobs::awaited(&files.projects, &services);
+    let mut limit = options.wait_policy.limit();
+    let rollouts =
+        Box::pin(rollout::within(session, output, awaited, dependencies(&files.projects), generation, &mut limit));
     let result = jobs::unless_blocked(session, &jobs, rollouts).await;
     if !result.has_failed() {
-        Box::pin(late_warnings::show(session, output, &written, &services, &outcome.warnings)).await;
+        Box::pin(late_warnings::show(session, output, &files, &services, &outcome.warnings)).await;
     }
     Ok(Box::pin(jobs::wait(session, output, &jobs, result, &mut limit)).await)
 }
 
-/// What keeps the files from being deployed, with what of them does not fit the cluster.
-pub async fn obstacle(session: &Session, written: &ProjectFiles) -> Result<Option<Failure>, Failure> {
-    Ok(DeployTarget::of(written, &DeployOptions::default())?.plan(session).await.err())
+/// The failure that would prevent a deploy of the files, including their conflicts with the cluster.
+pub async fn plan_failure(session: &Session, files: &ProjectFiles) -> Result<Option<Failure>, Failure> {
+    Ok(DeployTarget::of(files, &DeployOptions::default())?.plan(session).await.err())
 }
 
-/// Whether new replicas are to come of it.
-fn starts(what: &ServiceOutcome) -> bool {
-    match what {
+/// Whether the change starts new replicas.
+fn starts_replicas(outcome: &ServiceOutcome) -> bool {
+    match outcome {
         ServiceOutcome::Created { replicas, .. } => *replicas > 0,
         ServiceOutcome::Changed { replaces, stopped, .. } => *replaces && !stopped,
         ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => false,
@@ -345,29 +367,33 @@ pub fn containers(projects: &[Project]) -> Vec<ServiceName> {
     containers.map(|(project, service)| project.service_name(&service.name)).collect()
 }
 
-/// What is known of the nodes, once each has told whether it has an engine; or after so long, what is known then.
-pub async fn nodes(session: &Session, patience: Duration) -> Result<Vec<NodeStatus>, Failure> {
-    let told = |node: &NodeStatus| match node.condition {
-        NodeCondition::Dead => true,
-        NodeCondition::Unheard | NodeCondition::Unknown => false,
-        NodeCondition::Alive | NodeCondition::Suspect => {
-            node.facts.as_ref().is_some_and(|facts| facts.containers != Engine::Unknown)
-        }
-    };
-    let until = Instant::now() + patience;
+/// The status of the nodes after each has reported its container engine, or after `timeout` at the latest.
+pub async fn nodes(session: &Session, timeout: Duration) -> Result<Vec<NodeStatus>, Failure> {
+    let deadline = Instant::now() + timeout;
     loop {
         let nodes = match session.ask(&Request::Nodes).await? {
             Response::Nodes { nodes } => nodes,
             other => return Err(unexpected(&other)),
         };
-        if nodes.iter().all(told) || Instant::now() >= until {
+        if nodes.iter().all(has_reported) || Instant::now() >= deadline {
             return Ok(nodes);
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// That none of the nodes can run these containers, if each of them has said so.
+/// Whether the node has reported its container engine. A dead node never will, so it counts as reported.
+fn has_reported(node: &NodeStatus) -> bool {
+    match node.condition {
+        NodeCondition::Dead => true,
+        NodeCondition::Unheard | NodeCondition::Unknown => false,
+        NodeCondition::Alive | NodeCondition::Suspect => {
+            node.facts.as_ref().is_some_and(|facts| facts.containers != Engine::Unknown)
+        }
+    }
+}
+
+/// The failure to report if every node that is not dead has reported an unreachable container engine.
 pub fn no_engine(nodes: &[NodeStatus], containers: &[ServiceName]) -> Option<Failure> {
     let mut reasons = Vec::new();
     for node in nodes.iter().filter(|node| node.condition != NodeCondition::Dead) {
@@ -379,6 +405,7 @@ pub fn no_engine(nodes: &[NodeStatus], containers: &[ServiceName]) -> Option<Fai
     if reasons.is_empty() {
         return None;
     }
+
     let names: Vec<String> = containers.iter().map(ToString::to_string).collect();
     let are = if names.len() == 1 { "is a container" } else { "are containers" };
     let mut failure = Failure::general(format!("no Docker engine is reachable, but {} {are}", names.join(", ")));
@@ -386,43 +413,44 @@ pub fn no_engine(nodes: &[NodeStatus], containers: &[ServiceName]) -> Option<Fai
     Some(failure.fix("install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`)"))
 }
 
-fn needs(projects: &[Project]) -> ServiceDependencies {
-    let mut needs = ServiceDependencies::new();
+fn dependencies(projects: &[Project]) -> ServiceDependencies {
+    let mut dependencies = ServiceDependencies::new();
     for project in projects {
         for (name, service) in &project.services {
             let others = service.depends_on.iter().map(|other| project.service_name(other)).collect();
-            needs.insert(project.service_name(name), others);
+            dependencies.insert(project.service_name(name), others);
         }
     }
-    needs
+    dependencies
 }
 
 /// The desired state that a deploy sends to the cluster.
 enum DeployTarget {
-    /// With the settings in each: they count for every service that is deployed with them.
+    /// Each request includes the settings, because they apply to every service that is deployed with them.
     Projects(Vec<Deploy>),
     /// A `cluster.toml` and nothing else.
     Settings(Box<Settings>),
 }
 
 impl DeployTarget {
-    /// Projects of which no service is asked for are left out.
-    fn of(written: &ProjectFiles, options: &DeployOptions) -> Result<DeployTarget, Failure> {
-        let ProjectFiles { projects, settings, .. } = written;
+    /// Omits the projects that contain no selected service.
+    fn of(files: &ProjectFiles, options: &DeployOptions) -> Result<DeployTarget, Failure> {
+        let ProjectFiles { projects, settings, .. } = files;
         if let (true, Some(settings)) = (projects.is_empty(), settings) {
             return Ok(DeployTarget::Settings(Box::new(settings.clone())));
         }
+
         let known: Vec<ServiceName> = projects
             .iter()
             .flat_map(|project| project.services.keys().map(|service| project.service_name(service)))
             .collect();
-        let mut only: BTreeMap<Label, Vec<Label>> = BTreeMap::new();
+        let mut selection: BTreeMap<Label, Vec<Label>> = BTreeMap::new();
         for arg in &options.services {
             if let ServiceArg::Project(project) = arg
                 && known.iter().any(|name| name.project == *project)
             {
-                let own = known.iter().filter(|name| name.project == *project);
-                only.entry(project.clone()).or_default().extend(own.map(|name| name.service.clone()));
+                let in_project = known.iter().filter(|name| name.project == *project);
+                selection.entry(project.clone()).or_default().extend(in_project.map(|name| name.service.clone()));
                 continue;
             }
             let (name, _) = pick(arg, known.iter(), "specify another file or directory with -f")?;
@@ -430,19 +458,21 @@ impl DeployTarget {
                 return Err(Failure::new(Exit::NotFound, format!("there is no service {name} in these files"))
                     .fix("specify another file or directory with -f"));
             }
-            only.entry(name.project).or_default().push(name.service);
+            selection.entry(name.project).or_default().push(name.service);
         }
-        let wanted = |project: &&Project| options.services.is_empty() || only.contains_key(&project.name);
-        let wanted: Vec<&Project> = projects.iter().filter(wanted).collect();
-        if options.if_index.is_some() && wanted.len() > 1 {
+
+        let is_selected = |project: &&Project| options.services.is_empty() || selection.contains_key(&project.name);
+        let selected: Vec<&Project> = projects.iter().filter(is_selected).collect();
+        if options.if_index.is_some() && selected.len() > 1 {
             return Err(Failure::input(
                 "--if-index works with one project only: deploying the first changes the index",
             )
             .fix("deploy them one at a time, with -f"));
         }
+
         let deploy = |project: &Project| Deploy {
             project: project.clone(),
-            only: only.get(&project.name).cloned().unwrap_or_default(),
+            only: selection.get(&project.name).cloned().unwrap_or_default(),
             prune: options.prune,
             replace: options.replace,
             if_generation: options.if_index,
@@ -451,7 +481,7 @@ impl DeployTarget {
             allow_empty_volumes: options.allow_empty_volumes,
             omitted: Some(BTreeSet::new()),
         };
-        Ok(DeployTarget::Projects(wanted.into_iter().map(deploy).collect()))
+        Ok(DeployTarget::Projects(selected.into_iter().map(deploy).collect()))
     }
 
     fn without_settled(self, planned: &PutOutcome) -> DeployTarget {
@@ -470,95 +500,104 @@ impl DeployTarget {
         }
     }
 
-    /// What all of it together would do.
+    /// Plans each request and combines the outcomes.
     async fn plan(&self, session: &Session) -> Result<(Generation, PutOutcome), Failure> {
-        let (mut index, mut all) = (Generation::default(), PutOutcome::default());
-        let mut unfit: Option<Failure> = None;
+        let mut index = Generation::default();
+        let mut combined = PutOutcome::default();
+        let mut conflict: Option<Failure> = None;
         let requests = match self {
             DeployTarget::Projects(deploys) => deploys.iter().cloned().map(Request::Plan).collect(),
             DeployTarget::Settings(settings) => vec![Request::PlanSettings(Settings::clone(settings))],
         };
+
         for request in requests {
             match session.ask(&request).await {
                 Ok(Response::Planned { generation, outcome }) => {
                     index = index.max(generation);
-                    all.services.extend(outcome.services);
-                    all.settings = outcome.settings;
-                    all.unlisted.extend(outcome.unlisted);
-                    all.taken_away.extend(outcome.taken_away);
-                    all.untrusted.extend(outcome.untrusted);
-                    all.unplaced.extend(outcome.unplaced);
+                    combined.services.extend(outcome.services);
+                    combined.settings = outcome.settings;
+                    combined.unlisted.extend(outcome.unlisted);
+                    combined.taken_away.extend(outcome.taken_away);
+                    combined.untrusted.extend(outcome.untrusted);
+                    combined.unplaced.extend(outcome.unplaced);
                     // Each project's plan repeats the warnings about the settings.
-                    all.warnings.retain(|warning| !outcome.warnings.contains(warning));
-                    all.warnings.extend(outcome.warnings);
+                    combined.warnings.retain(|warning| !outcome.warnings.contains(warning));
+                    combined.warnings.extend(outcome.warnings);
                 }
                 Ok(Response::Unchanged { generation }) => index = index.max(generation),
                 Ok(other) => return Err(unexpected(&other)),
                 Err(failure) if failure.unfit.is_empty() => return Err(failure),
                 // Continue with the other projects, so that all failures are reported together.
                 Err(failure) => {
-                    if let Some(first) = &mut unfit {
+                    if let Some(first) = &mut conflict {
                         first.unfit.extend(failure.unfit.iter().cloned());
                     } else {
-                        unfit = Some(failure);
+                        conflict = Some(failure);
                     }
                 }
             }
         }
-        unfit.map_or(Ok((index, all)), Err)
+
+        conflict.map_or(Ok((index, combined)), Err)
     }
 
-    /// Has it done, and tells what became of each service.
+    /// Applies the deploy and returns each service's outcome.
     async fn deploy(self, session: &Session) -> Result<(Generation, Services), Failure> {
-        let (mut reached, mut services) = (Generation::default(), Services::new());
+        let mut latest = Generation::default();
+        let mut services = Services::new();
         let requests = match self {
             DeployTarget::Projects(deploys) => deploys.into_iter().map(Request::Deploy).collect(),
             DeployTarget::Settings(settings) => vec![Request::SetSettings(*settings)],
         };
+
         for request in requests {
             match session.ask(&request).await? {
                 Response::Deployed { generation, outcome } => {
-                    reached = reached.max(generation);
+                    latest = latest.max(generation);
                     services.extend(outcome.services);
                 }
-                Response::Done { generation } => reached = generation,
+                Response::Done { generation } => latest = generation,
                 // Another client has applied the same change since the plan.
-                Response::Unchanged { generation } => reached = reached.max(generation),
+                Response::Unchanged { generation } => latest = latest.max(generation),
                 other => return Err(unexpected(&other)),
             }
         }
-        Ok((reached, services))
+
+        Ok((latest, services))
     }
 }
 
-/// Brings the modules that the cluster lacks.
-async fn upload(session: &Session, output: &Output, written: &ProjectFiles) -> Result<(), Failure> {
-    if written.modules.is_empty() {
+/// Uploads the WebAssembly modules that the cluster does not have yet.
+async fn upload_modules(session: &Session, output: &Output, files: &ProjectFiles) -> Result<(), Failure> {
+    if files.modules.is_empty() {
         return Ok(());
     }
-    let digests: Vec<String> = written.modules.keys().cloned().collect();
+
+    let digests: Vec<String> = files.modules.keys().cloned().collect();
     let missing = match session.ask(&Request::MissingModules { digests }).await? {
         Response::MissingModules { digests } => digests,
         other => return Err(unexpected(&other)),
     };
+
     for digest in missing {
-        let Some(bytes) = written.modules.get(&digest) else { continue };
+        let Some(bytes) = files.modules.get(&digest) else { continue };
         let size = bytes.len() as u64;
         let mut stream = session.stream(&Request::PutModule { digest: digest.clone(), size }).await?;
         stream.send_bytes(bytes).await.map_err(|error| session.broken(&error))?;
         stream.finish().await.map_err(|error| session.broken(&error))?;
         session.answer(&mut stream).await?;
+
         let text = format!("uploaded module {}, {}", &digest[..12.min(digest.len())], crate::output::megabytes(size));
         output.notice(&Text::of(TextStyle::Dim, format!("  {text}")));
     }
     Ok(())
 }
 
-fn show(output: &Output, index: Generation, outcome: &PutOutcome, written: &ProjectFiles) {
+fn print_plan(output: &Output, index: Generation, outcome: &PutOutcome, files: &ProjectFiles) {
     if output.json {
         let PutOutcome { services, settings, unlisted, taken_away, untrusted, unplaced, warnings } = outcome;
         let changes = outcome.changes_anything();
-        let schedules = next_runs(outcome, written);
+        let schedules = next_runs(outcome, files);
         let planned = PlanOutput {
             index,
             changes,
@@ -573,22 +612,23 @@ fn show(output: &Output, index: Generation, outcome: &PutOutcome, written: &Proj
         };
         output.object("plan", &planned);
     } else {
-        output.lines(&lines(index, outcome, written));
+        output.lines(&plan_lines(index, outcome, files));
     }
 }
 
-fn lines(index: Generation, outcome: &PutOutcome, written: &ProjectFiles) -> Vec<Text> {
+fn plan_lines(index: Generation, outcome: &PutOutcome, files: &ProjectFiles) -> Vec<Text> {
     let spec = |name: &ServiceName| {
-        let project = written.projects.iter().find(|project| project.name == name.project)?;
+        let project = files.projects.iter().find(|project| project.name == name.project)?;
         project.services.get(&name.service)
     };
-    let changes = outcome.services.iter().map(|(name, what)| (name, (what, spec(name)))).collect();
+    let changes =
+        outcome.services.iter().map(|(name, service_outcome)| (name, (service_outcome, spec(name)))).collect();
     let mut lines = screen::plan(index, &changes, &outcome.settings);
-    lines.extend(next_runs(outcome, written).iter().map(NextRuns::line));
+    lines.extend(next_runs(outcome, files).iter().map(NextRuns::line));
     lines
 }
 
-fn next_runs(outcome: &PutOutcome, written: &ProjectFiles) -> Vec<NextRuns> {
+fn next_runs(outcome: &PutOutcome, files: &ProjectFiles) -> Vec<NextRuns> {
     let is_planned = |name: &ServiceName| outcome.services.contains_key(name);
-    schedule::next_runs(&written.projects, written.settings.as_ref(), is_planned, crate::moment::now())
+    schedule::next_runs(&files.projects, files.settings.as_ref(), is_planned, crate::moment::now())
 }

@@ -56,14 +56,15 @@ pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Fai
     let colour = output.side_screen(moment::now()).colour;
     let imported = files::compose::convert(&paths, args.profiles.clone(), "nothing was written", colour)?;
     let target = args.output.clone().unwrap_or_else(|| {
-        // As people would type it: without `./` in front.
+        // The path appears in messages, so it has no leading `./`.
         if directory == Path::new(".") { PathBuf::from("service.toml") } else { directory.join("service.toml") }
     });
     if args.check {
         return check(&target, &imported, output);
     }
-    let to_output = target == Path::new("-");
-    if to_output {
+
+    let to_stdout = target == Path::new("-");
+    if to_stdout {
         if !output.json {
             output.print(&imported.text);
         }
@@ -74,13 +75,15 @@ pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Fai
         Some(path) => Some(write_secrets(path, &imported.secrets)?),
         None => None,
     };
-    let next = next(&args, &target, &imported);
+
+    let next = next_commands(&args, &target, &imported);
     if output.json {
-        output.object("import", &ImportOutput::new(&target, &imported, &next, to_output));
+        output.object("import", &ImportOutput::new(&target, &imported, &next, to_stdout));
         return done();
     }
+
     let mut lines = Vec::new();
-    if !to_output {
+    if !to_stdout {
         let jobs =
             if imported.jobs > 0 { format!(" and {}", count(imported.jobs as u64, "job")) } else { String::new() };
         let services = count(imported.services as u64, "service");
@@ -88,12 +91,13 @@ pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Fai
     }
     lines.extend(secrets.map(Text::plain));
     lines.extend(notes(&imported.notes, output.screen(moment::now()).width));
-    if !to_output {
-        lines.extend(unfit(&target));
+    if !to_stdout {
+        lines.extend(validation_errors(&target));
     }
     lines.push(Text::new());
     lines.extend(next.into_iter().map(|command| Text::of(TextStyle::Dim, "  then  ").and(TextStyle::Plain, command)));
-    if to_output {
+
+    if to_stdout {
         // The file alone goes to standard output.
         let text: String = lines.iter().map(|line| line.render(colour) + "\n").collect();
         output.complain(&text);
@@ -148,7 +152,7 @@ fn find(path: Option<&Path>) -> Result<Vec<PathBuf>, Failure> {
 }
 
 fn write(path: &Path, text: &str, force: bool, mode: u32) -> Result<(), Failure> {
-    let failed =
+    let write_failure =
         |error: io::Error| Failure::input(format!("{} cannot be written", path.display())).why(error.to_string());
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).create_new(!force).mode(mode);
@@ -156,12 +160,12 @@ fn write(path: &Path, text: &str, force: bool, mode: u32) -> Result<(), Failure>
         io::ErrorKind::AlreadyExists => Failure::input(format!("{} already exists", path.display()))
             .fix("show the differences: orca import compose --check")
             .fix("write another file with --output, or replace this one with --force"),
-        _ => failed(error),
+        _ => write_failure(error),
     })?;
-    file.write_all(text.as_bytes()).map_err(failed)
+    file.write_all(text.as_bytes()).map_err(write_failure)
 }
 
-/// As `orca secrets import` reads them, for nobody else to see; never over another file.
+/// Writes the secrets in the format of `orca secrets import`, to a new file that only its owner can read.
 fn write_secrets(path: &Path, secrets: &BTreeMap<String, Option<String>>) -> Result<String, Failure> {
     let mut text = String::new();
     let mut unknown = Vec::new();
@@ -174,18 +178,20 @@ fn write_secrets(path: &Path, secrets: &BTreeMap<String, Option<String>>) -> Res
             None => unknown.push(name.as_str()),
         }
     }
+
     write(path, &text, false, 0o600)?;
+
     let known = count((secrets.len() - unknown.len()) as u64, "secret");
-    let rest = if unknown.is_empty() {
+    let manual_hint = if unknown.is_empty() {
         String::new()
     } else {
         format!(" The Compose files contain no value for {}; set these manually.", unknown.join(", "))
     };
-    Ok(format!("Wrote {} with {known}; delete the file after you import it.{rest}", path.display()))
+    Ok(format!("Wrote {} with {known}; delete the file after you import it.{manual_hint}", path.display()))
 }
 
-/// The commands that make it run.
-fn next(args: &ImportComposeArgs, target: &Path, imported: &Imported) -> Vec<String> {
+/// The commands that the user runs next to deploy the project.
+fn next_commands(args: &ImportComposeArgs, target: &Path, imported: &Imported) -> Vec<String> {
     let mut next = Vec::new();
     let project = &imported.project;
     if !imported.secrets.is_empty() {
@@ -206,35 +212,35 @@ fn next(args: &ImportComposeArgs, target: &Path, imported: &Imported) -> Vec<Str
     next
 }
 
-/// The notes, those that say the same as one.
+/// Renders the notes by weight. Notes with the same text are listed once, with all their locations.
 pub(super) fn notes(notes: &[Note], width: usize) -> Vec<Text> {
     let mut lines = Vec::new();
-    for (weight, title, ink) in [
+    for (weight, title, style) in [
         (Weight::ToDo, "To do", TextStyle::Yellow),
         (Weight::Changed, "Different in Orca", TextStyle::Cyan),
         (Weight::NotNeeded, "Not needed", TextStyle::Dim),
     ] {
         let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
         for note in notes.iter().filter(|note| note.weight == weight) {
-            let place = format!("{} ({}:{})", note.key, note.file, note.line);
+            let location = format!("{} ({}:{})", note.key, note.file, note.line);
             match groups.iter_mut().find(|(text, _)| *text == note.text) {
-                Some((_, places)) => places.push(place),
-                None => groups.push((&note.text, vec![place])),
+                Some((_, locations)) => locations.push(location),
+                None => groups.push((&note.text, vec![location])),
             }
         }
         if groups.is_empty() {
             continue;
         }
-        lines.extend([Text::new(), Text::of(ink, title)]);
-        for (text, places) in groups {
-            lines.extend(wrapped(&places.join(", "), width, 2).into_iter().map(|line| Text::of(TextStyle::Bold, line)));
-            lines.extend(wrapped(text, width, 6).into_iter().map(Text::plain));
+        lines.extend([Text::new(), Text::of(style, title)]);
+        for (text, locations) in groups {
+            lines.extend(wrap(&locations.join(", "), width, 2).into_iter().map(|line| Text::of(TextStyle::Bold, line)));
+            lines.extend(wrap(text, width, 6).into_iter().map(Text::plain));
         }
     }
     lines
 }
 
-fn wrapped(text: &str, width: usize, indent: usize) -> Vec<String> {
+fn wrap(text: &str, width: usize, indent: usize) -> Vec<String> {
     let mut lines = Vec::new();
     let mut line = " ".repeat(indent);
     for word in text.split(' ') {
@@ -250,8 +256,8 @@ fn wrapped(text: &str, width: usize, indent: usize) -> Vec<String> {
     lines
 }
 
-/// What our own rules have against the file: it was right for Compose.
-fn unfit(target: &Path) -> Vec<Text> {
+/// The validation errors of the written file. A project that is valid for Compose can be invalid for Orca.
+fn validation_errors(target: &Path) -> Vec<Text> {
     let Err(failure) = files::read(&[target.to_owned()], false) else { return Vec::new() };
     let title = Text::of(TextStyle::Yellow, "Correct this before you deploy");
     let problems = failure.problems.iter().map(|problem| Text::plain(format!("  {problem}")));
@@ -265,37 +271,42 @@ fn check(target: &Path, imported: &Imported, output: &Output) -> Result<ExitCode
         changed: bool,
         notes: &'a [Note],
     }
-    let now = match fs::read_to_string(target) {
+
+    let current = match fs::read_to_string(target) {
         Ok(text) => Some(text),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => {
             return Err(Failure::input(format!("{} cannot be read", target.display())).why(error.to_string()));
         }
     };
-    let changed = now.as_deref() != Some(&imported.text);
+    let changed = current.as_deref() != Some(&imported.text);
+
     if output.json {
         output.object("import_check", &ImportCheckOutput { file: target, changed, notes: &imported.notes });
     } else {
         let mut lines = Vec::new();
         let file = target.display();
-        match now {
+        match current {
             None => lines.push(Text::plain(format!("{file} does not exist; the import would create it."))),
             Some(_) if !changed => lines.push(Text::plain(format!("{file} is up to date."))),
-            Some(now) => {
+            Some(current) => {
                 lines.push(Text::plain(format!("{file} differs from the result of the import:")));
-                let (old, new): (Vec<&str>, Vec<&str>) = (now.lines().collect(), imported.text.lines().collect());
-                let only = |these: &[&str], those: &[&str], mark: char, ink: TextStyle| -> Vec<Text> {
-                    let missing = these.iter().filter(|line| !line.trim().is_empty() && !those.contains(line));
-                    missing.map(|line| Text::of(ink, format!("  {mark} {line}"))).collect()
-                };
-                lines.extend(only(&old, &new, '-', TextStyle::Red));
-                lines.extend(only(&new, &old, '+', TextStyle::Green));
+                let old: Vec<&str> = current.lines().collect();
+                let new: Vec<&str> = imported.text.lines().collect();
+                lines.extend(unique_lines(&old, &new, '-', TextStyle::Red));
+                lines.extend(unique_lines(&new, &old, '+', TextStyle::Green));
             }
         }
         lines.extend(notes(&imported.notes, output.screen(moment::now()).width));
         output.lines(&lines);
     }
     Ok(if changed { Exit::Changes } else { Exit::Done }.into())
+}
+
+/// The non-empty lines of `lines` that `others` lacks, each prefixed with `mark`.
+fn unique_lines(lines: &[&str], others: &[&str], mark: char, style: TextStyle) -> Vec<Text> {
+    let missing = lines.iter().filter(|line| !line.trim().is_empty() && !others.contains(line));
+    missing.map(|line| Text::of(style, format!("  {mark} {line}"))).collect()
 }
 
 #[cfg(test)]
@@ -305,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_imported_can_be_deployed() {
+    fn every_imported_fixture_is_valid() {
         let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/compose/tests/fixtures");
         for entry in fs::read_dir(fixtures).unwrap() {
             let directory = entry.unwrap().path();
@@ -323,8 +334,8 @@ mod tests {
         let tree = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(tree.path().join(name), text).unwrap();
         let output = Output::new(&crate::options::GlobalOptions { quiet: true, ..Default::default() });
-        let none = compose(args(tree.path()), &output).unwrap_err();
-        assert!(none.message.contains("there is no Compose file"), "{none}");
+        let missing = compose(args(tree.path()), &output).unwrap_err();
+        assert!(missing.message.contains("there is no Compose file"), "{missing}");
 
         write("docker-compose.yml", "services: {old: {image: old}}\n");
         write(
@@ -350,12 +361,12 @@ mod tests {
         .assert_eq(&text);
         assert_eq!(fs::read_to_string(&secrets).unwrap(), "API_KEY=\"hidden-value\"\n");
         assert_eq!(fs::metadata(&secrets).unwrap().permissions().mode() & 0o777, 0o600);
-        let again = compose(args(tree.path()), &output).unwrap_err();
-        assert!(again.message.contains("already exists"), "{again}");
+        let repeated = compose(args(tree.path()), &output).unwrap_err();
+        assert!(repeated.message.contains("already exists"), "{repeated}");
     }
 
     #[test]
-    fn a_wrong_file_is_shown_with_its_mistake() {
+    fn an_invalid_file_is_quoted_at_the_error() {
         let tree = tempfile::tempdir().unwrap();
         fs::write(tree.path().join("compose.yaml"), "\u{feff}services:\r\n  web:\r\n    imgae: web\r\n").unwrap();
         let output = Output::new(&crate::options::GlobalOptions::default());

@@ -53,7 +53,7 @@ pub enum Template {
 
 /// A template with its description and the steps required before the first deploy.
 struct TemplateInfo {
-    sentence: &'static str,
+    description: &'static str,
     text: &'static str,
     source: Source,
 }
@@ -66,9 +66,9 @@ enum Source {
     RustProject,
 }
 
-fn starter(template: Template) -> TemplateInfo {
+fn template_info(template: Template) -> TemplateInfo {
     use Source::{EmbeddedModule, Image, RustProject};
-    let (sentence, text, source) = match template {
+    let (description, text, source) = match template {
         Template::Hello => ("an example service that runs without Docker", templates::HELLO, EmbeddedModule),
         Template::Web => ("an HTTP service from an image", templates::WEB, Image),
         Template::Wasm => ("an HTTP service in Rust, built as a Wasm component", templates::WASM, RustProject),
@@ -85,7 +85,7 @@ fn starter(template: Template) -> TemplateInfo {
         Template::N8n => ("n8n, workflow automation", templates::N8N, Image),
         Template::Supabase => ("Supabase with its APIs and Studio (untested)", templates::SUPABASE, Image),
     };
-    TemplateInfo { sentence, text, source }
+    TemplateInfo { description, text, source }
 }
 
 impl TemplateInfo {
@@ -111,10 +111,10 @@ impl TemplateInfo {
     /// The commands to run next.
     fn next(&self, project: &Label, path: &Path) -> Vec<String> {
         let steps = match self.source {
-            Source::Image => vec![deploy(path)],
+            Source::Image => vec![deploy_command(path)],
             // This is the first project of a new user, who has no server yet.
-            Source::EmbeddedModule => vec![up(path)],
-            Source::RustProject => vec![build(path), deploy(path)],
+            Source::EmbeddedModule => vec![up_command(path)],
+            Source::RustProject => vec![build_command(path), deploy_command(path)],
         };
         [secrets::commands(&self.project(project)), steps].concat()
     }
@@ -129,7 +129,7 @@ pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
         next: &'a [String],
     }
     let Some(template) = args.template else { return list(output) };
-    let starter = starter(template);
+    let info = template_info(template);
     let path = &args.file;
     if !args.force && scaffold::exists(path) {
         return Err(already_exists(path));
@@ -138,20 +138,20 @@ pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
     std::fs::create_dir_all(directory).map_err(|error| unwritable(path, &error))?;
     let project = project_of(path)?;
 
-    let conflict = scaffold::conflict(directory, starter.files());
-    if let (Some(other), Source::EmbeddedModule) = (&conflict, starter.source) {
+    let conflict = scaffold::conflict(directory, info.files());
+    if let (Some(other), Source::EmbeddedModule) = (&conflict, info.source) {
         return Err(Failure::input(format!("{} already exists", other.display()))
             .fix("move it, or use another directory: orca init hello --file hello/service.toml"));
     }
     // An existing Rust project only needs the service.toml, and /dev/stdout is not in a project directory.
-    let is_alone = conflict.is_some() || directory == Path::new("/dev");
-    let extra = if is_alone { &[] } else { starter.files() };
+    let skips_project_files = conflict.is_some() || directory == Path::new("/dev");
+    let extra = if skips_project_files { &[] } else { info.files() };
     let created = CreatedFiles::create(directory, extra).map_err(|(path, error)| unwritable(&path, &error))?;
-    write(path, &starter.text(&project), args.force)?;
+    write(path, &info.text(&project), args.force)?;
     let mut written = created.keep();
     written.insert(0, path.clone());
 
-    let next = starter.next(&project, path);
+    let next = info.next(&project, path);
     if output.json {
         output.object("file", &InitOutput { file: path, files: &written, next: &next });
         return done();
@@ -197,7 +197,7 @@ pub fn write(path: &Path, text: &str, force: bool) -> Result<(), Failure> {
 }
 
 /// The command that builds the Rust project next to a file, from the current directory.
-fn build(path: &Path) -> String {
+fn build_command(path: &Path) -> String {
     const BUILD: &str = "cargo build --release --target wasm32-wasip2";
     let manifest = path.with_file_name("Cargo.toml");
     match manifest == Path::new("Cargo.toml") {
@@ -207,7 +207,7 @@ fn build(path: &Path) -> String {
 }
 
 /// The command that runs a file on a local server, from the current directory.
-fn up(path: &Path) -> String {
+fn up_command(path: &Path) -> String {
     match path == Path::new("service.toml") {
         true => "orca up".to_owned(),
         false => format!("orca up {}", path.display()),
@@ -215,7 +215,7 @@ fn up(path: &Path) -> String {
 }
 
 /// The command that deploys a file, from the current directory.
-fn deploy(path: &Path) -> String {
+fn deploy_command(path: &Path) -> String {
     match path == Path::new("service.toml") {
         true => "orca deploy".to_owned(),
         false => format!("orca deploy -f {}", path.display()),
@@ -234,7 +234,7 @@ fn list(output: &Output) -> Result<ExitCode, Failure> {
     }
     let rows = Template::value_variants().iter().filter_map(|template| {
         let name = template.to_possible_value()?.get_name().to_owned();
-        Some(TemplateRow { name, about: starter(*template).sentence })
+        Some(TemplateRow { name, about: template_info(*template).description })
     });
     let rows: Vec<TemplateRow> = rows.collect();
     if output.json {
@@ -255,8 +255,8 @@ mod tests {
 
     #[test]
     fn the_next_step_finds_the_file() {
-        assert_eq!(deploy(Path::new("service.toml")), "orca deploy");
-        assert_eq!(deploy(Path::new("services/db/service.toml")), "orca deploy -f services/db/service.toml");
+        assert_eq!(deploy_command(Path::new("service.toml")), "orca deploy");
+        assert_eq!(deploy_command(Path::new("services/db/service.toml")), "orca deploy -f services/db/service.toml");
     }
 
     #[test]
@@ -270,12 +270,12 @@ mod tests {
     fn the_next_steps_generate_every_secret_of_a_template() {
         let demo = Label::new("demo").unwrap();
         for template in Template::value_variants() {
-            let starter = starter(*template);
-            assert!(!starter.text(&demo).contains("{project}"), "{template:?}");
-            let next = starter.next(&demo, Path::new("service.toml"));
+            let info = template_info(*template);
+            assert!(!info.text(&demo).contains("{project}"), "{template:?}");
+            let next = info.next(&demo, Path::new("service.toml"));
             let generating = next.iter().filter_map(|step| step.strip_prefix("orca secrets generate "));
             let words: Vec<&str> = generating.flat_map(|arguments| arguments.split([' ', '='])).collect();
-            for secret in starter.project(&demo).services.values().flat_map(|service| service.secrets()) {
+            for secret in info.project(&demo).services.values().flat_map(|service| service.secrets()) {
                 assert!(words.contains(&secret), "{template:?} does not generate {secret}: {next:?}");
             }
         }
@@ -286,7 +286,7 @@ mod tests {
         let demo = Label::new("demo").unwrap();
         for name in ["postgres", "mysql", "mariadb", "mongodb", "redis", "rabbitmq", "wordpress", "n8n", "supabase"] {
             let template = Template::from_str(name, false).unwrap();
-            assert_eq!(draft(name, &demo).file, Some(starter(template).text(&demo)), "{name}");
+            assert_eq!(draft(name, &demo).file, Some(template_info(template).text(&demo)), "{name}");
         }
     }
 }

@@ -20,7 +20,7 @@ use serde::Serialize;
 use self::directory::LocalProject;
 use crate::commands::security::secrets::{GLOBAL, import};
 use crate::commands::wait::{WaitLimit, rollout};
-use crate::commands::{done, patient_session, session};
+use crate::commands::{done, session, waiting_session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::options::{GlobalOptions, Wait};
@@ -101,21 +101,24 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
         notes: &'a [String],
         inherited_secrets: &'a [SecretName],
     }
+
     let EnvCreateArgs { name, from, with_data, ttl, images, schedules, secrets, inherit, wait } = args;
     let secrets = secrets.map(|file| import(&file, &GLOBAL)).transpose()?.unwrap_or_default();
     let secrets = secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
     let mut images: BTreeMap<Label, String> = images.into_iter().collect();
     let (session, from) = match from {
-        Some(from) => (patient_session(global).await?, from),
+        Some(from) => (waiting_session(global).await?, from),
         None => {
             let local = LocalProject::read(output)?;
-            let (session, from) = (patient_session(global).await?, local.name().clone());
+            let session = waiting_session(global).await?;
+            let from = local.name().clone();
             Box::pin(local.build(&session, output, &mut images)).await?;
             (session, from)
         }
     };
-    let wish = PreviewParams { from, name, lifetime: ttl, images, schedules };
-    let request = Request::PutPreview(PreviewRequest { wish, secrets, inherit, with_data });
+
+    let params = PreviewParams { from, name, lifetime: ttl, images, schedules };
+    let request = Request::PutPreview(PreviewRequest { wish: params, secrets, inherit, with_data });
     let response = match with_data {
         true => Box::pin(put_with_data(&session, &request, global, output)).await?,
         false => session.ask(&request).await?,
@@ -126,6 +129,7 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
         }
         other => return Err(unexpected(&other)),
     };
+
     if output.json {
         output.object(
             "preview",
@@ -133,9 +137,10 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
         );
     } else {
         // Add a second, so that the time just elapsed does not round three days down to two.
-        let left = age(preview.ends.since(moment::now()) + Duration::from_secs(1));
+        let remaining = age(preview.ends.since(moment::now()) + Duration::from_secs(1));
         output.notice(
-            &Text::of(TextStyle::Bold, preview.project.as_str()).and(TextStyle::Plain, format!(" expires in {left}")),
+            &Text::of(TextStyle::Bold, preview.project.as_str())
+                .and(TextStyle::Plain, format!(" expires in {remaining}")),
         );
         for note in &notes {
             match note.strip_prefix("warning: ") {
@@ -152,9 +157,10 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
         }
         preview.hosts.iter().for_each(|host| output.print(&format!("{host}\n")));
     }
+
     let services = outcome.services.iter();
-    let waiting = services.filter_map(|(name, what)| Some((name.clone(), rollout::awaited(what)?))).collect();
-    rollout::follow(&session, output, global, &wait, waiting, index).await.tell(output)
+    let awaited = services.filter_map(|(name, outcome)| Some((name.clone(), rollout::awaited(outcome)?))).collect();
+    rollout::follow(&session, output, global, &wait, awaited, index).await.report(output)
 }
 
 /// Waits for the response as long as the copy takes.
@@ -168,7 +174,7 @@ async fn put_with_data(
     output.notice(&Text::plain("Preparing the preview's volumes"));
     // A signal handler would outlive this wait, and the wait for the rollout installs its own.
     let response = WaitLimit::without_signals(global.timeout).run(stream.next::<Response>()).await;
-    let response = response.map_err(|stopped| stopped.failure("the preview starts when its volumes are copied"))?;
+    let response = response.map_err(|reason| reason.failure("the preview starts when its volumes are copied"))?;
     match response.and_then(|response| response.ok_or(StreamError::Ended)) {
         Ok(Response::Refused(refused)) => Err(refused.into()),
         Ok(response) => Ok(response),
@@ -200,49 +206,51 @@ async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failu
 }
 
 fn rows(screen: &Screen, previews: &[PreviewInfo]) -> Vec<Text> {
-    let row = |preview: &PreviewInfo| {
-        let left = match preview.ending {
-            true => Text::of(TextStyle::Yellow, "being removed"),
-            false => Text::plain(format!("{} left", age(preview.ends.since(screen.now)))),
-        };
-        vec![
-            Text::of(TextStyle::Bold, preview.name.as_str()),
-            Text::plain(format!("of {}", preview.from)),
-            left,
-            Text::plain(preview.project.as_str()),
-            Text::of(TextStyle::Dim, preview.hosts.join(", ")),
-        ]
+    table(0, &[Align::Left; 5], previews.iter().map(|preview| row(screen, preview)).collect())
+}
+
+fn row(screen: &Screen, preview: &PreviewInfo) -> Vec<Text> {
+    let remaining = match preview.ending {
+        true => Text::of(TextStyle::Yellow, "being removed"),
+        false => Text::plain(format!("{} left", age(preview.ends.since(screen.now)))),
     };
-    table(0, &[Align::Left; 5], previews.iter().map(row).collect())
+    vec![
+        Text::of(TextStyle::Bold, preview.name.as_str()),
+        Text::plain(format!("of {}", preview.from)),
+        remaining,
+        Text::plain(preview.project.as_str()),
+        Text::of(TextStyle::Dim, preview.hosts.join(", ")),
+    ]
 }
 
 async fn remove(args: EnvRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let EnvRmArgs { name, from, wait } = args;
-    let session = patient_session(global).await?;
-    let project = find(&previews(&session).await?, &name, from.as_ref())?;
+    let session = waiting_session(global).await?;
+    let project = find_preview_project(&previews(&session).await?, &name, from.as_ref())?;
     output.confirm(&format!("Remove {project}, and its volumes with all their data?"))?;
+
     let status = session.status(None).await?;
     let services = status.services.iter().filter(|service| service.name.project == project);
-    let waiting = services.map(|service| (service.name.clone(), Awaited::Removed)).collect();
+    let awaited = services.map(|service| (service.name.clone(), Awaited::Removed)).collect();
     let index = match session.ask(&Request::RemovePreview { project }).await? {
         Response::Done { generation } | Response::Unchanged { generation } => generation,
         other => return Err(unexpected(&other)),
     };
-    rollout::follow(&session, output, global, &wait, waiting, index).await.tell(output)
+    rollout::follow(&session, output, global, &wait, awaited, index).await.report(output)
 }
 
-/// The project of the preview that is meant.
-fn find(previews: &[PreviewInfo], name: &Label, from: Option<&Label>) -> Result<Label, Failure> {
-    let is_meant = |preview: &&PreviewInfo| {
+/// The project of the only preview that matches `name` and `from`.
+fn find_preview_project(previews: &[PreviewInfo], name: &Label, from: Option<&Label>) -> Result<Label, Failure> {
+    let is_match = |preview: &&PreviewInfo| {
         (preview.name == *name || preview.project == *name) && from.is_none_or(|from| preview.from == *from)
     };
-    let meant: Vec<&PreviewInfo> = previews.iter().filter(is_meant).collect();
-    match meant.as_slice() {
-        [one] => Ok(one.project.clone()),
+    let matches: Vec<&PreviewInfo> = previews.iter().filter(is_match).collect();
+    match matches.as_slice() {
+        [preview] => Ok(preview.project.clone()),
         [] => Err(Failure::new(Exit::NotFound, format!("there is no preview {name}")).fix("orca env list")),
-        several => {
-            let all: Vec<&str> = several.iter().map(|preview| preview.project.as_str()).collect();
-            Err(Failure::input(format!("{name} is ambiguous: it matches {}", all.join(" and ")))
+        ambiguous => {
+            let projects: Vec<&str> = ambiguous.iter().map(|preview| preview.project.as_str()).collect();
+            Err(Failure::input(format!("{name} is ambiguous: it matches {}", projects.join(" and ")))
                 .fix("specify the project with --from"))
         }
     }

@@ -20,11 +20,12 @@ use crate::output::text::{Align, Text, TextStyle, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
 
-/// Where Debian, Ubuntu and Alpine look for authorities of this machine, and what reads them.
-const AUTHORITIES: &str = "/usr/local/share/ca-certificates";
-const UPDATE: &str = "update-ca-certificates";
-/// A certificate with less left is worth a look: it should have been renewed.
-const DAYS_LOW: u64 = 7;
+/// The directory of local CA certificates on Debian, Ubuntu and Alpine.
+const CA_DIRECTORY: &str = "/usr/local/share/ca-certificates";
+/// The command that adds the certificates in that directory to the trust store.
+const UPDATE_CA: &str = "update-ca-certificates";
+/// A certificate that expires in fewer days is highlighted, because it should have been renewed already.
+const EXPIRY_WARNING_DAYS: u64 = 7;
 
 #[derive(Debug, Subcommand)]
 pub enum Certs {
@@ -72,11 +73,13 @@ async fn retry(session: &Session, host: Option<String>, output: &Output) -> Resu
         let response = session.ask(&request).await?;
         return changed(output, response, "");
     }
+
     let before = fetch(session).await?;
     match session.ask(&request).await? {
         Response::Done { .. } | Response::Unchanged { .. } => {}
         other => return Err(unexpected(&other)),
     }
+
     let after = fetch(session).await?;
     for line in retry_results(host.as_deref(), &before, &after, moment::now()) {
         output.print(&format!("{line}.\n"));
@@ -91,31 +94,33 @@ fn retry_results(
     after: &[CertificateStatus],
     now: Timestamp,
 ) -> Vec<String> {
-    let named = |name: &str| before.iter().find(|certificate| certificate.host == name);
+    let find_host = |name: &str| before.iter().find(|certificate| certificate.host == name);
     let retried: Vec<&CertificateStatus> = match host {
-        Some(host) => named(host).or_else(|| named(&wildcard_of(host)?)).into_iter().collect(),
+        Some(host) => find_host(host).or_else(|| find_host(&wildcard_of(host)?)).into_iter().collect(),
         None => before.iter().filter(|certificate| certificate.failure.is_some()).collect(),
     };
     if retried.is_empty() {
         return vec!["No failed order to retry".to_owned()];
     }
-    let describe = |old: &CertificateStatus| {
-        let host = &old.host;
-        let new = after.iter().find(|new| new.host == *host).unwrap_or(old);
-        let has_finished = new.failure != old.failure || new.not_after != old.not_after;
-        match new.order_at.filter(|at| *at > now && !has_finished) {
-            _ if old.ordering => format!("An order for {host} is already in progress; see `orca certs`"),
-            Some(at) if new.not_after == Some(at) => {
-                format!("No order for {host}: a staging certificate would replace its trusted one")
-            }
-            Some(at) => format!(
-                "No order for {host} yet: the CA limits failed validations. The next one starts in {}",
-                age(at.since(now))
-            ),
-            None => format!("Ordering a certificate for {host}; see `orca certs`"),
+    retried.into_iter().map(|old| describe_retry(old, after, now)).collect()
+}
+
+fn describe_retry(old: &CertificateStatus, after: &[CertificateStatus], now: Timestamp) -> String {
+    let host = &old.host;
+    let new = after.iter().find(|new| new.host == *host).unwrap_or(old);
+    let has_finished = new.failure != old.failure || new.not_after != old.not_after;
+
+    match new.order_at.filter(|at| *at > now && !has_finished) {
+        _ if old.ordering => format!("An order for {host} is already in progress; see `orca certs`"),
+        Some(at) if new.not_after == Some(at) => {
+            format!("No order for {host}: a staging certificate would replace its trusted one")
         }
-    };
-    retried.into_iter().map(describe).collect()
+        Some(at) => format!(
+            "No order for {host} yet: the CA limits failed validations. The next one starts in {}",
+            age(at.since(now))
+        ),
+        None => format!("Ordering a certificate for {host}; see `orca certs`"),
+    }
 }
 
 async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
@@ -142,8 +147,8 @@ pub fn issuer(certificate: &CertificateStatus) -> Text {
     }
 }
 
-/// How its last order failed.
-pub fn trouble(screen: &Screen, certificate: &CertificateStatus) -> Option<Text> {
+/// Describes the failure of the certificate's last order, if it failed.
+pub fn last_failure(screen: &Screen, certificate: &CertificateStatus) -> Option<Text> {
     let failure = certificate.failure.as_ref()?;
     let ago = screen.ago(failure.at);
     Some(
@@ -158,9 +163,10 @@ fn rows(screen: &Screen, certificates: &[CertificateStatus]) -> Vec<Text> {
         vec![Text::plain(certificate.host.clone()), issuer, left(screen, certificate), next(screen, certificate)]
     });
     let rows = table(0, &[Align::Left; 4], rows.collect());
-    let troubles =
-        certificates.iter().map(|certificate| trouble(screen, certificate).map(|text| Text::plain("  ").then(text)));
-    rows.into_iter().zip(troubles).flat_map(|(row, trouble)| std::iter::once(row).chain(trouble)).collect()
+    let failures = certificates
+        .iter()
+        .map(|certificate| last_failure(screen, certificate).map(|text| Text::plain("  ").then(text)));
+    rows.into_iter().zip(failures).flat_map(|(row, failure)| std::iter::once(row).chain(failure)).collect()
 }
 
 pub fn left(screen: &Screen, certificate: &CertificateStatus) -> Text {
@@ -169,30 +175,31 @@ pub fn left(screen: &Screen, certificate: &CertificateStatus) -> Text {
         Some(at) if at <= screen.now => Text::of(TextStyle::Red, format!("expired {} ago", screen.ago(at))),
         Some(at) => {
             let days = at.since(screen.now).as_secs() / 86_400;
-            let ink = if days < DAYS_LOW { TextStyle::Yellow } else { TextStyle::Plain };
-            Text::of(ink, format!("{} left", age(at.since(screen.now))))
+            let style = if days < EXPIRY_WARNING_DAYS { TextStyle::Yellow } else { TextStyle::Plain };
+            Text::of(style, format!("{} left", age(at.since(screen.now))))
         }
     }
 }
 
-/// Whether the edge's own authority may stand for it.
+/// Whether the host is a local name, for which the cluster CA can be trusted.
 fn is_local(host: &str) -> bool {
     host == "localhost" || host.ends_with(".localhost")
 }
 
-/// What happens next, or why nothing does.
+/// Describes the next order or renewal, or the reason why there is none.
 pub fn next(screen: &Screen, certificate: &CertificateStatus) -> Text {
-    let within = |at: Timestamp| match at <= screen.now {
+    let relative_time = |at: Timestamp| match at <= screen.now {
         true => "now".to_owned(),
         false => format!("in {}", age(at.since(screen.now))),
     };
+
     match (certificate.origin, certificate.order_at) {
         (Origin::Acme, _) if certificate.ordering => Text::of(TextStyle::Yellow, "order in progress"),
         (Origin::Acme, Some(at)) if certificate.failure.is_some() => {
-            Text::of(TextStyle::Yellow, format!("next attempt {}", within(at)))
+            Text::of(TextStyle::Yellow, format!("next attempt {}", relative_time(at)))
         }
         (Origin::Acme, Some(at)) if certificate.issuer.is_some() => {
-            Text::of(TextStyle::Dim, format!("renews {}", within(at)))
+            Text::of(TextStyle::Dim, format!("renews {}", relative_time(at)))
         }
         (Origin::Acme, _) => Text::of(TextStyle::Yellow, "order queued"),
         (Origin::Own, _) => Text::of(TextStyle::Dim, "from the service's secrets"),
@@ -219,9 +226,10 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
     #[derive(Serialize)]
     struct TrustOutput<'a> {
         certificate: &'a str,
-        /// The file that this machine trusts it by from now on.
+        /// The file in which the certificate was installed.
         installed: Option<&'a Path>,
     }
+
     let authority = match session.ask(&Request::Certificates).await? {
         Response::Certificates { api_authority, .. } if args.api => api_authority,
         Response::Certificates { authority, .. } => authority,
@@ -230,18 +238,21 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
     let authority = authority.ok_or_else(|| {
         Failure::new(Exit::Conflict, "the cluster CA has not been created yet").fix("try again in a moment")
     })?;
+
     let only_prints = args.print || args.api;
     if only_prints && !output.json {
         output.print(&authority);
         return done();
     }
+
     let cluster = match session.ask(&Request::Whoami).await? {
         Response::Whoami { cluster, .. } => cluster,
         other => return Err(unexpected(&other)),
     };
-    let file = Path::new(AUTHORITIES).join(format!("orca-{cluster}.crt"));
-    let can_install = !only_prints && rustix::process::geteuid().is_root() && Path::new(AUTHORITIES).is_dir();
+    let file = Path::new(CA_DIRECTORY).join(format!("orca-{cluster}.crt"));
+    let can_install = !only_prints && rustix::process::geteuid().is_root() && Path::new(CA_DIRECTORY).is_dir();
     let installed = if can_install { Some(install(file.clone(), &authority)?) } else { None };
+
     if output.json {
         output.object("authority", &TrustOutput { certificate: &authority, installed: installed.as_deref() });
         return done();
@@ -254,8 +265,8 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
             let file = file.display();
             output.print(&format!(
                 "To trust the cluster's certificates for localhost on this machine:\n  orca certs trust --print | sudo \
-                 tee {file} >/dev/null && sudo {UPDATE}\nOn macOS:\n  orca certs trust --print >orca.pem && sudo security \
-                 add-trusted-cert -d -k /Library/Keychains/System.keychain orca.pem\n"
+                 tee {file} >/dev/null && sudo {UPDATE_CA}\nOn macOS:\n  orca certs trust --print >orca.pem && sudo \
+                 security add-trusted-cert -d -k /Library/Keychains/System.keychain orca.pem\n"
             ));
         }
     }
@@ -269,11 +280,12 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
 fn install(file: PathBuf, authority: &str) -> Result<PathBuf, Failure> {
     std::fs::write(&file, authority)
         .map_err(|error| Failure::general(format!("{} cannot be written", file.display())).why(error.to_string()))?;
-    let failed = |why: String| Failure::general(format!("`{UPDATE}` failed")).why(why).fix("run it manually as root");
-    let updated = Command::new(UPDATE).output().map_err(|error| failed(error.to_string()))?;
+    let update_failure =
+        |reason: String| Failure::general(format!("`{UPDATE_CA}` failed")).why(reason).fix("run it manually as root");
+    let updated = Command::new(UPDATE_CA).output().map_err(|error| update_failure(error.to_string()))?;
     match updated.status.success() {
         true => Ok(file),
-        false => Err(failed(String::from_utf8_lossy(&updated.stderr).trim().to_owned())),
+        false => Err(update_failure(String::from_utf8_lossy(&updated.stderr).trim().to_owned())),
     }
 }
 
@@ -308,6 +320,7 @@ mod tests {
         let ordering = CertificateStatus { ordering: true, order_at: None, ..waiting.clone() };
         let failed_again = CertificateStatus { failure: failed(now), ..waiting.clone() };
         let healthy = CertificateStatus { failure: None, ..waiting.clone() };
+
         let cases = [
             (&waiting, &ordering),
             (&waiting, &failed_again),
@@ -329,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn each_host_says_who_vouches_for_it_and_what_comes_next() {
+    fn each_host_is_listed_with_its_issuer_and_next_order() {
         let now = Timestamp(1_800_000_000_000);
         let screen = Screen { width: 100, colour: false, now, zone: TimeZone::UTC };
         let host = |host: &str, origin| CertificateStatus {
@@ -349,6 +362,7 @@ mod tests {
             detail: "NXDOMAIN looking up A for new.example.com".to_owned(),
             retry_at: None,
         };
+
         let certificates = [
             CertificateStatus {
                 issuer: Some("Let's Encrypt R11".to_owned()),
@@ -370,6 +384,7 @@ mod tests {
             host("shop.localhost", Origin::Edge),
             CertificateStatus { untrusted: Some(Untrusted::NoEmail), ..host("blog.example.com", Origin::Edge) },
         ];
+
         let lines: String = rows(&screen, &certificates).iter().map(|line| line.render(false) + "\n").collect();
         expect![[r#"
             shop.example.com   Let's Encrypt R11  62d left  renews in 32d

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 
 use self::generation::SecretGeneration;
 use crate::commands::service::change;
-use crate::commands::{changed, done, patient_session, session, terminal};
+use crate::commands::{changed, done, session, terminal, waiting_session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::options::GlobalOptions;
@@ -31,7 +31,7 @@ use crate::session::{Session, unexpected};
 
 pub const GLOBAL: SecretScopeArgs = SecretScopeArgs { project: None, settings: false };
 
-/// Largest value or .env file that is read.
+/// The maximum size of a value or a .env file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Subcommand)]
@@ -128,13 +128,15 @@ pub async fn run(command: Secrets, global: &GlobalOptions, output: &Output) -> R
                          --project PROJECT",
                     )
             })?;
-            let value = value(&name, file.as_deref())?;
+
+            let value = read_value(&name, file.as_deref())?;
             let request = match str::from_utf8(&value) {
                 Ok(text) => {
                     Request::SetSecrets { secrets: vec![SetSecret { name: name.clone(), value: text.to_owned() }] }
                 }
                 Err(_) => Request::SetBinarySecret { name: name.clone(), value: Opaque(value.to_vec()) },
             };
+
             if restart {
                 return Box::pin(set_and_restart(&name, &request, global, output)).await;
             }
@@ -155,7 +157,7 @@ pub async fn run(command: Secrets, global: &GlobalOptions, output: &Output) -> R
             let name = secret_name(&scope, &name)?;
             let session = session(global).await?;
             // Do not prompt for a removal that the cluster will reject.
-            removable(&session, &name).await?;
+            check_removable(&session, &name).await?;
             output.confirm(&format!("Remove secret {name}?"))?;
             changed(
                 output,
@@ -168,8 +170,8 @@ pub async fn run(command: Secrets, global: &GlobalOptions, output: &Output) -> R
 }
 
 /// The error for a secret value on the command line. It never repeats the value, because others may see the screen.
-pub fn value_in_arguments(named: &str) -> Failure {
-    let name = named.split(['=', ':']).next().unwrap_or_default();
+pub fn value_in_arguments(argument: &str) -> Failure {
+    let name = argument.split(['=', ':']).next().unwrap_or_default();
     let is_name = |name: &str| {
         let first = name.bytes().next();
         first.is_some_and(|c| c.is_ascii_alphabetic() || c == b'_')
@@ -177,13 +179,15 @@ pub fn value_in_arguments(named: &str) -> Failure {
     };
     let is_project =
         |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
-    let project = named.contains('/').then(|| name.split_once('/')).flatten();
+
+    let project = argument.contains('/').then(|| name.split_once('/')).flatten();
     let name = match project {
         Some((project, name)) if is_name(name) && is_project(project) => format!("{project}/{name}"),
         Some(_) => "NAME".to_owned(),
         None if is_name(name) => name.to_owned(),
         None => "NAME".to_owned(),
     };
+
     Failure::input("do not pass the value of a secret as an argument; nothing was set")
         .why("arguments are visible to all users of this machine (`ps`) and are saved in the shell history")
         .fix(format!("enter it at a hidden prompt: orca secrets set {name}"))
@@ -207,9 +211,10 @@ async fn generate(args: &SecretGenerateArgs, global: &GlobalOptions, output: &Ou
         generated: Vec<SecretName>,
         kept: Vec<SecretName>,
     }
+
     let generation = generation_of(args)?;
     let session = session(global).await?;
-    let stored = known(&session, args.scope.project.clone()).await?;
+    let stored = list_secrets(&session, args.scope.project.clone()).await?;
     let (secrets, kept) = generation.values(&stored, moment::now())?;
     let generated: Vec<SecretName> = secrets.iter().map(|secret| secret.name.clone()).collect();
     if !secrets.is_empty() {
@@ -218,6 +223,7 @@ async fn generate(args: &SecretGenerateArgs, global: &GlobalOptions, output: &Ou
             other => return Err(unexpected(&other)),
         }
     }
+
     if output.json {
         output.object("generated_secrets", &GeneratedSecrets { generated, kept });
         return done();
@@ -233,56 +239,62 @@ async fn generate(args: &SecretGenerateArgs, global: &GlobalOptions, output: &Ou
 }
 
 fn generation_of(args: &SecretGenerateArgs) -> Result<SecretGeneration, Failure> {
-    let name = |text: &String| match text.contains('=') {
+    let parse_name = |text: &String| match text.contains('=') {
         true => Err(value_in_arguments(text)),
         false => secret_name(&args.scope, text),
     };
-    let token = |text: &String| match text.split_once('=').filter(|(_, role)| !role.is_empty()) {
+    let parse_token = |text: &String| match text.split_once('=').filter(|(_, role)| !role.is_empty()) {
         Some((name, role)) => secret_name(&args.scope, name).map(|name| (name, role.to_owned())),
         None => Err(Failure::input(format!("`--jwt {text}` has no role")).fix("use TOKEN=ROLE, such as ANON_KEY=anon")),
     };
-    let names = args.names.iter().map(name).collect::<Result<_, _>>()?;
-    let tokens = args.jwt.iter().map(token).collect::<Result<_, _>>()?;
+    let names = args.names.iter().map(parse_name).collect::<Result<_, _>>()?;
+    let tokens = args.jwt.iter().map(parse_token).collect::<Result<_, _>>()?;
     SecretGeneration::new(names, tokens, usize::from(args.length))
 }
 
-/// One scope after the other: of one project, or all that there are and the caller may change.
+/// Re-encrypts the secrets of one project, or of every scope that the caller may change, one scope at a time.
 async fn rotate(session: &Session, output: &Output, project: Option<Label>) -> Result<ExitCode, Failure> {
     let scopes = match project {
         Some(project) => BTreeSet::from([Some(project)]),
         None => scopes(session).await?,
     };
-    let mut done: Vec<String> = Vec::new();
-    let mut last = None;
+
+    let mut rotated: Vec<String> = Vec::new();
+    let mut last_response = None;
     for project in scopes {
-        let which =
+        let scope =
             project.as_ref().map_or_else(|| "global secrets".to_owned(), |project| format!("project {project}"));
-        last = Some(session.ask(&Request::RotateSecrets { project }).await.map_err(|failure| {
-            let failure = failure.why(format!("re-encryption failed for {which}"));
-            if done.is_empty() { failure } else { failure.why(format!("already re-encrypted: {}", done.join(", "))) }
+        last_response = Some(session.ask(&Request::RotateSecrets { project }).await.map_err(|failure| {
+            let failure = failure.why(format!("re-encryption failed for {scope}"));
+            if rotated.is_empty() {
+                failure
+            } else {
+                failure.why(format!("already re-encrypted: {}", rotated.join(", ")))
+            }
         })?);
-        done.push(which);
+        rotated.push(scope);
     }
-    let last = last.expect("there is one scope at least");
-    changed(output, last, &format!("Secrets re-encrypted with new keys: {}", done.join(", ")))
+
+    let last_response = last_response.expect("there is one scope at least");
+    changed(output, last_response, &format!("Secrets re-encrypted with new keys: {}", rotated.join(", ")))
 }
 
-/// A project's name, or none for what every project may read.
+/// The scopes that the caller may change. Each is a project, or `None` for the global secrets.
 async fn scopes(session: &Session) -> Result<BTreeSet<Option<Label>>, Failure> {
-    let own = match session.ask(&Request::Whoami).await? {
+    let own_project = match session.ask(&Request::Whoami).await? {
         Response::Whoami { project, .. } => project,
         other => return Err(unexpected(&other)),
     };
     // A project-scoped caller also sees the global secrets, but may not change them.
-    if own.is_some() {
-        return Ok(BTreeSet::from([own]));
+    if own_project.is_some() {
+        return Ok(BTreeSet::from([own_project]));
     }
-    let all = known(session, None).await?;
-    Ok(all.iter().map(|secret| secret.name.project().cloned()).chain([None]).collect())
+    let secrets = list_secrets(session, None).await?;
+    Ok(secrets.iter().map(|secret| secret.name.project().cloned()).chain([None]).collect())
 }
 
 /// The value for `secrets set`: from a file, a prompt or standard input.
-fn value(name: &SecretName, file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Failure> {
+fn read_value(name: &SecretName, file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Failure> {
     if file.is_none() && io::stdin().is_terminal() {
         let typed = terminal::secret(&format!("Value of {name}"))?;
         if terminal::discard_input() {
@@ -291,8 +303,9 @@ fn value(name: &SecretName, file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, F
         }
         return Ok(Zeroizing::new(typed.as_bytes().to_vec()));
     }
+
     let path = file.unwrap_or(Path::new("-"));
-    let mut bytes = read(path, &place(path))?;
+    let mut bytes = read(path, &source_name(path))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(Failure::input(format!("a value can have at most {FILE_BYTES_MAX} bytes")));
     }
@@ -319,7 +332,7 @@ async fn set_and_restart(
     global: &GlobalOptions,
     output: &Output,
 ) -> Result<ExitCode, Failure> {
-    let session = patient_session(global).await?;
+    let session = waiting_session(global).await?;
     // An older server reports no outdated secrets, so nothing would be restarted.
     let version = session.status(None).await?.nodes.first().map_or(ClusterVersion::NEWEST, |node| node.cluster_version);
     Requirement::new(ClusterVersion::V2, "`--restart`").check(version).map_err(|error| {
@@ -327,6 +340,7 @@ async fn set_and_restart(
             .why("nothing was set")
             .fix("set the secret without --restart, then run `orca restart SERVICE`")
     })?;
+
     let response = session.ask(request).await?;
     let status = session.status(None).await.map_err(|failure| {
         failure.why(format!("{name} was set, but no service was restarted")).fix("run the command again")
@@ -336,24 +350,25 @@ async fn set_and_restart(
     if services.is_empty() {
         return changed(output, response, &format!("Set {name}. No service runs with an older value"));
     }
-    let listed = services.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    changed(output, response, &format!("Set {name}. Restarting {listed}"))?;
+
+    let service_list = services.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    changed(output, response, &format!("Set {name}. Restarting {service_list}"))?;
     change::restart_all(&session, services, global, output).await
 }
 
 fn summary(names: &[SecretName]) -> String {
-    let what = match names {
+    let action = match names {
         [name] => format!("Set {name}"),
         several => format!("Set {}", count(several.len() as u64, "secret")),
     };
     let is_for_services = names.iter().any(|name| !name.is_in_settings());
-    let running = if is_for_services { ". Running services keep the old value until `orca restart`" } else { "" };
-    let whose = if names.iter().any(SecretName::is_global) { ", readable by every project" } else { "" };
-    format!("{what}{whose}{running}")
+    let restart_hint = if is_for_services { ". Running services keep the old value until `orca restart`" } else { "" };
+    let scope = if names.iter().any(SecretName::is_global) { ", readable by every project" } else { "" };
+    format!("{action}{scope}{restart_hint}")
 }
 
-async fn removable(session: &Session, name: &SecretName) -> Result<(), Failure> {
-    let secrets = known(session, name.project().cloned()).await?;
+async fn check_removable(session: &Session, name: &SecretName) -> Result<(), Failure> {
+    let secrets = list_secrets(session, name.project().cloned()).await?;
     match secrets.into_iter().find(|secret| secret.name == *name) {
         None => Err(Failure::new(Exit::NotFound, Refusal::NoSecret(name.clone()).to_string())
             .fix("`orca secrets list` lists all secrets")),
@@ -369,7 +384,7 @@ async fn removable(session: &Session, name: &SecretName) -> Result<(), Failure> 
     }
 }
 
-async fn known(session: &Session, project: Option<Label>) -> Result<Vec<SecretInfo>, Failure> {
+async fn list_secrets(session: &Session, project: Option<Label>) -> Result<Vec<SecretInfo>, Failure> {
     match session.ask(&Request::ListSecrets { project }).await? {
         Response::Secrets { secrets, settings_secrets } => Ok([secrets, settings_secrets].concat()),
         other => Err(unexpected(&other)),
@@ -381,7 +396,7 @@ async fn list(session: &Session, output: &Output, project: Option<Label>) -> Res
     struct SecretList {
         secrets: Vec<SecretInfo>,
     }
-    let secrets = known(session, project).await?;
+    let secrets = list_secrets(session, project).await?;
     if output.json {
         output.object("secrets", &SecretList { secrets });
     } else {
@@ -409,49 +424,52 @@ fn rows(screen: &Screen, secrets: &[SecretInfo]) -> Vec<Text> {
 }
 
 pub fn import(path: &Path, scope: &SecretScopeArgs) -> Result<Vec<(SecretName, Zeroizing<String>)>, Failure> {
-    let place = place(path);
+    let source = source_name(path);
     // This is an unlikely file name and may be a secret passed by mistake.
     if path.to_string_lossy().contains('=') && !path.exists() {
         return Err(value_in_arguments(&path.to_string_lossy()));
     }
-    let bytes = read(path, &place)?;
+
+    let bytes = read(path, &source)?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
         // The truncated input may end in the middle of a value.
-        return Err(Failure::input(format!("{place} is larger than {} KiB", FILE_BYTES_MAX >> 10))
+        return Err(Failure::input(format!("{source} is larger than {} KiB", FILE_BYTES_MAX >> 10))
             .why("nothing was set")
             .fix("split it into several files"));
     }
+
     let text = decode(&bytes).ok_or_else(|| {
-        Failure::input(format!("{place} is not UTF-8 text"))
+        Failure::input(format!("{source} is not UTF-8 text"))
             .why("nothing was set")
             .fix("save it as UTF-8; to set a binary value: orca secrets set NAME --file FILE")
     })?;
     let pairs = env_file::assignments(&text).map_err(|line| {
-        // Never the line itself: it may hold the secret.
-        Failure::new(Exit::Input, format!("{place}:{line}: expected NAME=value"))
+        // Report only the line number, because the line may contain a secret.
+        Failure::new(Exit::Input, format!("{source}:{line}: expected NAME=value"))
             .why("nothing was set")
             .fix("put a multi-line value in quotes, and close every quote")
     })?;
     if pairs.is_empty() {
-        return Err(Failure::input(format!("{place} contains no NAME=value lines")));
+        return Err(Failure::input(format!("{source} contains no NAME=value lines")));
     }
-    let named = |(name, value): (&str, String)| Ok((secret_name(scope, name)?, Zeroizing::new(value)));
-    pairs.into_iter().map(named).collect()
+
+    let to_secret = |(name, value): (&str, String)| Ok((secret_name(scope, name)?, Zeroizing::new(value)));
+    pairs.into_iter().map(to_secret).collect()
 }
 
-fn place(path: &Path) -> String {
+fn source_name(path: &Path) -> String {
     if path == Path::new("-") { "standard input".to_owned() } else { path.display().to_string() }
 }
 
 /// A file, or standard input for `-`. Reads one byte more than the limit, so that the caller can detect an excess.
-fn read(path: &Path, place: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    let failed = |error: io::Error| Failure::input(format!("{place} cannot be read")).why(error.to_string());
+fn read(path: &Path, source: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    let read_failure = |error: io::Error| Failure::input(format!("{source} cannot be read")).why(error.to_string());
     let mut bytes = Zeroizing::new(Vec::new());
     match path == Path::new("-") {
         true => io::stdin().lock().take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes),
-        false => fs::File::open(path).map_err(failed)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes),
+        false => fs::File::open(path).map_err(read_failure)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes),
     }
-    .map_err(failed)?;
+    .map_err(read_failure)?;
     Ok(bytes)
 }
 
@@ -510,6 +528,6 @@ mod tests {
     fn a_value_from_a_file_is_exact() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), "line\r\n").unwrap();
-        assert_eq!(value(&"KEY".parse().unwrap(), Some(file.path())).unwrap().as_slice(), b"line\r\n");
+        assert_eq!(read_value(&"KEY".parse().unwrap(), Some(file.path())).unwrap().as_slice(), b"line\r\n");
     }
 }

@@ -75,7 +75,7 @@ pub async fn run(command: Tokens, global: &GlobalOptions, output: &Output) -> Re
             let expires = expires.map(|span| moment::now() + span);
             let request = CreateToken { name, role: role.into(), project, expires };
             match session.ask(&Request::CreateToken(request)).await? {
-                Response::Token { id, text } => created(output, &id, &text),
+                Response::Token { id, text } => print_token(output, &id, &text),
                 other => Err(unexpected(&other)),
             }
         }
@@ -108,14 +108,14 @@ fn find(tokens: &[TokenInfo], text: &str) -> Result<TokenId, Failure> {
             Failure::new(Exit::NotFound, "there is no token with this ID or name")
                 .fix("`orca token list` lists all tokens")
         }),
-        several => {
-            let failure = Failure::input(format!("{} tokens are named {text:?}", several.len()));
-            Err(several.iter().fold(failure, |failure, id| failure.fix(format!("orca token revoke {id}"))))
+        ids => {
+            let failure = Failure::input(format!("{} tokens are named {text:?}", ids.len()));
+            Err(ids.iter().fold(failure, |failure, id| failure.fix(format!("orca token revoke {id}"))))
         }
     }
 }
 
-/// A token for one machine, and the line to paste there.
+/// Creates a join token for one machine, and prints the command to run there.
 async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct TokenOutput<'a> {
@@ -125,19 +125,22 @@ async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Res
         command: &'a str,
         expires: Timestamp,
     }
+
     let servers = match session.ask(&Request::Whoami).await? {
         Response::Whoami { servers, .. } => servers,
         other => return Err(unexpected(&other)),
     };
     let server = server_for_others(session.addresses(), &servers);
-    let is_near = server.is_none();
+    let is_local_only = server.is_none();
     let server = server.or_else(|| session.addresses().first().map(ToString::to_string)).unwrap_or_default();
+
     let role = node_role(args.as_server, args.agent);
     let expires = moment::now() + args.ttl;
     let (id, text) = match session.ask(&Request::CreateJoinToken { role, expires }).await? {
         Response::Token { id, text } => (id, text),
         other => return Err(unexpected(&other)),
     };
+
     let command = format!("orca join {server} --token {text}");
     if output.json {
         output.object("join", &TokenOutput { id: &id, token: &text, server: &server, command: &command, expires });
@@ -149,7 +152,7 @@ async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Res
             format!("To install it as a service there: orca install-service --leader {server} (prompts for the token)"),
         ];
         lines.into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
-        if is_near {
+        if is_local_only {
             output.notice(&Text::plain(format!(
                 "{server} is only reachable from this machine. To let other machines join, restart the server on a \
                  network address: orca server --listen 10.0.0.5:6880"
@@ -159,22 +162,22 @@ async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Res
     done()
 }
 
-/// An address that other machines can use: the one that this machine used, if it went over a network, else one that the
-/// cluster names.
+/// A server address that other machines can reach. Prefers an address that this client used, unless it is local, to
+/// one that the cluster reports.
 fn server_for_others(used: &[SocketAddr], known: &[String]) -> Option<String> {
-    let used = used.iter().find(|address| !is_of_one_machine(address.ip())).map(ToString::to_string);
+    let used = used.iter().find(|address| !is_local(address.ip())).map(ToString::to_string);
     let is_reachable = |address: &&String| {
         let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host).trim_matches(['[', ']']);
-        host != "localhost" && !host.parse().is_ok_and(is_of_one_machine)
+        host != "localhost" && !host.parse().is_ok_and(is_local)
     };
     used.or_else(|| known.iter().find(is_reachable).cloned())
 }
 
-fn is_of_one_machine(ip: IpAddr) -> bool {
+fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback() || ip.is_unspecified()
 }
 
-fn created(output: &Output, id: &TokenId, text: &str) -> Result<ExitCode, Failure> {
+fn print_token(output: &Output, id: &TokenId, text: &str) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct TokenOutput<'a> {
         id: &'a TokenId,
@@ -250,16 +253,19 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_told_an_address_that_it_can_reach() {
-        let found = |used: &[&str], known: &[&str]| {
+    fn the_join_command_has_an_address_that_other_machines_can_reach() {
+        let select = |used: &[&str], known: &[&str]| {
             let used: Vec<SocketAddr> = used.iter().map(|address| address.parse().unwrap()).collect();
             let known: Vec<String> = known.iter().map(|address| (*address).to_owned()).collect();
             server_for_others(&used, &known)
         };
-        let ours = ["127.0.0.1:6880", "10.0.0.5:6880"];
-        assert_eq!(found(&["127.0.0.1:6880"], &ours).as_deref(), Some("10.0.0.5:6880"));
-        assert_eq!(found(&["192.0.2.1:6880"], &ours).as_deref(), Some("192.0.2.1:6880"));
-        assert_eq!(found(&["[::1]:6880"], &["localhost:1", "node.example:6880"]).as_deref(), Some("node.example:6880"));
-        assert_eq!(found(&["[::1]:6880"], &["127.0.0.1:6880", "[::1]:6880"]), None);
+        let servers = ["127.0.0.1:6880", "10.0.0.5:6880"];
+        assert_eq!(select(&["127.0.0.1:6880"], &servers).as_deref(), Some("10.0.0.5:6880"));
+        assert_eq!(select(&["192.0.2.1:6880"], &servers).as_deref(), Some("192.0.2.1:6880"));
+        assert_eq!(
+            select(&["[::1]:6880"], &["localhost:1", "node.example:6880"]).as_deref(),
+            Some("node.example:6880")
+        );
+        assert_eq!(select(&["[::1]:6880"], &["127.0.0.1:6880", "[::1]:6880"]), None);
     }
 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::commands::project::deploy::late_warnings;
 use crate::commands::wait::rollout;
-use crate::commands::{done, patient_session};
+use crate::commands::{done, waiting_session};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg, Wait};
 use crate::output::Output;
@@ -100,53 +100,60 @@ struct Change<'a> {
 }
 
 impl Change<'_> {
-    /// `awaited` is for changes that make no revision. What is refused for one service keeps none of the others from it.
-    async fn carry_out(self, awaited: Awaited, request: impl Fn(ServiceName) -> Request) -> Result<ExitCode, Failure> {
+    /// `awaited` is the condition to wait for if the change creates no revision. A request that is rejected for one
+    /// service does not prevent the change of the others.
+    async fn execute(self, awaited: Awaited, request: impl Fn(ServiceName) -> Request) -> Result<ExitCode, Failure> {
         let Change { session, output, global, wait, names } = self;
-        let (mut reached, mut waiting, mut failures) = (Generation::default(), Vec::new(), Vec::new());
+        let mut latest_generation = Generation::default();
+        let mut conditions = Vec::new();
+        let mut failures = Vec::new();
         let mut redeployed = Vec::new();
-        let several = names.len() > 1;
+        let has_several = names.len() > 1;
+
         for name in names {
             let request = request(name.clone());
             let (index, revision) = match session.ask(&request).await {
                 Ok(Response::Unchanged { generation }) => {
-                    reached = reached.max(generation);
+                    latest_generation = latest_generation.max(generation);
                     // An earlier command, which may have timed out, made the same change.
                     if !wait.detach && is_in_progress(session, &name, awaited).await? {
-                        waiting.push((name, awaited));
+                        conditions.push((name, awaited));
                     }
                     continue;
                 }
                 Ok(Response::Done { generation }) => (generation, None),
                 Ok(Response::Revised { generation, revision }) => (generation, Some(revision)),
                 Ok(other) => return Err(unexpected(&other)),
-                Err(failure) if several && is_of_one(&failure) => {
-                    failures.push(about(&name, failure));
+                Err(failure) if has_several && is_service_specific(&failure) => {
+                    failures.push(with_service_name(&name, failure));
                     continue;
                 }
-                Err(failure) if several => return Err(about(&name, failure)),
+                Err(failure) if has_several => return Err(with_service_name(&name, failure)),
                 Err(failure) => return Err(failure),
             };
-            reached = reached.max(index);
+
+            latest_generation = latest_generation.max(index);
             if output.json {
                 output.object("change", &ChangeOutput { service: &name, index, revision });
             }
             if matches!(request, Request::Redeploy { .. }) && !wait.detach {
                 redeployed.push(name.clone());
             }
-            let of_revision = |revision| match &request {
+
+            let revision_condition = |revision| match &request {
                 Request::Scale { replicas, .. } => Awaited::Scaled(revision, *replicas),
                 _ => Awaited::Revision(revision),
             };
-            waiting.push((name, revision.map_or(awaited, of_revision)));
+            conditions.push((name, revision.map_or(awaited, revision_condition)));
         }
-        let ended = rollout::follow(session, output, global, &wait, waiting, reached).await;
-        if !ended.has_failed() {
+
+        let result = rollout::follow(session, output, global, &wait, conditions, latest_generation).await;
+        if !result.has_failed() {
             for name in &redeployed {
                 Box::pin(late_warnings::show_for_redeploy(session, output, name)).await;
             }
         }
-        ended.with_failures(failures).tell(output)
+        result.with_failures(failures).report(output)
     }
 }
 
@@ -158,8 +165,8 @@ async fn is_in_progress(session: &Session, name: &ServiceName, awaited: Awaited)
     }
 }
 
-/// Whether a refusal is about one service, so that the next may fare better.
-fn is_of_one(failure: &Failure) -> bool {
+/// Whether a failure concerns only one service, so that the request for the next service may still succeed.
+fn is_service_specific(failure: &Failure) -> bool {
     match failure.exit {
         Exit::Conflict | Exit::NotFound | Exit::Input | Exit::General => true,
         Exit::Unauthorised | Exit::Unreachable | Exit::NoQuorum | Exit::TimedOut | Exit::Interrupted => false,
@@ -167,15 +174,15 @@ fn is_of_one(failure: &Failure) -> bool {
     }
 }
 
-/// A failure that names its service.
-fn about(name: &ServiceName, mut failure: Failure) -> Failure {
+/// Prefixes the message with the service's name, unless it already contains the name.
+fn with_service_name(name: &ServiceName, mut failure: Failure) -> Failure {
     if !failure.message.contains(&name.to_string()) {
         failure.message = format!("{name}: {}", failure.message);
     }
     failure
 }
 
-/// Of a service or of all of a project.
+/// Changes one service, or all services of a project.
 async fn change(
     service: &ServiceArg,
     wait: Wait,
@@ -184,9 +191,9 @@ async fn change(
     awaited: Awaited,
     request: impl Fn(ServiceName) -> Request,
 ) -> Result<ExitCode, Failure> {
-    let session = patient_session(global).await?;
-    let aim = session.aim(service).await?;
-    if let CommandTarget::Project(project, names) = &aim {
+    let session = waiting_session(global).await?;
+    let target = session.aim(service).await?;
+    if let CommandTarget::Project(project, names) = &target {
         let names: Vec<&str> = names.iter().map(|name| name.service.as_str()).collect();
         output.notice(&Text::plain(format!(
             "{} of {project}: {}",
@@ -194,10 +201,10 @@ async fn change(
             names.join(", ")
         )));
     }
-    Change { session: &session, output, global, wait, names: aim.services() }.carry_out(awaited, request).await
+    Change { session: &session, output, global, wait, names: target.services() }.execute(awaited, request).await
 }
 
-/// Of one service.
+/// Changes exactly one service.
 async fn change_one(
     service: &ServiceArg,
     wait: Wait,
@@ -205,9 +212,9 @@ async fn change_one(
     output: &Output,
     request: impl Fn(ServiceName) -> Request,
 ) -> Result<ExitCode, Failure> {
-    let session = patient_session(global).await?;
+    let session = waiting_session(global).await?;
     let (name, _) = session.resolve(service).await?;
-    Change { session: &session, output, global, wait, names: vec![name] }.carry_out(Awaited::Settled, request).await
+    Change { session: &session, output, global, wait, names: vec![name] }.execute(Awaited::Settled, request).await
 }
 
 pub async fn redeploy(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -226,7 +233,7 @@ pub async fn restart_all(
     output: &Output,
 ) -> Result<ExitCode, Failure> {
     let change = Change { session, output, global, wait: Wait::default(), names };
-    change.carry_out(Awaited::Settled, |service| Request::Restart { service }).await
+    change.execute(Awaited::Settled, |service| Request::Restart { service }).await
 }
 
 pub async fn start(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -238,14 +245,15 @@ pub async fn stop(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> 
 }
 
 pub async fn promote(args: PromoteArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = patient_session(global).await?;
+    let session = waiting_session(global).await?;
     let (name, _) = session.resolve(&args.service).await?;
     // Read the revision before it is promoted. Afterwards, its receipt shows the result.
     let status = session.status(Some(name.clone())).await?;
-    let rollout = status.services.iter().find(|service| service.name == name).and_then(|s| s.rollout.clone());
+    let rollout =
+        status.services.iter().find(|service| service.name == name).and_then(|service| service.rollout.clone());
     let awaited = rollout.map_or(Awaited::Settled, |rollout| Awaited::Promoted(rollout.to));
     let change = Change { session: &session, output, global, wait: args.wait, names: vec![name] };
-    change.carry_out(awaited, |service| Request::Promote { service }).await
+    change.execute(awaited, |service| Request::Promote { service }).await
 }
 
 pub async fn scale(args: ScaleArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -261,32 +269,35 @@ pub async fn rollback(args: RollbackArgs, global: &GlobalOptions, output: &Outpu
 
 pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let RmArgs { service, removal: RemovalOptions { volumes, wait, dry_run } } = args;
-    let session = patient_session(global).await?;
-    let aim = session.aim(&service).await?;
-    let names = aim.services();
-    let status = match &aim {
+    let session = waiting_session(global).await?;
+    let target = session.aim(&service).await?;
+    let names = target.services();
+    let status = match &target {
         CommandTarget::Service(name, _) => session.status(Some(name.clone())).await?,
         CommandTarget::Project(..) => session.status(None).await?,
     };
-    let there = status.services.iter().filter(|service| names.contains(&service.name));
-    let replicas: usize = there.map(|service| service.replicas.len()).sum();
-    let told = count(replicas as u64, "replica");
-    let what = match &aim {
+
+    let affected = status.services.iter().filter(|service| names.contains(&service.name));
+    let replicas: usize = affected.map(|service| service.replicas.len()).sum();
+    let replica_count = count(replicas as u64, "replica");
+    let subject = match &target {
         CommandTarget::Service(name, _) => {
-            let also = if volumes { ", and its volumes with all their data" } else { " (its volumes are kept)" };
-            format!("{name} and its {told}{also}")
+            let volume_note = if volumes { ", and its volumes with all their data" } else { " (its volumes are kept)" };
+            format!("{name} and its {replica_count}{volume_note}")
         }
         CommandTarget::Project(project, _) => {
-            let also = if volumes { ", and their volumes with all their data" } else { " (their volumes are kept)" };
-            let all: Vec<String> = names.iter().map(ToString::to_string).collect();
+            let volume_note =
+                if volumes { ", and their volumes with all their data" } else { " (their volumes are kept)" };
+            let full_names: Vec<String> = names.iter().map(ToString::to_string).collect();
             let services = count(names.len() as u64, "service");
-            format!("all of project {project}, {services} with {told}{also}: {}", all.join(", "))
+            format!("all of project {project}, {services} with {replica_count}{volume_note}: {}", full_names.join(", "))
         }
     };
+
     if dry_run {
-        output.notice(&Text::plain(format!("Would remove {what}")));
+        output.notice(&Text::plain(format!("Would remove {subject}")));
         if output.json {
-            match &aim {
+            match &target {
                 CommandTarget::Service(name, _) => {
                     output.object("plan", &ServiceRemoval { service: name, replicas, volumes })
                 }
@@ -297,9 +308,10 @@ pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Re
         }
         return done();
     }
-    output.confirm(&format!("Remove {what}?"))?;
+
+    output.confirm(&format!("Remove {subject}?"))?;
     let change = Change { session: &session, output, global, wait, names };
-    change.carry_out(Awaited::Removed, |service| Request::Remove { service, volumes }).await
+    change.execute(Awaited::Removed, |service| Request::Remove { service, volumes }).await
 }
 
 #[derive(Debug, Serialize)]

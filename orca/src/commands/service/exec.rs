@@ -18,8 +18,8 @@ use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::session::{ResponseStream, Session};
 
-/// Read from the terminal at a time: a pasted page.
-const CHUNK: usize = 16 * 1024;
+/// The size of each read from standard input, which is enough for a pasted page.
+const CHUNK_BYTES: usize = 16 * 1024;
 
 #[derive(Debug, Clone, Args)]
 pub struct ExecArgs {
@@ -39,37 +39,40 @@ pub struct ExecArgs {
 pub async fn run(args: ExecArgs, global: &GlobalOptions) -> Result<ExitCode, Failure> {
     let ExecArgs { service, replica, no_tty, command } = args;
     let session = session(global).await?;
-    let (service, named) = session.resolve(&service).await?;
+    let (service, named_replica) = session.resolve(&service).await?;
     let wants_terminal = !no_tty && terminal::is_interactive();
     let size = wants_terminal.then(terminal::size);
-    let request = Exec { service, replica: replica.or(named), command, terminal: size, stdin: true };
+    let request = Exec { service, replica: replica.or(named_replica), command, terminal: size, stdin: true };
+
     let mut stream = session.stream(&Request::Exec(request)).await?;
     // An interactive command may be idle for as long as its user is.
     stream.may_rest();
-    let raw = match size {
+
+    let raw_mode = match size {
         Some(_) => Some(
             terminal::TerminalMode::raw()
                 .map_err(|error| Failure::general("the terminal cannot be used").why(error.to_string()))?,
         ),
         None => None,
     };
-    let ended = talk(&session, stream, size.is_some()).await;
-    drop(raw);
-    ended
+    let result = relay(&session, stream, size.is_some()).await;
+    drop(raw_mode);
+    result
 }
 
-async fn talk(session: &Session, stream: Stream, resizes: bool) -> Result<ExitCode, Failure> {
+async fn relay(session: &Session, stream: Stream, resizes: bool) -> Result<ExitCode, Failure> {
     let Stream { mut sender, receiver } = stream;
-    let mut following = ResponseStream::new(receiver);
+    let mut responses = ResponseStream::new(receiver);
     // These signals would otherwise exit without restoring the terminal.
     let mut terminated = listen(SignalKind::terminate())?;
     let mut hung_up = listen(SignalKind::hangup())?;
-    let typing = pass_on(&mut sender, resizes);
-    tokio::pin!(typing);
-    let mut typed = false;
+
+    let forwarding = forward_input(&mut sender, resizes);
+    tokio::pin!(forwarding);
+    let mut is_input_closed = false;
     loop {
         tokio::select! {
-            next = following.next::<ExecOutput>() => match next {
+            next = responses.next::<ExecOutput>() => match next {
                 Ok(Some(ExecOutput::Stdout(bytes))) => write(&mut io::stdout().lock(), &bytes)?,
                 Ok(Some(ExecOutput::Stderr(bytes))) => write(&mut io::stderr().lock(), &bytes)?,
                 Ok(Some(ExecOutput::Exit { code })) => {
@@ -80,12 +83,12 @@ async fn talk(session: &Session, stream: Stream, resizes: bool) -> Result<ExitCo
                     return Err(Failure::general("the command could not be run").why(reason));
                 }
                 Ok(None) => return Err(Failure::general("the connection closed before the command finished")),
-                Err(broken) => return Err(broken.into_failure(session)),
+                Err(error) => return Err(error.into_failure(session)),
             },
-            failed = &mut typing, if !typed => {
-                typed = true;
+            result = &mut forwarding, if !is_input_closed => {
+                is_input_closed = true;
                 // The command's remaining output matters more than the reason it stopped accepting input.
-                if let Err(error) = failed {
+                if let Err(error) = result {
                     tracing::info!(%error, "stopped forwarding input");
                 }
             }
@@ -99,11 +102,11 @@ fn listen(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| Failure::general("cannot install a signal handler").why(error.to_string()))
 }
 
-/// What is typed, and the window's size whenever it changes.
-async fn pass_on(sender: &mut Sender, resizes: bool) -> io::Result<()> {
+/// Sends standard input and, if `resizes` is set, each change of the window size.
+async fn forward_input(sender: &mut Sender, resizes: bool) -> io::Result<()> {
     let mut stdin = tokio::io::stdin();
     let mut resized = signal(SignalKind::window_change())?;
-    let mut chunk = vec![0; CHUNK];
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let input = tokio::select! {
             read = stdin.read(&mut chunk) => match read? {
@@ -112,9 +115,9 @@ async fn pass_on(sender: &mut Sender, resizes: bool) -> io::Result<()> {
             },
             _ = resized.recv(), if resizes => ExecInput::Resize(terminal::size()),
         };
-        let ends = matches!(input, ExecInput::End);
+        let is_last = matches!(input, ExecInput::End);
         sender.send(&input).await.map_err(io::Error::other)?;
-        if ends {
+        if is_last {
             return sender.finish().await.map_err(io::Error::other);
         }
     }

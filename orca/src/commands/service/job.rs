@@ -22,7 +22,7 @@ use self::output as screen;
 use self::run::{Run, RunKind};
 use super::logs::{self, LogsArgs};
 use crate::commands::wait::WaitLimit;
-use crate::commands::{done, patient_session, session};
+use crate::commands::{done, session, waiting_session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::options::{GlobalOptions, ServiceArg, ServiceArgs};
@@ -89,37 +89,38 @@ pub async fn run(command: Jobs, global: &GlobalOptions, output: &Output) -> Resu
         Jobs::History(args) => {
             let session = session(global).await?;
             let (name, _) = session.resolve(&args.service).await?;
-            let found = attempts(&session, &name).await?;
+            let history = attempts(&session, &name).await?;
             match output.json {
-                true => output.object("attempts", &found),
-                false => output.lines(&screen::history(&output.screen(moment::now()), &found)),
+                true => output.object("attempts", &history),
+                false => output.lines(&screen::history(&output.screen(moment::now()), &history)),
             }
             done()
         }
     }
 }
 
-/// A single command in a container of its own.
+/// Runs a single command in a container of its own.
 pub async fn run_command(args: RunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let RunArgs { service, interactive, no_tty, command } = args;
-    let session = patient_session(global).await?;
+    let session = waiting_session(global).await?;
     let (service, _) = session.resolve(&service).await?;
     let input = Input::open(interactive, !no_tty && !output.json);
     if input.is_none() && Input::is_available() {
         output.warn("standard input is not passed to the command; add -i to pass it, or `< /dev/null` to ignore it");
     }
+
     let limit = WaitLimit::start(global.timeout);
-    let number = ask(&session, &service, command, true, input.as_ref().map(|input| input.mode)).await?;
+    let number = request_attempt(&session, &service, command, true, input.as_ref().map(|input| input.mode)).await?;
     let run = Run { session: &session, output, service, kind: RunKind::Command, timeout: global.timeout, input };
     run.wait(number, limit).await
 }
 
 async fn run_job(args: JobRunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let JobRunArgs { service, detach } = args;
-    let session = patient_session(global).await?;
+    let session = waiting_session(global).await?;
     let (service, _) = session.resolve(&service).await?;
     if detach {
-        let number = ask(&session, &service, Vec::new(), false, None).await?;
+        let number = request_attempt(&session, &service, Vec::new(), false, None).await?;
         match output.json {
             true => output.object("run", &RunOutput { service: &service, attempt: number }),
             false => output.notice(
@@ -130,7 +131,7 @@ async fn run_job(args: JobRunArgs, global: &GlobalOptions, output: &Output) -> R
         return done();
     }
     let limit = WaitLimit::start(global.timeout);
-    let number = ask(&session, &service, Vec::new(), true, None).await?;
+    let number = request_attempt(&session, &service, Vec::new(), true, None).await?;
     let run = Run { session: &session, output, service, kind: RunKind::Job, timeout: global.timeout, input: None };
     run.wait(number, limit).await
 }
@@ -141,7 +142,7 @@ struct RunOutput<'a> {
     attempt: u64,
 }
 
-async fn ask(
+async fn request_attempt(
     session: &Session,
     service: &ServiceName,
     command: Vec<String>,
@@ -182,22 +183,24 @@ async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failu
     done()
 }
 
-/// Of the newest run, or of the attempt that was named.
+/// Shows the log of the specified attempt or, by default, of the newest run.
 async fn job_logs(args: JobLogsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let JobLogsArgs { service, attempt, follow, timestamps } = args;
     let session = session(global).await?;
     let (name, _) = session.resolve(&service).await?;
-    let found = attempts(&session, &name).await?;
-    let is_wanted = |one: &&AttemptStatus| match attempt {
-        Some(number) => one.number == number,
-        None => matches!(one.purpose, AttemptPurpose::Job { .. }) && one.replica.is_some(),
+    let history = attempts(&session, &name).await?;
+
+    let is_selected = |status: &&AttemptStatus| match attempt {
+        Some(number) => status.number == number,
+        None => matches!(status.purpose, AttemptPurpose::Job { .. }) && status.replica.is_some(),
     };
-    let replica = found.attempts.iter().rev().find(is_wanted).and_then(|one| one.replica);
+    let replica = history.attempts.iter().rev().find(is_selected).and_then(|status| status.replica);
     let Some(replica) = replica else {
-        let what = attempt.map_or_else(|| "has not run yet".to_owned(), |number| format!("has no attempt {number}"));
-        let failure = Failure::new(Exit::NotFound, format!("{name} {what}"));
+        let problem = attempt.map_or_else(|| "has not run yet".to_owned(), |number| format!("has no attempt {number}"));
+        let failure = Failure::new(Exit::NotFound, format!("{name} {problem}"));
         return Err(failure.fix(format!("orca job history {name}")));
     };
+
     let args = LogsArgs {
         service: ServiceArg::Full(name),
         follow,

@@ -30,12 +30,12 @@ use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
 use crate::session::{CommandTarget, ResponseStreamError, Session};
 
-/// Lines from before that are shown when following.
+/// The number of earlier lines that are shown when following.
 const TAIL_FOLLOWING: u32 = 100;
-/// Between attempts to get back a connection that was lost.
-const PAUSE: Duration = Duration::from_millis(500);
-/// Lines of a service that wait to be shown: few, as each of hundreds may have them.
-const LINES_WAITING_MAX: usize = 16;
+/// The pause between reconnection attempts.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
+/// The capacity of a service's line queue. It is small because a project may have hundreds of services.
+const LINE_QUEUE_MAX: usize = 16;
 
 #[derive(Debug, Clone, Args)]
 pub struct LogsArgs {
@@ -100,26 +100,29 @@ pub struct EventsArgs {
 
 pub async fn logs(args: LogsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let LogsArgs { service, follow, since, tail, replica, grep, timestamps } = args;
-    let since = moment_of(since)?;
+    let since = parse_since(since)?;
     let session = session(global).await?;
+
     let tail = match tail {
         Some(Tail::Lines(lines)) => Some(lines),
         Some(Tail::All) => None,
         None => (follow && since.is_none()).then_some(TAIL_FOLLOWING),
     };
-    let (service, named) = match session.aim(&service).await? {
-        CommandTarget::Service(service, named) => (service, named),
+    let (service, named_replica) = match session.aim(&service).await? {
+        CommandTarget::Service(service, named_replica) => (service, named_replica),
         CommandTarget::Project(_, services) => {
             let query = |service| LogsQuery { service, replica, since, tail, follow, grep: grep.clone() };
             return project_logs(session, output, services.into_iter().map(query).collect(), timestamps).await;
         }
     };
-    let replica = replica.or(named);
-    let first = LogsQuery { service, replica, since, tail, follow, grep };
+
+    let replica = replica.or(named_replica);
+    let initial_query = LogsQuery { service, replica, since, tail, follow, grep };
     let request = |after: Option<Timestamp>| match after {
-        None => Request::Logs(first.clone()),
-        Some(_) => Request::Logs(LogsQuery { since: after, tail: None, ..first.clone() }),
+        None => Request::Logs(initial_query.clone()),
+        Some(_) => Request::Logs(LogsQuery { since: after, tail: None, ..initial_query.clone() }),
     };
+
     let screen = output.screen(moment::now());
     let show = |line: &LogLine| {
         if output.json {
@@ -129,7 +132,8 @@ pub async fn logs(args: LogsArgs, global: &GlobalOptions, output: &Output) -> Re
         }
         line.at
     };
-    lines(&session, output, follow, request, show).await
+
+    show_stream(&session, output, follow, request, show).await
 }
 
 /// A line of one of several services.
@@ -140,10 +144,10 @@ struct ServiceLine<'a> {
     line: &'a LogLine,
 }
 
-/// What a service's stream brings: a line, or why there are no more.
+/// An item of a service's stream: a line, or the failure that closed the stream.
 type StreamItem = (ServiceName, Result<LogLine, Failure>);
 
-/// The logs of several services: in the order of time what was written before, and then as it comes.
+/// Shows the logs of several services: in arrival order when following, otherwise merged by timestamp.
 async fn project_logs(
     session: Session,
     output: &Output,
@@ -153,23 +157,25 @@ async fn project_logs(
     let session = Arc::new(session);
     let follows = queries.first().is_some_and(|query| query.follow);
     let mut feeds = JoinSet::new();
-    let mut coming = Vec::new();
-    let (shared, all) = mpsc::channel(LINES_WAITING_MAX);
+    let mut receivers = Vec::new();
+    let (shared_sender, shared_receiver) = mpsc::channel(LINE_QUEUE_MAX);
     for query in queries {
-        let lines = match follows {
-            true => shared.clone(),
+        let sender = match follows {
+            true => shared_sender.clone(),
             false => {
-                let (own, lines) = mpsc::channel(LINES_WAITING_MAX);
-                coming.push(lines);
-                own
+                let (sender, receiver) = mpsc::channel(LINE_QUEUE_MAX);
+                receivers.push(receiver);
+                sender
             }
         };
-        feeds.spawn(feed(session.clone(), query, lines));
+        feeds.spawn(forward_lines(session.clone(), query, sender));
     }
-    drop(shared);
+    drop(shared_sender);
+
     let screen = output.screen(moment::now());
-    let (mut count, mut failures) = (0, Vec::new());
-    let mut take = |(service, brought): StreamItem| match brought {
+    let mut count = 0;
+    let mut failures = Vec::new();
+    let mut show_item = |(service, item): StreamItem| match item {
         Ok(line) => {
             count += 1;
             if output.json {
@@ -183,76 +189,85 @@ async fn project_logs(
             failures.push(failure);
         }
     };
+
     let reading = async {
         match follows {
-            true => each(all, &mut take).await,
-            false => merge(coming, &mut take).await,
+            true => show_in_arrival_order(shared_receiver, &mut show_item).await,
+            false => show_in_time_order(receivers, &mut show_item).await,
         }
     };
     tokio::select! {
         () = reading => {}
         _ = tokio::signal::ctrl_c() => return Ok(stopped(output)),
     }
+
     if let Some(failure) = Failure::of_all(failures) {
         return Err(failure);
     }
     Ok(finished(output, count))
 }
 
-async fn each(mut all: mpsc::Receiver<StreamItem>, take: &mut impl FnMut(StreamItem)) {
-    while let Some(brought) = all.recv().await {
-        take(brought);
+async fn show_in_arrival_order(
+    mut shared_receiver: mpsc::Receiver<StreamItem>,
+    show_item: &mut impl FnMut(StreamItem),
+) {
+    while let Some(item) = shared_receiver.recv().await {
+        show_item(item);
     }
 }
 
-/// Of streams that are in the order of time each, one that is.
-async fn merge(coming: Vec<mpsc::Receiver<StreamItem>>, take: &mut impl FnMut(StreamItem)) {
+/// Merges streams that are each sorted by timestamp into one sorted sequence.
+async fn show_in_time_order(receivers: Vec<mpsc::Receiver<StreamItem>>, show_item: &mut impl FnMut(StreamItem)) {
     let mut heads = Vec::new();
-    for mut lines in coming {
-        let head = lines.recv().await;
-        heads.extend(head.map(|head| (head, lines)));
+    for mut receiver in receivers {
+        let head = receiver.recv().await;
+        heads.extend(head.map(|head| (head, receiver)));
     }
+
     // A failure is the last item of its stream and is reported immediately.
-    let at = |(_, brought): &StreamItem| brought.as_ref().map_or(Timestamp(0), |line| line.at);
-    while let Some(first) = (0..heads.len()).min_by_key(|index| at(&heads[*index].0)) {
-        match heads[first].1.recv().await {
-            Some(next) => take(std::mem::replace(&mut heads[first].0, next)),
-            None => take(heads.remove(first).0),
+    let timestamp_of = |(_, item): &StreamItem| item.as_ref().map_or(Timestamp(0), |line| line.at);
+    while let Some(earliest) = (0..heads.len()).min_by_key(|index| timestamp_of(&heads[*index].0)) {
+        match heads[earliest].1.recv().await {
+            Some(next) => show_item(std::mem::replace(&mut heads[earliest].0, next)),
+            None => show_item(heads.remove(earliest).0),
         }
     }
 }
 
-/// Passes on what one service writes; following, over as many connections as it takes.
-async fn feed(session: Arc<Session>, first: LogsQuery, lines: mpsc::Sender<StreamItem>) {
+/// Forwards the log lines of one service. When following, it reconnects after a lost connection.
+async fn forward_lines(session: Arc<Session>, initial_query: LogsQuery, sender: mpsc::Sender<StreamItem>) {
     let mut last: Option<Timestamp> = None;
     loop {
         let query = match last {
-            None => first.clone(),
-            Some(last) => LogsQuery { since: Some(last + Duration::from_millis(1)), tail: None, ..first.clone() },
+            None => initial_query.clone(),
+            Some(last) => {
+                LogsQuery { since: Some(last + Duration::from_millis(1)), tail: None, ..initial_query.clone() }
+            }
         };
-        let broken = match session.follow(&Request::Logs(query)).await {
+        let stream_error = match session.follow(&Request::Logs(query)).await {
             Err(failure) if failure.exit == Exit::Unreachable && last.is_some() => {
                 ResponseStreamError::Lost(orca_wire::stream::StreamError::Ended)
             }
             Err(failure) => ResponseStreamError::Refused(failure),
-            Ok(mut following) => loop {
-                match following.next::<LogLine>().await {
+            Ok(mut stream) => loop {
+                match stream.next::<LogLine>().await {
                     Ok(Some(line)) => {
                         last = Some(line.at);
                         // The receiver was dropped.
-                        let Ok(()) = lines.send((first.service.clone(), Ok(line))).await else { return };
+                        let Ok(()) = sender.send((initial_query.service.clone(), Ok(line))).await else { return };
                     }
                     Ok(None) => return,
-                    Err(broken) => break broken,
+                    Err(stream_error) => break stream_error,
                 }
             },
         };
-        match broken {
-            ResponseStreamError::Lost(_) if first.follow => sleep(PAUSE).await,
-            broken => {
-                let failure = broken.into_failure(&session);
-                // As above.
-                let _ = lines.send((first.service.clone(), Err(failure))).await;
+
+        match stream_error {
+            ResponseStreamError::Lost(_) if initial_query.follow => sleep(RECONNECT_PAUSE).await,
+            stream_error => {
+                let failure = stream_error.into_failure(&session);
+                // Sending fails only if the receiver was dropped.
+                let _ = sender.send((initial_query.service.clone(), Err(failure))).await;
                 return;
             }
         }
@@ -261,20 +276,23 @@ async fn feed(session: Arc<Session>, first: LogsQuery, lines: mpsc::Sender<Strea
 
 pub async fn events(args: EventsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let EventsArgs { service, project, since, last, follow } = args;
-    let since = moment_of(since)?;
+    let since = parse_since(since)?;
     let session = session(global).await?;
+
     let (service, project) = match service {
         Some(service) => match session.aim(&service).await? {
             CommandTarget::Service(service, _) => (Some(service), project),
-            CommandTarget::Project(named, _) => (None, Some(named)),
+            CommandTarget::Project(named_project, _) => (None, Some(named_project)),
         },
         None => (None, project),
     };
-    let first = EventsQuery { service, project, since, last: since.is_none().then_some(last), follow };
+
+    let initial_query = EventsQuery { service, project, since, last: since.is_none().then_some(last), follow };
     let request = |after: Option<Timestamp>| match after {
-        None => Request::Events(first.clone()),
-        Some(_) => Request::Events(EventsQuery { since: after, last: None, ..first.clone() }),
+        None => Request::Events(initial_query.clone()),
+        Some(_) => Request::Events(EventsQuery { since: after, last: None, ..initial_query.clone() }),
     };
+
     let screen = output.screen(moment::now());
     let show = |event: &Event| {
         if output.json {
@@ -284,44 +302,47 @@ pub async fn events(args: EventsArgs, global: &GlobalOptions, output: &Output) -
         }
         event.at
     };
-    lines(&session, output, follow, request, show).await
+
+    show_stream(&session, output, follow, request, show).await
 }
 
-fn moment_of(text: Option<String>) -> Result<Option<Timestamp>, Failure> {
+fn parse_since(text: Option<String>) -> Result<Option<Timestamp>, Failure> {
     text.map(|text| moment::parse_moment(&text, moment::now(), &TimeZone::system())).transpose().map_err(Failure::input)
 }
 
-/// Shows what comes. Following, a lost connection is taken up again after the time of the last line that was shown.
-async fn lines<T: DeserializeOwned>(
+/// Shows each item of a stream. When following, it reconnects after a lost connection and resumes after the timestamp
+/// of the last item shown.
+async fn show_stream<T: DeserializeOwned>(
     session: &Session,
     output: &Output,
     follow: bool,
     request: impl Fn(Option<Timestamp>) -> Request,
     show: impl Fn(&T) -> Timestamp,
 ) -> Result<ExitCode, Failure> {
-    let mut shown = StreamPosition::default();
+    let mut position = StreamPosition::default();
     let reading = async {
         loop {
-            let broken = match read(session, &request, &show, &mut shown).await {
+            let stream_error = match read_stream(session, &request, &show, &mut position).await {
                 Ok(()) => return Ok(()),
-                Err(broken) => broken,
+                Err(stream_error) => stream_error,
             };
-            match broken {
+            match stream_error {
                 ResponseStreamError::Lost(error) if follow => {
                     let text = format!("connection lost ({error}); reconnecting");
                     output.notice(&Text::of(TextStyle::Yellow, text));
-                    sleep(PAUSE).await;
+                    sleep(RECONNECT_PAUSE).await;
                 }
-                broken => return Err(broken.into_failure(session)),
+                stream_error => return Err(stream_error.into_failure(session)),
             }
         }
     };
-    let ended = tokio::select! {
-        ended = reading => ended,
+
+    let result = tokio::select! {
+        result = reading => result,
         _ = tokio::signal::ctrl_c() => return Ok(stopped(output)),
     };
-    ended?;
-    Ok(finished(output, shown.count))
+    result?;
+    Ok(finished(output, position.count))
 }
 
 /// Prints the last line of a JSON stream, which includes the exit code of the process.
@@ -346,23 +367,24 @@ struct StreamPosition {
     last: Option<Timestamp>,
 }
 
-async fn read<T: DeserializeOwned>(
+async fn read_stream<T: DeserializeOwned>(
     session: &Session,
     request: &impl Fn(Option<Timestamp>) -> Request,
     show: &impl Fn(&T) -> Timestamp,
-    shown: &mut StreamPosition,
+    position: &mut StreamPosition,
 ) -> Result<(), ResponseStreamError> {
-    let after = shown.last.map(|last| last + Duration::from_millis(1));
-    let mut following = match session.follow(&request(after)).await {
-        Ok(following) => following,
-        Err(failure) if failure.exit == Exit::Unreachable && shown.last.is_some() => {
+    let after = position.last.map(|last| last + Duration::from_millis(1));
+    let mut stream = match session.follow(&request(after)).await {
+        Ok(stream) => stream,
+        Err(failure) if failure.exit == Exit::Unreachable && position.last.is_some() => {
             return Err(ResponseStreamError::Lost(orca_wire::stream::StreamError::Ended));
         }
         Err(failure) => return Err(ResponseStreamError::Refused(failure)),
     };
-    while let Some(item) = following.next::<T>().await? {
-        shown.last = Some(show(&item));
-        shown.count += 1;
+
+    while let Some(item) = stream.next::<T>().await? {
+        position.last = Some(show(&item));
+        position.count += 1;
     }
     Ok(())
 }

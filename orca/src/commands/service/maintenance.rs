@@ -7,7 +7,7 @@ use orca_model::id::{Generation, ServiceName};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use crate::commands::patient_session;
+use crate::commands::waiting_session;
 use crate::exit::Failure;
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
@@ -40,7 +40,7 @@ pub async fn run(command: Maintenance, global: &GlobalOptions, output: &Output) 
         Maintenance::On(args) => (args, true),
         Maintenance::Off(args) => (args, false),
     };
-    let session = patient_session(global).await?;
+    let session = waiting_session(global).await?;
     for service in session.aim(&args.service).await?.services() {
         let index = match session.ask(&Request::SetMaintenance { service: service.clone(), enabled }).await? {
             Response::Done { generation } | Response::Unchanged { generation } => generation,

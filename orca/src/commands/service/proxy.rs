@@ -23,8 +23,8 @@ use crate::output::Output;
 use crate::output::text::Text;
 use crate::session::{ResponseStream, Session};
 
-/// Read from a client at a time.
-const CHUNK: usize = 32 * 1024;
+/// The size of each read from a client.
+const CHUNK_BYTES: usize = 32 * 1024;
 
 #[derive(Debug, Clone, Args)]
 pub struct ProxyArgs {
@@ -44,9 +44,9 @@ pub struct ProxyPorts {
 impl FromStr for ProxyPorts {
     type Err = String;
     fn from_str(text: &str) -> Result<ProxyPorts, String> {
-        let number = |text: &str| text.parse::<u16>().map_err(|_| format!("`{text}` is not a port"));
+        let parse_port = |text: &str| text.parse::<u16>().map_err(|_| format!("`{text}` is not a port"));
         let (local, port) = text.split_once(':').unwrap_or((text, text));
-        match (number(local)?, number(port)?) {
+        match (parse_port(local)?, parse_port(port)?) {
             (_, 0) => Err("the container port cannot be 0".to_owned()),
             (local, port) => Ok(ProxyPorts { local, port }),
         }
@@ -68,6 +68,7 @@ pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Re
         return Err(Failure::new(Exit::NotFound, format!("there is no service {service}"))
             .fix("`orca status` lists all services"));
     }
+
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await.map_err(|error| {
         Failure::general(format!("cannot listen on local port {local}"))
             .why(error.to_string())
@@ -78,6 +79,7 @@ pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Re
     if output.json {
         output.object("proxy", &ProxyOutput { service: &service, port, address });
     }
+
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
     let mut connections = JoinSet::new();
@@ -86,17 +88,17 @@ pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Re
             _ = &mut interrupted => return Ok(Exit::Interrupted.into()),
             accepted = listener.accept() => match accepted {
                 Ok((client, _)) => {
-                    let to = Connect { service: service.clone(), replica, port };
-                    connections.spawn(carry(Arc::clone(&session), client, to));
+                    let target = Connect { service: service.clone(), replica, port };
+                    connections.spawn(relay(Arc::clone(&session), client, target));
                 }
                 Err(error) => return Err(Failure::general("cannot accept connections").why(error.to_string())),
             },
-            Some(ended) = connections.join_next() => match ended {
+            Some(result) = connections.join_next() => match result {
                 Ok(Ok(())) => {}
                 // The next connection may succeed, because the replica may be about to start.
                 Ok(Err(failure)) => {
-                    let why = failure.why.first().map_or_else(String::new, |why| format!(": {why}"));
-                    output.notice(&Text::plain(format!("a connection failed: {}{why}", failure.message)));
+                    let reason = failure.why.first().map_or_else(String::new, |reason| format!(": {reason}"));
+                    output.notice(&Text::plain(format!("a connection failed: {}{reason}", failure.message)));
                 }
                 Err(panicked) => return Err(Failure::general(panicked.to_string())),
             },
@@ -104,15 +106,16 @@ pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Re
     }
 }
 
-/// One connection, until both sides have said all.
-async fn carry(session: Arc<Session>, client: TcpStream, to: Connect) -> Result<(), Failure> {
-    let mut stream = session.stream(&Request::Connect(to)).await?;
+/// Relays one connection until the service closes it or the client disconnects.
+async fn relay(session: Arc<Session>, client: TcpStream, target: Connect) -> Result<(), Failure> {
+    let mut stream = session.stream(&Request::Connect(target)).await?;
     stream.may_rest();
     let Stream { mut sender, receiver } = stream;
-    let mut following = ResponseStream::new(receiver);
+    let mut responses = ResponseStream::new(receiver);
     let (mut reader, mut writer) = client.into_split();
-    let asking = async {
-        let mut chunk = vec![0; CHUNK];
+
+    let client_to_service = async {
+        let mut chunk = vec![0; CHUNK_BYTES];
         loop {
             let input = match reader.read(&mut chunk).await {
                 Ok(0) => ExecInput::End,
@@ -120,16 +123,18 @@ async fn carry(session: Arc<Session>, client: TcpStream, to: Connect) -> Result<
                 // The client has disconnected and expects no response.
                 Err(_) => return,
             };
-            let ends = matches!(input, ExecInput::End);
-            if sender.send(&input).await.is_err() || ends {
+            let is_last = matches!(input, ExecInput::End);
+            if sender.send(&input).await.is_err() || is_last {
+                // The other direction reports a broken stream.
                 let _ = sender.finish().await;
                 return std::future::pending().await;
             }
         }
     };
-    let answering = async {
+
+    let service_to_client = async {
         loop {
-            match following.next::<ExecOutput>().await {
+            match responses.next::<ExecOutput>().await {
                 Ok(Some(ExecOutput::Stdout(Opaque(bytes)) | ExecOutput::Stderr(Opaque(bytes)))) => {
                     if writer.write_all(&bytes).await.is_err() {
                         return Ok(());
@@ -139,12 +144,13 @@ async fn carry(session: Arc<Session>, client: TcpStream, to: Connect) -> Result<
                 Ok(Some(ExecOutput::Failed { reason })) => {
                     return Err(Failure::general("the service did not accept the connection").why(reason));
                 }
-                Err(broken) => return Err(broken.into_failure(&session)),
+                Err(error) => return Err(error.into_failure(&session)),
             }
         }
     };
+
     tokio::select! {
-        () = asking => Ok(()),
-        ended = answering => ended,
+        () = client_to_service => Ok(()),
+        result = service_to_client => result,
     }
 }

@@ -23,8 +23,8 @@ use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, Screen, history as history_screen, status as screen, why as why_screen};
 use crate::session::{CommandTarget, Session, unexpected};
 
-/// Between two looks.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The interval between status requests when following.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Args)]
 pub struct StatusArgs {
@@ -58,20 +58,20 @@ pub struct WhyArgs {
 
 pub async fn status(args: StatusArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
-    let view = named(&session, args.service.as_ref()).await?;
+    let view = resolve_view(&session, args.service.as_ref()).await?;
     if args.follow {
-        return follow(&session, output, &view, screen_of).await;
+        return follow(&session, output, &view, render_status).await;
     }
-    let look = StatusSnapshot::at(&session, &view).await?;
+    let snapshot = StatusSnapshot::fetch(&session, &view).await?;
     if output.json {
-        output.object("status", &look.status);
+        output.object("status", &snapshot.status);
     } else {
-        output.lines(&screen_of(&output.screen(look.status.at), &look));
+        output.lines(&render_status(&output.screen(snapshot.status.at), &snapshot));
     }
     done()
 }
 
-async fn named(session: &Session, arg: Option<&ServiceArg>) -> Result<View, Failure> {
+async fn resolve_view(session: &Session, arg: Option<&ServiceArg>) -> Result<View, Failure> {
     match arg {
         Some(arg) => Ok(match session.aim(arg).await? {
             CommandTarget::Service(name, _) => View::Service(name),
@@ -97,8 +97,8 @@ struct StatusSnapshot {
 }
 
 impl StatusSnapshot {
-    async fn at(session: &Session, view: &View) -> Result<StatusSnapshot, Failure> {
-        let missing = |what: String| Failure::new(Exit::NotFound, what).fix("`orca status` lists all services");
+    async fn fetch(session: &Session, view: &View) -> Result<StatusSnapshot, Failure> {
+        let not_found = |message: String| Failure::new(Exit::NotFound, message).fix("`orca status` lists all services");
         let (status, revisions) = match view {
             View::Cluster => (session.status(None).await?, Vec::new()),
             View::Project(project) => {
@@ -110,7 +110,7 @@ impl StatusSnapshot {
                     });
                 }
                 if status.services.is_empty() {
-                    return Err(missing(format!("project `{project}` has no services")));
+                    return Err(not_found(format!("project `{project}` has no services")));
                 }
                 (status, Vec::new())
             }
@@ -118,7 +118,7 @@ impl StatusSnapshot {
                 let mut status = session.status(Some(name.clone())).await?;
                 status.services.retain(|service| service.name == *name);
                 if status.services.is_empty() {
-                    return Err(missing(format!("there is no service {name}")));
+                    return Err(not_found(format!("there is no service {name}")));
                 }
                 (status, history_of(session, name).await?.0)
             }
@@ -127,19 +127,19 @@ impl StatusSnapshot {
     }
 }
 
-fn screen_of(screen: &Screen, look: &StatusSnapshot) -> Vec<Text> {
-    match (&look.view, look.status.services.as_slice()) {
-        (View::Service(_), [service]) => screen::service(screen, &look.status.nodes, service, &look.revisions),
-        (View::Service(_) | View::Project(_) | View::Cluster, _) => screen::cluster(screen, &look.status),
+fn render_status(screen: &Screen, snapshot: &StatusSnapshot) -> Vec<Text> {
+    match (&snapshot.view, snapshot.status.services.as_slice()) {
+        (View::Service(_), [service]) => screen::service(screen, &snapshot.status.nodes, service, &snapshot.revisions),
+        (View::Service(_) | View::Project(_) | View::Cluster, _) => screen::cluster(screen, &snapshot.status),
     }
 }
 
 /// Shows the whole cluster until interrupted.
 pub async fn follow_cluster(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
-    follow(session, output, &View::Cluster, screen_of).await
+    follow(session, output, &View::Cluster, render_status).await
 }
 
-/// Shows it again and again, in place on a terminal and else when it has changed, until interrupted.
+/// Polls the status until interrupted. It is redrawn in place on a terminal, and otherwise printed when it changes.
 async fn follow(
     session: &Session,
     output: &Output,
@@ -147,50 +147,53 @@ async fn follow(
     show: impl Fn(&Screen, &StatusSnapshot) -> Vec<Text>,
 ) -> Result<ExitCode, Failure> {
     let mut board = LiveBlock::new(OutputStream::Out);
-    let mut last = Vec::new();
+    let mut last_state = Vec::new();
     let mut signals = Signals::new();
+
     loop {
-        let look = tokio::select! {
-            look = StatusSnapshot::at(session, view) => look,
+        let snapshot = tokio::select! {
+            snapshot = StatusSnapshot::fetch(session, view) => snapshot,
             () = signals.told() => return Ok(stopped(output)),
         };
-        let look = match look {
-            Ok(look) => look,
+        let snapshot = match snapshot {
+            Ok(snapshot) => snapshot,
             // Keep watching, because the server may become reachable again.
             Err(failure) if failure.exit == Exit::Unreachable => {
                 output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; trying again")));
                 tokio::select! {
-                    () = sleep(AGAIN) => continue,
+                    () = sleep(POLL_INTERVAL) => continue,
                     () = signals.told() => return Ok(stopped(output)),
                 }
             }
             Err(failure) => return Err(failure),
         };
-        let screen = output.screen(look.status.at);
+
+        let screen = output.screen(snapshot.status.at);
         if output.json {
-            output.object("status", &look.status);
+            output.object("status", &snapshot.status);
         } else {
-            let lines = show(&screen, &look);
+            let lines = show(&screen, &snapshot);
             if output.out_is_terminal {
                 board.draw(&lines, screen.width, screen.colour);
-            } else if gist(&look.status) != last {
+            } else if significant_state(&snapshot.status) != last_state {
                 output.lines(&lines);
                 output.print("\n");
-                last = gist(&look.status);
+                last_state = significant_state(&snapshot.status);
             }
         }
+
         tokio::select! {
-            () = sleep(AGAIN) => {}
+            () = sleep(POLL_INTERVAL) => {}
             () = signals.told() => return Ok(stopped(output)),
         }
     }
 }
 
-/// The parts of a status whose change is worth showing: not the passing of a second, nor the amount of free memory.
-fn gist(status: &Status) -> Vec<String> {
+/// The parts of a status whose change is worth printing. Ages and free memory change constantly, so they are omitted.
+fn significant_state(status: &Status) -> Vec<String> {
     let nodes = status.nodes.iter().map(|node| format!("{} {:?}", node.name, node.condition));
     let services = status.services.iter().map(|service| {
-        let cause = service.why.as_ref().map_or("", |why| &why.cause);
+        let cause = service.why.as_ref().map_or("", |diagnosis| &diagnosis.cause);
         let ServiceStatus { name, state, ready, wanted, revision, .. } = service;
         format!("{name} {state:?} {ready}/{wanted} {revision} {cause}")
     });
@@ -200,16 +203,16 @@ fn gist(status: &Status) -> Vec<String> {
 
 pub async fn ps(args: PsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
-    let view = named(&session, args.service.as_ref()).await?;
-    let look = StatusSnapshot::at(&session, &view).await?;
-    let services = look.status.services;
+    let view = resolve_view(&session, args.service.as_ref()).await?;
+    let snapshot = StatusSnapshot::fetch(&session, &view).await?;
+    let services = snapshot.status.services;
     if output.json {
         let rows = services
             .iter()
             .flat_map(|service| service.replicas.iter().map(|replica| ReplicaRow { service: &service.name, replica }));
         output.object("replicas", &Replicas { replicas: rows.collect() });
     } else {
-        output.lines(&screen::replicas(&output.screen(look.status.at), &services, true));
+        output.lines(&screen::replicas(&output.screen(snapshot.status.at), &services, true));
     }
     done()
 }
@@ -228,16 +231,16 @@ struct ReplicaRow<'a> {
 
 pub async fn top(args: TopArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
-    let view = named(&session, args.service.as_ref()).await?;
-    let show = |screen: &Screen, look: &StatusSnapshot| screen::top(screen, &look.status);
+    let view = resolve_view(&session, args.service.as_ref()).await?;
+    let show = |screen: &Screen, snapshot: &StatusSnapshot| screen::top(screen, &snapshot.status);
     if !args.once {
         return follow(&session, output, &view, show).await;
     }
-    let look = StatusSnapshot::at(&session, &view).await?;
+    let snapshot = StatusSnapshot::fetch(&session, &view).await?;
     if output.json {
-        output.object("status", &look.status);
+        output.object("status", &snapshot.status);
     } else {
-        output.lines(&show(&output.screen(look.status.at), &look));
+        output.lines(&show(&output.screen(snapshot.status.at), &snapshot));
     }
     done()
 }
@@ -252,8 +255,9 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
         #[serde(skip_serializing_if = "Option::is_none")]
         autoscale: Option<&'a AutoscaleStatus>,
     }
+
     let session = session(global).await?;
-    for (at, service) in session.aim(&args.service).await?.services().into_iter().enumerate() {
+    for (index, service) in session.aim(&args.service).await?.services().into_iter().enumerate() {
         let (status, diagnosis, checks) = match session.ask(&Request::Why { service }).await? {
             Response::Why { service, diagnosis, checks } => (service, diagnosis, checks),
             other => return Err(unexpected(&other)),
@@ -271,7 +275,7 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
             );
             continue;
         }
-        if at > 0 {
+        if index > 0 {
             output.print("\n");
         }
         output.lines(&why_screen::why(&status, diagnosis.as_ref()));

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::snapshot::from_backup;
 use crate::commands::wait::{STARTS_MAX, WaitLimit, reconnect};
-use crate::commands::{done, opened, terminal};
+use crate::commands::{done, open_session, terminal};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::options::{GlobalOptions, ServiceArg};
@@ -23,10 +23,10 @@ use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, backup as screen, megabytes};
 use crate::session::{Session, unexpected};
 
-/// Opening a large repository takes its time, and more on a busy machine.
-const ANSWER_MAX: Duration = Duration::from_secs(10 * 60);
-/// Between two lines on how far a volume is.
-const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+/// Opening a large repository is slow, especially on a busy machine.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// The minimum interval between progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The outcome of an operation whose command stops waiting.
 const CONTINUES: &str = "a running operation continues in the cluster, and a queued one is cancelled";
 
@@ -96,36 +96,36 @@ pub struct BackupKeyArgs {
 }
 
 pub async fn run(command: Backups, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = opened(global, global.timeout.or(Some(ANSWER_MAX))).await?;
+    let session = open_session(global, global.timeout.or(Some(RESPONSE_TIMEOUT))).await?;
     match command {
         Backups::Create(args) => {
-            let service = resolved(&session, args.service.as_ref()).await?;
+            let service = resolve_service(&session, args.service.as_ref()).await?;
             let request = Request::CreateBackup { service, exclude: args.exclude };
-            let made = limited(global, Box::pin(repeat(&session, output, &request))).await?;
-            if made.volumes == 0 {
+            let summary = run_with_limit(global, Box::pin(follow_with_restarts(&session, output, &request))).await?;
+            if summary.volumes == 0 {
                 output.notice(&Text::plain("No service has a volume to back up"));
             // If the backup includes the state, the server reports the keys needed to restore it.
-            } else if made.is_good && !made.has_state && !output.json {
+            } else if summary.succeeded && !summary.has_state && !output.json {
                 output.notice(&Text::of(
                     TextStyle::Dim,
                     "The repository key is stored encrypted in this cluster, and backups cannot be read without it. \
                      An administrator can display it with `orca backup key`; keep a copy outside the cluster.",
                 ));
             }
-            made.end()
+            summary.exit_code()
         }
         Backups::List(args) => list(&session, &args, output).await,
         Backups::Restore(args) => restore(&session, args, global, output).await,
         Backups::Drill(args) => {
-            let service = resolved(&session, args.service.as_ref()).await?;
+            let service = resolve_service(&session, args.service.as_ref()).await?;
             let request = Request::DrillBackups { service };
-            limited(global, Box::pin(repeat(&session, output, &request))).await?.end()
+            run_with_limit(global, Box::pin(follow_with_restarts(&session, output, &request))).await?.exit_code()
         }
         Backups::Key(args) => key(&session, &args, output).await,
     }
 }
 
-async fn resolved(session: &Session, service: Option<&ServiceArg>) -> Result<Option<ServiceName>, Failure> {
+async fn resolve_service(session: &Session, service: Option<&ServiceArg>) -> Result<Option<ServiceName>, Failure> {
     match service {
         Some(service) => Ok(Some(session.resolve(service).await?.0)),
         None => Ok(None),
@@ -134,81 +134,89 @@ async fn resolved(session: &Session, service: Option<&ServiceArg>) -> Result<Opt
 
 /// The overall result of a backup, drill or restore.
 struct BackupSummary {
-    /// Steps that end something for a volume.
+    /// The number of steps that report a result for a volume.
     volumes: usize,
     has_state: bool,
-    is_good: bool,
+    succeeded: bool,
 }
 
 impl BackupSummary {
-    fn end(self) -> Result<ExitCode, Failure> {
-        if self.is_good { done() } else { Ok(Exit::General.into()) }
+    fn exit_code(self) -> Result<ExitCode, Failure> {
+        if self.succeeded { done() } else { Ok(Exit::General.into()) }
     }
 }
 
-async fn limited<T>(global: &GlobalOptions, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let ended = WaitLimit::start(global.timeout).run(work).await;
-    ended.map_err(|gave_up| gave_up.failure(CONTINUES).fix("`orca backup list` and `orca events` show the result"))?
+async fn run_with_limit<T>(
+    global: &GlobalOptions,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let result = WaitLimit::start(global.timeout).run(work).await;
+    result.map_err(|reason| reason.failure(CONTINUES).fix("`orca backup list` and `orca events` show the result"))?
 }
 
 /// Follows a backup or a drill. Both end with their leader and are safe to repeat, so the next leader starts again.
-async fn repeat(session: &Session, output: &Output, request: &Request) -> Result<BackupSummary, Failure> {
-    let unknown = |failure: Failure| match failure.is_transient() {
+async fn follow_with_restarts(session: &Session, output: &Output, request: &Request) -> Result<BackupSummary, Failure> {
+    let explain_unknown_outcome = |failure: Failure| match failure.is_transient() {
         true => failure.why("the operation continues only if the leader has not changed").more("orca backup list"),
         false => failure,
     };
+
     for _ in 1..STARTS_MAX {
         match follow(session, output, request).await {
-            Ok(followed) => return Ok(followed),
-            Err(failure) => reconnect(session, output, failure).await.map_err(unknown)?,
+            Ok(summary) => return Ok(summary),
+            Err(failure) => reconnect(session, output, failure).await.map_err(explain_unknown_outcome)?,
         }
         output.notice(&Text::plain("Restarting the operation"));
     }
-    follow(session, output, request).await.map_err(unknown)
+    follow(session, output, request).await.map_err(explain_unknown_outcome)
 }
 
 async fn follow(session: &Session, output: &Output, request: &Request) -> Result<BackupSummary, Failure> {
-    let mut following = session.follow(request).await?;
-    let mut followed = BackupSummary { volumes: 0, has_state: false, is_good: true };
-    let mut told = Instant::now();
-    while let Some(step) = following.next::<BackupStep>().await.map_err(|broken| broken.into_wait_failure(session))? {
+    let mut stream = session.follow(request).await?;
+    let mut summary = BackupSummary { volumes: 0, has_state: false, succeeded: true };
+    let mut last_progress = Instant::now();
+
+    while let Some(step) = stream.next::<BackupStep>().await.map_err(|error| error.into_wait_failure(session))? {
         match &step {
-            BackupStep::Progress { .. } if told.elapsed() < PROGRESS_EVERY => continue,
-            BackupStep::Progress { .. } => told = Instant::now(),
+            BackupStep::Progress { .. } if last_progress.elapsed() < PROGRESS_INTERVAL => continue,
+            BackupStep::Progress { .. } => last_progress = Instant::now(),
             BackupStep::Note(_) | BackupStep::Working => {}
             BackupStep::StateMade(_) | BackupStep::StateFailed { .. } | BackupStep::StateDrilled(_) => {
-                followed.has_state = true;
+                summary.has_state = true;
             }
-            _ => followed.volumes += 1,
+            _ => summary.volumes += 1,
         }
-        followed.is_good &= match &step {
+        summary.succeeded &= match &step {
             BackupStep::Failed { .. } | BackupStep::StateFailed { .. } => false,
             BackupStep::Drilled { drill, .. } | BackupStep::StateDrilled(drill) => drill.why.is_none(),
             _ => true,
         };
+
         if output.json {
             output.object("backup", &step);
         } else {
             show(output, &step);
         }
     }
-    Ok(followed)
+
+    Ok(summary)
 }
 
 fn show(output: &Output, step: &BackupStep) {
     let screen = output.screen(moment::now());
-    let at = |snapshot: &Snapshot| moment::date(snapshot.at, &screen.zone);
+    let date_of = |snapshot: &Snapshot| moment::date(snapshot.at, &screen.zone);
+
     let line = match step {
         BackupStep::Note(text) => return output.notice(&Text::of(TextStyle::Dim, text.clone())),
         BackupStep::Progress { volume, done, of } => {
-            let of = if *of > 0 { format!(" of {}", megabytes(*of)) } else { String::new() };
-            return output.notice(&Text::of(TextStyle::Dim, format!("{volume}: {}{of}", megabytes(*done))));
+            let total = if *of > 0 { format!(" of {}", megabytes(*of)) } else { String::new() };
+            return output.notice(&Text::of(TextStyle::Dim, format!("{volume}: {}{total}", megabytes(*done))));
         }
         BackupStep::Listed(_) | BackupStep::StatesListed(_) | BackupStep::Spare { .. } | BackupStep::Working => return,
-        BackupStep::StateMade(made) => Text::of(TextStyle::Green, "✔ ")
+        BackupStep::StateMade(snapshot) => Text::of(TextStyle::Green, "✔ ")
             .and(TextStyle::Bold, screen::STATE)
-            .and(TextStyle::Plain, format!("  {}", made.short_id()))
-            .and(TextStyle::Dim, format!("  {}, {} new", megabytes(made.bytes), megabytes(made.added))),
+            .and(TextStyle::Plain, format!("  {}", snapshot.short_id()))
+            .and(TextStyle::Dim, format!("  {}, {} new", megabytes(snapshot.bytes), megabytes(snapshot.added))),
         BackupStep::StateFailed { why } => Text::of(TextStyle::Red, "✘ ")
             .and(TextStyle::Bold, format!("{}  ", screen::STATE))
             .and(TextStyle::Plain, why.clone()),
@@ -245,13 +253,13 @@ fn show(output: &Output, step: &BackupStep) {
                 "{}: downloaded and verified backup {} from {}",
                 snapshot.volume,
                 snapshot.short_id(),
-                at(snapshot)
+                date_of(snapshot)
             );
             return output.notice(&Text::of(TextStyle::Dim, text));
         }
         BackupStep::Restored(snapshot) => Text::of(TextStyle::Green, "✔ ")
             .and(TextStyle::Bold, snapshot.volume.to_string())
-            .and(TextStyle::Plain, format!("  restored to the backup from {}", at(snapshot))),
+            .and(TextStyle::Plain, format!("  restored to the backup from {}", date_of(snapshot))),
         BackupStep::Drilled { volume, drill } => Text::new()
             .and(TextStyle::Bold, volume.to_string())
             .and(TextStyle::Plain, "  ")
@@ -265,29 +273,31 @@ fn show(output: &Output, step: &BackupStep) {
 }
 
 async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Result<ExitCode, Failure> {
-    let service = resolved(session, args.service.as_ref()).await?;
-    let mut listed = match session.ask(&Request::Backups).await? {
-        Response::Backups(listed) => *listed,
+    let service = resolve_service(session, args.service.as_ref()).await?;
+    let mut backups = match session.ask(&Request::Backups).await? {
+        Response::Backups(backups) => *backups,
         other => return Err(unexpected(&other)),
     };
+
     if let Some(service) = &service {
-        if listed.volumes.iter().any(|volume| volume.services.contains(service)) {
-            listed.volumes.retain(|volume| volume.services.contains(service));
+        if backups.volumes.iter().any(|volume| volume.services.contains(service)) {
+            backups.volumes.retain(|volume| volume.services.contains(service));
         } else {
             // The backups of a removed service are among those of its project that no service uses.
-            listed
+            backups
                 .volumes
                 .retain(|volume| volume.services.is_empty() && volume.backup.volume.project == service.project);
         }
-        listed.states.clear();
+        backups.states.clear();
     }
+
     if output.json {
-        output.object("backups", &listed);
-    } else if listed.repository.is_none() {
+        output.object("backups", &backups);
+    } else if backups.repository.is_none() {
         output.notice(&Text::plain("Backups are not configured. Add `[backup]` to cluster.toml: see docs/backups.md"));
     } else {
         let all = service.is_some() || args.all;
-        output.lines(&screen::list(&output.screen(moment::now()), &listed, all));
+        output.lines(&screen::list(&output.screen(moment::now()), &backups, all));
     }
     done()
 }
@@ -301,56 +311,62 @@ async fn restore(
     let BackupRestoreArgs { service, state, snapshot, node, force } = args;
     let service = match (service, state) {
         (_, Some(file)) => {
-            let written =
+            let result =
                 WaitLimit::start(global.timeout).run(Box::pin(from_backup(&file, snapshot, session, output))).await;
-            return written.map_err(|gave_up| gave_up.failure("the download is cancelled"))?;
+            return result.map_err(|reason| reason.failure("the download is cancelled"))?;
         }
         (Some(service), None) => session.resolve(&service).await?.0,
         (None, None) => return Err(Failure::input("specify a service, or a file with --state")),
     };
-    let which = snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
-    let on = node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
-    output.confirm(&format!("Replace the volumes of {service} with {which}{on}?"))?;
+
+    let backup = snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
+    let destination = node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
+    output.confirm(&format!("Replace the volumes of {service} with {backup}{destination}?"))?;
+
     let target = node.map(|node| RestoreTarget { node, force });
     let events = format!("orca events {service}");
     let request = Request::RestoreBackup { service, snapshot, target };
+
     // Never repeated: if the first restore finished, a second one would replace the data written since.
-    let unknown = |failure: Failure| match failure.is_transient() {
+    let explain_unknown_outcome = |failure: Failure| match failure.is_transient() {
         true => failure
             .why("the restore continues only if the leader has not changed; a new leader starts the stopped services")
             .fix(format!("repeat the command unless `{events}` shows that the backup was restored")),
         false => failure,
     };
-    let restoring = async { follow(session, output, &request).await.map_err(unknown) };
-    limited(global, Box::pin(restoring)).await?.end()
+    let restoring = async { follow(session, output, &request).await.map_err(explain_unknown_outcome) };
+    run_with_limit(global, Box::pin(restoring)).await?.exit_code()
 }
 
 async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct KeyOutput<'a> {
         repository: Option<&'a str>,
-        /// That the cluster has.
+        /// The current key of the cluster.
         #[serde(skip_serializing_if = "Option::is_none")]
         key: Option<&'a str>,
-        /// That it had until now.
+        /// The key that `--set` replaced.
         #[serde(skip_serializing_if = "Option::is_none")]
         former_key: Option<&'a str>,
     }
-    let ask = async |set: Option<Opaque>| match session.ask(&Request::BackupKey { set }).await? {
+
+    let request_key = async |set: Option<Opaque>| match session.ask(&Request::BackupKey { set }).await? {
         Response::BackupKey { repository, key } => Ok((repository, key)),
         other => Err(unexpected(&other)),
     };
-    let (repository, known) = ask(None).await?;
+    let (repository, current_key) = request_key(None).await?;
     let show = |key: Option<&str>, former_key: Option<&str>| {
         output.object("backup_key", &KeyOutput { repository: repository.as_deref(), key, former_key });
     };
+
     if args.set {
         let key = terminal::secret("Repository key")?;
-        let former = known.filter(|known| *known != *key);
-        let set = ask(Some(Opaque(key.as_bytes().to_vec()))).await;
+        let former = current_key.filter(|current_key| *current_key != *key);
+        let result = request_key(Some(Opaque(key.as_bytes().to_vec()))).await;
+
         // Only a rejection guarantees that the key is unchanged. After any other failure, both keys are needed.
         let refusals = [Exit::Input, Exit::Unauthorised, Exit::NotFound, Exit::Conflict];
-        let is_refused = set.as_ref().is_err_and(|failure| refusals.contains(&failure.exit));
+        let is_refused = result.as_ref().is_err_and(|failure| refusals.contains(&failure.exit));
         match &former {
             _ if is_refused => {}
             former if output.json => show(None, former.as_deref()),
@@ -361,16 +377,19 @@ async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result
             }
             None => {}
         }
-        set?;
+
+        result?;
         output.notice(&Text::plain("The new key is now used to encrypt and decrypt backups"));
         return done();
     }
-    let none = || Failure::new(Exit::Conflict, "there is no key yet").fix("orca backup create");
-    let key = known.ok_or_else(none)?;
+
+    let no_key = || Failure::new(Exit::Conflict, "there is no key yet").fix("orca backup create");
+    let key = current_key.ok_or_else(no_key)?;
     if output.json {
         show(Some(&key), None);
         return done();
     }
+
     output.print(&format!("{key}\n"));
     if let Some(repository) = repository {
         let text = format!("This key is the password for `restic -r {repository}`. Keep a copy outside the cluster.");

@@ -22,8 +22,8 @@ use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, megabytes};
 use crate::session::{Session, unexpected};
 
-/// Kept ready for what is announced; more than this is only taken when it comes.
-const ROOM_MAX: u64 = 64 << 20;
+/// The most memory that is reserved for the announced size. A larger snapshot grows the buffer as it arrives.
+const PREALLOCATION_MAX: u64 = 64 << 20;
 
 #[derive(Debug, Subcommand)]
 #[expect(clippy::large_enum_variant, reason = "there is one of it in each process")]
@@ -59,18 +59,19 @@ pub async fn save(args: &SnapshotSaveArgs, global: &GlobalOptions, output: &Outp
     let session = session(global).await?;
     let received = receive(&session, &Request::SaveSnapshot).await?;
     let size = write(file, &received, *force)?;
+
     if output.json {
         output.object("snapshot", &SnapshotOutput { file, bytes: size, at: None });
     } else {
         output.print(&format!("Saved the cluster's state in {} ({}).\n", file.display(), megabytes(size)));
         let text =
             "The snapshot does not include volumes; `orca backup create` saves both volumes and the cluster state.";
-        output.notice(&Text::of(TextStyle::Dim, format!("{} {text}", received.needed())));
+        output.notice(&Text::of(TextStyle::Dim, format!("{} {text}", received.unseal_key_notice())));
     }
     done()
 }
 
-/// `orca backup restore --state FILE`
+/// Implements `orca backup restore --state FILE`: writes the cluster state from a backup to a file.
 pub async fn from_backup(
     file: &Path,
     backup: Option<String>,
@@ -80,10 +81,12 @@ pub async fn from_backup(
     check_absent(file, "choose another file")?;
     let received = receive(session, &Request::ReadStateBackup { backup }).await?;
     let size = write(file, &received, false)?;
+
     if output.json {
         output.object("snapshot", &SnapshotOutput { file, bytes: size, at: received.at });
         return done();
     }
+
     let zone = output.screen(moment::now()).zone;
     let at = received.at.map_or_else(String::new, |at| format!(" as of {}", moment::date(at, &zone)));
     output.print(&format!("Wrote the cluster's state{at} to {} ({}).\n", file.display(), megabytes(size)));
@@ -93,7 +96,7 @@ pub async fn from_backup(
          delete each other's backups.",
         file.display()
     );
-    output.notice(&Text::of(TextStyle::Dim, format!("{next} {}", received.needed())));
+    output.notice(&Text::of(TextStyle::Dim, format!("{next} {}", received.unseal_key_notice())));
     done()
 }
 
@@ -112,10 +115,10 @@ struct DownloadedSnapshot {
 }
 
 impl DownloadedSnapshot {
-    /// Without which the file is of no use.
-    fn needed(&self) -> String {
-        let place = if self.unseal_key.is_empty() { "on its first server" } else { &self.unseal_key };
-        format!("A restore requires the cluster's unseal key, which is {place}. Keep a copy outside the cluster.")
+    /// A reminder of the unseal key, without which the snapshot cannot be restored.
+    fn unseal_key_notice(&self) -> String {
+        let location = if self.unseal_key.is_empty() { "on its first server" } else { &self.unseal_key };
+        format!("A restore requires the cluster's unseal key, which is {location}. Keep a copy outside the cluster.")
     }
 }
 
@@ -133,7 +136,8 @@ async fn receive(session: &Session, request: &Request) -> Result<DownloadedSnaps
         Response::Snapshot { size, unseal_key, at } => (size, unseal_key, at),
         other => return Err(unexpected(&other)),
     };
-    let mut snapshot = Vec::with_capacity(usize::try_from(size.min(ROOM_MAX)).unwrap_or(0));
+
+    let mut snapshot = Vec::with_capacity(usize::try_from(size.min(PREALLOCATION_MAX)).unwrap_or(0));
     while let Some(bytes) = stream.next_bytes().await.map_err(|error| session.broken(&error))? {
         snapshot.extend_from_slice(&bytes);
     }
@@ -148,7 +152,7 @@ async fn receive(session: &Session, request: &Request) -> Result<DownloadedSnaps
     Ok(DownloadedSnapshot { snapshot, unseal_key, at })
 }
 
-/// There are hashes of tokens in it, and sealed secrets.
+/// Only the owner can read the file, because it contains token hashes and sealed secrets.
 fn write(file: &Path, received: &DownloadedSnapshot, force: bool) -> Result<u64, Failure> {
     let snapshot = &received.snapshot;
     let written = if force { private::replace(file, snapshot) } else { private::create(file, snapshot) };
@@ -166,17 +170,22 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
         without_module: &'a [ServiceName],
         local_images: &'a BTreeSet<String>,
     }
+
     let SnapshotRestoreArgs { file, server } = args;
     let snapshot = std::fs::read(file)
         .map_err(|error| Failure::input(format!("{} cannot be read", file.display())).why(error.to_string()))?;
+
     let data = server.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
-    let _held = data_dir::lock(&data)?;
+    let _lock = data_dir::lock(&data)?;
     let config = control_config(server, &data)?;
     let restored = orca_control::bootstrap::restore::restore(&config, &snapshot, moment::now()).await;
     let restored = restored.map_err(|error| Failure::from_error(Exit::General, &error))?;
-    let (cluster, services) = (restored.cluster.as_str(), restored.services);
+
+    let cluster = restored.cluster.as_str();
+    let services = restored.services;
     if output.json {
-        let (nodes, without_data) = (&restored.nodes, &restored.without_data);
+        let nodes = &restored.nodes;
+        let without_data = &restored.without_data;
         output.object(
             "restored",
             &RestoreOutput {
@@ -190,11 +199,13 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
         );
         return done();
     }
+
     output.print(&format!(
         "Cluster `{cluster}` is restored in {}, with {}.\n",
         data.display(),
         count(services as u64, "service")
     ));
+
     let mut lines = vec!["Start it with `orca server` or `orca install-service`, using the same arguments.".to_owned()];
     let modules = restored.without_module.iter();
     lines.extend(modules.map(|service| format!("The module of {service} is not in this file: deploy it again.")));

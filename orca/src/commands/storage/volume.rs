@@ -20,7 +20,7 @@ use serde::Serialize;
 use self::output as screen;
 use crate::commands::wait::rollout::RolloutResult;
 use crate::commands::wait::{STARTS_MAX, WaitLimit, reconnect, rollout};
-use crate::commands::{changed, done, patient_session, session};
+use crate::commands::{changed, done, session, waiting_session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::options::GlobalOptions;
@@ -30,10 +30,10 @@ use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, megabytes};
 use crate::session::{ResponseStreamError, Session, unexpected};
 
-/// Between two progress lines where they cannot be redrawn.
+/// The interval between progress lines if they cannot be redrawn in place.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-const WHERE_IS_IT: &str = "`orca volume ls` shows where the data is, and its services start there automatically; if it \
-                           has not moved, repeat the command";
+const DATA_HINT: &str = "`orca volume ls` shows where the data is, and its services start there automatically; if it \
+                         has not moved, repeat the command";
 
 #[derive(Debug, Subcommand)]
 pub enum Volumes {
@@ -121,19 +121,20 @@ pub fn is_current(volume: &ListedVolume) -> bool {
 
 /// The volume with this name, which may lack its project. With `or_service`, a service's name selects one of its volumes.
 fn find<'a>(volumes: &'a [ListedVolume], text: &str, or_service: bool) -> Result<&'a ListedVolume, Failure> {
-    let is_meant = |full: String| full == text || full.split_once('/').is_some_and(|(_, short)| short == text);
+    let matches_text = |full: String| full == text || full.split_once('/').is_some_and(|(_, short)| short == text);
     let has_service = |volume: &&ListedVolume| {
-        or_service && is_current(volume) && volume.services.iter().any(|name| is_meant(name.to_string()))
+        or_service && is_current(volume) && volume.services.iter().any(|name| matches_text(name.to_string()))
     };
-    let mut found: Vec<&ListedVolume> = volumes.iter().filter(has_service).collect();
-    found.extend(volumes.iter().filter(|volume| is_meant(volume.name.to_string())));
-    let Some(first) = found.first().copied() else {
-        let what = if or_service { "volume, or service with a volume," } else { "volume" };
-        let failure = Failure::new(Exit::NotFound, format!("there is no {what} named `{text}`"));
+    let mut candidates: Vec<&ListedVolume> = volumes.iter().filter(has_service).collect();
+    candidates.extend(volumes.iter().filter(|volume| matches_text(volume.name.to_string())));
+
+    let Some(first) = candidates.first().copied() else {
+        let kind = if or_service { "volume, or service with a volume," } else { "volume" };
+        let failure = Failure::new(Exit::NotFound, format!("there is no {kind} named `{text}`"));
         return Err(failure.fix("`orca volume ls` lists all volumes"));
     };
-    if found.iter().any(|other| other.name.project != first.name.project) {
-        let names: Vec<String> = found.iter().map(|volume| volume.name.to_string()).collect();
+    if candidates.iter().any(|other| other.name.project != first.name.project) {
+        let names: Vec<String> = candidates.iter().map(|volume| volume.name.to_string()).collect();
         let failure = Failure::input(format!("several projects have `{text}`"));
         return Err(failure.fix(format!("specify one of {}", names.join(", "))));
     }
@@ -145,6 +146,7 @@ async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) ->
     let volumes = listed(&session).await?;
     let volume = find(&volumes, &args.volume, false)?;
     let name = &volume.name;
+
     let has_no_data = matches!(volume.status, VolumeStatus::Missing | VolumeStatus::Lost);
     let scope = match args.retained {
         true => DeletionScope::Retained { node: args.node.as_deref(), generation: args.generation },
@@ -154,27 +156,33 @@ async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) ->
         return Err(Failure::new(Exit::NotFound, format!("volume {name} has no such retained copy"))
             .fix("`orca volume ls` lists all copies"));
     };
-    let (current, copies) = (selected.current, &selected.retained);
+
+    let current = selected.current;
+    let copies = &selected.retained;
     let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
     if current.is_some() && !has_no_data && !services.is_empty() {
         return Err(Failure::new(Exit::Conflict, format!("volume {name} is in use by {}", services.join(", ")))
             .fix("remove the service or deploy it without the volume; --retained deletes only retained copies"));
     }
+
     let mut parts = Vec::new();
     if current.is_some() {
-        parts.push(consequence(&volume.stored, &screen::word(&volume.status), volume.generation));
+        parts.push(describe_deletion(&volume.stored, &screen::word(&volume.status), volume.generation));
     }
-    parts.extend(copies.iter().map(|copy| consequence(&copy.stored, &screen::word(&copy.status), copy.generation)));
+    parts.extend(
+        copies.iter().map(|copy| describe_deletion(&copy.stored, &screen::word(&copy.status), copy.generation)),
+    );
     if current.is_some() && !services.is_empty() {
         parts.push(format!("{} will start with an empty volume", services.join(", ")));
     }
-    let what = if current.is_some() { format!("volume {name}") } else { format!("retained copies of {name}") };
-    output.confirm(&format!("Remove {what}? {}.", parts.join("; ")))?;
+
+    let subject = if current.is_some() { format!("volume {name}") } else { format!("retained copies of {name}") };
+    output.confirm(&format!("Remove {subject}? {}.", parts.join("; ")))?;
     let response = session.ask(&Request::Volume(VolumeRequest::Remove(selected.deletion()))).await?;
-    changed(output, response, &format!("Removing {what}: {}", parts.join("; ")))
+    changed(output, response, &format!("Removing {subject}: {}", parts.join("; ")))
 }
 
-fn consequence(stored: &StoredAt, status: &str, generation: u32) -> String {
+fn describe_deletion(stored: &StoredAt, status: &str, generation: u32) -> String {
     let effect = match stored.location {
         Location::Docker(_) if !stored.node_removed => "will be deleted",
         Location::Docker(_) | Location::Host(_) => "will no longer be listed, and its files stay on that machine",
@@ -209,15 +217,15 @@ pub async fn plan_move(session: &Session, volume: &VolumeName, to: Option<String
     }
 }
 
-fn joined<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
+fn join_names<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
     names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 async fn move_to(args: VolumeMoveArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = patient_session(global).await?;
+    let session = waiting_session(global).await?;
     let volume = find(&listed(&session).await?, &args.name, true)?.name.clone();
     let plan = plan_move(&session, &volume, Some(args.to)).await?;
-    let volumes = joined(&plan.volumes);
+    let volumes = join_names(&plan.volumes);
     if plan.from_id == plan.to_id {
         if output.json {
             output.object("volume_move", &plan);
@@ -225,33 +233,35 @@ async fn move_to(args: VolumeMoveArgs, global: &GlobalOptions, output: &Output) 
         output.notice(&Text::plain(format!("Nothing to move: the current copy of {volumes} is on {}", plan.to)));
         return done();
     }
-    let stops = match plan.services.is_empty() {
+
+    let stop_notice = match plan.services.is_empty() {
         true => String::new(),
-        false => format!(" The final copy stops {}.", joined(&plan.services)),
+        false => format!(" The final copy stops {}.", join_names(&plan.services)),
     };
-    output.confirm(&format!("Move {volumes} from {} to {}?{stops}", plan.from, plan.to))?;
+    output.confirm(&format!("Move {volumes} from {} to {}?{stop_notice}", plan.from, plan.to))?;
+
     let mut limit = WaitLimit::start(global.timeout);
-    carry_out(&session, &volume, &plan, &mut limit, output).await?.map_or_else(done, |ended| ended.tell(output))
+    execute_move(&session, &volume, &plan, &mut limit, output).await?.map_or_else(done, |result| result.report(output))
 }
 
 /// Moves a volume with its group, and waits for the services that start again, if there are any.
-pub async fn carry_out(
+pub async fn execute_move(
     session: &Session,
     volume: &VolumeName,
     plan: &MovePlan,
     limit: &mut WaitLimit,
     output: &Output,
 ) -> Result<Option<RolloutResult>, Failure> {
-    output.notice(&Text::plain(format!("Moving {} from {} to {}", joined(&plan.volumes), plan.from, plan.to)));
+    output.notice(&Text::plain(format!("Moving {} from {} to {}", join_names(&plan.volumes), plan.from, plan.to)));
     let moved = limit.run(Box::pin(move_group(session, volume, plan, output))).await;
-    let (restarted, index) = moved.map_err(|gave_up| {
-        gave_up.failure("the move is cancelled unless its final copy has started").fix(WHERE_IS_IT)
-    })??;
+    let (restarted, index) = moved
+        .map_err(|reason| reason.failure("the move is cancelled unless its final copy has started").fix(DATA_HINT))??;
     if restarted.is_empty() {
         return Ok(None);
     }
-    let waiting = restarted.into_iter().map(|service| (service, Awaited::Settled)).collect();
-    Ok(Some(rollout::within(session, output, waiting, ServiceDependencies::new(), index, limit).await))
+
+    let awaited = restarted.into_iter().map(|service| (service, Awaited::Settled)).collect();
+    Ok(Some(rollout::within(session, output, awaited, ServiceDependencies::new(), index, limit).await))
 }
 
 /// Returns the services to wait for, and an index at which the new copies are current. A new leader aborts an unfinished
@@ -273,17 +283,19 @@ async fn move_group(
             Err(failure) if starts == STARTS_MAX => return Err(failure),
             Err(failure) => reconnect(session, output, failure).await?,
         }
-        let volumes = listed(session).await.map_err(|failure| failure.fix(WHERE_IS_IT))?;
-        if volumes.iter().any(|one| one.name == *volume && one.stored.node_id == plan.to_id) {
+
+        let volumes = listed(session).await.map_err(|failure| failure.fix(DATA_HINT))?;
+        if volumes.iter().any(|candidate| candidate.name == *volume && candidate.stored.node_id == plan.to_id) {
             // The move finished, and only its report was lost.
             if output.json {
                 output.object("volume_move", plan);
             } else {
-                output.print(&format!("Moved {} to {}.\n", joined(&plan.volumes), plan.to));
+                output.print(&format!("Moved {} to {}.\n", join_names(&plan.volumes), plan.to));
             }
             let index = session.status(None).await?.generation;
             return Ok((plan.services.iter().cloned().collect(), index));
         }
+
         output.notice(&Text::plain(format!("The data is still on {}; starting the move again", plan.from)));
         starts += 1;
     }
@@ -293,7 +305,8 @@ fn show_moved(output: &Output, volume: &VolumeName, moved: &Moved) {
     if output.json {
         return output.object("volume_move", moved);
     }
-    let (volumes, sent) = (joined(&moved.volumes), megabytes(moved.bytes));
+    let volumes = join_names(&moved.volumes);
+    let sent = megabytes(moved.bytes);
     let took = moment::took(Duration::from_millis(moved.stopped_ms));
     output.print(&format!(
         "Moved {volumes} to {}: {sent} sent and verified; stopping and the final copy took {took}.\n\
@@ -303,14 +316,16 @@ fn show_moved(output: &Output, volume: &VolumeName, moved: &Moved) {
 }
 
 async fn follow(session: &Session, request: &Request, output: &Output) -> Result<Moved, Failure> {
-    let mut following = session.follow(request).await?;
-    let (mut board, mut shown) = (LiveBlock::new(OutputStream::Err), None::<(u32, Instant)>);
+    let mut stream = session.follow(request).await?;
+    let mut board = LiveBlock::new(OutputStream::Err);
+    let mut last_shown: Option<(u32, Instant)> = None;
+
     loop {
-        let step = following.next::<MoveStep>().await.map_err(|broken| match broken {
+        let step = stream.next::<MoveStep>().await.map_err(|error| match error {
             ResponseStreamError::Refused(failure) => failure,
-            lost @ ResponseStreamError::Lost(_) => lost.into_wait_failure(session).fix(WHERE_IS_IT),
+            lost @ ResponseStreamError::Lost(_) => lost.into_wait_failure(session).fix(DATA_HINT),
         })?;
-        match step.ok_or_else(|| Failure::general("the server did not report the result").fix(WHERE_IS_IT))? {
+        match step.ok_or_else(|| Failure::general("the server did not report the result").fix(DATA_HINT))? {
             MoveStep::Moved(moved) => return Ok(moved),
             MoveStep::Note(text) => {
                 board = LiveBlock::new(OutputStream::Err);
@@ -322,9 +337,9 @@ async fn follow(session: &Session, request: &Request, output: &Output) -> Result
                     let side = output.side_screen(moment::now());
                     board.draw(&[line], side.width, side.colour);
                 } else if done == total
-                    || shown.is_none_or(|(last, at)| last != pass || at.elapsed() >= PROGRESS_INTERVAL)
+                    || last_shown.is_none_or(|(last, at)| last != pass || at.elapsed() >= PROGRESS_INTERVAL)
                 {
-                    shown = Some((pass, Instant::now()));
+                    last_shown = Some((pass, Instant::now()));
                     output.notice(&line);
                 }
             }

@@ -25,9 +25,9 @@ use crate::output::backup::STATE;
 use crate::session::{ResponseStreamError, Session, unexpected};
 
 /// Requests a change. Its progress appears in the updates that the cluster pushes.
-pub async fn change(link: Arc<FeedConnection>, news: Sender, service: ServiceName, change: Change) {
+pub async fn change(connection: Arc<FeedConnection>, sender: Sender, service: ServiceName, change: Change) {
     let name = service.clone();
-    let (request, done) = match change {
+    let (request, success_message) = match change {
         Change::Restart => (Request::Restart { service }, format!("{name} is being restarted")),
         Change::Redeploy => (Request::Redeploy { service }, format!("{name} is being redeployed")),
         Change::Stop => (Request::Stop { service }, format!("{name} is being stopped")),
@@ -50,14 +50,15 @@ pub async fn change(link: Arc<FeedConnection>, news: Sender, service: ServiceNam
             (Request::StopAttempt { service, attempt }, format!("attempt {attempt} of {name} is being stopped"))
         }
     };
-    let result = link.session.ask(&request).await;
-    send(&news, notice(outcome(result, &name.to_string(), done))).await;
+
+    let result = connection.session.ask(&request).await;
+    send(&sender, notice(outcome(result, &name.to_string(), success_message))).await;
 }
 
-fn outcome(result: Result<Response, Failure>, subject: &str, done: String) -> Result<String, String> {
+fn outcome(result: Result<Response, Failure>, subject: &str, success_message: String) -> Result<String, String> {
     match result {
         Ok(Response::Unchanged { .. }) => Ok(format!("nothing to change: {subject} is already in that state")),
-        Ok(Response::Done { .. } | Response::Revised { .. } | Response::Asked { .. }) => Ok(done),
+        Ok(Response::Done { .. } | Response::Revised { .. } | Response::Asked { .. }) => Ok(success_message),
         Ok(other) => Err(one_line(&unexpected(&other))),
         Err(failure) => Err(one_line(&failure)),
     }
@@ -67,24 +68,27 @@ pub fn notice(result: Result<String, String>) -> ModelUpdate {
     result.map_or_else(ModelUpdate::Failed, ModelUpdate::Done)
 }
 
-pub async fn node(link: Arc<FeedConnection>, news: Sender, NodeChange { node, availability }: NodeChange) {
-    let done = match availability {
+pub async fn node(connection: Arc<FeedConnection>, sender: Sender, NodeChange { node, availability }: NodeChange) {
+    let success_message = match availability {
         Availability::Serve => format!("{node} accepts replicas again"),
         Availability::Drain | Availability::Leave => format!("{node} is being drained"),
     };
+
     let request = Request::SetNodeDuty { node: node.clone(), duty: availability };
-    let result = link.session.ask(&request).await;
-    send(&news, notice(outcome(result, &node, done))).await;
+    let result = connection.session.ask(&request).await;
+    send(&sender, notice(outcome(result, &node, success_message))).await;
+
     // The next poll would show the change only after seconds. It also reports errors.
-    if let Ok(Response::Nodes { nodes }) = link.session.ask(&Request::Nodes).await {
-        send(&news, ModelUpdate::Nodes(nodes)).await;
+    if let Ok(Response::Nodes { nodes }) = connection.session.ask(&Request::Nodes).await {
+        send(&sender, ModelUpdate::Nodes(nodes)).await;
     }
 }
 
-pub async fn webhook(link: Arc<FeedConnection>, news: Sender, name: String, action: WebhookAction) {
-    let (session, webhook) = (&link.session, name.clone());
+pub async fn webhook(connection: Arc<FeedConnection>, sender: Sender, name: String, action: WebhookAction) {
+    let session = &connection.session;
+    let webhook = name.clone();
     let is_form = matches!(action, WebhookAction::AddInfra(_) | WebhookAction::AddService(_) | WebhookAction::Edit(_));
-    let (request, done) = match action {
+    let (request, verb) = match action {
         WebhookAction::AddInfra(settings) => (new_webhook(webhook, *settings, true), "created"),
         WebhookAction::AddService(settings) => (new_webhook(webhook, *settings, false), "created"),
         WebhookAction::Edit(settings) => (Request::EditWebhook { webhook, settings }, "changed"),
@@ -92,36 +96,44 @@ pub async fn webhook(link: Arc<FeedConnection>, news: Sender, name: String, acti
         WebhookAction::Test => (Request::TestWebhook { webhook, deploy: false }, "tested"),
         WebhookAction::Deploy => (Request::TestWebhook { webhook, deploy: true }, "triggered"),
     };
+
     let is_test = !request.may_change();
     let response = if is_test { session.ask_slow(&request).await } else { session.ask(&request).await };
-    let done = format!("webhook {name} was {done}");
+    let success_message = format!("webhook {name} was {verb}");
     let (result, report) = match response {
-        Ok(Response::Webhook { name, url, secret, .. }) => (Ok(done), Some(created(&name, &url, secret))),
+        Ok(Response::Webhook { name, url, secret, .. }) => {
+            (Ok(success_message), Some(created_report(&name, &url, secret)))
+        }
         Ok(Response::WebhookTested { commit, would }) => {
             let commit = commit.map(|commit| format!("{} by {}: {}", commit.short(), commit.author, commit.subject));
             let lines = commit.into_iter().chain(would).collect();
-            (Ok(done), is_test.then(|| Report { title: format!("Changes that a push to {name} would apply"), lines }))
+            (
+                Ok(success_message),
+                is_test.then(|| Report { title: format!("Changes that a push to {name} would apply"), lines }),
+            )
         }
-        other => (outcome(other, &name, done), None),
+        other => (outcome(other, &name, success_message), None),
     };
+
     if is_form {
-        send(&news, ModelUpdate::Saved(result.clone().map(drop))).await;
+        send(&sender, ModelUpdate::Saved(result.clone().map(drop))).await;
     }
-    send(&news, notice(result)).await;
+    send(&sender, notice(result)).await;
     if let Some(report) = report {
-        send(&news, ModelUpdate::Report(report)).await;
+        send(&sender, ModelUpdate::Report(report)).await;
     }
 }
 
 fn new_webhook(service_name: String, settings: WebhookSettings, infra: bool) -> Request {
     let WebhookSettings { repo, branch, path, credential, role } = settings;
-    let (secret, role) = (None, Some(role));
+    let secret = None;
+    let role = Some(role);
     let new = NewWebhook { repo, service_name, branch, secret, infra, path, credential, role, previews: None };
     Request::AddWebhook(Box::new(new))
 }
 
 /// Each value has its own row, so that it can be copied.
-fn created(name: &str, url: &str, secret: Option<String>) -> Report {
+fn created_report(name: &str, url: &str, secret: Option<String>) -> Report {
     let mut lines = ["Configure it for push events at the Git host.", "", "URL", url].map(str::to_owned).to_vec();
     if let Some(secret) = secret {
         lines.extend([String::new(), "Secret (shown only once)".to_owned(), secret]);
@@ -129,19 +141,20 @@ fn created(name: &str, url: &str, secret: Option<String>) -> Report {
     Report { title: format!("Created webhook {name}"), lines }
 }
 
-pub async fn backup(link: Arc<FeedConnection>, news: Sender, action: BackupAction) {
+pub async fn backup(connection: Arc<FeedConnection>, sender: Sender, action: BackupAction) {
     let request = match action {
         BackupAction::Create(service) => Request::CreateBackup { service, exclude: Vec::new() },
         BackupAction::Drill(service) => Request::DrillBackups { service },
         BackupAction::Restore(service, snapshot) => Request::RestoreBackup { service, snapshot, target: None },
     };
-    let end = match link.session.follow(&request).await {
+
+    let result = match connection.session.follow(&request).await {
         Err(failure) => Err(ResponseStreamError::Refused(failure)),
         Ok(mut stream) => loop {
             match stream.next::<BackupStep>().await {
                 Ok(Some(step)) => {
                     for step in steps(step) {
-                        send(&news, ModelUpdate::Step(step)).await;
+                        send(&sender, ModelUpdate::Step(step)).await;
                     }
                 }
                 Ok(None) => break Ok(()),
@@ -149,38 +162,40 @@ pub async fn backup(link: Arc<FeedConnection>, news: Sender, action: BackupActio
             }
         },
     };
-    let interruption = match end {
+
+    let interruption = match result {
         Ok(()) => None,
         // The operation may continue after the server has lost the leader.
         Err(ResponseStreamError::Refused(failure)) if failure.is_transient() => Some(one_line(&failure)),
         Err(ResponseStreamError::Refused(failure)) => {
-            send(&news, ModelUpdate::Step(OperationStep::Failed(one_line(&failure)))).await;
+            send(&sender, ModelUpdate::Step(OperationStep::Failed(one_line(&failure)))).await;
             None
         }
         Err(ResponseStreamError::Lost(_)) => {
             Some("the connection was lost; check :events before repeating it".to_owned())
         }
     };
-    send(&news, ModelUpdate::OperationEnded(interruption)).await;
+    send(&sender, ModelUpdate::OperationEnded(interruption)).await;
 }
 
 fn steps(step: BackupStep) -> Vec<OperationStep> {
-    let stored = |subject: &str, id: &str, bytes: u64, added: u64| {
+    let backup_step = |subject: &str, id: &str, bytes: u64, added: u64| {
         OperationStep::Done(format!("{subject}: backup {id}, {}, {} new", Memory(bytes), Memory(added)))
     };
-    let drilled = |subject: &str, drill: Drill| match drill.why {
-        Some(why) => OperationStep::Failed(format!("{subject} cannot be restored: {why}")),
+    let drill_step = |subject: &str, drill: Drill| match drill.why {
+        Some(reason) => OperationStep::Failed(format!("{subject} cannot be restored: {reason}")),
         None => OperationStep::Done(format!("{subject} can be restored")),
     };
     let warning = |snapshot: &Snapshot, text: String| OperationStep::Warning(format!("{}: {text}", snapshot.volume));
+
     match step {
         BackupStep::Note(text) => vec![OperationStep::Note(text)],
         BackupStep::Progress { volume, done, of } => {
             vec![OperationStep::Progress { volume: volume.to_string(), done, total: of }]
         }
-        BackupStep::Made(made) => {
-            let done = stored(&made.volume.to_string(), made.short_id(), made.bytes, made.added);
-            std::iter::once(done).chain(made.warning().map(|text| warning(&made, text))).collect()
+        BackupStep::Made(snapshot) => {
+            let done = backup_step(&snapshot.volume.to_string(), snapshot.short_id(), snapshot.bytes, snapshot.added);
+            std::iter::once(done).chain(snapshot.warning().map(|text| warning(&snapshot, text))).collect()
         }
         BackupStep::Staged(staged) => {
             let note = format!("{}: downloaded and verified backup {}", staged.volume, staged.short_id());
@@ -191,12 +206,16 @@ fn steps(step: BackupStep) -> Vec<OperationStep> {
         BackupStep::Restored(restored) => {
             vec![OperationStep::Done(format!("{}: restored backup {}", restored.volume, restored.short_id()))]
         }
-        BackupStep::Drilled { volume, drill } => vec![drilled(&volume.to_string(), drill)],
-        BackupStep::Failed { volume: Some(volume), why } => vec![OperationStep::Failed(format!("{volume}: {why}"))],
-        BackupStep::Failed { volume: None, why } => vec![OperationStep::Failed(why)],
-        BackupStep::StateMade(made) => vec![stored(STATE, made.short_id(), made.bytes, made.added)],
-        BackupStep::StateFailed { why } => vec![OperationStep::Failed(format!("{STATE}: {why}"))],
-        BackupStep::StateDrilled(drill) => vec![drilled(STATE, drill)],
+        BackupStep::Drilled { volume, drill } => vec![drill_step(&volume.to_string(), drill)],
+        BackupStep::Failed { volume: Some(volume), why: reason } => {
+            vec![OperationStep::Failed(format!("{volume}: {reason}"))]
+        }
+        BackupStep::Failed { volume: None, why: reason } => vec![OperationStep::Failed(reason)],
+        BackupStep::StateMade(snapshot) => {
+            vec![backup_step(STATE, snapshot.short_id(), snapshot.bytes, snapshot.added)]
+        }
+        BackupStep::StateFailed { why: reason } => vec![OperationStep::Failed(format!("{STATE}: {reason}"))],
+        BackupStep::StateDrilled(drill) => vec![drill_step(STATE, drill)],
         BackupStep::Working | BackupStep::Listed(_) | BackupStep::StatesListed(_) | BackupStep::Spare { .. } => {
             Vec::new()
         }
@@ -204,22 +223,22 @@ fn steps(step: BackupStep) -> Vec<OperationStep> {
 }
 
 /// Connects through another context. The current context of the CLI is not changed.
-pub async fn connect(news: Sender, context: String, timeout: Option<Duration>) {
+pub async fn connect(sender: Sender, context: String, timeout: Option<Duration>) {
     let message = match Box::pin(open(&context, timeout)).await {
         Ok(session) => FeedMessage::Connected(context, Box::new(session)),
-        Err(failure) => FeedMessage::Fact(ModelUpdate::SwitchFailed(one_line(&failure))),
+        Err(failure) => FeedMessage::Update(ModelUpdate::SwitchFailed(one_line(&failure))),
     };
     // The receiver is dropped only together with this task.
-    drop(news.send(message).await);
+    drop(sender.send(message).await);
 }
 
 async fn open(context: &str, timeout: Option<Duration>) -> Result<Session, Failure> {
-    let around = ClientEnvironment::read();
-    let target = choose(Some(context), &around)?;
+    let environment = ClientEnvironment::read();
+    let target = choose(Some(context), &environment)?;
     let session = Session::open(target, timeout).await?;
     // After the switch, rejected credentials would end the dashboard.
     session.ask(&Request::Whoami).await?;
-    session.learn_servers(around);
+    session.learn_servers(environment);
     Ok(session)
 }
 
@@ -230,16 +249,18 @@ pub fn write_export(export: &Export, directory: &Path) -> Result<String, String>
         (Ok(rest), Some(home)) => home.join(rest),
         _ => directory.to_owned(),
     };
+
     let pages = export.pages.iter().map(|(name, html)| (directory.join(name), html));
     let files: Vec<_> = pages.chain([(directory.join(SERVICE_FILE), &export.text)]).collect();
     if let Some((path, _)) = files.iter().find(|(path, _)| path.exists()) {
         return Err(format!("{} already exists; choose another directory", path.display()));
     }
-    let failed = |path: &Path, error: io::Error| format!("cannot write {}: {error}", path.display());
-    fs::create_dir_all(directory).map_err(|error| failed(directory, error))?;
+
+    let failure_text = |path: &Path, error: io::Error| format!("cannot write {}: {error}", path.display());
+    fs::create_dir_all(directory).map_err(|error| failure_text(directory, error))?;
     for (path, content) in &files {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-        file.and_then(|mut file| file.write_all(content.as_bytes())).map_err(|error| failed(path, error))?;
+        file.and_then(|mut file| file.write_all(content.as_bytes())).map_err(|error| failure_text(path, error))?;
     }
     Ok(format!("wrote {}", directory.join(SERVICE_FILE).display()))
 }
@@ -270,7 +291,7 @@ mod tests {
         let drill = Drill { at: Timestamp(0), snapshot: None, took_ms: 1, why: Some("a pack is corrupt".to_owned()) };
         let failed = OperationStep::Failed("cluster state cannot be restored: a pack is corrupt".to_owned());
         assert_eq!(steps(BackupStep::StateDrilled(drill)), [failed]);
-        let made = Snapshot {
+        let snapshot = Snapshot {
             id: "0123456789abcdef".to_owned(),
             volume: "shop/data".parse().unwrap(),
             at: Timestamp(0),
@@ -283,6 +304,6 @@ mod tests {
         };
         let done = OperationStep::Done("shop/data: backup 01234567, 2Mi, 1Ki new".to_owned());
         let warning = OperationStep::Warning("shop/data: not a point-in-time copy".to_owned());
-        assert_eq!(steps(BackupStep::Made(made)), [done, warning]);
+        assert_eq!(steps(BackupStep::Made(snapshot)), [done, warning]);
     }
 }

@@ -20,33 +20,33 @@ use crate::exit::{Exit, Failure};
 use crate::session::{ResponseStream, ResponseStreamError, Session, unexpected};
 
 /// The pause between reconnection attempts.
-const PAUSE: Duration = Duration::from_secs(1);
+const RECONNECT_PAUSE: Duration = Duration::from_secs(1);
 /// The free capacity of nodes is not pushed. Polling it also checks that the server is alive, because a connection to a
 /// machine that lost power appears healthy for half a minute.
-const NODES_EVERY: Duration = Duration::from_secs(4);
-const NODES_MAX: Duration = Duration::from_secs(3);
+const NODES_POLL_INTERVAL: Duration = Duration::from_secs(4);
+const NODES_TIMEOUT: Duration = Duration::from_secs(3);
 /// Findings are not pushed either.
-const HEALTH_EVERY: Duration = Duration::from_secs(5);
-const SILENT: &str = "the server is not responding";
-const EVENTS_FIRST: u32 = 500;
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const NOT_RESPONDING: &str = "the server is not responding";
+const INITIAL_EVENTS: u32 = 500;
 /// The number of earlier lines shown when following.
-const LINES_FIRST: u32 = 500;
+const INITIAL_LINES: u32 = 500;
 /// The number of past lines, including those of removed replicas.
-const LINES_PAST: u32 = 2_000;
+const PAST_LINES: u32 = 2_000;
 
 /// A message from a feed to the dashboard.
 pub enum FeedMessage {
-    Fact(ModelUpdate),
+    Update(ModelUpdate),
     History(ServiceName, Vec<RevisionInfo>, Vec<Receipt>),
     Export(ServiceName, Export),
     /// The reason why the page data is unavailable.
-    NoPage(String),
-    /// Follows the result of a load.
+    PageUnavailable(String),
+    /// A load has finished. This message follows its result.
     Loaded(Load),
     /// A session for the context with this name, which replaces the current one.
     Connected(String, Box<Session>),
     /// A fatal failure.
-    Over(Failure),
+    Fatal(Failure),
 }
 
 pub type Sender = mpsc::Sender<FeedMessage>;
@@ -57,29 +57,29 @@ pub struct FeedConnection {
     /// The name of the context that selected the cluster, if one did.
     pub context: Option<String>,
     /// Changes when the current server stops responding, which restarts all followed streams.
-    silent: watch::Sender<()>,
+    server_lost: watch::Sender<()>,
 }
 
 impl FeedConnection {
     pub fn new(session: Session, context: Option<String>) -> FeedConnection {
-        FeedConnection { session, context, silent: watch::Sender::new(()) }
+        FeedConnection { session, context, server_lost: watch::Sender::new(()) }
     }
 }
 
 /// The next message, as long as the server is reachable.
 async fn next<T: DeserializeOwned>(
-    following: &mut ResponseStream,
-    silent: &mut watch::Receiver<()>,
+    responses: &mut ResponseStream,
+    server_lost: &mut watch::Receiver<()>,
 ) -> Result<Option<T>, ResponseStreamError> {
     tokio::select! {
-        next = following.next() => next,
-        _ = silent.changed() => Err(ResponseStreamError::Lost(StreamError::Ended)),
+        next = responses.next() => next,
+        _ = server_lost.changed() => Err(ResponseStreamError::Lost(StreamError::Ended)),
     }
 }
 
 /// Sends an update. The receiver is dropped only together with the feeds.
-pub async fn send(news: &Sender, fact: ModelUpdate) {
-    drop(news.send(FeedMessage::Fact(fact)).await);
+pub async fn send(sender: &Sender, update: ModelUpdate) {
+    drop(sender.send(FeedMessage::Update(update)).await);
 }
 
 /// A failure on one line.
@@ -89,111 +89,115 @@ pub fn one_line(failure: &Failure) -> String {
     parts.join("; ")
 }
 
-/// All services as they change.
-pub async fn cluster(link: Arc<FeedConnection>, news: Sender) {
+/// Streams the changes of all services.
+pub async fn cluster(connection: Arc<FeedConnection>, sender: Sender) {
     loop {
-        let Err(failure) = follow(&link, &news).await else { return };
+        let Err(failure) = follow(&connection, &sender).await else { return };
         if failure.exit == Exit::Unauthorised {
-            return drop(news.send(FeedMessage::Over(failure)).await);
+            return drop(sender.send(FeedMessage::Fatal(failure)).await);
         }
-        let why = failure.why.first().unwrap_or(&failure.message).clone();
-        send(&news, ModelUpdate::Lost(why)).await;
-        sleep(PAUSE).await;
+        let reason = failure.why.first().unwrap_or(&failure.message).clone();
+        send(&sender, ModelUpdate::Lost(reason)).await;
+        sleep(RECONNECT_PAUSE).await;
     }
 }
 
-async fn follow(link: &FeedConnection, news: &Sender) -> Result<(), Failure> {
-    let (session, mut silent) = (&link.session, link.silent.subscribe());
+async fn follow(connection: &FeedConnection, sender: &Sender) -> Result<(), Failure> {
+    let session = &connection.session;
+    let mut server_lost = connection.server_lost.subscribe();
     // Fails immediately if no server is reachable.
     session.connect().await?;
     match session.ask(&Request::Whoami).await? {
         Response::Whoami { name, role, project, .. } => {
-            send(news, ModelUpdate::Me(CurrentUser { name, role, project })).await
+            send(sender, ModelUpdate::Me(CurrentUser { name, role, project })).await
         }
         other => return Err(unexpected(&other)),
     }
+
     // Subscribe to changes before reading the current state, so that none is missed.
-    let mut following = session.follow(&Request::Watch { services: Vec::new(), changes: true }).await?;
-    send(news, ModelUpdate::Status(Box::new(session.status(None).await?))).await;
+    let mut responses = session.follow(&Request::Watch { services: Vec::new(), changes: true }).await?;
+    send(sender, ModelUpdate::Status(Box::new(session.status(None).await?))).await;
+
     loop {
-        match next::<Progress>(&mut following, &mut silent).await {
+        match next::<Progress>(&mut responses, &mut server_lost).await {
             Ok(Some(Progress { generation, services, gone, .. })) => {
                 let gone = gone.unwrap_or_default();
-                send(news, ModelUpdate::Changed { generation, services, gone }).await;
+                send(sender, ModelUpdate::Changed { generation, services, gone }).await;
             }
             Ok(None) => return Err(Failure::new(Exit::Unreachable, "the server closed the connection")),
             Err(ResponseStreamError::Refused(failure)) => return Err(failure),
-            Err(ResponseStreamError::Lost(_)) => return Err(Failure::new(Exit::Unreachable, SILENT)),
+            Err(ResponseStreamError::Lost(_)) => return Err(Failure::new(Exit::Unreachable, NOT_RESPONDING)),
         }
     }
 }
 
-pub async fn events(link: Arc<FeedConnection>, news: Sender) {
+pub async fn events(connection: Arc<FeedConnection>, sender: Sender) {
     let mut last: Option<Timestamp> = None;
     loop {
         // The last event is delivered again and recognized by its index.
-        let first = last.is_none().then_some(EVENTS_FIRST);
-        let query = EventsQuery { service: None, project: None, since: last, last: first, follow: true };
-        let mut silent = link.silent.subscribe();
-        if let Ok(mut following) = link.session.follow(&Request::Events(query)).await {
-            while let Ok(Some(event)) = next::<Event>(&mut following, &mut silent).await {
+        let initial_count = last.is_none().then_some(INITIAL_EVENTS);
+        let query = EventsQuery { service: None, project: None, since: last, last: initial_count, follow: true };
+        let mut server_lost = connection.server_lost.subscribe();
+        if let Ok(mut responses) = connection.session.follow(&Request::Events(query)).await {
+            while let Ok(Some(event)) = next::<Event>(&mut responses, &mut server_lost).await {
                 last = Some(event.at);
-                send(&news, ModelUpdate::Events(vec![event])).await;
+                send(&sender, ModelUpdate::Events(vec![event])).await;
             }
         }
-        sleep(PAUSE).await;
+        sleep(RECONNECT_PAUSE).await;
     }
 }
 
-pub async fn nodes(link: Arc<FeedConnection>, news: Sender) {
+pub async fn nodes(connection: Arc<FeedConnection>, sender: Sender) {
     loop {
-        sleep(NODES_EVERY).await;
-        match timeout(NODES_MAX, link.session.ask(&Request::Nodes)).await {
-            Ok(Ok(Response::Nodes { nodes })) => send(&news, ModelUpdate::Nodes(nodes)).await,
+        sleep(NODES_POLL_INTERVAL).await;
+        match timeout(NODES_TIMEOUT, connection.session.ask(&Request::Nodes)).await {
+            Ok(Ok(Response::Nodes { nodes })) => send(&sender, ModelUpdate::Nodes(nodes)).await,
             // The feeds that reconnect report why there is no response.
             Ok(_) => {}
             Err(_) => {
                 // Also adds the servers that the cluster named, because the context may list only this one.
-                link.session.start_over();
-                send(&news, ModelUpdate::Lost(SILENT.to_owned())).await;
-                link.silent.send_replace(());
+                connection.session.start_over();
+                send(&sender, ModelUpdate::Lost(NOT_RESPONDING.to_owned())).await;
+                connection.server_lost.send_replace(());
             }
         }
     }
 }
 
-pub async fn health(link: Arc<FeedConnection>, news: Sender) {
+pub async fn health(connection: Arc<FeedConnection>, sender: Sender) {
     loop {
-        sleep(HEALTH_EVERY).await;
+        sleep(HEALTH_POLL_INTERVAL).await;
         // The other feeds report a lost connection.
-        if let Ok(Ok(status)) = timeout(HEALTH_EVERY, link.session.status(None)).await {
-            send(&news, ModelUpdate::Health(status.health)).await;
+        if let Ok(Ok(status)) = timeout(HEALTH_POLL_INTERVAL, connection.session.status(None)).await {
+            send(&sender, ModelUpdate::Health(status.health)).await;
         }
     }
 }
 
 /// Streams new log lines or, with `past`, all existing ones.
-pub async fn logs(link: Arc<FeedConnection>, news: Sender, of: LogSelector) {
+pub async fn logs(connection: Arc<FeedConnection>, sender: Sender, selector: LogSelector) {
     let mut last: Option<Timestamp> = None;
     loop {
-        let tail = if of.past { LINES_PAST } else { LINES_FIRST };
+        let tail = if selector.past { PAST_LINES } else { INITIAL_LINES };
         let query = LogsQuery {
-            service: of.service.clone(),
-            replica: of.replica,
+            service: selector.service.clone(),
+            replica: selector.replica,
             since: last.map(|last| last + Duration::from_millis(1)),
             tail: last.is_none().then_some(tail),
-            follow: !of.past,
+            follow: !selector.past,
             grep: None,
         };
-        let mut silent = link.silent.subscribe();
-        let ended = match link.session.follow(&Request::Logs(query)).await {
+
+        let mut server_lost = connection.server_lost.subscribe();
+        let end_reason = match connection.session.follow(&Request::Logs(query)).await {
             Err(failure) if failure.exit == Exit::Unreachable => None,
             Err(failure) => Some(one_line(&failure)),
-            Ok(mut following) => loop {
-                match next::<LogLine>(&mut following, &mut silent).await {
+            Ok(mut responses) => loop {
+                match next::<LogLine>(&mut responses, &mut server_lost).await {
                     Ok(Some(line)) => {
                         last = Some(line.at);
-                        send(&news, ModelUpdate::Lines(of.clone(), vec![row(line)])).await;
+                        send(&sender, ModelUpdate::Lines(selector.clone(), vec![log_row(line)])).await;
                     }
                     Ok(None) => break Some("no more lines".to_owned()),
                     Err(ResponseStreamError::Refused(failure)) => break Some(one_line(&failure)),
@@ -201,14 +205,15 @@ pub async fn logs(link: Arc<FeedConnection>, news: Sender, of: LogSelector) {
                 }
             },
         };
-        if let Some(why) = ended {
-            return send(&news, ModelUpdate::LinesEnded(of, why)).await;
+
+        if let Some(reason) = end_reason {
+            return send(&sender, ModelUpdate::LinesEnded(selector, reason)).await;
         }
-        sleep(PAUSE).await;
+        sleep(RECONNECT_PAUSE).await;
     }
 }
 
-fn row(line: LogLine) -> LogRow {
+fn log_row(line: LogLine) -> LogRow {
     let stream = match line.stream {
         LogStream::Stdout => Stream::Out,
         LogStream::Stderr => Stream::Err,

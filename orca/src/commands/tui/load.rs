@@ -52,22 +52,24 @@ impl RunningLoads {
     }
 }
 
-pub async fn load(link: Arc<FeedConnection>, news: Sender, what: Load) {
-    let message = match Box::pin(request(&link, &what)).await {
+pub async fn load(connection: Arc<FeedConnection>, sender: Sender, load: Load) {
+    let message = match Box::pin(request(&connection, &load)).await {
         Ok(message) => message,
         // The text of these pages is written outside the model.
-        Err(failure) if matches!(what, Load::History(_) | Load::Spec(_)) => FeedMessage::NoPage(one_line(&failure)),
-        Err(failure) => FeedMessage::Fact(ModelUpdate::Refused(what.clone(), one_line(&failure))),
+        Err(failure) if matches!(load, Load::History(_) | Load::Spec(_)) => {
+            FeedMessage::PageUnavailable(one_line(&failure))
+        }
+        Err(failure) => FeedMessage::Update(ModelUpdate::Refused(load.clone(), one_line(&failure))),
     };
-    for message in [message, FeedMessage::Loaded(what)] {
+    for message in [message, FeedMessage::Loaded(load)] {
         // The receiver is dropped only together with this task.
-        drop(news.send(message).await);
+        drop(sender.send(message).await);
     }
 }
 
-async fn request(link: &FeedConnection, what: &Load) -> Result<FeedMessage, Failure> {
-    let session = &link.session;
-    let request = match what {
+async fn request(connection: &FeedConnection, load: &Load) -> Result<FeedMessage, Failure> {
+    let session = &connection.session;
+    let request = match load {
         Load::Secrets => Request::ListSecrets { project: None },
         Load::Certificates => Request::Certificates,
         Load::Webhooks => Request::ListWebhooks,
@@ -76,25 +78,29 @@ async fn request(link: &FeedConnection, what: &Load) -> Result<FeedMessage, Fail
         Load::Metrics(subject) => Request::Metrics { subject: subject.clone() },
         Load::History(service) => Request::History { service: service.clone() },
         Load::Spec(service) => return Ok(FeedMessage::Export(service.clone(), export(session, service).await?)),
-        Load::Volumes => return Ok(FeedMessage::Fact(ModelUpdate::Volumes(volume::listed(session).await?))),
-        Load::Contexts => return Ok(FeedMessage::Fact(ModelUpdate::Contexts(contexts(link.context.as_deref())?))),
+        Load::Volumes => return Ok(FeedMessage::Update(ModelUpdate::Volumes(volume::listed(session).await?))),
+        Load::Contexts => {
+            return Ok(FeedMessage::Update(ModelUpdate::Contexts(contexts(connection.context.as_deref())?)));
+        }
         Load::Deliveries(webhook) => {
             let events = stored_events(session).await?;
-            return Ok(FeedMessage::Fact(ModelUpdate::Deliveries(webhook.clone(), events)));
+            return Ok(FeedMessage::Update(ModelUpdate::Deliveries(webhook.clone(), events)));
         }
     };
-    let response = match what {
+
+    let response = match load {
         Load::Backups => session.ask_slow(&request).await?,
         _ => session.ask(&request).await?,
     };
-    Ok(FeedMessage::Fact(match (response, what) {
+
+    Ok(FeedMessage::Update(match (response, load) {
         (Response::Secrets { secrets, settings_secrets }, _) => {
             ModelUpdate::Secrets(secrets.into_iter().chain(settings_secrets).map(secret).collect())
         }
         (Response::Certificates { certificates, .. }, _) => {
             let now = crate::moment::now();
             let screen = Screen { width: 0, colour: true, now, zone: jiff::tz::TimeZone::system() };
-            ModelUpdate::Certificates(certificates.into_iter().map(|one| certificate(&screen, one)).collect())
+            ModelUpdate::Certificates(certificates.into_iter().map(|status| certificate(&screen, status)).collect())
         }
         (Response::Webhooks { webhooks }, _) => ModelUpdate::Webhooks(webhooks.into_iter().map(webhook).collect()),
         (Response::Attempts { services }, _) => ModelUpdate::Jobs(services),
@@ -159,7 +165,7 @@ fn secret(secret: SecretInfo) -> SecretRow {
 }
 
 fn certificate(screen: &Screen, certificate: CertificateStatus) -> CertificateRow {
-    let next = certs::trouble(screen, &certificate).unwrap_or_else(|| certs::next(screen, &certificate));
+    let next = certs::last_failure(screen, &certificate).unwrap_or_else(|| certs::next(screen, &certificate));
     CertificateRow {
         issuer: page::line(&certs::issuer(&certificate)),
         next: page::line(&next),
@@ -170,18 +176,21 @@ fn certificate(screen: &Screen, certificate: CertificateStatus) -> CertificateRo
 }
 
 fn webhook(webhook: WebhookInfo) -> WebhookRow {
-    let (target, is_underway) = (webhook.does(), webhook.is_underway());
+    let target = webhook.does();
+    let is_underway = webhook.is_underway();
     let WebhookInfo { name, repo, branch, credential, role, url, last, target: effect, .. } = webhook;
     let outcome = match (is_underway, &last) {
         (true, _) => "a push is being deployed".to_owned(),
         (false, None) => "no push yet".to_owned(),
         (false, Some(last)) => last.outcome.clone(),
     };
+
     let (kind, path) = match effect {
         WebhookTarget::Infra { path } => (WebhookKind::Infra, path),
         WebhookTarget::Redeploy(_) => (WebhookKind::Service, None),
         WebhookTarget::Previews { path, .. } => (WebhookKind::Previews, path),
     };
+
     WebhookRow {
         name,
         url,

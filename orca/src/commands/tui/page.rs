@@ -20,7 +20,7 @@ pub struct Pages {
     /// The TOML of the service in the open page.
     pub export: Option<(ServiceName, Export)>,
     /// The error of the last request.
-    pub trouble: Option<String>,
+    pub error: Option<String>,
 }
 
 impl Pages {
@@ -33,7 +33,7 @@ impl Pages {
             Page::Why(_) => why::why(service, service.why.as_ref()),
             Page::Spec(_) => match self.export_of(name) {
                 Some(export) => return export.text.lines().map(toml_line).collect(),
-                None => vec![self.trouble()],
+                None => vec![self.placeholder()],
             },
             Page::Runs(_) => match model.job(name) {
                 Some(attempts) => job::output::history(screen, attempts),
@@ -41,12 +41,12 @@ impl Pages {
             },
             Page::Service(_) => {
                 let mut text = status::service(screen, model.nodes(), service, &[]);
-                if let Some((_, revisions, receipts)) = self.history.as_ref().filter(|(of, _, _)| of == name) {
+                if let Some((_, revisions, receipts)) = self.history.as_ref().filter(|(owner, _, _)| owner == name) {
                     text.push(Text::new());
                     text.push(Text::of(TextStyle::Dim, "revisions and rollout statistics"));
                     text.extend(history::revisions(screen, revisions, receipts));
                 } else {
-                    text.extend([Text::new(), self.trouble()]);
+                    text.extend([Text::new(), self.placeholder()]);
                 }
                 text
             }
@@ -55,13 +55,13 @@ impl Pages {
     }
 
     pub fn export_of(&self, service: &ServiceName) -> Option<&Export> {
-        self.export.as_ref().filter(|(of, _)| of == service).map(|(_, export)| export)
+        self.export.as_ref().filter(|(owner, _)| owner == service).map(|(_, export)| export)
     }
 
     /// The placeholder text for missing data.
-    fn trouble(&self) -> Text {
-        match &self.trouble {
-            Some(why) => Text::of(TextStyle::Yellow, why),
+    fn placeholder(&self) -> Text {
+        match &self.error {
+            Some(reason) => Text::of(TextStyle::Yellow, reason),
             None => Text::of(TextStyle::Dim, "loading"),
         }
     }
@@ -77,11 +77,11 @@ fn toml_line(line: &str) -> Line<'static> {
 }
 
 pub fn line(text: &Text) -> Line<'static> {
-    text.spans().map(|(ink, text)| Span::styled(text.to_owned(), style(ink))).collect()
+    text.spans().map(|(text_style, text)| Span::styled(text.to_owned(), style(text_style))).collect()
 }
 
-pub fn style(ink: TextStyle) -> Style {
-    match ink {
+pub fn style(text_style: TextStyle) -> Style {
+    match text_style {
         TextStyle::Plain => PLAIN,
         TextStyle::Bold => BOLD,
         TextStyle::Dim => DIM,
@@ -107,16 +107,17 @@ mod tests {
     use crate::output::sample::{self, NOW, name, receipt, screen};
 
     #[test]
-    fn the_dashboard_says_what_the_command_line_says() {
+    fn the_dashboard_and_the_cli_use_the_same_labels() {
         use ServiceState::{
             Canary, CrashLooping, Degraded, Failing, Removing, RollingBack, Running, Starting, Stopped, Updating,
         };
         let states =
             [Running, Starting, Updating, RollingBack, Canary, Degraded, Failing, CrashLooping, Stopped, Removing];
         for state in states {
-            let (ink, symbol, word) = status::state(state);
-            assert_eq!(labels::state(state), (style(ink), symbol, word));
+            let (text_style, symbol, word) = status::state(state);
+            assert_eq!(labels::state(state), (style(text_style), symbol, word));
         }
+
         let phases = [
             Phase::Pending,
             Phase::Pulling,
@@ -133,12 +134,12 @@ mod tests {
         ];
         for (phase, leaving) in phases.into_iter().flat_map(|phase| [(phase, false), (phase, true)]) {
             let replica = orca_model::status::ReplicaStatus { leaving, ..sample::replica(1, 1, phase) };
-            let (ink, word) = status::phase(&replica);
-            assert_eq!(labels::phase(&replica), (style(ink), word));
+            let (text_style, word) = status::phase(&replica);
+            assert_eq!(labels::phase(&replica), (style(text_style), word));
         }
     }
 
-    fn written(page: &Page, pages: &Pages) -> String {
+    fn render(page: &Page, pages: &Pages) -> String {
         let date = |at: orca_model::time::Timestamp| moment::date(at, &jiff::tz::TimeZone::UTC);
         let mut model = Model::new(DisplayOptions { colour: false, date }, NOW);
         model.learn(ModelUpdate::Status(Box::new(sample::status())));
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_shown_with_its_revisions_and_what_they_cost() {
+    fn a_service_is_shown_with_its_revisions_and_rollout_statistics() {
         let revision = |number: u64| RevisionInfo {
             revision: Revision(number),
             at: sample::at(7_200),
@@ -162,13 +163,13 @@ mod tests {
         };
         let history = (name("shop/api"), vec![revision(4), revision(5)], vec![receipt(5, Outcome::Done, None)]);
         let pages = Pages { history: Some(history), ..Pages::default() };
-        let service = written(&Page::Service(name("shop/api")), &pages);
+        let service = render(&Page::Service(name("shop/api")), &pages);
         for part in
             ["shop/api  ● running  3/3 ready", "r3  n1  v5  ready", "● v5", "done in 11.6s, 3 replicas replaced"]
         {
             assert!(service.contains(part), "no `{part}`: {service}");
         }
-        assert!(written(&Page::Service(name("shop/gone")), &pages).contains("there is no service shop/gone"));
+        assert!(render(&Page::Service(name("shop/gone")), &pages).contains("there is no service shop/gone"));
     }
 
     #[test]
@@ -179,7 +180,7 @@ mod tests {
         let file = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
         let project = orca_config::toml::project(&file, &name("shop/api").project).unwrap();
         let export = Some((name("shop/api"), Export::new(&project, "api")));
-        let text = written(&Page::Spec(name("shop/api")), &Pages { export, ..Pages::default() });
+        let text = render(&Page::Spec(name("shop/api")), &Pages { export, ..Pages::default() });
         let displayed = orca_config::toml::SourceFile { text, ..file };
         assert_eq!(orca_config::toml::project(&displayed, &name("other/api").project).unwrap(), project);
     }

@@ -41,7 +41,7 @@ impl Screen {
     }
 
     /// Reacquires the terminal.
-    pub fn come_back(&mut self) -> io::Result<()> {
+    pub fn reacquire(&mut self) -> io::Result<()> {
         enable_raw_mode()?;
         execute!(stdout(), EnterAlternateScreen)?;
         // The last frame is no longer on the screen.
@@ -59,26 +59,28 @@ impl Drop for Screen {
 /// Opens a shell in a replica, like `orca exec`, and returns its error message. It is a separate process, so it reads
 /// the terminal only until it exits and consumes no key meant for the dashboard.
 pub async fn shell(context: Option<&str>, name: &str) -> Option<String> {
-    let failed = |error: io::Error| format!("cannot open a shell in {name}: {error}");
+    let failure_text = |error: io::Error| format!("cannot open a shell in {name}: {error}");
     let program = match std::env::current_exe() {
         Ok(program) => program,
-        Err(error) => return Some(failed(error)),
+        Err(error) => return Some(failure_text(error)),
     };
+
     let mut command = Command::new(program);
     command.arg("exec").args(context.map(|context| format!("--context={context}")));
     command.args([name, "--", "sh", "-c", SHELL]).stderr(Stdio::piped());
+
     // The shell writes to standard output, so standard error carries only Orca's errors.
-    let ended = match command.spawn() {
+    let output = match command.spawn() {
         Ok(child) => child.wait_with_output().await,
         Err(error) => Err(error),
     };
-    match ended {
-        Ok(ended) => {
-            let text = String::from_utf8_lossy(&ended.stderr);
+    match output {
+        Ok(output) => {
+            let text = String::from_utf8_lossy(&output.stderr);
             let lines = text.lines().map(without_label).filter(|line| !line.is_empty());
             Some(lines.collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty())
         }
-        Err(error) => Some(failed(error)),
+        Err(error) => Some(failure_text(error)),
     }
 }
 
@@ -92,31 +94,31 @@ fn without_label(line: &str) -> &str {
 /// Reads keys on its own thread, one at a time and only on request, so that another process using the terminal in
 /// between gets all input.
 pub struct Keyboard {
-    wanted: std::sync::mpsc::Sender<()>,
-    read: mpsc::Receiver<io::Result<Event>>,
-    is_asked: bool,
+    requests: std::sync::mpsc::Sender<()>,
+    events: mpsc::Receiver<io::Result<Event>>,
+    is_requested: bool,
 }
 
 impl Keyboard {
     pub fn start() -> Keyboard {
-        let (wanted, asked) = std::sync::mpsc::channel();
-        let (send, read) = mpsc::channel(1);
+        let (requests, request_receiver) = std::sync::mpsc::channel();
+        let (event_sender, events) = mpsc::channel(1);
         thread::spawn(move || {
-            while asked.recv().is_ok() {
+            while request_receiver.recv().is_ok() {
                 // The receiver was dropped because the process is exiting.
-                let Ok(()) = send.blocking_send(event::read()) else { return };
+                let Ok(()) = event_sender.blocking_send(event::read()) else { return };
             }
         });
-        Keyboard { wanted, read, is_asked: false }
+        Keyboard { requests, events, is_requested: false }
     }
 
     /// Cancel safe.
     pub async fn next(&mut self) -> io::Result<Event> {
-        if !self.is_asked {
-            self.is_asked = self.wanted.send(()).is_ok();
+        if !self.is_requested {
+            self.is_requested = self.requests.send(()).is_ok();
         }
-        let event = self.read.recv().await;
-        self.is_asked = false;
+        let event = self.events.recv().await;
+        self.is_requested = false;
         event.unwrap_or_else(|| Err(io::Error::other("the keyboard input thread has stopped")))
     }
 }

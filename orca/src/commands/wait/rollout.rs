@@ -33,11 +33,11 @@ pub type Urls = BTreeMap<ServiceName, Vec<String>>;
 /// dependency that never becomes ready. A canary's trial time is added to it.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The interval of the messages that show in a log that the wait continues.
-const HEARTBEAT: Duration = Duration::from_secs(10);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The redraw interval of the progress block, which shows elapsed seconds.
-const FRAME: Duration = Duration::from_millis(200);
+const FRAME_INTERVAL: Duration = Duration::from_millis(200);
 /// The queue length for reports to be drawn. Each report supersedes the previous one.
-const WAITING_MAX: usize = 16;
+const REPORT_QUEUE_MAX: usize = 16;
 const CONTINUES: &str = "the cluster continues in the background";
 
 /// The timeout and signal handling of a wait.
@@ -105,16 +105,16 @@ struct ServiceResult {
 
 impl RolloutResult {
     pub fn unchanged(index: Generation) -> RolloutResult {
-        RolloutResult::at_once(Outcome::Unchanged, Text::plain(format!("Nothing to change (index {index})")))
+        RolloutResult::immediate(Outcome::Unchanged, Text::plain(format!("Nothing to change (index {index})")))
     }
 
     pub fn settings(index: Generation) -> RolloutResult {
         let line = Text::plain(format!("Cluster settings changed (index {index})"));
-        RolloutResult::at_once(Outcome::Settled(Verdict::Done), line)
+        RolloutResult::immediate(Outcome::Settled(Verdict::Done), line)
     }
 
     pub fn detached() -> RolloutResult {
-        RolloutResult::at_once(
+        RolloutResult::immediate(
             Outcome::Started,
             Text::plain("Started. ").and(TextStyle::Dim, "Follow it: orca status -f"),
         )
@@ -122,7 +122,8 @@ impl RolloutResult {
 
     /// The wait ended early, because the rollouts cannot finish.
     pub fn failed(failure: Failure) -> RolloutResult {
-        let (exit_code, error) = (failure.exit.code(), Some(failure));
+        let exit_code = failure.exit.code();
+        let error = Some(failure);
         RolloutResult {
             outcome: Outcome::Failed,
             exit_code,
@@ -134,7 +135,7 @@ impl RolloutResult {
     }
 
     /// There was nothing to wait for.
-    fn at_once(outcome: Outcome, line: Text) -> RolloutResult {
+    fn immediate(outcome: Outcome, line: Text) -> RolloutResult {
         let exit_code = Exit::Done.code();
         RolloutResult { outcome, exit_code, services: Vec::new(), urls: None, error: None, summary: vec![line] }
     }
@@ -149,7 +150,9 @@ impl RolloutResult {
         if refused.is_empty() {
             return self;
         }
-        let (first, outcome) = (self.error.clone(), self.outcome);
+
+        let first = self.error.clone();
+        let outcome = self.outcome;
         let (before, others) = match first {
             Some(mut first) => {
                 let others = std::mem::take(&mut first.others);
@@ -157,6 +160,7 @@ impl RolloutResult {
             }
             None => (Vec::new(), Vec::new()),
         };
+
         let error = Failure::of_all(before.into_iter().chain(others).chain(refused));
         let exit_code = error.as_ref().map_or(self.exit_code, |failure| failure.exit.code());
         let outcome = match outcome {
@@ -171,7 +175,7 @@ impl RolloutResult {
         RolloutResult { urls: Some(urls), ..self }
     }
 
-    pub fn tell(self, output: &Output) -> Result<ExitCode, Failure> {
+    pub fn report(self, output: &Output) -> Result<ExitCode, Failure> {
         if output.json {
             output.object("result", &self);
         } else if let Outcome::Started = self.outcome {
@@ -189,8 +193,8 @@ impl RolloutResult {
 }
 
 /// The condition to wait for after a deploy, or `None` if there is none.
-pub fn awaited(what: &ServiceOutcome) -> Option<Awaited> {
-    match what {
+pub fn awaited(outcome: &ServiceOutcome) -> Option<Awaited> {
+    match outcome {
         ServiceOutcome::Created { revision, .. } | ServiceOutcome::Changed { revision, .. } => {
             Some(Awaited::Revision(*revision))
         }
@@ -202,21 +206,21 @@ pub fn awaited(what: &ServiceOutcome) -> Option<Awaited> {
     }
 }
 
-/// Waits as the flags specify. `reached` is the state known to be in place.
+/// Waits as the flags specify. `generation` is the generation of the cluster state that includes the change.
 pub async fn follow(
     session: &Session,
     output: &Output,
     global: &GlobalOptions,
     wait: &Wait,
     waiting: Vec<(ServiceName, Awaited)>,
-    reached: Generation,
+    generation: Generation,
 ) -> RolloutResult {
     match (waiting.is_empty(), wait.detach) {
-        (true, _) => RolloutResult::unchanged(reached),
+        (true, _) => RolloutResult::unchanged(generation),
         (false, true) => RolloutResult::detached(),
         (false, false) => {
-            let patience = WaitPolicy::at_most(global.timeout);
-            settle(session, output, waiting, ServiceDependencies::new(), reached, patience).await
+            let wait_policy = WaitPolicy::at_most(global.timeout);
+            settle(session, output, waiting, ServiceDependencies::new(), generation, wait_policy).await
         }
     }
 }
@@ -226,12 +230,12 @@ pub async fn settle(
     session: &Session,
     output: &Output,
     awaited: Vec<(ServiceName, Awaited)>,
-    needs: ServiceDependencies,
+    dependencies: ServiceDependencies,
     since: Generation,
-    patience: WaitPolicy,
+    wait_policy: WaitPolicy,
 ) -> RolloutResult {
-    let mut limit = patience.limit();
-    within(session, output, awaited, needs, since, &mut limit).await
+    let mut limit = wait_policy.limit();
+    within(session, output, awaited, dependencies, since, &mut limit).await
 }
 
 /// As [`settle`], for a command that has waited before.
@@ -239,11 +243,11 @@ pub async fn within(
     session: &Session,
     output: &Output,
     awaited: Vec<(ServiceName, Awaited)>,
-    needs: ServiceDependencies,
+    dependencies: ServiceDependencies,
     since: Generation,
     limit: &mut WaitLimit,
 ) -> RolloutResult {
-    let mut tracker = Tracker::new(awaited.clone(), needs, moment::now());
+    let mut tracker = Tracker::new(awaited.clone(), dependencies, moment::now());
     let mut watch = RolloutWatcher { output, board: LiveBlock::new(OutputStream::Err), since };
     let (outcome, error) = match Box::pin(watch.run(session, &awaited, &mut tracker, limit)).await {
         Ok(()) => (Outcome::Settled(tracker.verdict()), tracker.failure()),
@@ -253,6 +257,7 @@ pub async fn within(
         }
         Err(failure) => (Outcome::Failed, Some(failure.why(CONTINUES))),
     };
+
     let services = tracker.verdicts().map(|(service, verdict, receipt)| ServiceResult {
         service: service.clone(),
         outcome: verdict,
@@ -289,64 +294,70 @@ impl RolloutWatcher<'_> {
         tracker: &mut Tracker,
         limit: &mut WaitLimit,
     ) -> Result<(), Failure> {
-        let (reports, mut coming) = mpsc::channel::<Report>(WAITING_MAX);
-        let feeding = feed(session, awaited, self.since, reports);
-        tokio::pin!(feeding);
+        let (reports, mut receiver) = mpsc::channel::<Report>(REPORT_QUEUE_MAX);
+        let forwarding = forward_reports(session, awaited, self.since, reports);
+        tokio::pin!(forwarding);
+
         let now = Instant::now();
-        let mut heartbeat = interval_at(now + HEARTBEAT, HEARTBEAT);
-        let mut frame = interval_at(now + FRAME, FRAME);
-        let (has_timeout, mut patience) = (limit.has_timeout(), WAIT_TIMEOUT);
-        let ended = loop {
+        let mut heartbeat = interval_at(now + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
+        let mut frame = interval_at(now + FRAME_INTERVAL, FRAME_INTERVAL);
+        let has_timeout = limit.has_timeout();
+        let mut default_timeout = WAIT_TIMEOUT;
+
+        let result = loop {
             tokio::select! {
-                Some(report) = coming.recv() => {
+                Some(report) = receiver.recv() => {
                     if let Some(trial) = trial_left(&report.progress) {
-                        patience = patience.max(now.elapsed() + trial + WAIT_TIMEOUT);
+                        default_timeout = default_timeout.max(now.elapsed() + trial + WAIT_TIMEOUT);
                     }
-                    if self.take(report, tracker) {
+                    if self.apply_report(report, tracker) {
                         heartbeat.reset();
                     }
                     if tracker.is_over() {
                         break Ok(());
                     }
                 }
-                failure = &mut feeding => break Err(failure),
-                _ = heartbeat.tick() => self.beat(tracker),
+                failure = &mut forwarding => break Err(failure),
+                _ = heartbeat.tick() => self.print_heartbeat(tracker),
                 _ = frame.tick(), if self.output.live => self.draw(tracker),
-                reason = limit.reached() => break Err(gave_up(reason, awaited)),
-                () = sleep_until(now + patience), if !has_timeout => {
-                    break Err(gave_up(StopReason::TimedOut(patience), awaited));
+                reason = limit.reached() => break Err(stop_failure(reason, awaited)),
+                () = sleep_until(now + default_timeout), if !has_timeout => {
+                    break Err(stop_failure(StopReason::TimedOut(default_timeout), awaited));
                 }
             }
         };
+
         if self.output.live {
             // The final frame stays on the screen.
             self.draw(tracker);
         }
-        ended
+        result
     }
 
     /// Returns whether anything was printed.
-    fn take(&mut self, report: Report, tracker: &mut Tracker) -> bool {
+    fn apply_report(&mut self, report: Report, tracker: &mut Tracker) -> bool {
         let Report { mut progress, traces } = report;
         if self.output.json {
             self.output.object("progress", &progress);
         }
+
         for service in &mut progress.services {
             if let Some(trace) = traces.get(&service.name) {
                 tracker.redirect(&service.name, trace.awaited);
                 trace.apply(service);
             }
         }
-        let news = tracker.take(&progress);
+
+        let lines = tracker.take(&progress);
         if self.output.live {
             self.draw(tracker);
         } else {
-            news.iter().for_each(|line| self.output.notice(line));
+            lines.iter().for_each(|line| self.output.notice(line));
         }
-        !news.is_empty()
+        !lines.is_empty()
     }
 
-    fn beat(&self, tracker: &Tracker) {
+    fn print_heartbeat(&self, tracker: &Tracker) {
         if !self.output.live {
             tracker.heartbeat(&self.output.side_screen(moment::now())).iter().for_each(|line| self.output.notice(line));
         }
@@ -370,7 +381,7 @@ fn trial_left(progress: &Progress) -> Option<Duration> {
 }
 
 /// Forwards the cluster's reports, over as many connections as it takes. Ends only with a failure that is not transient.
-async fn feed(
+async fn forward_reports(
     session: &Session,
     awaited: &[(ServiceName, Awaited)],
     since: Generation,
@@ -379,7 +390,7 @@ async fn feed(
     let request = Request::Watch { services: awaited.iter().map(|(name, _)| name.clone()).collect(), changes: true };
     let mut awaited: BTreeMap<ServiceName, Awaited> = awaited.iter().cloned().collect();
     loop {
-        match forward(session, &request, &mut awaited, since, &reports).await {
+        match forward_stream(session, &request, &mut awaited, since, &reports).await {
             Err(failure) if !failure.is_transient() => return failure,
             Err(failure) => tracing::info!(%failure, "connection lost; reconnecting"),
             Ok(()) => tracing::info!("progress stream closed; reconnecting"),
@@ -390,45 +401,51 @@ async fn feed(
 }
 
 /// Forwards the reports of one stream until it ends.
-async fn forward(
+async fn forward_stream(
     session: &Session,
     request: &Request,
     awaited: &mut BTreeMap<ServiceName, Awaited>,
     since: Generation,
     reports: &mpsc::Sender<Report>,
 ) -> Result<(), Failure> {
-    let mut following = session.follow(request).await?;
-    let mut whole: Option<Progress> = None;
+    let mut stream = session.follow(request).await?;
+    let mut last_progress: Option<Progress> = None;
     loop {
-        let progress = match following.next::<Progress>().await {
-            Ok(Some(progress)) => progress.after(whole.take()),
+        let progress = match stream.next::<Progress>().await {
+            Ok(Some(progress)) => progress.after(last_progress.take()),
             Ok(None) | Err(ResponseStreamError::Lost(_)) => return Ok(()),
             Err(ResponseStreamError::Refused(failure)) => return Err(failure),
         };
-        whole = Some(progress.clone());
+        last_progress = Some(progress.clone());
         if progress.generation < since {
             continue;
         }
+
         let mut traces = BTreeMap::new();
         for service in &progress.services {
-            let Some(own) = awaited.get_mut(&service.name).filter(|own| own.needs_history(service)) else { continue };
+            let Some(condition) = awaited.get_mut(&service.name).filter(|condition| condition.needs_history(service))
+            else {
+                continue;
+            };
             let (revisions, receipts) = match history_of(session, &service.name).await {
                 // It was removed after this report, as the next one will show.
                 Err(failure) if failure.exit == Exit::NotFound => continue,
                 history => history?,
             };
-            let rescales: Vec<_> = revisions.iter().filter_map(|one| Some((one.rescale_of?, one.revision))).collect();
-            let trace = own.trace(service, &rescales, &receipts);
-            *own = trace.awaited;
+            let rescales: Vec<_> =
+                revisions.iter().filter_map(|info| Some((info.rescale_of?, info.revision))).collect();
+            let trace = condition.trace(service, &rescales, &receipts);
+            *condition = trace.awaited;
             traces.insert(service.name.clone(), trace);
         }
+
         // The receiver is only dropped together with this future.
         drop(reports.send(Report { progress, traces }).await);
     }
 }
 
-/// Exit code 9 also after a signal: only the wait was interrupted.
-fn gave_up(reason: StopReason, awaited: &[(ServiceName, Awaited)]) -> Failure {
+/// The exit code is 9 even after a signal, because only the wait was interrupted.
+fn stop_failure(reason: StopReason, awaited: &[(ServiceName, Awaited)]) -> Failure {
     let failure = match reason {
         StopReason::Interrupted => {
             Failure::new(Exit::TimedOut, format!("detached; {CONTINUES}")).fix("follow it: orca status -f")
@@ -437,6 +454,7 @@ fn gave_up(reason: StopReason, awaited: &[(ServiceName, Awaited)]) -> Failure {
             reason.failure(CONTINUES).fix("follow it: orca status -f, or wait longer with --timeout")
         }
     };
+
     let undo = awaited.iter().filter_map(|(name, awaited)| match awaited {
         Awaited::Revision(_) | Awaited::Promoted(_) => Some(format!("orca rollback {name}")),
         Awaited::Stopped => Some(format!("orca start {name}")),
@@ -469,16 +487,16 @@ mod tests {
     }
 
     #[test]
-    fn the_undo_hint_reverses_the_command_that_gave_up() {
+    fn the_undo_hint_reverses_the_interrupted_command() {
         let undo =
-            |awaited| gave_up(StopReason::Interrupted, &[(sample::name("shop/api"), awaited)]).fix.get(1).cloned();
+            |awaited| stop_failure(StopReason::Interrupted, &[(sample::name("shop/api"), awaited)]).fix.get(1).cloned();
         assert_eq!(undo(Awaited::Revision(Revision(5))).unwrap(), "undo it: orca rollback shop/api");
         assert_eq!(undo(Awaited::Stopped).unwrap(), "undo it: orca start shop/api");
         assert_eq!(undo(Awaited::Removed), None);
     }
 
     #[test]
-    fn programs_read_one_word_whether_it_was_waited_for_or_not() {
+    fn every_outcome_is_serialized_as_one_word() {
         let all = [
             Outcome::Unchanged,
             Outcome::Started,

@@ -132,7 +132,8 @@ mod tests {
 
     /// The rejection by a dashboard with one session and one unused link.
     fn rejection(line: &str, headers: &[(&str, &str)]) -> Option<Rejection> {
-        let (mut access, now) = (Access::new(7000), Instant::now());
+        let mut access = Access::new(7000);
+        let now = Instant::now();
         access.add_session("key".to_owned());
         access.set_link("code".to_owned(), now);
         access.admit(&request(line, headers), now).err()
@@ -184,7 +185,8 @@ mod tests {
 
     #[test]
     fn a_link_works_once_and_a_wrong_code_does_not_use_it_up() {
-        let (mut access, now) = (Access::new(7000), Instant::now());
+        let mut access = Access::new(7000);
+        let now = Instant::now();
         access.set_link("code".to_owned(), now);
         assert!(!signs_in(&mut access, "wrong", now));
         assert!(signs_in(&mut access, "code", now));
@@ -193,7 +195,8 @@ mod tests {
 
     #[test]
     fn a_link_is_invalid_after_its_lifetime_or_its_replacement() {
-        let (mut access, now) = (Access::new(7000), Instant::now());
+        let mut access = Access::new(7000);
+        let now = Instant::now();
         access.set_link("first".to_owned(), now);
         access.set_link("second".to_owned(), now);
         assert!(!signs_in(&mut access, "first", now));

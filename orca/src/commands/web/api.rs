@@ -155,7 +155,8 @@ mod tests {
     use super::*;
 
     fn shown(text: String) -> String {
-        let (replica, node) = (ReplicaId(1), NodeId(1));
+        let replica = ReplicaId(1);
+        let node = NodeId(1);
         displayed(&LogLine { at: Timestamp(0), replica, node, stream: LogStream::Stdout, text }).text
     }
 

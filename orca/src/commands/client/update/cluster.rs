@@ -43,7 +43,7 @@ struct UpdatedOutput<'a> {
     nodes: Vec<&'a str>,
 }
 
-/// The end of a rollback.
+/// The result of a rollback.
 #[derive(Debug)]
 struct Rollback {
     cause: String,
@@ -105,7 +105,8 @@ pub async fn roll_back(session: &Session, output: &Output) -> Result<ExitCode, F
     let nodes = Nodes::new(session, session.status(None).await?)?;
     check_versions(&nodes.before)?;
     let work = async {
-        let (mut update, mut updated) = (Update::default(), 0);
+        let mut update = Update::default();
+        let mut updated = 0;
         for node in nodes.names() {
             match nodes.call(node, UpdateOperation::Acquire).await {
                 Ok(status) => updated += u64::from(status.phase().is_some_and(InstallPhase::is_reversible)),
@@ -119,6 +120,7 @@ pub async fn roll_back(session: &Session, output: &Output) -> Result<ExitCode, F
         if updated == 0 {
             return Err(Failure::new(Exit::NotFound, "there is no unfinished update to roll back"));
         }
+
         output.confirm(&format!("Return {} to the previous binary?", count(updated, "node")))?;
         update.fail("an administrator requested a rollback".to_owned(), Duration::ZERO);
         match drive(&nodes, update, output).await? {
@@ -176,16 +178,18 @@ fn select<'a>(
     list: &'a SignedList,
     statuses: &BTreeMap<&str, NodeUpdate>,
 ) -> Result<(String, Vec<&'a Release>), Failure> {
-    let missing = |what: &str| {
-        Failure::general(format!("{} does not list {what}", source.index)).fix("choose another release with --from")
+    let not_listed = |description: &str| {
+        Failure::general(format!("{} does not list {description}", source.index))
+            .fix("choose another release with --from")
     };
     let targets: Vec<&str> = statuses.values().map(|status| status.target.as_str()).collect();
     let version = release::version_for(&list.releases, &targets, source.file.as_deref())
-        .ok_or_else(|| missing(source.file.as_deref().unwrap_or("a release for these nodes")))?;
+        .ok_or_else(|| not_listed(source.file.as_deref().unwrap_or("a release for these nodes")))?;
+
     let archive = |(node, status): (&&str, &NodeUpdate)| {
         let release =
             list.releases.iter().find(|release| release.version == *version && release.target == status.target);
-        release.ok_or_else(|| missing(&format!("Orca {version} for {}, the platform of {node}", status.target)))
+        release.ok_or_else(|| not_listed(&format!("Orca {version} for {}, the platform of {node}", status.target)))
     };
     Ok((version.to_string(), statuses.iter().map(archive).collect::<Result<_, _>>()?))
 }
@@ -233,7 +237,9 @@ async fn install(nodes: &Nodes<'_>, version: &str, output: &Output) -> Result<Ex
 /// Performs steps until all nodes are updated or the rollback is over.
 async fn drive(nodes: &Nodes<'_>, mut update: Update, output: &Output) -> Result<Option<Rollback>, Failure> {
     let started = Instant::now();
-    let (mut shown, mut is_failure_shown) = (BTreeSet::new(), update.failure().is_some());
+    let mut shown = BTreeSet::new();
+    let mut is_failure_shown = update.failure().is_some();
+
     loop {
         let views = nodes.observe(update.skipped()).await?;
         let step = update.next(&views, started.elapsed());
@@ -241,6 +247,7 @@ async fn drive(nodes: &Nodes<'_>, mut update: Update, output: &Output) -> Result
             output.notice(&Text::of(TextStyle::Yellow, format!("The update failed and is being rolled back: {cause}")));
             is_failure_shown = true;
         }
+
         let (node, operation, label) = match step {
             Step::Wait => {
                 sleep(POLL).await;
@@ -255,6 +262,7 @@ async fn drive(nodes: &Nodes<'_>, mut update: Update, output: &Output) -> Result
             Step::Confirm(node) => (node, UpdateOperation::Confirm, "healthy"),
             Step::RollBack(node) => (node, UpdateOperation::RollBack, "reverting"),
         };
+
         let result = nodes.call(&node, operation).await;
         if shown.insert((node.clone(), label)) {
             progress(output, &node, label);

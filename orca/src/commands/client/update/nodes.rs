@@ -15,9 +15,9 @@ use crate::exit::{Exit, Failure};
 use crate::session::{Session, unexpected};
 
 pub const POLL: Duration = Duration::from_millis(500);
-/// For a request that needs an election or a reconnect.
+/// The time allowed for a request that needs an election or a reconnect.
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// For a node to receive the buffered rest of an archive, and to unpack it.
+/// The time allowed for a node to receive the buffered rest of an archive, and to unpack it.
 const UNPACK_MAX: Duration = Duration::from_secs(180);
 
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl<'a> Nodes<'a> {
         Ok(Nodes { session, owner: u64::from_le_bytes(owner), before })
     }
 
-    /// In the same order for every run, so that two runs meet at the first node.
+    /// The order is the same for every run, so that two concurrent runs conflict at the first node's lease.
     pub fn names(&self) -> Vec<&str> {
         let mut names: Vec<&str> = self.before.nodes.iter().map(|node| node.name.as_str()).collect();
         names.sort_unstable();

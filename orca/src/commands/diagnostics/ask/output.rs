@@ -10,11 +10,11 @@ use crate::output::Screen;
 use crate::output::text::{Text, TextStyle};
 
 /// Older times are shown with their date.
-const TODAY: Duration = Duration::from_secs(12 * 60 * 60);
+const CLOCK_TIME_AGE_MAX: Duration = Duration::from_secs(12 * 60 * 60);
 
-/// `is_first`: the causes and the evidence have not been shown yet.
-pub fn answered(screen: &Screen, answered: &Answered, is_first: bool) -> Vec<Text> {
-    let Answered { answer, prose, model_failed: _ } = answered;
+/// The causes and the evidence are included only in the first response of a conversation.
+pub fn render_response(screen: &Screen, response: &Answered, is_first: bool) -> Vec<Text> {
+    let Answered { answer, prose, model_failed: _ } = response;
     let mut lines = Vec::new();
     if let Some(prose) = prose {
         lines.extend(paragraphs(&prose.claims));
@@ -26,13 +26,14 @@ pub fn answered(screen: &Screen, answered: &Answered, is_first: bool) -> Vec<Tex
     if !is_first {
         return lines;
     }
+
     if answer.causes.is_empty() {
         lines.push(Text::plain(&answer.summary));
     }
-    lines.extend(answer.causes.iter().enumerate().flat_map(|(at, cause)| self::cause(at + 1, cause)));
+    lines.extend(answer.causes.iter().enumerate().flat_map(|(index, cause)| cause_lines(index + 1, cause)));
     if !answer.evidence.is_empty() {
         lines.push(Text::new());
-        lines.extend(answer.evidence.iter().map(|evidence| self::evidence(screen, evidence)));
+        lines.extend(answer.evidence.iter().map(|evidence| evidence_line(screen, evidence)));
     }
     lines
 }
@@ -47,7 +48,7 @@ fn paragraphs(claims: &[Claim]) -> Vec<Text> {
         line = line.and(TextStyle::Plain, &claim.text);
         line = match claim.unfounded {
             true => line.and(TextStyle::Yellow, " [?]"),
-            false => line.and(TextStyle::Cyan, format!(" {}", numbers(&claim.cites))),
+            false => line.and(TextStyle::Cyan, format!(" {}", citation(&claim.cites))),
         };
         if claim.ends_paragraph {
             lines.push(std::mem::take(&mut line));
@@ -58,40 +59,44 @@ fn paragraphs(claims: &[Claim]) -> Vec<Text> {
 }
 
 /// The first cause is highlighted, because it is usually the only one needed.
-fn cause(number: usize, cause: &Cause) -> Vec<Text> {
-    let ink = match cause.confidence {
+fn cause_lines(number: usize, cause: &Cause) -> Vec<Text> {
+    let confidence_style = match cause.confidence {
         Confidence::Certain => TextStyle::Red,
         Confidence::Likely => TextStyle::Yellow,
         Confidence::Possible => TextStyle::Dim,
     };
-    let text = if number == 1 { TextStyle::Bold } else { TextStyle::Plain };
+    let text_style = if number == 1 { TextStyle::Bold } else { TextStyle::Plain };
+
     let mut lines = vec![
         Text::plain(format!("{number}. "))
-            .and(text, &cause.text)
-            .and(TextStyle::Cyan, format!(" {}", numbers(&cause.evidence))),
+            .and(text_style, &cause.text)
+            .and(TextStyle::Cyan, format!(" {}", citation(&cause.evidence))),
     ];
     let fix = cause.fix.as_deref().filter(|fix| !fix.is_empty()).unwrap_or("none known");
     lines.push(
-        Text::of(ink, format!("   {}", cause.confidence)).and(TextStyle::Cyan, "  fix  ").and(TextStyle::Plain, fix),
+        Text::of(confidence_style, format!("   {}", cause.confidence))
+            .and(TextStyle::Cyan, "  fix  ")
+            .and(TextStyle::Plain, fix),
     );
     lines
 }
 
-fn evidence(screen: &Screen, evidence: &Evidence) -> Text {
-    let at = evidence.at.map(|at| match screen.now.since(at) < TODAY {
+fn evidence_line(screen: &Screen, evidence: &Evidence) -> Text {
+    let at = evidence.at.map(|at| match screen.now.since(at) < CLOCK_TIME_AGE_MAX {
         true => moment::clock(at, &screen.zone),
         false => moment::date(at, &screen.zone),
     });
     let at = at.map(|at| format!("{at}  ")).unwrap_or_default();
-    let about = evidence.service.as_ref().map(|service| format!("{service}  ")).unwrap_or_default();
-    let ink = if evidence.kind == Kind::Log { TextStyle::Dim } else { TextStyle::Plain };
+    let service_prefix = evidence.service.as_ref().map(|service| format!("{service}  ")).unwrap_or_default();
+    let style = if evidence.kind == Kind::Log { TextStyle::Dim } else { TextStyle::Plain };
+
     Text::of(TextStyle::Cyan, format!("  {:>4} ", format!("[{}]", evidence.number)))
         .and(TextStyle::Dim, at)
-        .and(TextStyle::Plain, about)
-        .and(ink, &evidence.text)
+        .and(TextStyle::Plain, service_prefix)
+        .and(style, &evidence.text)
 }
 
-fn numbers(numbers: &[u32]) -> String {
+fn citation(numbers: &[u32]) -> String {
     let numbers: Vec<String> = numbers.iter().map(ToString::to_string).collect();
     if numbers.is_empty() { String::new() } else { format!("[{}]", numbers.join(", ")) }
 }
@@ -134,7 +139,7 @@ mod tests {
 
     #[test]
     fn causes_cite_their_evidence_and_unfounded_claims_are_marked() {
-        let mut full = Answered { answer: sample_answer(), prose: None, model_failed: None };
+        let mut response = Answered { answer: sample_answer(), prose: None, model_failed: None };
         let screen = sample::screen();
         expect![[r#"
             1. shop/db: the node's disk is full; shop/api needs it [1, 2]
@@ -143,15 +148,15 @@ mod tests {
                [1] shop/db  No space left on device
                [2] shop/db  next try after 4 s
         "#]]
-        .assert_eq(&show(&answered(&screen, &full, true)));
+        .assert_eq(&show(&render_response(&screen, &response, true)));
         let claims =
             orca_diagnose::ask::cite::claims("The disk is full [1]. A gremlin did it.\n\nFree some space [2].", 2);
-        full.prose = Some(Prose { model: "small".to_owned(), claims });
+        response.prose = Some(Prose { model: "small".to_owned(), claims });
         expect![[r#"
             The disk is full. [1] A gremlin did it. [?]
             Free some space. [2]
             [?] cites no evidence: check it before you rely on it
         "#]]
-        .assert_eq(&show(&answered(&screen, &full, false)));
+        .assert_eq(&show(&render_response(&screen, &response, false)));
     }
 }

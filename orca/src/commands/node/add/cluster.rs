@@ -52,19 +52,21 @@ impl Cluster {
         is_new: bool,
         existing: Option<ClusterId>,
     ) -> Result<(Option<Cluster>, Option<ClusterView>), Failure> {
-        let around = ClientEnvironment::read();
-        let names: Vec<String> = around.file()?.load()?.contexts.into_keys().collect();
+        let environment = ClientEnvironment::read();
+        let names: Vec<String> = environment.file()?.load()?.contexts.into_keys().collect();
         let context = match select(global.context.as_deref(), is_new, existing, &names)? {
             Selection::Context(name) => Some(name),
             Selection::Current => None,
             Selection::Unsaved => return Ok((None, None)),
         };
+
         let is_current = context.is_none();
-        let cluster = match chosen(&GlobalOptions { context, ..global.clone() }, &around) {
+        let cluster = match chosen(&GlobalOptions { context, ..global.clone() }, &environment) {
             Ok(target) => Cluster { target },
             Err(failure) if failure.exit == Exit::Unreachable => return Ok((None, None)),
             Err(failure) => return Err(failure),
         };
+
         let is_local = cluster.target.addresses.iter().all(|address| is_loopback(address));
         match cluster.view().await {
             Ok(view) if view.address.is_some() => Ok((Some(cluster), Some(view))),
@@ -105,16 +107,19 @@ impl Cluster {
         struct Created {
             token: String,
         }
+
         // A server that has just started may not have a leader yet.
         let list = [program, "token", "list", "--json"];
-        let TokenList { tokens } = retry(limit, |_| true, || json(server, "list the tokens", &list)).await?;
+        let TokenList { tokens } = retry(limit, |_| true, || call_json(server, "list the tokens", &list)).await?;
         let taken: Vec<String> = tokens.into_iter().map(|token| token.name).collect();
-        let Versions { cluster } = json(server, "read the cluster name", &[program, "version", "--json"]).await?;
+        let Versions { cluster } = call_json(server, "read the cluster name", &[program, "version", "--json"]).await?;
         let name = name.map_or_else(|| context_name(cluster.as_deref().unwrap_or("orca"), id), str::to_owned);
+
         let owner = token_name(&std::env::var("USER").unwrap_or_default(), &daemon::host_name(), &taken);
         let create = [program, "token", "create", owner.as_str(), "--role", "admin", "--json"];
-        let Created { token } = json(server, "create an admin token", &create).await?;
+        let Created { token } = call_json(server, "create an admin token", &create).await?;
         let token = parse_token(&Zeroizing::new(token))?;
+
         // Saved before the first connection, so that a repeated command does not create another token.
         ClientEnvironment::read().file()?.add(&name, addresses.clone(), Credential::Token(&token), true)?;
         Ok(Cluster { target: ClusterTarget { origin: Origin::Context(name), addresses, access: Access::Token(token) } })
@@ -137,19 +142,13 @@ impl Cluster {
         if role != Role::Admin || project.is_some() {
             return Err(Failure::new(Exit::Unauthorised, "only an admin of the whole cluster can add nodes"));
         }
+
         let id = id.parse::<ClusterId>().map_err(|error| Failure::from_error(Exit::General, &error))?;
         let nodes = self.nodes().await?;
         let servers = nodes.iter().filter(|node| node.role == NodeRole::Server && !is_loopback(&node.address));
         let server = servers.max_by_key(|node| (node.leads, node.condition == NodeCondition::Alive));
         let address = server.map(|node| node.address.clone());
-        let known = |node: NodeStatus| KnownNode {
-            id: node.id,
-            // The address of an agent has no port.
-            address: node.address.parse::<SocketAddr>().map(|it| it.ip()).or_else(|_| node.address.parse()).ok(),
-            is_unused: node.facts.is_none() && !node.votes && node.replicas == 0 && node.keeps.is_empty(),
-            name: node.name,
-        };
-        Ok(ClusterView { id, name, version, address, nodes: nodes.into_iter().map(known).collect() })
+        Ok(ClusterView { id, name, version, address, nodes: nodes.into_iter().map(known_node).collect() })
     }
 
     pub async fn update_settings(&self) -> Result<Option<Update>, Failure> {
@@ -234,18 +233,28 @@ pub fn not_joinable(view: &ClusterView) -> Failure {
         .fix("restart its server with --listen ADDR:PORT, or create another cluster with --new-cluster")
 }
 
+fn known_node(node: NodeStatus) -> KnownNode {
+    KnownNode {
+        id: node.id,
+        // The address of an agent has no port.
+        address: node.address.parse::<SocketAddr>().map(|address| address.ip()).or_else(|_| node.address.parse()).ok(),
+        is_unused: node.facts.is_none() && !node.votes && node.replicas == 0 && node.keeps.is_empty(),
+        name: node.name,
+    }
+}
+
 fn is_loopback(address: &str) -> bool {
     address.starts_with("localhost:") || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
 
-/// `wanted` is the value of `--context`, and `names` are the saved contexts.
+/// `requested` is the value of `--context`, and `names` are the saved contexts.
 fn select(
-    wanted: Option<&str>,
+    requested: Option<&str>,
     is_new: bool,
     existing: Option<ClusterId>,
     names: &[String],
 ) -> Result<Selection, Failure> {
-    let Some(wanted) = wanted else {
+    let Some(requested) = requested else {
         let saved = existing.and_then(|id| names.iter().find(|name| name.ends_with(&context_name("", id))));
         return Ok(match saved {
             Some(name) => Selection::Context(name.clone()),
@@ -253,23 +262,24 @@ fn select(
             None => Selection::Current,
         });
     };
-    if names.iter().any(|name| name == wanted) {
+
+    if names.iter().any(|name| name == requested) {
         if is_new && existing.is_none() {
-            return Err(Failure::new(Exit::Conflict, format!("the context `{wanted}` already exists"))
+            return Err(Failure::new(Exit::Conflict, format!("the context `{requested}` already exists"))
                 .fix("choose another name, or omit --new-cluster to join its cluster"));
         }
-        return Ok(Selection::Context(wanted.to_owned()));
+        return Ok(Selection::Context(requested.to_owned()));
     }
     // A misspelt name must not create a second cluster.
     if !is_new && existing.is_none() && !names.is_empty() {
-        return Err(Failure::new(Exit::NotFound, format!("there is no context `{wanted}`"))
+        return Err(Failure::new(Exit::NotFound, format!("there is no context `{requested}`"))
             .fix("to create a cluster with this context, pass --new-cluster")
             .more("orca context list"));
     }
-    check_name(wanted).map(|()| Selection::Unsaved)
+    check_name(requested).map(|()| Selection::Unsaved)
 }
 
-/// With a part of the ID, by which a repeated command finds the context. `install-service` uses the same name.
+/// Includes a part of the ID, by which a repeated command finds the context. `install-service` uses the same name.
 fn context_name(cluster: &str, id: ClusterId) -> String {
     let id = id.to_string();
     format!("{cluster:.50}-{id:.6}")
@@ -284,7 +294,7 @@ fn token_name(user: &str, machine: &str, taken: &[String]) -> String {
 }
 
 /// Runs an Orca command on a server. Its output is never quoted in a failure, because it can contain a token.
-async fn json<T: DeserializeOwned>(server: &Ssh, action: &str, words: &[&str]) -> Result<T, Failure> {
+async fn call_json<T: DeserializeOwned>(server: &Ssh, action: &str, words: &[&str]) -> Result<T, Failure> {
     let output = Zeroizing::new(server.call(action, words, b"").await?.stdout);
     serde_json::from_str(&output)
         .map_err(|_| Failure::general(format!("cannot {action}")).why("the server printed an unexpected response"))
@@ -299,18 +309,19 @@ mod tests {
     #[test]
     fn the_cluster_is_selected_by_the_flag_then_by_the_hosts_then_by_the_current_context() {
         let names = ["prod".to_owned(), context_name("web1", ID)];
-        let of = |wanted, is_new, existing| select(wanted, is_new, existing, &names).map_err(|failure| failure.exit);
+        let selection =
+            |requested, is_new, existing| select(requested, is_new, existing, &names).map_err(|failure| failure.exit);
         let context = |name: &str| Ok::<_, Exit>(Selection::Context(name.to_owned()));
-        assert_eq!(of(None, false, None), Ok(Selection::Current));
-        assert_eq!(of(None, true, None), Ok(Selection::Unsaved));
-        assert_eq!(of(None, true, Some(ID)), context("web1-abcdef"));
-        assert_eq!(of(None, false, Some(ClusterId(1))), Ok(Selection::Current));
-        assert_eq!(of(Some("prod"), false, None), context("prod"));
-        assert_eq!(of(Some("prod"), true, Some(ID)), context("prod"));
-        assert_eq!(of(Some("prod"), true, None), Err(Exit::Conflict));
-        assert_eq!(of(Some("prdo"), false, None), Err(Exit::NotFound));
-        assert_eq!(of(Some("test"), true, None), Ok(Selection::Unsaved));
-        assert_eq!(of(Some("a/b"), true, None), Err(Exit::Input));
+        assert_eq!(selection(None, false, None), Ok(Selection::Current));
+        assert_eq!(selection(None, true, None), Ok(Selection::Unsaved));
+        assert_eq!(selection(None, true, Some(ID)), context("web1-abcdef"));
+        assert_eq!(selection(None, false, Some(ClusterId(1))), Ok(Selection::Current));
+        assert_eq!(selection(Some("prod"), false, None), context("prod"));
+        assert_eq!(selection(Some("prod"), true, Some(ID)), context("prod"));
+        assert_eq!(selection(Some("prod"), true, None), Err(Exit::Conflict));
+        assert_eq!(selection(Some("prdo"), false, None), Err(Exit::NotFound));
+        assert_eq!(selection(Some("test"), true, None), Ok(Selection::Unsaved));
+        assert_eq!(selection(Some("a/b"), true, None), Err(Exit::Input));
         assert_eq!(select(Some("first"), false, None, &[]).unwrap(), Selection::Unsaved);
     }
 

@@ -95,35 +95,37 @@ pub struct Member {
 impl Facts {
     /// `now` is the time on this machine.
     pub fn parse(text: &str, now: Timestamp) -> Result<Facts, String> {
-        let all = |key: &str| -> Vec<&str> {
+        let values = |key: &str| -> Vec<&str> {
             text.lines().filter_map(|line| line.strip_prefix(key)?.strip_prefix('=')).collect()
         };
-        let last = |key: &str| all(key).pop();
-        let has = |key: &str| last(key).is_some();
+        let last_value = |key: &str| values(key).pop();
+        let has = |key: &str| last_value(key).is_some();
         let printable = |value: &str| value.replace(char::is_control, " ");
-        let required = |key: &str| last(key).map(printable).ok_or_else(|| format!("the host did not report its {key}"));
-        let word = |key: &str, index: usize| last(key).and_then(|line| line.split_whitespace().nth(index));
+        let required =
+            |key: &str| last_value(key).map(printable).ok_or_else(|| format!("the host did not report its {key}"));
+        let word = |key: &str, index: usize| last_value(key).and_then(|line| line.split_whitespace().nth(index));
 
         let time: u64 = required("time")?.parse().map_err(|_| "the host reported an invalid time")?;
-        let missing_programs: Vec<String> = all("missing").into_iter().map(printable).collect();
-        let member = last("certificate").and_then(member);
+        let missing_programs: Vec<String> = values("missing").into_iter().map(printable).collect();
+        let member = last_value("certificate").and_then(member);
         if has("certificate") && member.is_none() && missing_programs.is_empty() {
             return Err("node/identity.pem in its data directory is not a valid node identity".to_owned());
         }
+
         let client = word("docker_client", 2).and_then(|version| version.split('.').next()?.parse::<u32>().ok());
         Ok(Facts {
             system: required("system")?,
             architecture: required("architecture")?,
             host_name: required("host_name")?,
-            family: Family::of(&all("distribution")),
+            family: Family::of(&values("distribution")),
             has_systemd: has("systemd"),
             missing_programs,
             clock_offset: Duration::from_secs(time.abs_diff(now.0 / 1000)),
             free_bytes: word("disk", 3).and_then(|free| free.parse::<u64>().ok()?.checked_mul(1024)),
-            addresses: all("address").into_iter().filter_map(address).collect(),
-            default_address: last("route").and_then(source_address),
-            listeners: all("listener").into_iter().filter_map(listener).collect(),
-            firewall: last("firewall").map(printable),
+            addresses: values("address").into_iter().filter_map(address).collect(),
+            default_address: last_value("route").and_then(source_address),
+            listeners: values("listener").into_iter().filter_map(listener).collect(),
+            firewall: last_value("firewall").map(printable),
             is_firewall_opened: has("firewall_opened"),
             docker: match (has("docker_running"), has("docker_unit")) {
                 (true, _) => Docker::Running,
@@ -132,14 +134,14 @@ impl Facts {
             },
             can_build: has("buildx") || client.is_some_and(|major| major < BUILDX_REQUIRED_FROM),
             orca: Installation {
-                program: last("program").map(str::to_owned),
+                program: last_value("program").map(str::to_owned),
                 version: word("version", 1).map(printable),
                 checksum: word("checksum", 0).map(str::to_owned),
                 is_enabled: has("enabled"),
                 is_running: has("running"),
                 is_witness: has("witness"),
                 has_sealing_key: has("sealing_key"),
-                port: last("listen").and_then(|text| text.parse::<SocketAddr>().ok()).map(|listen| listen.port()),
+                port: last_value("listen").and_then(|text| text.parse::<SocketAddr>().ok()).map(|listen| listen.port()),
                 member,
             },
         })
@@ -244,8 +246,8 @@ docker_unit=yes
 time=1000
 "#;
 
-    fn parse(more: &str) -> Result<Facts, String> {
-        Facts::parse(&format!("{HOST}{more}"), Timestamp(1_007_000))
+    fn parse(extra_lines: &str) -> Result<Facts, String> {
+        Facts::parse(&format!("{HOST}{extra_lines}"), Timestamp(1_007_000))
     }
 
     #[test]
@@ -255,7 +257,11 @@ time=1000
         assert_eq!((facts.clock_offset.as_secs(), facts.free_bytes), (7, Some(3000 * 1024)));
         assert_eq!(facts.addresses, ["10.0.0.5/24".parse::<IpNet>().unwrap()]);
         assert_eq!(facts.default_address, "10.0.0.5".parse().ok());
-        let listeners: Vec<_> = facts.listeners.iter().map(|it| (it.address, it.port, it.process.as_deref())).collect();
+        let listeners: Vec<_> = facts
+            .listeners
+            .iter()
+            .map(|listener| (listener.address, listener.port, listener.process.as_deref()))
+            .collect();
         assert_eq!(listeners, [(None, 80, Some("nginx")), ("127.0.0.53".parse().ok(), 53, None)]);
         assert_eq!((facts.docker, facts.firewall.as_deref(), facts.orca.member), (Docker::Stopped, Some("ufw"), None));
         assert!(Facts::parse("Welcome", Timestamp(0)).is_err());
@@ -263,7 +269,7 @@ time=1000
 
     #[test]
     fn only_newer_docker_clients_need_buildx() {
-        let can_build = |more: &str| parse(more).unwrap().can_build;
+        let can_build = |extra_lines: &str| parse(extra_lines).unwrap().can_build;
         assert!(can_build("docker_client=Docker version 20.10.24+dfsg1, build 297e128"));
         assert!(!can_build("docker_client=Docker version 28.2.2, build e6534b4"));
         assert!(can_build("docker_client=Docker version 28.2.2, build e6534b4\nbuildx=yes"));
@@ -279,7 +285,8 @@ time=1000
 
     #[test]
     fn the_certificate_identifies_the_cluster_and_the_node() {
-        let (cluster, node) = (ClusterId(0xabc), NodeId(12));
+        let cluster = ClusterId(0xabc);
+        let node = NodeId(12);
         let member_of = |paths: &[&str]| {
             let mut der = Vec::new();
             for uri in paths.iter().map(|path| format!("spiffe://{cluster}/{path}")) {

@@ -100,10 +100,11 @@ impl Host {
     /// Whether the cluster has admitted this host, but the host has not received or stored the response.
     pub fn has_incomplete_join(&self, cluster: &ClusterView) -> bool {
         let has_tried = self.facts.orca.has_sealing_key && self.facts.orca.member.is_none();
-        let is_own = |node: &KnownNode| {
-            node.name == self.node_name() && self.facts.addresses.iter().any(|own| Some(own.addr()) == node.address)
+        let is_this_host = |node: &KnownNode| {
+            node.name == self.node_name()
+                && self.facts.addresses.iter().any(|network| Some(network.addr()) == node.address)
         };
-        has_tried && cluster.nodes.iter().any(|node| node.is_unused && is_own(node))
+        has_tried && cluster.nodes.iter().any(|node| node.is_unused && is_this_host(node))
     }
 }
 
@@ -179,8 +180,10 @@ pub fn host_plan(
     let membership = membership(hosts, index, cluster);
     let is_installed = membership == Membership::Existing && facts.orca.is_enabled;
     let is_witness = facts.orca.is_witness || (args.witness && membership == Membership::Join);
+
     let mut warnings = if is_installed { Vec::new() } else { resource_warnings(facts) };
     let docker = if is_witness { Vec::new() } else { docker_steps(facts, args.no_docker, &mut warnings) };
+
     // The rules are added before the unit, so an installed node that has some of them has all of them.
     let is_open = is_installed && facts.is_firewall_opened;
     let firewall = facts.firewall.clone().filter(|_| !args.no_firewall && !is_open);
@@ -192,6 +195,7 @@ pub fn host_plan(
         }
         words
     });
+
     let copies_binary = host.needs_binary() && facts.orca.checksum.as_deref() != checksum;
     let removes_node = cluster.is_some_and(|cluster| host.has_incomplete_join(cluster));
     let starts = !facts.orca.is_running;
@@ -230,42 +234,44 @@ fn check_system(Host { destination, facts }: &Host) -> Result<(), Failure> {
 fn check_membership(host: &Host, earlier: &[Host], cluster: Option<&ClusterView>) -> Result<(), Failure> {
     let Host { destination, facts } = host;
     let conflict = |message: String| Failure::new(Exit::Conflict, message);
-    let purge = "to add it as a new node, first run `orca uninstall --purge` on it, which deletes its data";
+    let purge_hint = "to add it as a new node, first run `orca uninstall --purge` on it, which deletes its data";
     if let Some(member) = facts.orca.member {
         return match cluster {
             Some(cluster) if cluster.id != member.cluster => {
                 Err(conflict(format!("{destination} belongs to another cluster than `{}`", cluster.name))
                     .fix("to use its cluster, select that context with --context, or save one with --new-cluster")
-                    .fix(purge))
+                    .fix(purge_hint))
             }
             Some(cluster) if cluster.nodes.iter().all(|node| node.id != member.node) => {
-                Err(conflict(format!("{destination} was removed from cluster `{}`", cluster.name)).fix(purge))
+                Err(conflict(format!("{destination} was removed from cluster `{}`", cluster.name)).fix(purge_hint))
             }
             Some(_) | None => Ok(()),
         };
     }
+
     if facts.orca.is_running {
         return Err(conflict(format!("{destination} runs Orca, but its node identity was not found"))
             .fix("check `journalctl -u orca` on that host; if Orca was still starting, repeat this command")
-            .fix(purge));
+            .fix(purge_hint));
     }
+
     let name = host.node_name();
-    let rename = format!("choose another node name by writing the host as NAME={destination}");
+    let rename_hint = format!("choose another node name by writing the host as NAME={destination}");
     if let Some(other) = earlier.iter().find(|other| other.facts.orca.member.is_none() && other.node_name() == name) {
         let message = format!("{} and {destination} would both be named `{name}`", other.destination);
-        return Err(conflict(message).fix(rename));
+        return Err(conflict(message).fix(rename_hint));
     }
     match cluster {
-        Some(cluster) if cluster.nodes.iter().any(|it| it.name == name) && !host.has_incomplete_join(cluster) => {
+        Some(cluster) if cluster.nodes.iter().any(|node| node.name == name) && !host.has_incomplete_join(cluster) => {
             Err(conflict(format!("cluster `{}` already has a node named `{name}`", cluster.name))
-                .fix(rename)
+                .fix(rename_hint)
                 .fix(format!("if {destination} replaces that node: orca node rm {name} --force")))
         }
         Some(_) | None => Ok(()),
     }
 }
 
-fn port_conflicts(Host { destination, facts }: &Host, args: &NodeAddArgs) -> Vec<Failure> {
+fn port_conflicts(host: &Host, args: &NodeAddArgs) -> Vec<Failure> {
     let any = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
     let mut needed = vec![("udp", any(PORT), ""), ("tcp", any(PORT), "")];
     if !args.witness {
@@ -274,15 +280,30 @@ fn port_conflicts(Host { destination, facts }: &Host, args: &NodeAddArgs) -> Vec
         let https = args.https.or_else(|| https_beside(http));
         needed.extend(https.map(|https| ("tcp", https, ", or choose another address with --https")));
     }
-    let conflict = |(protocol, wanted, alternative): (&str, SocketAddr, &str)| {
-        let overlaps = |it: &Listener| wanted.ip().is_unspecified() || it.address.is_none_or(|ip| ip == wanted.ip());
-        let user =
-            facts.listeners.iter().find(|it| it.protocol == protocol && it.port == wanted.port() && overlaps(it))?;
-        let process = user.process.as_deref().unwrap_or("another process");
-        let message = format!("port {}/{protocol} on {destination} is in use by {process}", user.port);
-        Some(Failure::general(message).fix(format!("stop that process{alternative}")))
-    };
-    needed.into_iter().filter_map(conflict).collect()
+
+    needed
+        .into_iter()
+        .filter_map(|(protocol, address, alternative)| port_conflict(host, protocol, address, alternative))
+        .collect()
+}
+
+/// `alternative` completes the suggested fix.
+fn port_conflict(
+    Host { destination, facts }: &Host,
+    protocol: &str,
+    address: SocketAddr,
+    alternative: &str,
+) -> Option<Failure> {
+    let overlaps =
+        |listener: &Listener| address.ip().is_unspecified() || listener.address.is_none_or(|ip| ip == address.ip());
+    let listener = facts
+        .listeners
+        .iter()
+        .find(|listener| listener.protocol == protocol && listener.port == address.port() && overlaps(listener))?;
+
+    let process = listener.process.as_deref().unwrap_or("another process");
+    let message = format!("port {}/{protocol} on {destination} is in use by {process}", listener.port);
+    Some(Failure::general(message).fix(format!("stop that process{alternative}")))
 }
 
 /// Without `--network`, the first server advertises the address of its default route.
@@ -299,6 +320,7 @@ fn check_address(hosts: &[Host], index: usize, membership: Membership, network: 
         }
         _ => return Ok(()),
     };
+
     let addresses: Vec<String> = facts.addresses.iter().map(ToString::to_string).collect();
     Err(Failure::general(message)
         .why(format!("its addresses are: {}", addresses.join(", ")))
@@ -311,7 +333,9 @@ fn resource_warnings(facts: &Facts) -> Vec<String> {
         warnings.push(format!("only {} MiB are free in /var/lib", free >> 20));
     }
     for (key, range) in [("container_cidr", IpNet::V4(CONTAINER_CIDR)), ("service_cidr", IpNet::V4(SERVICE_CIDR))] {
-        if let Some(network) = facts.addresses.iter().find(|it| range.contains(*it) || it.contains(&range)) {
+        if let Some(network) =
+            facts.addresses.iter().find(|network| range.contains(*network) || network.contains(&range))
+        {
             warnings.push(format!("its network {network} overlaps {range}; set `{key}` in cluster.toml"));
         }
     }
@@ -329,6 +353,7 @@ fn docker_steps(facts: &Facts, is_declined: bool, warnings: &mut Vec<String>) ->
             return Vec::new();
         }
     };
+
     match family {
         _ if facts.can_build => {}
         Some(family) => steps.push(DockerStep::InstallBuildx(family)),
@@ -408,10 +433,11 @@ mod tests {
 
     #[test]
     fn the_first_host_creates_a_cluster_only_if_there_is_none() {
-        let of = |hosts: &[Host], cluster: Option<&ClusterView>| [0, 1].map(|index| membership(hosts, index, cluster));
-        assert_eq!(of(&[host(1), host(2)], None), [Membership::Bootstrap, Membership::Join]);
-        assert_eq!(of(&[host(2), host(3)], Some(&cluster(false))), [Membership::Join, Membership::Join]);
-        assert_eq!(of(&[host(2), node(1)], None), [Membership::Join, Membership::Existing]);
+        let memberships =
+            |hosts: &[Host], cluster: Option<&ClusterView>| [0, 1].map(|index| membership(hosts, index, cluster));
+        assert_eq!(memberships(&[host(1), host(2)], None), [Membership::Bootstrap, Membership::Join]);
+        assert_eq!(memberships(&[host(2), host(3)], Some(&cluster(false))), [Membership::Join, Membership::Join]);
+        assert_eq!(memberships(&[host(2), node(1)], None), [Membership::Join, Membership::Existing]);
     }
 
     #[test]
@@ -419,9 +445,12 @@ mod tests {
         let steps = |host| plan(host, &NodeAddArgs::default()).steps().join(", ");
         let join = "install the service, join the cluster, start Orca";
         assert_eq!(steps(host(2)), format!("copy the binary to {PROGRAM}, {join}"));
-        assert_eq!(steps(changed(host(2), |it| it.orca.checksum = Some("sum".to_owned()))), join);
-        let stopped = changed(node(1), |it| it.orca.is_running = false);
-        assert_eq!(steps(changed(stopped.clone(), |it| it.orca.is_enabled = false)), "install the service, start Orca");
+        assert_eq!(steps(changed(host(2), |facts| facts.orca.checksum = Some("sum".to_owned()))), join);
+        let stopped = changed(node(1), |facts| facts.orca.is_running = false);
+        assert_eq!(
+            steps(changed(stopped.clone(), |facts| facts.orca.is_enabled = false)),
+            "install the service, start Orca"
+        );
         assert_eq!(steps(stopped), "start Orca");
         assert_eq!(steps(node(1)), "");
     }
@@ -451,32 +480,36 @@ mod tests {
 
     #[test]
     fn docker_is_completed_unless_it_is_declined_or_not_needed() {
-        let of = |docker, family, args: &NodeAddArgs| {
-            let plan =
-                plan(changed(host(2), |it| (it.docker, it.family, it.can_build) = (docker, family, false)), args);
+        let docker_plan = |docker, family, args: &NodeAddArgs| {
+            let plan = plan(
+                changed(host(2), |facts| (facts.docker, facts.family, facts.can_build) = (docker, family, false)),
+                args,
+            );
             (plan.docker, plan.warnings.len())
         };
-        let (args, debian) = (NodeAddArgs::default(), Some(Family::Debian));
-        let (install, buildx) = (DockerStep::Install(Family::Debian), DockerStep::InstallBuildx(Family::Debian));
-        assert_eq!(of(Docker::Missing, debian, &args), (vec![install, DockerStep::Start], 0));
-        assert_eq!(of(Docker::Stopped, debian, &args), (vec![DockerStep::Start, buildx], 0));
-        assert_eq!(of(Docker::Running, debian, &args), (vec![buildx], 0));
-        assert_eq!(of(Docker::Missing, None, &args), (vec![], 1));
-        assert_eq!(of(Docker::Stopped, debian, &NodeAddArgs { no_docker: true, ..args.clone() }), (vec![], 1));
-        assert_eq!(of(Docker::Missing, debian, &NodeAddArgs { witness: true, ..args }), (vec![], 0));
+        let args = NodeAddArgs::default();
+        let debian = Some(Family::Debian);
+        let install = DockerStep::Install(Family::Debian);
+        let buildx = DockerStep::InstallBuildx(Family::Debian);
+        assert_eq!(docker_plan(Docker::Missing, debian, &args), (vec![install, DockerStep::Start], 0));
+        assert_eq!(docker_plan(Docker::Stopped, debian, &args), (vec![DockerStep::Start, buildx], 0));
+        assert_eq!(docker_plan(Docker::Running, debian, &args), (vec![buildx], 0));
+        assert_eq!(docker_plan(Docker::Missing, None, &args), (vec![], 1));
+        assert_eq!(docker_plan(Docker::Stopped, debian, &NodeAddArgs { no_docker: true, ..args.clone() }), (vec![], 1));
+        assert_eq!(docker_plan(Docker::Missing, debian, &NodeAddArgs { witness: true, ..args }), (vec![], 0));
     }
 
     #[test]
     fn an_unsuitable_host_is_refused_with_the_cause() {
         let args = NodeAddArgs::default();
-        let of = |change: fn(&mut Facts)| problem(&[changed(host(1), change), host(2)], None, &args);
-        assert_eq!(of(|_| {}), "");
-        assert_eq!(of(|it| it.system = "Darwin".to_owned()), "h1 runs Darwin");
-        assert_eq!(of(|it| it.has_systemd = false), "h1 does not use systemd");
-        assert!(of(|it| it.clock_offset = Duration::from_secs(301)).starts_with("the clocks of h1"));
-        assert_eq!(of(|it| it.host_name = "web2".to_owned()), "h1 and h2 would both be named `web2`");
-        assert_eq!(of(|it| it.default_address = None), "h1 has no IPv4 default route");
-        assert!(of(|it| it.default_address = "192.0.2.2".parse().ok()).contains("the same address"));
+        let problem_with = |change: fn(&mut Facts)| problem(&[changed(host(1), change), host(2)], None, &args);
+        assert_eq!(problem_with(|_| {}), "");
+        assert_eq!(problem_with(|facts| facts.system = "Darwin".to_owned()), "h1 runs Darwin");
+        assert_eq!(problem_with(|facts| facts.has_systemd = false), "h1 does not use systemd");
+        assert!(problem_with(|facts| facts.clock_offset = Duration::from_secs(301)).starts_with("the clocks of h1"));
+        assert_eq!(problem_with(|facts| facts.host_name = "web2".to_owned()), "h1 and h2 would both be named `web2`");
+        assert_eq!(problem_with(|facts| facts.default_address = None), "h1 has no IPv4 default route");
+        assert!(problem_with(|facts| facts.default_address = "192.0.2.2".parse().ok()).contains("the same address"));
         let elsewhere = NodeAddArgs { network: "10.1.0.0/16".parse().ok(), ..NodeAddArgs::default() };
         let failure = check(&[host(1), host(2)], None, &elsewhere).unwrap_err();
         assert_eq!((failure.message.as_str(), failure.others.len()), ("h1 has no address in 10.1.0.0/16", 1));
@@ -493,13 +526,14 @@ mod tests {
 
     #[test]
     fn a_node_of_another_cluster_and_a_removed_node_are_refused() {
-        let (args, ours) = (NodeAddArgs::default(), cluster(false));
-        assert_eq!(problem(&[node(1)], Some(&ours), &args), "");
-        assert_eq!(problem(&[node(2)], Some(&ours), &args), "h2 was removed from cluster `prod`");
+        let args = NodeAddArgs::default();
+        let view = cluster(false);
+        assert_eq!(problem(&[node(1)], Some(&view), &args), "");
+        assert_eq!(problem(&[node(2)], Some(&view), &args), "h2 was removed from cluster `prod`");
         let foreign = changed(node(2), |facts| facts.orca.member.as_mut().unwrap().cluster = ClusterId(8));
         assert_eq!(existing_cluster(&[host(3), node(1)]).unwrap(), Some(CLUSTER));
         assert_eq!(existing_cluster(&[node(1), foreign.clone()]).unwrap_err().exit, Exit::Conflict);
-        assert_eq!(problem(&[foreign], Some(&ours), &args), "h2 belongs to another cluster than `prod`");
+        assert_eq!(problem(&[foreign], Some(&view), &args), "h2 belongs to another cluster than `prod`");
     }
 
     #[test]
@@ -508,10 +542,10 @@ mod tests {
         assert!(interrupted.has_incomplete_join(&cluster(true)));
         let elsewhere = changed(interrupted.clone(), |facts| facts.addresses.clear());
         assert!(!elsewhere.has_incomplete_join(&cluster(true)));
-        let of = |host, is_unused| problem(&[host], Some(&cluster(is_unused)), &NodeAddArgs::default());
-        assert_eq!(of(interrupted.clone(), true), "");
-        assert_eq!(of(interrupted, false), "cluster `prod` already has a node named `web1`");
-        assert_eq!(of(host(1), true), "cluster `prod` already has a node named `web1`");
+        let problem_with = |host, is_unused| problem(&[host], Some(&cluster(is_unused)), &NodeAddArgs::default());
+        assert_eq!(problem_with(interrupted.clone(), true), "");
+        assert_eq!(problem_with(interrupted, false), "cluster `prod` already has a node named `web1`");
+        assert_eq!(problem_with(host(1), true), "cluster `prod` already has a node named `web1`");
     }
 
     #[test]

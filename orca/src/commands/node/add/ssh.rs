@@ -93,7 +93,7 @@ impl Ssh {
             "sudo" => Privilege::Sudo,
             "password" if can_ask => {
                 let password = terminal::secret(&format!("sudo password on {destination}"))?;
-                // Tried separately, because sudo would read the lines of a script as further attempts.
+                // The password is tried separately, because sudo would read the lines of a script as further attempts.
                 let command = format!("{SUDO_WITH_PASSWORD} true");
                 ssh.execute("run sudo", &command, &[password.as_bytes(), b"\n"]).await?;
                 Privilege::SudoWithPassword(password)
@@ -135,14 +135,16 @@ impl Ssh {
 
     async fn execute(&self, action: &str, command: &str, input: &[&[u8]]) -> Result<Reply, Failure> {
         let host = &self.destination;
-        let not_run = |error: std::io::Error| {
+        let spawn_failure = |error: std::io::Error| {
             Failure::general("cannot run ssh").why(error.to_string()).fix("install the OpenSSH client")
         };
+
         let mut ssh = Command::new("ssh");
         ssh.args(&self.arguments).arg(command).kill_on_drop(true);
         ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = ssh.spawn().map_err(not_run)?;
+        let mut child = ssh.spawn().map_err(spawn_failure)?;
         let mut stdin = child.stdin.take().expect("standard input is piped");
+
         let send = async move {
             for part in input {
                 // If the command has already exited, its message and exit code give the cause.
@@ -156,7 +158,8 @@ impl Ssh {
             let failure = Failure::new(Exit::TimedOut, format!("cannot {action} on {host}"));
             return Err(failure.why(format!("the step did not finish in {} minutes", CALL_MAX.as_secs() / 60)));
         };
-        let output = output.map_err(not_run)?;
+
+        let output = output.map_err(spawn_failure)?;
         let stderr = last_lines(&String::from_utf8_lossy(&output.stderr));
         let failure = match output.status.code() {
             Some(0) => return Ok(Reply { stdout: String::from_utf8_lossy(&output.stdout).into_owned(), stderr }),

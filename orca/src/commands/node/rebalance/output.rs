@@ -24,15 +24,15 @@ pub fn plan(plan: &Rebalance) -> Vec<Text> {
     sections.flat_map(|(title, rows)| [Text::plain(title)].into_iter().chain(table(2, &[], rows))).collect()
 }
 
-pub fn progress(one: &MoveStatus) -> Text {
-    let MoveStatus { replica, service, from, to, state, successor, reason } = one;
+pub fn progress(status: &MoveStatus) -> Text {
+    let MoveStatus { replica, service, from, to, state, successor, reason } = status;
     let successor = successor.map(|id| id.to_string()).unwrap_or_default();
-    let (ink, text) = match state {
+    let (style, text) = match state {
         MoveState::Pending => (TextStyle::Dim, "pending".to_owned()),
         MoveState::Starting => (TextStyle::Plain, format!("starting {successor}")),
         MoveState::Draining => (TextStyle::Plain, format!("{successor} is ready, draining {replica}")),
         MoveState::Done => (TextStyle::Green, "moved".to_owned()),
         MoveState::Failed => (TextStyle::Red, format!("failed: {}", reason.as_deref().unwrap_or_default())),
     };
-    Text::plain(format!("{service} {replica}, {from} -> {to}: ")).and(ink, text)
+    Text::plain(format!("{service} {replica}, {from} -> {to}: ")).and(style, text)
 }

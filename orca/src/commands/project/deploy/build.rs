@@ -62,30 +62,32 @@ enum UploadError {
 }
 
 impl Builds {
-    /// Reads the source of each selected service, and sets its image in `written`. Changes nothing in the cluster.
+    /// Reads the source of each selected service, and sets its image in `files`. Changes nothing in the cluster.
     pub async fn resolve(
         session: &Session,
         output: &Output,
-        written: &mut ProjectFiles,
+        files: &mut ProjectFiles,
         deploys: &[Deploy],
         rebuild: bool,
     ) -> Result<Builds, Failure> {
         let mut builds = Vec::new();
         for Deploy { project, only, .. } in deploys {
-            for service in project.services.values().filter(|it| only.is_empty() || only.contains(&it.name)) {
+            for service in project.services.values().filter(|service| only.is_empty() || only.contains(&service.name)) {
                 let Some(spec) = service.build.as_deref() else { continue };
                 let name = project.service_name(&service.name);
                 let context = match spec.repo {
                     Some(_) => None,
-                    None => Some(read(name.clone(), spec.clone(), written.directory(&project.name)).await?),
+                    None => Some(read_context(name.clone(), spec.clone(), files.directory(&project.name)).await?),
                 };
+
                 let build =
                     Build { service: name, spec: spec.clone(), placement: service.placement.clone(), context, rebuild };
                 let (built, _) = Box::pin(build.request(session, output, true)).await?;
-                written.set_image(&build.service, &built.image);
+                files.set_image(&build.service, &built.image);
                 builds.push((build, built));
             }
         }
+
         if rebuild && builds.is_empty() {
             return Err(Failure::input("--rebuild has no effect, because none of these services has a build")
                 .fix("to pull an image again, run `orca redeploy SERVICE`"));
@@ -118,20 +120,24 @@ impl Builds {
     }
 
     /// Builds the missing images. The image of a repository is set again, because its branch may have moved.
-    pub async fn run(self, session: &Session, output: &Output, written: &mut ProjectFiles) -> Result<(), Failure> {
+    pub async fn run(self, session: &Session, output: &Output, files: &mut ProjectFiles) -> Result<(), Failure> {
         for (build, planned) in self.0 {
-            let (service, started) = (&build.service, Instant::now());
+            let service = &build.service;
+            let started = Instant::now();
             let (built, bytes_sent) = match planned.outcome {
                 BuildOutcome::Needed => Box::pin(build.request(session, output, false)).await?,
                 BuildOutcome::Built | BuildOutcome::Unchanged => (planned, 0),
             };
-            written.set_image(service, &built.image);
+            files.set_image(service, &built.image);
+
             let is_new = built.outcome == BuildOutcome::Built;
             if output.json {
-                let (image, commit) = (built.image.as_str(), built.commit.as_deref());
+                let image = built.image.as_str();
+                let commit = built.commit.as_deref();
                 output.object("build", &BuildOutput { service, image, built: is_new, bytes_sent, commit });
             } else if is_new {
-                let (seconds, sent) = (started.elapsed().as_secs_f64(), megabytes(bytes_sent));
+                let seconds = started.elapsed().as_secs_f64();
+                let sent = megabytes(bytes_sent);
                 output.notice(&Text::plain(format!("Built {service} in {seconds:.1}s, {sent} sent")));
             }
         }
@@ -153,6 +159,7 @@ impl Build {
         };
         let mut stream = session.stream(&Request::Build(Box::new(request))).await?;
         stream.may_rest();
+
         let mut bytes_sent = 0;
         loop {
             let message = stream.next::<BuildMessage>().await.and_then(|message| message.ok_or(StreamError::Ended));
@@ -184,30 +191,33 @@ impl Build {
 
     /// Sends the contents of these files, and returns their total size.
     async fn upload(&self, paths: &[String], stream: &mut Stream, output: &Output) -> Result<u64, UploadError> {
-        let failed = |why: String| {
+        let source_error = |reason: String| {
             let failure = Failure::general(format!("cannot send the source of {}", self.service));
-            UploadError::Source(failure.why(why).fix("run the deploy again"))
+            UploadError::Source(failure.why(reason).fix("run the deploy again"))
         };
-        let context = self.context.as_ref().ok_or_else(|| failed("it has no local files".to_owned()))?;
+        let context = self.context.as_ref().ok_or_else(|| source_error("it has no local files".to_owned()))?;
         let total = context.manifest.size_of(paths);
-        let (mut chunk, mut sent, mut shown) = (Vec::new(), 0, Instant::now());
+
+        let mut chunk = Vec::new();
+        let mut sent = 0;
+        let mut last_progress = Instant::now();
         for path in paths {
             let Some(Entry::File { size, .. }) = context.manifest.entries.get(path) else {
-                return Err(failed(format!("the server requested {path}, which is not one of its files")));
+                return Err(source_error(format!("the server requested {path}, which is not one of its files")));
             };
-            let mut file = context.open(path).map_err(|error| failed(error.message))?.take(*size);
+            let mut file = context.open(path).map_err(|error| source_error(error.message))?.take(*size);
             while file.limit() > 0 {
                 let length = file.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
-                if length.map_err(|error: io::Error| failed(format!("{path} cannot be read: {error}")))? == 0 {
-                    return Err(failed(format!("{path} changed during the deploy")));
+                if length.map_err(|error: io::Error| source_error(format!("{path} cannot be read: {error}")))? == 0 {
+                    return Err(source_error(format!("{path} changed during the deploy")));
                 }
                 if chunk.len() >= CHUNK_BYTES {
                     stream.send_bytes(&chunk).await.map_err(UploadError::Stream)?;
                     sent += chunk.len() as u64;
                     chunk.clear();
                 }
-                if shown.elapsed() >= PROGRESS_INTERVAL {
-                    shown = Instant::now();
+                if last_progress.elapsed() >= PROGRESS_INTERVAL {
+                    last_progress = Instant::now();
                     output.notice(&Text::plain(format!("  Sent {} of {}", megabytes(sent), megabytes(total))));
                 }
             }
@@ -225,12 +235,13 @@ impl Build {
 }
 
 /// Hashes on another thread, so that a large context does not stall the connection.
-async fn read(service: ServiceName, build: BuildSpec, directory: PathBuf) -> Result<Context, Failure> {
+async fn read_context(service: ServiceName, build: BuildSpec, directory: PathBuf) -> Result<Context, Failure> {
     let reading = tokio::task::spawn_blocking(move || {
         let request = orca_source::Request { service: &service, build: &build, directory: &directory, within: None };
         orca_source::read(request).map_err(|SourceError { message, why, fix }| {
             let mut failure = Failure::input(format!("{service}: {message}"));
-            (failure.why, failure.fix) = (why, fix);
+            failure.why = why;
+            failure.fix = fix;
             failure
         })
     });

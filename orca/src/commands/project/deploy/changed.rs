@@ -38,7 +38,8 @@ pub fn reduce(mut deploy: Deploy, planned: &PutOutcome) -> Option<Deploy> {
 
 /// These services and all that they refer to, without which the project would be invalid.
 fn with_references(project: &Project, services: &[Label]) -> BTreeSet<Label> {
-    let (mut found, mut pending) = (BTreeSet::new(), services.to_vec());
+    let mut found = BTreeSet::new();
+    let mut pending = services.to_vec();
     while let Some(label) = pending.pop() {
         let Some(service) = project.services.get(&label) else { continue };
         if found.insert(label) {

@@ -67,7 +67,7 @@ pub async fn omit_unsupported_aliases(
 pub async fn plan(
     session: &Session,
     output: &Output,
-    written: &ProjectFiles,
+    files: &ProjectFiles,
     converted: &Converted,
     options: &DeployOptions,
 ) -> Result<Preparation, Failure> {
@@ -78,46 +78,45 @@ pub async fn plan(
     let important = imported.notes.iter().filter(|note| note.weight != Weight::NotNeeded && !is_handled(&note.key));
     let important: Vec<_> = important.cloned().collect();
     crate::commands::project::import::notes(&important, width).iter().for_each(|line| output.notice(line));
-    let say = |what: &str, names: Vec<&str>| {
-        if !names.is_empty() {
-            output.notice(&Text::of(TextStyle::Dim, format!("{what}: {}", names.join(", "))));
-        }
-    };
-    let unneeded = imported.notes.iter().filter(|note| note.weight == Weight::NotNeeded);
-    say("not needed in Orca", unneeded.map(|note| note.key.as_str()).collect());
 
-    let target = DeployTarget::of(written, options)?;
-    let (mut allow_host, mut missing) = (BTreeSet::new(), BTreeSet::new());
-    let first = target.plan(session).await;
-    for refusal in first.as_ref().err().iter().flat_map(|failure| failure.unfit.iter()) {
-        if let Refusal::SecretsMissing { missing: all } = refusal {
+    let unneeded = imported.notes.iter().filter(|note| note.weight == Weight::NotNeeded);
+    show_names(output, "not needed in Orca", unneeded.map(|note| note.key.as_str()).collect());
+
+    let target = DeployTarget::of(files, options)?;
+    let mut allow_host = BTreeSet::new();
+    let mut missing = BTreeSet::new();
+    let first_plan = target.plan(session).await;
+    for refusal in first_plan.as_ref().err().iter().flat_map(|failure| failure.unfit.iter()) {
+        if let Refusal::SecretsMissing { missing: missing_secrets } = refusal {
             let is_known = |name: &&String| converted.value(name).is_some();
-            missing.extend(all.iter().map(|(_, name)| name).filter(is_known).cloned());
-        } else if let Refusal::HostForbidden { wanted, .. } = refusal
+            missing.extend(missing_secrets.iter().map(|(_, name)| name).filter(is_known).cloned());
+        } else if let Refusal::HostForbidden { wanted: allowance, .. } = refusal
             // The next deploy of that cluster.toml would revoke the access again.
-            && written.settings.is_none()
+            && files.settings.is_none()
         {
-            allow_host.insert(wanted.clone());
+            allow_host.insert(allowance.clone());
         }
     }
     let planned = if missing.is_empty() && allow_host.is_empty() {
-        first
+        first_plan
     } else {
         let assumed = DeployOptions { allow_host: allow_host.clone(), ..options.clone() };
-        let target = DeployTarget::of(&written.without_secrets(&missing)?, &assumed)?;
+        let target = DeployTarget::of(&files.without_secrets(&missing)?, &assumed)?;
         target.plan(session).await
     };
-    let (index, outcome) = planned.map_err(|failure| written.place(failure))?;
+    let (index, outcome) = planned.map_err(|failure| files.place(failure))?;
 
-    let (mut secrets, mut kept, mut empty) = (Vec::new(), Vec::new(), Vec::new());
+    let mut secrets = Vec::new();
+    let mut kept = Vec::new();
+    let mut empty = Vec::new();
     let mut seeds = Vec::new();
     for deploy in target.deploys() {
         seeds.extend(Box::pin(seed::plan(session, output, deploy, &imported.seeds, options.no_seed)).await?);
         let project = Some(deploy.project.name.clone());
         let services = deploy.project.services.iter();
-        let chosen = services.filter(|(name, _)| deploy.only.is_empty() || deploy.only.contains(*name));
+        let selected = services.filter(|(name, _)| deploy.only.is_empty() || deploy.only.contains(*name));
         let used: BTreeSet<&str> =
-            chosen.flat_map(|(_, it)| it.secrets().into_iter().chain(it.build_secrets())).collect();
+            selected.flat_map(|(_, service)| service.secrets().into_iter().chain(service.build_secrets())).collect();
         if used.is_empty() {
             continue;
         }
@@ -126,9 +125,12 @@ pub async fn plan(
             other => return Err(unexpected(&other)),
         };
         for text in used {
-            let name = SecretName::new(project.clone(), text).map_err(|it| Failure::from_error(Exit::Input, &it))?;
+            let name =
+                SecretName::new(project.clone(), text).map_err(|error| Failure::from_error(Exit::Input, &error))?;
             match imported.secrets.get(text).and_then(Option::as_ref) {
-                Some(_) if !options.update_secrets && stored.iter().any(|it| it.name == name) => kept.push(text),
+                Some(_) if !options.update_secrets && stored.iter().any(|secret| secret.name == name) => {
+                    kept.push(text)
+                }
                 Some(value) => secrets.push(SetSecret { name, value: value.clone() }),
                 None if missing.contains(text) => {
                     empty.push(text);
@@ -138,13 +140,20 @@ pub async fn plan(
             }
         }
     }
+
     let names: Vec<String> = secrets.iter().map(|secret| secret.name.to_string()).collect();
-    say("secrets to store", names.iter().map(String::as_str).collect());
-    say("secrets that keep their stored value (replace them with --update-secrets)", kept);
+    show_names(output, "secrets to store", names.iter().map(String::as_str).collect());
+    show_names(output, "secrets that keep their stored value (replace them with --update-secrets)", kept);
     if !empty.is_empty() {
         output.warn(&format!("these variables are not set, so their secrets are empty: {}", empty.join(", ")));
     }
     Ok(Preparation { index, outcome, allow_host, secrets, seeds })
+}
+
+fn show_names(output: &Output, label: &str, names: Vec<&str>) {
+    if !names.is_empty() {
+        output.notice(&Text::of(TextStyle::Dim, format!("{label}: {}", names.join(", "))));
+    }
 }
 
 impl Preparation {
@@ -160,13 +169,15 @@ impl Preparation {
             return Err(Failure::input("copying data into a new volume changes the index that --if-index checks")
                 .fix("deploy once without --if-index"));
         }
+
         let copies = seeds.iter().filter(|seed| seed.needs_confirmation());
         let mut questions: Vec<String> =
             copies.map(|seed| format!("Copy {seed} (--no-seed leaves it empty)?")).collect();
-        questions.extend((!allow_host.is_empty()).then(|| question(&allow_host)));
+        questions.extend((!allow_host.is_empty()).then(|| host_access_question(&allow_host)));
         if !questions.is_empty() {
             output.confirm(&questions.join(" "))?;
         }
+
         let mut options = DeployOptions { allow_host, seeds, ..options.clone() };
         if !secrets.is_empty() {
             match session.ask(&Request::SetSecrets { secrets }).await? {
@@ -179,7 +190,7 @@ impl Preparation {
     }
 }
 
-fn question(allow_host: &BTreeSet<Allowance>) -> String {
+fn host_access_question(allow_host: &BTreeSet<Allowance>) -> String {
     let entries: Vec<&str> = allow_host.iter().map(Allowance::as_str).collect();
     let is_root = allow_host.contains(&Allowance::DockerSocket) || allow_host.contains(&Allowance::Privileged);
     let warning = if is_root { " This gives a container root access to its node." } else { "" };

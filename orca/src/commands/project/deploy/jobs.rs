@@ -57,10 +57,13 @@ pub fn awaited(projects: &[Project], outcomes: &BTreeMap<ServiceName, ServiceOut
                 }
             };
             // An unchanged service does not wait for a new run of its dependency.
-            let is_needed = project.services.values().any(|it| it.job.is_none() && it.depends_on.contains(label));
-            let is_blocking = project.services.values().any(|it| {
-                let is_starting = outcomes.get(&project.service_name(&it.name)).is_some_and(is_starting);
-                it.job.is_none() && it.depends_on.contains(label) && is_starting
+            let is_needed = project
+                .services
+                .values()
+                .any(|dependent| dependent.job.is_none() && dependent.depends_on.contains(label));
+            let is_blocking = project.services.values().any(|dependent| {
+                let is_starting = outcomes.get(&project.service_name(&dependent.name)).is_some_and(is_starting);
+                dependent.job.is_none() && dependent.depends_on.contains(label) && is_starting
             });
             if job.run_on_deploy || is_blocking || (is_needed && revision.is_some()) {
                 jobs.push(AwaitedJob { name, revision, is_blocking });
@@ -96,9 +99,10 @@ async fn first_blocking_failure(session: &Session, jobs: &[AwaitedJob]) -> Failu
         sleep(BLOCKING_POLL_INTERVAL).await;
         for AwaitedJob { name, revision, .. } in jobs.iter().filter(|job| job.is_blocking) {
             // The wait for the rollouts handles connection errors.
-            let Ok(found) = attempts(session, name).await else { continue };
-            if let RunState::Failed(result) = state(&found, *revision) {
-                return failed(name, result).why("the services that depend on it start only after a successful run");
+            let Ok(history) = attempts(session, name).await else { continue };
+            if let RunState::Failed(result) = run_state(&history, *revision) {
+                return job_failure(name, result)
+                    .why("the services that depend on it start only after a successful run");
             }
         }
     }
@@ -111,7 +115,7 @@ async fn attempts(session: &Session, name: &ServiceName) -> Result<ServiceAttemp
     }
 }
 
-fn failed(name: &ServiceName, result: &AttemptResult) -> Failure {
+fn job_failure(name: &ServiceName, result: &AttemptResult) -> Failure {
     Failure::general(format!("the job {name} {result}"))
         .fix(format!("read its output: orca job logs {name}"))
         .fix(format!("run it again: orca job run {name}"))
@@ -128,9 +132,10 @@ pub async fn wait(
     if result.has_failed() {
         return result;
     }
-    let patience = if limit.has_timeout() { Duration::MAX } else { WAIT_TIMEOUT };
+
+    let timeout = if limit.has_timeout() { Duration::MAX } else { WAIT_TIMEOUT };
     for job in jobs {
-        let failure = match limit.run(Box::pin(follow(session, output, job, patience))).await {
+        let failure = match limit.run(Box::pin(follow(session, output, job, timeout))).await {
             Ok(Ok(())) => continue,
             Ok(Err(failure)) => failure,
             // Only the wait was interrupted.
@@ -142,27 +147,29 @@ pub async fn wait(
     result
 }
 
-async fn follow(session: &Session, output: &Output, job: &AwaitedJob, patience: Duration) -> Result<(), Failure> {
-    let (name, started) = (&job.name, Instant::now());
+async fn follow(session: &Session, output: &Output, job: &AwaitedJob, timeout: Duration) -> Result<(), Failure> {
+    let name = &job.name;
+    let started = Instant::now();
     let mut is_announced = false;
     loop {
-        let found = match attempts(session, name).await {
-            Ok(found) => found,
+        let history = match attempts(session, name).await {
+            Ok(history) => history,
             Err(failure) => {
                 Box::pin(reconnect(session, output, failure)).await?;
                 continue;
             }
         };
-        match state(&found, job.revision) {
+
+        match run_state(&history, job.revision) {
             RunState::Succeeded => return Ok(()),
-            RunState::Failed(result) => return Err(failed(name, result)),
+            RunState::Failed(result) => return Err(job_failure(name, result)),
             RunState::NotRequested if job.revision.is_none() => return Ok(()),
             RunState::NotRequested if started.elapsed() >= REQUEST_WAIT_MAX => {
                 output.warn(&format!("the job {name} has not run since this change; see `orca job history {name}`"));
                 return Ok(());
             }
-            RunState::Running if started.elapsed() >= patience => {
-                return Err(StopReason::TimedOut(patience).failure(CONTINUES));
+            RunState::Running if started.elapsed() >= timeout => {
+                return Err(StopReason::TimedOut(timeout).failure(CONTINUES));
             }
             RunState::Running if !is_announced => {
                 is_announced = true;
@@ -175,19 +182,20 @@ async fn follow(session: &Session, output: &Output, job: &AwaitedJob, patience: 
 }
 
 /// The state of the newest revision that has a run, if it is not older than `since`. One successful run is enough.
-fn state(found: &ServiceAttempts, since: Option<Revision>) -> RunState<'_> {
+fn run_state(history: &ServiceAttempts, since: Option<Revision>) -> RunState<'_> {
     let is_run = |attempt: &&AttemptStatus| matches!(attempt.purpose, AttemptPurpose::Job { .. });
-    let Some(last) = found.attempts.iter().rfind(is_run) else { return RunState::NotRequested };
+    let Some(last) = history.attempts.iter().rfind(is_run) else { return RunState::NotRequested };
     if since.is_some_and(|since| last.revision < since) {
         // The new run starts after the previous one.
         return if last.result.is_none() { RunState::Running } else { RunState::NotRequested };
     }
-    let mut runs = found.attempts.iter().filter(is_run).filter(|attempt| attempt.revision == last.revision);
+
+    let mut runs = history.attempts.iter().filter(is_run).filter(|attempt| attempt.revision == last.revision);
     if runs.any(|attempt| attempt.result.as_ref().is_some_and(|result| result.exit_code() == Some(0))) {
         return RunState::Succeeded;
     }
     match &last.result {
-        Some(result) if found.retry.is_none() => RunState::Failed(result),
+        Some(result) if history.retry.is_none() => RunState::Failed(result),
         Some(_) | None => RunState::Running,
     }
 }
@@ -240,13 +248,13 @@ mod tests {
     #[test]
     fn only_a_successful_run_of_the_new_revision_is_a_success() {
         let new = Some(Revision(2));
-        assert_eq!(state(&history(&[(1, Some(0))]), new), RunState::NotRequested);
-        assert_eq!(state(&history(&[(1, Some(0)), (2, None)]), new), RunState::Running);
-        assert_eq!(state(&history(&[(2, Some(3)), (2, Some(0))]), new), RunState::Succeeded);
+        assert_eq!(run_state(&history(&[(1, Some(0))]), new), RunState::NotRequested);
+        assert_eq!(run_state(&history(&[(1, Some(0)), (2, None)]), new), RunState::Running);
+        assert_eq!(run_state(&history(&[(2, Some(3)), (2, Some(0))]), new), RunState::Succeeded);
         let mut failed = history(&[(1, Some(0)), (2, Some(3))]);
-        assert_eq!(state(&failed, new), RunState::Failed(&exited(3)));
-        assert_eq!(state(&failed, None), RunState::Failed(&exited(3)));
+        assert_eq!(run_state(&failed, new), RunState::Failed(&exited(3)));
+        assert_eq!(run_state(&failed, None), RunState::Failed(&exited(3)));
         failed.retry = Some(crate::moment::now());
-        assert_eq!(state(&failed, new), RunState::Running);
+        assert_eq!(run_state(&failed, new), RunState::Running);
     }
 }

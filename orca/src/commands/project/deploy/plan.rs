@@ -16,43 +16,49 @@ pub type Changes<'a> = BTreeMap<&'a ServiceName, (&'a ServiceOutcome, Option<&'a
 
 /// Renders the plan, including changes to the cluster's settings.
 pub fn plan(generation: Generation, changes: &Changes<'_>, settings: &[String]) -> Vec<Text> {
-    let of = |wanted: fn(&ServiceOutcome) -> bool| changes.values().filter(|(what, _)| wanted(what)).count() as u64;
-    let created = of(|what| matches!(what, ServiceOutcome::Created { .. }));
-    let removed = of(|what| matches!(what, ServiceOutcome::Removed));
-    let changed = of(|what| matches!(what, ServiceOutcome::Changed { .. }));
+    let count_matching = |predicate: fn(&ServiceOutcome) -> bool| {
+        changes.values().filter(|(outcome, _)| predicate(outcome)).count() as u64
+    };
+    let created = count_matching(|outcome| matches!(outcome, ServiceOutcome::Created { .. }));
+    let removed = count_matching(|outcome| matches!(outcome, ServiceOutcome::Removed));
+    let changed = count_matching(|outcome| matches!(outcome, ServiceOutcome::Changed { .. }));
     if created + removed + changed == 0 && settings.is_empty() {
         return vec![Text::plain(format!("Nothing to change (index {generation})"))];
     }
+
     let replaced: Vec<&Service> =
-        changes.values().filter_map(|(what, spec)| replaces(what).then_some(*spec)?).collect();
-    let mut head = count(created + removed + changed, "service");
+        changes.values().filter_map(|(outcome, spec)| replaces(outcome).then_some(*spec)?).collect();
+    let mut summary = count(created + removed + changed, "service");
     if !replaced.is_empty() {
         let replicas: u64 = replaced.iter().map(|spec| u64::from(spec.replicas)).sum();
-        let pace = if replaced.iter().all(|spec| one_by_one(spec)) { " one at a time" } else { "" };
-        head.push_str(&format!(", {} replaced{pace}", count(replicas, "replica")));
+        let pace = if replaced.iter().all(|spec| replaces_one_at_a_time(spec)) { " one at a time" } else { "" };
+        summary.push_str(&format!(", {} replaced{pace}", count(replicas, "replica")));
     }
-    head.push_str(&format!(", {created} created, {removed} removed"));
+    summary.push_str(&format!(", {created} created, {removed} removed"));
     let mut lines =
-        vec![Text::of(TextStyle::Bold, "Plan").and(TextStyle::Plain, format!(" (index {generation}): {head}"))];
-    let of_cluster = (!settings.is_empty()).then(|| {
+        vec![Text::of(TextStyle::Bold, "Plan").and(TextStyle::Plain, format!(" (index {generation}): {summary}"))];
+
+    let cluster_row = (!settings.is_empty()).then(|| {
         let name = Text::of(TextStyle::Yellow, "~ cluster.toml");
         vec![name, Text::plain(settings.join(", ")), Text::of(TextStyle::Dim, "cluster-wide settings")]
     });
-    let of_services = changes.iter().filter_map(|(name, (what, spec))| row(name, what, *spec));
-    let rows = of_cluster.into_iter().chain(of_services).collect();
+    let service_rows = changes.iter().filter_map(|(name, (outcome, spec))| row(name, outcome, *spec));
+    let rows = cluster_row.into_iter().chain(service_rows).collect();
     lines.extend(table(2, &[Align::Left, Align::Left, Align::Left], rows));
-    let too_long = changes.iter().filter_map(|(name, (what, spec))| waits_too_long(name, what, (*spec)?));
-    lines.extend(too_long.map(|text| Text::of(TextStyle::Yellow, format!("  {text}"))));
-    lines.extend(opened(changes));
-    lines.extend(shared(changes));
+
+    let hold_warnings =
+        changes.iter().filter_map(|(name, (outcome, spec))| hold_timeout_warning(name, outcome, (*spec)?));
+    lines.extend(hold_warnings.map(|text| Text::of(TextStyle::Yellow, format!("  {text}"))));
+    lines.extend(opened_port_notices(changes));
+    lines.extend(shared_volume_notices(changes));
     lines
 }
 
 /// A notice about services that remain although they are not in the files, if any.
 pub fn unlisted(names: &BTreeSet<ServiceName>) -> Option<Text> {
     let them = if names.len() == 1 { "it" } else { "them" };
-    let all = names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    let text = format!("not in the files, left unchanged: {all} (`orca deploy --prune` removes {them})");
+    let list = names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let text = format!("not in the files, left unchanged: {list} (`orca deploy --prune` removes {them})");
     (!names.is_empty()).then(|| Text::of(TextStyle::Yellow, text))
 }
 
@@ -61,59 +67,64 @@ pub fn taken_away(lost: &BTreeMap<ServiceName, BTreeSet<Allowance>>) -> Option<S
     if lost.is_empty() {
         return None;
     }
-    let words = |wanted: &BTreeSet<Allowance>| wanted.iter().map(Allowance::as_str).collect::<Vec<_>>().join(", ");
-    let each: Vec<String> = lost.iter().map(|(name, wanted)| format!("{name} ({})", words(wanted))).collect();
+    let join_allowances =
+        |allowances: &BTreeSet<Allowance>| allowances.iter().map(Allowance::as_str).collect::<Vec<_>>().join(", ");
+    let services: Vec<String> =
+        lost.iter().map(|(name, allowances)| format!("{name} ({})", join_allowances(allowances))).collect();
     let (is, it) =
         if lost.len() == 1 { ("a service uses", "it keeps running") } else { ("services use", "they keep running") };
     Some(format!(
         "cluster.toml no longer allows host access that {is}: {}; {it}, but the next deploy will be refused",
-        each.join(", ")
+        services.join(", ")
     ))
 }
 
 /// Notices about hosts that clients will not trust, with the fix: one line for each reason.
 pub fn untrusted(hosts: &BTreeMap<String, Untrusted>) -> Vec<Text> {
+    let mut by_reason: BTreeMap<Untrusted, Vec<&str>> = BTreeMap::new();
+    for (host, reason) in hosts {
+        by_reason.entry(*reason).or_default().push(host);
+    }
+    by_reason.into_iter().map(|(reason, hosts)| untrusted_notice(reason, &hosts)).collect()
+}
+
+fn untrusted_notice(reason: Untrusted, hosts: &[&str]) -> Text {
     /// The first few names are enough to identify the problem.
     const NAMED_MAX: usize = 3;
-    let mut by_reason: BTreeMap<Untrusted, Vec<&str>> = BTreeMap::new();
-    for (host, why) in hosts {
-        by_reason.entry(*why).or_default().push(host);
-    }
-    let line = |(why, hosts): (Untrusted, Vec<&str>)| {
-        let what = match why {
-            Untrusted::NoEmail => {
-                "no certificate is requested. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of \
-                 the certificate authority; behind a proxy that has a certificate, set `tls = \"off\"`"
-            }
-            Untrusted::NotPublic => {
-                "public CAs do not issue certificates for this name. Use a public domain, or set `tls` to your own certificate"
-            }
-            Untrusted::Wildcard => "a wildcard needs a DNS provider. Add its zone to [[acme.dns]] in cluster.toml",
-        };
-        let mut names = hosts.iter().take(NAMED_MAX).copied().collect::<Vec<_>>().join(", ");
-        if let more @ 1.. = hosts.len().saturating_sub(NAMED_MAX) {
-            names.push_str(&format!(" and {more} more"));
+
+    let advice = match reason {
+        Untrusted::NoEmail => {
+            "no certificate is requested. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of \
+             the certificate authority; behind a proxy that has a certificate, set `tls = \"off\"`"
         }
-        Text::of(TextStyle::Yellow, format!("browsers will not trust {names}: {what}"))
+        Untrusted::NotPublic => {
+            "public CAs do not issue certificates for this name. Use a public domain, or set `tls` to your own certificate"
+        }
+        Untrusted::Wildcard => "a wildcard needs a DNS provider. Add its zone to [[acme.dns]] in cluster.toml",
     };
-    by_reason.into_iter().map(line).collect()
+
+    let mut names = hosts.iter().take(NAMED_MAX).copied().collect::<Vec<_>>().join(", ");
+    if let more @ 1.. = hosts.len().saturating_sub(NAMED_MAX) {
+        names.push_str(&format!(" and {more} more"));
+    }
+    Text::of(TextStyle::Yellow, format!("browsers will not trust {names}: {advice}"))
 }
 
 /// The ports that will be opened on every node, with their allowed clients.
-fn opened(changes: &Changes<'_>) -> Vec<Text> {
+fn opened_port_notices(changes: &Changes<'_>) -> Vec<Text> {
     let mut lines = Vec::new();
-    for (name, (what, spec)) in changes {
+    for (name, (outcome, spec)) in changes {
         let Some(spec) = spec else { continue };
         for (port, exposure) in &spec.expose {
-            let is_news = match what {
+            let is_new = match outcome {
                 ServiceOutcome::Created { .. } => true,
                 ServiceOutcome::Changed { differences, .. } => {
-                    let about = format!("exposed port {port} ");
-                    differences.iter().any(|difference| difference.starts_with(&about))
+                    let prefix = format!("exposed port {port} ");
+                    differences.iter().any(|difference| difference.starts_with(&prefix))
                 }
                 ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => false,
             };
-            if is_news {
+            if is_new {
                 let clients = match exposure.from.is_empty() {
                     true => "all clients; use `from` to restrict access".to_owned(),
                     false => exposure.from.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
@@ -129,80 +140,87 @@ fn opened(changes: &Changes<'_>) -> Vec<Text> {
 }
 
 /// The volumes that several services share. Volumes with the same name are the same volume, even if that is accidental.
-fn shared(changes: &Changes<'_>) -> Vec<Text> {
-    let is_news = |what: &ServiceOutcome| match what {
-        ServiceOutcome::Created { .. } => true,
-        ServiceOutcome::Changed { differences, .. } => differences.iter().any(|text| text.starts_with("volume ")),
-        ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => false,
-    };
+fn shared_volume_notices(changes: &Changes<'_>) -> Vec<Text> {
     let mut users: BTreeMap<(&Label, &Label), Vec<(&ServiceName, bool)>> = BTreeMap::new();
-    for (name, (what, spec)) in changes {
+    for (name, (outcome, spec)) in changes {
         for volume in spec.iter().flat_map(|spec| spec.named_volumes()) {
-            users.entry((&name.project, volume)).or_default().push((name, is_news(what)));
+            users.entry((&name.project, volume)).or_default().push((name, changes_volumes(outcome)));
         }
     }
-    let several = users.into_iter().filter(|(_, users)| users.len() > 1 && users.iter().any(|(_, is_news)| *is_news));
+
+    let shared_volumes =
+        users.into_iter().filter(|(_, users)| users.len() > 1 && users.iter().any(|(_, is_new)| *is_new));
     let line = |((_, volume), users): ((&Label, &Label), Vec<(&ServiceName, bool)>)| {
         let names: Vec<String> = users.iter().map(|(name, _)| name.to_string()).collect();
         Text::of(TextStyle::Yellow, format!("  {} share the volume {volume}, and run on one node", names.join(" and ")))
     };
-    several.map(line).collect()
+    shared_volumes.map(line).collect()
+}
+
+fn changes_volumes(outcome: &ServiceOutcome) -> bool {
+    match outcome {
+        ServiceOutcome::Created { .. } => true,
+        ServiceOutcome::Changed { differences, .. } => differences.iter().any(|text| text.starts_with("volume ")),
+        ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => false,
+    }
 }
 
 /// Notices about services with too few eligible nodes, and the reason each node is excluded.
 pub fn unplaced(services: &BTreeMap<ServiceName, RolloutFailure>) -> Vec<Text> {
-    let lines = services.iter().flat_map(|(name, why)| {
-        let evidence = why.evidence.iter().map(|seen| format!("  {seen}"));
-        let fix = why.fix.iter().map(|fix| format!("  fix: {fix}"));
-        [format!("{name} cannot be placed now: {}", why.cause)].into_iter().chain(evidence).chain(fix)
+    let lines = services.iter().flat_map(|(name, reason)| {
+        let evidence = reason.evidence.iter().map(|item| format!("  {item}"));
+        let fix = reason.fix.iter().map(|fix| format!("  fix: {fix}"));
+        [format!("{name} cannot be placed now: {}", reason.cause)].into_iter().chain(evidence).chain(fix)
     });
     lines.map(|line| Text::of(TextStyle::Yellow, line)).collect()
 }
 
-fn replaces(what: &ServiceOutcome) -> bool {
-    matches!(what, ServiceOutcome::Changed { replaces: true, stopped: false, .. })
+fn replaces(outcome: &ServiceOutcome) -> bool {
+    matches!(outcome, ServiceOutcome::Changed { replaces: true, stopped: false, .. })
 }
 
-fn stops_first(what: &ServiceOutcome, spec: &Service) -> bool {
-    spec.is_swapped() || matches!(what, ServiceOutcome::Changed { pinned: true, .. })
+fn stops_first(outcome: &ServiceOutcome, spec: &Service) -> bool {
+    spec.is_swapped() || matches!(outcome, ServiceOutcome::Changed { pinned: true, .. })
 }
 
-fn one_by_one(spec: &Service) -> bool {
+fn replaces_one_at_a_time(spec: &Service) -> bool {
     matches!(spec.deploy.strategy, Strategy::Rolling) && spec.deploy.max_surge + spec.deploy.max_unavailable <= 1
 }
 
-fn row(name: &ServiceName, what: &ServiceOutcome, spec: Option<&Service>) -> Option<Vec<Text>> {
-    let (ink, sign, text, way) = match what {
+fn row(name: &ServiceName, outcome: &ServiceOutcome, spec: Option<&Service>) -> Option<Vec<Text>> {
+    let (style, sign, text, method) = match outcome {
         ServiceOutcome::Unchanged { .. } => return None,
         ServiceOutcome::Created { replicas, .. } => {
-            let way = match spec {
-                Some(spec) if spec.job.is_some() => job(spec),
+            let method = match spec {
+                Some(spec) if spec.job.is_some() => describe_job(spec),
                 Some(spec) => count(*replicas, "replica") + &after_release(spec),
                 None => count(*replicas, "replica"),
             };
-            (TextStyle::Green, "+", spec.map(source).unwrap_or_default(), way)
+            (TextStyle::Green, "+", spec.map(source).unwrap_or_default(), method)
         }
         ServiceOutcome::Removed => {
             (TextStyle::Red, "-", "no longer in the files".to_owned(), "drain and stop; volumes are kept".to_owned())
         }
         ServiceOutcome::Changed { replaces, differences, stopped, gap_ms, .. } => {
             let differences: Vec<String> = differences.iter().map(|difference| shorten(difference)).collect();
-            let way = match (stopped, replaces, spec) {
+            let method = match (stopped, replaces, spec) {
                 (true, ..) => "stopped; `orca start` runs it".to_owned(),
-                (false, _, Some(spec)) if spec.job.is_some() => job(spec),
-                (false, true, Some(spec)) if stops_first(what, spec) => swap(spec, *gap_ms) + &after_release(spec),
-                (false, true, Some(spec)) => strategy(spec.deploy.strategy) + &after_release(spec),
+                (false, _, Some(spec)) if spec.job.is_some() => describe_job(spec),
+                (false, true, Some(spec)) if stops_first(outcome, spec) => {
+                    describe_swap(spec, *gap_ms) + &after_release(spec)
+                }
+                (false, true, Some(spec)) => describe_strategy(spec.deploy.strategy) + &after_release(spec),
                 (false, true, None) => "replaced".to_owned(),
                 (false, false, _) => "nothing restarted".to_owned(),
             };
-            (TextStyle::Yellow, "~", differences.join(", "), way)
+            (TextStyle::Yellow, "~", differences.join(", "), method)
         }
     };
-    Some(vec![Text::of(ink, format!("{sign} {name}")), Text::plain(text), Text::of(TextStyle::Dim, way)])
+    Some(vec![Text::of(style, format!("{sign} {name}")), Text::plain(text), Text::of(TextStyle::Dim, method)])
 }
 
 /// When a job runs.
-fn job(spec: &Service) -> String {
+fn describe_job(spec: &Service) -> String {
     match spec.schedules.first() {
         Some(schedule) => format!("job, scheduled `{}`", schedule.cron),
         None => "job, runs on demand".to_owned(),
@@ -224,22 +242,23 @@ fn source(spec: &Service) -> String {
 
 /// Describes the effect on requests when the old replica stops before the new one starts, based on the last measured
 /// gap.
-fn swap(spec: &Service, gap_ms: Option<u64>) -> String {
+fn describe_swap(spec: &Service, gap_ms: Option<u64>) -> String {
     let hold = spec.deploy.hold.as_secs();
     let cost = match gap_ms {
-        _ if spec.routes.is_empty() => return strategy(Strategy::Recreate),
+        _ if spec.routes.is_empty() => return describe_strategy(Strategy::Recreate),
         _ if hold == 0 => "requests get 503 in the meantime".to_owned(),
         Some(gap_ms) => format!("requests wait for about {} s", seconds(gap_ms)),
         None => format!("requests wait up to {hold} s in the meantime"),
     };
-    format!("{}; {cost}", strategy(Strategy::Recreate))
+    format!("{}; {cost}", describe_strategy(Strategy::Recreate))
 }
 
 /// A warning if requests may have to wait longer than their limit.
-fn waits_too_long(name: &ServiceName, what: &ServiceOutcome, spec: &Service) -> Option<String> {
-    let ServiceOutcome::Changed { gap_ms, .. } = what else { return None };
-    let (hold, grace) = (spec.deploy.hold, spec.deploy.stop_grace);
-    if !replaces(what) || !stops_first(what, spec) || spec.routes.is_empty() || hold.is_zero() {
+fn hold_timeout_warning(name: &ServiceName, outcome: &ServiceOutcome, spec: &Service) -> Option<String> {
+    let ServiceOutcome::Changed { gap_ms, .. } = outcome else { return None };
+    let hold = spec.deploy.hold;
+    let grace = spec.deploy.stop_grace;
+    if !replaces(outcome) || !stops_first(outcome, spec) || spec.routes.is_empty() || hold.is_zero() {
         return None;
     }
     let hold = hold.as_secs();
@@ -264,7 +283,7 @@ fn seconds(millis: u64) -> u64 {
     millis.div_ceil(1000)
 }
 
-fn strategy(strategy: Strategy) -> String {
+fn describe_strategy(strategy: Strategy) -> String {
     match strategy {
         Strategy::Rolling => "start new, move traffic, drain old".to_owned(),
         Strategy::Recreate => "stop old, then start new".to_owned(),
@@ -284,7 +303,9 @@ fn shorten(difference: &str) -> String {
     if new.starts_with("module ") {
         return difference.to_owned();
     }
-    let (old, new) = (short_source(old), short_source(new));
+
+    let old = short_source(old);
+    let new = short_source(new);
     match (old.rsplit_once(':'), new.rsplit_once(':')) {
         (Some((repository, _)), Some((other, tag))) if repository == other => format!("{old} -> {tag}"),
         _ => format!("{old} -> {new}"),
@@ -301,7 +322,7 @@ mod tests {
     use crate::output::sample::{name, show};
 
     #[test]
-    fn a_difference_is_short_and_says_what_it_is_about() {
+    fn only_image_name_differences_are_shortened() {
         for (difference, short) in [
             ("image myorg/api:1.4.2 -> myorg/api:1.4.3", "myorg/api:1.4.2 -> 1.4.3"),
             ("image changed: sha256:0123456789ab -> sha256:ba9876543210", ""),
@@ -312,13 +333,17 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_says_what_happens_to_each_service_and_how() {
+    fn a_plan_shows_the_change_and_strategy_of_each_service() {
         let text = "[[service]]\nname = \"api\"\nimage = \"myorg/api:1.4.3\"\nreplicas = 3\n\
                     [[service]]\nname = \"db\"\nimage = \"docker.io/library/postgres:17\"\n";
         let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
         let project = project(&file, &Label::new("shop").unwrap()).unwrap();
         let spec = |label: &str| project.services.get(&Label::new(label).unwrap());
-        let (api, cron, db, old) = (name("shop/api"), name("shop/cron"), name("shop/db"), name("shop/old"));
+        let api = name("shop/api");
+        let cron = name("shop/cron");
+        let db = name("shop/db");
+        let old = name("shop/old");
+
         let changed = ServiceOutcome::Changed {
             from: Revision(4),
             revision: Revision(5),
@@ -328,11 +353,11 @@ mod tests {
             gap_ms: None,
             pinned: false,
         };
-        let same = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: true };
+        let unchanged = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: true };
         let created = ServiceOutcome::Created { revision: Revision(1), replicas: 1 };
         let changes: Changes<'_> = BTreeMap::from([
             (&api, (&changed, spec("api"))),
-            (&cron, (&same, None)),
+            (&cron, (&unchanged, None)),
             (&db, (&created, spec("db"))),
             (&old, (&ServiceOutcome::Removed, None)),
         ]);
@@ -343,6 +368,7 @@ mod tests {
               - shop/old  no longer in the files                       drain and stop; volumes are kept
         "#]]
         .assert_eq(&show(&plan(Generation(4182), &changes, &[])));
+
         let stopped = ServiceOutcome::Changed {
             from: Revision(4),
             revision: Revision(5),
@@ -358,13 +384,15 @@ mod tests {
               ~ shop/api  replicas 1 -> 2  stopped; `orca start` runs it
         "#]]
         .assert_eq(&show(&plan(Generation(4182), &changes, &[])));
+
         let widened = ["allow_host /srv added".to_owned()];
         expect![[r#"
             Plan (index 4182): 0 services, 0 created, 0 removed
               ~ cluster.toml  allow_host /srv added  cluster-wide settings
         "#]]
         .assert_eq(&show(&plan(Generation(4182), &Changes::new(), &widened)));
-        let nothing: Changes<'_> = BTreeMap::from([(&cron, (&same, None))]);
+
+        let nothing: Changes<'_> = BTreeMap::from([(&cron, (&unchanged, None))]);
         expect![[r#"
             Nothing to change (index 4182)
         "#]]
@@ -372,17 +400,18 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_says_how_long_requests_wait_while_a_replica_is_replaced() {
-        let told = |deploy: &str, more: &str, gap_ms| {
+    fn a_plan_shows_how_long_requests_wait_while_a_replica_is_replaced() {
+        let render = |deploy: &str, extra: &str, gap_ms| {
             let text = format!(
-                "[[service]]\nname = \"db\"\nimage = \"db:2\"\n{more}\nvolume = {{ name = \"d\", path = \"/d\" }}\n\
+                "[[service]]\nname = \"db\"\nimage = \"db:2\"\n{extra}\nvolume = {{ name = \"d\", path = \"/d\" }}\n\
                  [service.deploy]\n{deploy}\n"
             );
             let file = SourceFile { name: "service.toml".to_owned(), text };
             let project = project(&file, &Label::new("shop").unwrap()).unwrap();
             let differences = vec!["image db:1 -> db:2".to_owned()];
-            let (from, revision) = (Revision(1), Revision(2));
-            let what = ServiceOutcome::Changed {
+            let from = Revision(1);
+            let revision = Revision(2);
+            let outcome = ServiceOutcome::Changed {
                 from,
                 revision,
                 replaces: true,
@@ -392,17 +421,18 @@ mod tests {
                 pinned: false,
             };
             let db = name("shop/db");
-            let changes: Changes<'_> = BTreeMap::from([(&db, (&what, project.services.values().next()))]);
+            let changes: Changes<'_> = BTreeMap::from([(&db, (&outcome, project.services.values().next()))]);
             show(&plan(Generation(4), &changes, &[]).split_off(1))
         };
+
         let routed = "port = 80\ndomain = \"a.test\"";
         let all = [
-            told("", routed, None),
-            told("", routed, Some(2_100)),
-            told("", routed, Some(14_100)),
-            told("stop_grace_secs = 30", routed, None),
-            told("hold_secs = 0", routed, Some(2_100)),
-            told("", "", Some(2_100)),
+            render("", routed, None),
+            render("", routed, Some(2_100)),
+            render("", routed, Some(14_100)),
+            render("stop_grace_secs = 30", routed, None),
+            render("hold_secs = 0", routed, Some(2_100)),
+            render("", "", Some(2_100)),
         ];
         expect![[r#"
             plans
@@ -422,7 +452,7 @@ mod tests {
         let text = "[[service]]\nname = \"db\"\nimage = \"db:2\"\n".to_owned();
         let file = SourceFile { name: "service.toml".to_owned(), text };
         let project = project(&file, &Label::new("shop").unwrap()).unwrap();
-        let what = ServiceOutcome::Changed {
+        let outcome = ServiceOutcome::Changed {
             from: Revision(1),
             revision: Revision(2),
             replaces: true,
@@ -432,29 +462,30 @@ mod tests {
             pinned: true,
         };
         let db = name("shop/db");
-        let changes: Changes<'_> = BTreeMap::from([(&db, (&what, project.services.values().next()))]);
+        let changes: Changes<'_> = BTreeMap::from([(&db, (&outcome, project.services.values().next()))]);
         let shown = show(&plan(Generation(4), &changes, &[]));
         assert!(shown.contains("stop old, then start new"), "{shown}");
     }
 
     #[test]
-    fn what_is_not_in_the_files_and_stays_is_named() {
-        let told = |names: &[&str]| unlisted(&names.iter().map(|text| name(text)).collect());
-        assert!(told(&[]).is_none());
+    fn services_missing_from_the_files_are_listed() {
+        let render = |names: &[&str]| unlisted(&names.iter().map(|text| name(text)).collect());
+        assert!(render(&[]).is_none());
         expect![[r#"
             not in the files, left unchanged: shop/old (`orca deploy --prune` removes it)
             not in the files, left unchanged: shop/old, shop/older (`orca deploy --prune` removes them)
         "#]]
-        .assert_eq(&show(&[told(&["shop/old"]).unwrap(), told(&["shop/old", "shop/older"]).unwrap()]));
+        .assert_eq(&show(&[render(&["shop/old"]).unwrap(), render(&["shop/old", "shop/older"]).unwrap()]));
     }
 
     #[test]
-    fn hosts_that_browsers_do_not_trust_are_told_by_what_to_do() {
-        let hosts = |why, names: &[&str]| names.iter().map(|name| ((*name).to_owned(), why)).collect::<Vec<_>>();
+    fn untrusted_hosts_are_grouped_by_their_fix() {
+        let with_reason =
+            |reason, names: &[&str]| names.iter().map(|name| ((*name).to_owned(), reason)).collect::<Vec<_>>();
         let all = [
-            hosts(Untrusted::NoEmail, &["a.example.com", "b.example.com", "c.example.com", "d.example.com"]),
-            hosts(Untrusted::NotPublic, &["shop.test"]),
-            hosts(Untrusted::Wildcard, &["*.example.com"]),
+            with_reason(Untrusted::NoEmail, &["a.example.com", "b.example.com", "c.example.com", "d.example.com"]),
+            with_reason(Untrusted::NotPublic, &["shop.test"]),
+            with_reason(Untrusted::Wildcard, &["*.example.com"]),
         ];
         expect![[r#"
             browsers will not trust a.example.com, b.example.com, c.example.com and 1 more: no certificate is requested. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of the certificate authority; behind a proxy that has a certificate, set `tls = "off"`
@@ -464,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn what_new_settings_take_away_is_named_with_who_has_it() {
+    fn revoked_allowances_are_listed_with_their_services() {
         let allowance = |text: &str| Allowance::from(text.to_owned());
         assert_eq!(taken_away(&BTreeMap::new()), None);
         let lost = BTreeMap::from([

@@ -51,7 +51,9 @@ impl LocalProject {
         output: &Output,
         images: &mut BTreeMap<Label, String>,
     ) -> Result<(), Failure> {
-        let (project, status) = (self.project().clone(), session.status(None).await?);
+        let project = self.project().clone();
+        let status = session.status(None).await?;
+
         let mut only = Vec::new();
         // Without any deployed service, the cluster refuses the preview.
         let is_deployed = status.services.iter().any(|service| service.name.project == project.name);
@@ -70,6 +72,7 @@ impl LocalProject {
         if only.is_empty() {
             return Ok(());
         }
+
         let deploys = [Deploy {
             project,
             only,

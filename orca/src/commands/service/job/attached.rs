@@ -57,7 +57,8 @@ pub async fn follow(run: &Run<'_>, number: u64) -> Result<AttemptOutcome, Abando
         unfinished: Default::default(),
     };
     let mut receiving = pin!(receiver.receive_all());
-    let mut finishing = pin!(result(run, number));
+    let mut finishing = pin!(wait_for_result(run, number));
+
     let result = tokio::select! {
         loss = &mut receiving => {
             let loss = loss?;
@@ -73,17 +74,18 @@ pub async fn follow(run: &Run<'_>, number: u64) -> Result<AttemptOutcome, Abando
     if matches!(result, AttemptResult::NotBegun { .. }) {
         return Ok(AttemptOutcome { result, loss: None });
     }
+
     // The stream of a container that has never run may not end.
     let has_run = || position.get().is_some_and(|position| position.offset > 0 || result.exit_code().is_some());
     let loss = match timeout(LATE_OUTPUT_MAX, &mut receiving).await {
         Ok(loss) => loss?,
         Err(_late) if has_run() => receiving.await?,
-        Err(_late) => never_connected(&result).inspect(|loss| warn(run, loss)),
+        Err(_late) => never_connected(&result).inspect(|loss| warn_of_loss(run, loss)),
     };
     Ok(AttemptOutcome { result, loss })
 }
 
-async fn result(run: &Run<'_>, number: u64) -> Result<AttemptResult, AbandonReason> {
+async fn wait_for_result(run: &Run<'_>, number: u64) -> Result<AttemptResult, AbandonReason> {
     loop {
         sleep(POLL_INTERVAL).await;
         if let Some(result) = run.attempt(number).await?.result {
@@ -92,12 +94,12 @@ async fn result(run: &Run<'_>, number: u64) -> Result<AttemptResult, AbandonReas
     }
 }
 
-/// The loss of a client that has received nothing of a finished attempt.
+/// The reason why output is missing if the attempt ran and finished before the client received any.
 fn never_connected(result: &AttemptResult) -> Option<String> {
     result.exit_code().map(|_| NEVER_CONNECTED.to_owned())
 }
 
-fn warn(run: &Run<'_>, loss: &str) {
+fn warn_of_loss(run: &Run<'_>, loss: &str) {
     run.output.warn(&format!("output may be missing from here on: {loss}"));
 }
 
@@ -127,15 +129,17 @@ impl Receiver<'_> {
                 }
             }
         };
-        let rests = [LogStream::Stdout, LogStream::Stderr].into_iter().zip(&self.unfinished);
-        rests.filter(|(_, rest)| !rest.is_empty()).for_each(|(stream, rest)| self.print_line(stream, rest));
-        Ok(loss.inspect(|loss| warn(self.run, loss)))
+
+        let partial_lines = [LogStream::Stdout, LogStream::Stderr].into_iter().zip(&self.unfinished);
+        partial_lines.filter(|(_, rest)| !rest.is_empty()).for_each(|(stream, rest)| self.print_line(stream, rest));
+        Ok(loss.inspect(|loss| warn_of_loss(self.run, loss)))
     }
 
-    /// One stream. The error is that of this process's own input or output.
+    /// Receives one stream. Returns an error only if this process's own input or output fails.
     async fn receive(&mut self) -> Result<StreamEnd, AbandonReason> {
         let run = self.run;
-        let (service, resume) = (run.service.clone(), self.position.get());
+        let service = run.service.clone();
+        let resume = self.position.get();
         let mut stream = match run.session.stream(&Request::Attach { service, attempt: self.number, resume }).await {
             Ok(stream) => stream,
             Err(failure) => return Ok(StreamEnd::Disconnected(failure.to_string())),
@@ -143,6 +147,7 @@ impl Receiver<'_> {
         // The command may not read its input for a long time.
         stream.may_rest();
         let Stream { mut sender, receiver } = stream;
+
         let attached = Notify::new();
         let sending = async {
             let Some(input) = &run.input else {
@@ -151,32 +156,34 @@ impl Receiver<'_> {
                 return std::future::pending().await;
             };
             attached.notified().await;
-            // Only while connected, so that Ctrl-C interrupts the wait for an image or for the cluster.
+            // Raw mode lasts only while connected, so that Ctrl-C interrupts the wait for an image or for the cluster.
             let _raw = match input.mode.is_terminal().then(TerminalMode::raw).transpose() {
                 Ok(raw) => raw,
                 Err(error) => return error,
             };
             input.send(&mut sender).await
         };
+
         tokio::select! {
             end = self.read(ResponseStream::new(receiver), &attached) => end.map_err(AbandonReason::Unwritable),
             error = sending => Err(AbandonReason::Unreadable(error)),
         }
     }
 
-    async fn read(&mut self, mut following: ResponseStream, attached: &Notify) -> io::Result<StreamEnd> {
+    async fn read(&mut self, mut responses: ResponseStream, attached: &Notify) -> io::Result<StreamEnd> {
         let session = self.run.session;
         loop {
-            let item = match following.next_item::<AttachOutput>().await {
+            let item = match responses.next_item::<AttachOutput>().await {
                 Ok(Some(item)) => item,
                 Ok(None) => return Ok(StreamEnd::Disconnected("the server closed the stream".to_owned())),
-                Err(broken) => return Ok(StreamEnd::Disconnected(broken.into_failure(session).to_string())),
+                Err(error) => return Ok(StreamEnd::Disconnected(error.into_failure(session).to_string())),
             };
             match item {
                 Item::Bytes(bytes) => self.show(LogStream::Stdout, &bytes).await?,
                 Item::Message(AttachOutput::Stderr(bytes)) => self.show(LogStream::Stderr, &bytes.0).await?,
                 Item::Message(AttachOutput::Attached { replica, node }) => {
-                    (self.container, self.disconnected) = (Some((replica, node)), None);
+                    self.container = Some((replica, node));
+                    self.disconnected = None;
                     self.position.set(self.position.get().or(Some(Resume { node, offset: 0 })));
                     attached.notify_one();
                 }

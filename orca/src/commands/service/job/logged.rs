@@ -15,7 +15,7 @@ use crate::output::text::{Text, TextStyle};
 use crate::session::ResponseStream;
 
 /// The maximum number of log requests after the attempt has finished.
-const LOOKS_MAX: u32 = 25;
+const FINAL_READS_MAX: u32 = 25;
 /// How long a followed log may be idle before the lines that only it could deliver are given up.
 const CATCH_UP_IDLE_MAX: Duration = Duration::from_secs(5);
 
@@ -27,7 +27,7 @@ struct LogReader<'a> {
 #[derive(Debug, Default)]
 struct LogPosition {
     last: Option<Timestamp>,
-    of_last: usize,
+    count_at_last: usize,
     /// Why the output is incomplete.
     loss: Option<String>,
 }
@@ -40,34 +40,35 @@ pub async fn follow(run: &Run<'_>, number: u64) -> Result<AttemptOutcome, Failur
 
 impl LogReader<'_> {
     async fn follow(&self, number: u64) -> Result<AttemptOutcome, Failure> {
-        let mut shown = LogPosition::default();
-        let mut following: Option<ResponseStream> = None;
-        let mut look = interval(POLL_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut position = LogPosition::default();
+        let mut live_log: Option<ResponseStream> = None;
+        let mut poll = interval(POLL_INTERVAL);
+        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let line = async {
-                match &mut following {
-                    Some(following) => following.next::<LogLine>().await.ok().flatten(),
+                match &mut live_log {
+                    Some(live_log) => live_log.next::<LogLine>().await.ok().flatten(),
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 line = line => match line {
-                    Some(line) => self.show(&line, &mut shown),
+                    Some(line) => self.show(&line, &mut position),
                     // The missing lines are read after the attempt has finished.
-                    None => following = None,
+                    None => live_log = None,
                 },
-                _ = look.tick() => {
+                _ = poll.tick() => {
                     let AttemptStatus { replica, result, .. } = self.run.attempt(number).await?;
                     match (result, replica) {
                         (Some(result), replica) => {
                             if let Some(replica) = replica {
-                                self.show_rest(replica, following, &mut shown).await?;
+                                self.show_rest(replica, live_log, &mut position).await?;
                             }
-                            return Ok(AttemptOutcome { result, loss: shown.loss });
+                            return Ok(AttemptOutcome { result, loss: position.loss });
                         }
-                        (None, Some(replica)) if following.is_none() && shown.last.is_none() => {
-                            following = self.run.session.follow(&self.logs(replica, None, true)).await.ok();
+                        (None, Some(replica)) if live_log.is_none() && position.last.is_none() => {
+                            live_log = self.run.session.follow(&self.logs(replica, None, true)).await.ok();
                         }
                         (None, _) => {}
                     }
@@ -77,7 +78,8 @@ impl LogReader<'_> {
     }
 
     fn logs(&self, replica: ReplicaId, since: Option<Timestamp>, follow: bool) -> Request {
-        let (service, replica) = (self.run.service.clone(), Some(replica));
+        let service = self.run.service.clone();
+        let replica = Some(replica);
         Request::Logs(LogsQuery { service, replica, since, tail: None, follow, grep: None })
     }
 
@@ -86,18 +88,18 @@ impl LogReader<'_> {
     async fn show_rest(
         &self,
         replica: ReplicaId,
-        mut following: Option<ResponseStream>,
-        shown: &mut LogPosition,
+        mut live_log: Option<ResponseStream>,
+        position: &mut LogPosition,
     ) -> Result<(), Failure> {
-        let mut looks = 1;
-        while let Err(failure) = self.read_rest(replica, &mut following, shown).await {
-            if looks == LOOKS_MAX {
-                self.catch_up(&mut following, Timestamp(u64::MAX), shown).await;
+        let mut reads = 1;
+        while let Err(failure) = self.read_rest(replica, &mut live_log, position).await {
+            if reads == FINAL_READS_MAX {
+                self.catch_up(&mut live_log, Timestamp(u64::MAX), position).await;
                 self.run.output.warn(&format!("the end of the output may be missing: {failure}"));
-                shown.loss = Some(format!("its log cannot be read: {failure}"));
+                position.loss = Some(format!("its log cannot be read: {failure}"));
                 break;
             }
-            looks += 1;
+            reads += 1;
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -106,11 +108,12 @@ impl LogReader<'_> {
     async fn read_rest(
         &self,
         replica: ReplicaId,
-        following: &mut Option<ResponseStream>,
-        shown: &mut LogPosition,
+        live_log: &mut Option<ResponseStream>,
+        position: &mut LogPosition,
     ) -> Result<(), Failure> {
         'request: loop {
-            let (mut known, last) = (shown.of_last, shown.last);
+            let mut already_shown = position.count_at_last;
+            let last = position.last;
             let mut lines = match self.run.session.follow(&self.logs(replica, last, false)).await {
                 // An attempt that never started has no log.
                 Err(failure) if failure.exit == Exit::NotFound && last.is_none() => return Ok(()),
@@ -118,47 +121,50 @@ impl LogReader<'_> {
             };
             loop {
                 match lines.next::<LogLine>().await {
-                    Ok(Some(line)) if line.is_gap_notice() && following.is_some() => {
-                        self.catch_up(following, line.at, shown).await;
+                    Ok(Some(line)) if line.is_gap_notice() && live_log.is_some() => {
+                        self.catch_up(live_log, line.at, position).await;
                         continue 'request;
                     }
-                    Ok(Some(line)) if Some(line.at) == last && known > 0 && !line.is_gap_notice() => known -= 1,
+                    Ok(Some(line)) if Some(line.at) == last && already_shown > 0 && !line.is_gap_notice() => {
+                        already_shown -= 1
+                    }
                     Ok(Some(line)) => {
-                        self.show(&line, shown);
+                        self.show(&line, position);
                         // The followed log would repeat this line.
-                        *following = None;
+                        *live_log = None;
                     }
                     Ok(None) => return Ok(()),
-                    Err(broken) => return Err(broken.into_failure(self.run.session)),
+                    Err(error) => return Err(error.into_failure(self.run.session)),
                 }
             }
         }
     }
 
     /// Shows the followed log until it is past a gap in the stored log: its reader on the node keeps deleted files open.
-    async fn catch_up(&self, following: &mut Option<ResponseStream>, gap: Timestamp, shown: &mut LogPosition) {
-        while let Some(lines) = following {
+    async fn catch_up(&self, live_log: &mut Option<ResponseStream>, gap: Timestamp, position: &mut LogPosition) {
+        while let Some(lines) = live_log {
             match timeout(CATCH_UP_IDLE_MAX, lines.next::<LogLine>()).await {
-                Ok(Ok(Some(line))) => self.show(&line, shown),
-                Ok(Ok(None) | Err(_)) | Err(_) => *following = None,
+                Ok(Ok(Some(line))) => self.show(&line, position),
+                Ok(Ok(None) | Err(_)) | Err(_) => *live_log = None,
             }
-            if shown.last > Some(gap) {
+            if position.last > Some(gap) {
                 return;
             }
         }
     }
 
-    fn show(&self, line: &LogLine, shown: &mut LogPosition) {
+    fn show(&self, line: &LogLine, position: &mut LogPosition) {
         if line.text.contains(char::REPLACEMENT_CHARACTER) {
-            shown.loss =
+            position.loss =
                 Some("the log has replaced bytes that are not UTF-8; use `orca exec` for binary output".to_owned());
         }
         if line.is_gap_notice() {
-            shown.loss = Some("lines are missing from its log".to_owned());
+            position.loss = Some("lines are missing from its log".to_owned());
         } else {
-            shown.of_last = if shown.last == Some(line.at) { shown.of_last + 1 } else { 1 };
-            shown.last = Some(line.at);
+            position.count_at_last = if position.last == Some(line.at) { position.count_at_last + 1 } else { 1 };
+            position.last = Some(line.at);
         }
+
         if self.run.output.json {
             self.run.output.object("log", line);
             return;

@@ -11,7 +11,7 @@ use crate::output::Screen;
 use crate::output::text::{Align, Text, TextStyle, table};
 
 pub fn list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
-    let head = ["JOB", "SCHEDULE", "NEXT", "LAST RUN"].map(|word| Text::of(TextStyle::Dim, word));
+    let header = ["JOB", "SCHEDULE", "NEXT", "LAST RUN"].map(|word| Text::of(TextStyle::Dim, word));
     let rows = jobs.iter().map(|job| {
         let last = job.attempts.iter().rev().find(|attempt| matches!(attempt.purpose, AttemptPurpose::Job { .. }));
         let next = job.retry.or(job.next);
@@ -22,55 +22,58 @@ pub fn list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
                 true => "now".to_owned(),
                 false => format!("in {}", age(at.since(screen.now))),
             })),
-            last.map_or_else(|| Text::of(TextStyle::Dim, "never"), |last| ending(screen, last)),
+            last.map_or_else(|| Text::of(TextStyle::Dim, "never"), |last| describe_result(screen, last)),
         ]
     });
-    table(0, &[Align::Left; 4], std::iter::once(head.to_vec()).chain(rows).collect())
+    table(0, &[Align::Left; 4], std::iter::once(header.to_vec()).chain(rows).collect())
 }
 
-pub fn history(screen: &Screen, found: &ServiceAttempts) -> Vec<Text> {
-    if found.attempts.is_empty() {
-        return vec![Text::plain(format!("{} has not run yet", found.service))];
+pub fn history(screen: &Screen, job: &ServiceAttempts) -> Vec<Text> {
+    if job.attempts.is_empty() {
+        return vec![Text::plain(format!("{} has not run yet", job.service))];
     }
-    let rows = found.attempts.iter().rev().map(|attempt| {
+
+    let rows = job.attempts.iter().rev().map(|attempt| {
         vec![
             Text::plain(format!("#{}", attempt.number)),
             Text::plain(moment::date(attempt.asked, &screen.zone)),
-            Text::plain(what(attempt)),
-            ending(screen, attempt),
+            Text::plain(describe_purpose(attempt)),
+            describe_result(screen, attempt),
         ]
     });
     let rows = table(0, &[Align::Right, Align::Left, Align::Left, Align::Left], rows.collect());
-    let lines = found.attempts.iter().rev().map(|attempt| match &attempt.result {
+
+    let lines = job.attempts.iter().rev().map(|attempt| match &attempt.result {
         Some(AttemptResult::Exited { last_lines, .. }) => last_lines.as_slice(),
         Some(AttemptResult::Cancelled(_) | AttemptResult::NotBegun { .. } | AttemptResult::Unknown { .. }) | None => {
             &[]
         }
     });
-    let quoted = |lines: &[String]| -> Vec<Text> {
+    let quote_lines = |lines: &[String]| -> Vec<Text> {
         lines.iter().map(|line| Text::of(TextStyle::Dim, format!("      {line}"))).collect()
     };
-    rows.into_iter().zip(lines).flat_map(|(row, lines)| std::iter::once(row).chain(quoted(lines))).collect()
+    rows.into_iter().zip(lines).flat_map(|(row, lines)| std::iter::once(row).chain(quote_lines(lines))).collect()
 }
 
-fn what(attempt: &AttemptStatus) -> String {
+fn describe_purpose(attempt: &AttemptStatus) -> String {
     let AttemptStatus { revision, tries, .. } = attempt;
-    let what = match &attempt.purpose {
+    let purpose = match &attempt.purpose {
         AttemptPurpose::Release => format!("release command of {revision}"),
         AttemptPurpose::Job { due: Some(due) } => format!("{revision}, due {}", due.to_minute()),
         AttemptPurpose::Job { due: None } => format!("{revision}, started manually"),
         AttemptPurpose::Command { command } => format!("`{}`", command.join(" ")),
     };
-    if *tries > 1 { format!("{what}, attempt {tries}") } else { what }
+    if *tries > 1 { format!("{purpose}, attempt {tries}") } else { purpose }
 }
 
-fn ending(screen: &Screen, attempt: &AttemptStatus) -> Text {
-    let took = |until| moment::took(Duration::max(until, Duration::ZERO));
+fn describe_result(screen: &Screen, attempt: &AttemptStatus) -> Text {
+    let took = |elapsed| moment::took(Duration::max(elapsed, Duration::ZERO));
     match (&attempt.result, attempt.ended) {
         (Some(result), Some(ended)) => {
-            let ink = if result.exit_code() == Some(0) { TextStyle::Green } else { TextStyle::Red };
-            let after = took(ended.since(attempt.asked));
-            Text::of(ink, result.to_string()).and(TextStyle::Dim, format!(" after {after}, {} ago", screen.ago(ended)))
+            let style = if result.exit_code() == Some(0) { TextStyle::Green } else { TextStyle::Red };
+            let duration = took(ended.since(attempt.asked));
+            Text::of(style, result.to_string())
+                .and(TextStyle::Dim, format!(" after {duration}, {} ago", screen.ago(ended)))
         }
         (Some(_) | None, _) => match &attempt.node {
             Some(node) => {

@@ -14,11 +14,11 @@ use crate::exit::{Exit, Failure};
 use crate::output::Output;
 use crate::session::{Session, unexpected};
 
-/// Between two requests for the status of an attempt.
+/// The interval between requests for the status of an attempt.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the cluster may be unavailable, unless `--timeout` is given.
 const RECONNECT_TIME_MAX: Duration = Duration::from_secs(60);
-/// For the request that stops an interrupted command; enough for a leader change.
+/// The timeout of the request that stops an interrupted command. It allows for a leader change.
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]

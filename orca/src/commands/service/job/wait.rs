@@ -31,13 +31,13 @@ impl Run<'_> {
     /// timeout counts from this call.
     pub async fn wait(&self, number: u64, mut limit: WaitLimit) -> Result<ExitCode, Failure> {
         limit.restart_timeout();
-        let abandoned = match limit.run(Box::pin(self.follow(number))).await {
-            Ok(Ok((last, outcome))) => return self.end(last, &outcome),
-            Ok(Err(abandoned)) => abandoned,
+        let reason = match limit.run(Box::pin(self.follow(number))).await {
+            Ok(Ok((last, outcome))) => return self.report_result(last, &outcome),
+            Ok(Err(reason)) => reason,
             Err(StopReason::Interrupted) => AbandonReason::Signal,
             Err(StopReason::TimedOut(_)) => AbandonReason::Timeout,
         };
-        Err(self.abandon(number, abandoned).await)
+        Err(self.abandon(number, reason).await)
     }
 
     /// Follows a run to its last try, and returns the number of that attempt.
@@ -52,6 +52,7 @@ impl Run<'_> {
                     self.service.service
                 ));
             }
+
             let AttemptOutcome { result, loss } = match status.attached {
                 true => Box::pin(attached::follow(self, number)).await?,
                 false => {
@@ -61,30 +62,33 @@ impl Run<'_> {
                     Box::pin(logged::follow(self, number)).await?
                 }
             };
+
             let loss = loss.or(earlier_loss);
             let may_retry = self.kind == RunKind::Job && result.exit_code() != Some(0);
             let next = if may_retry { self.next_try(number).await? } else { None };
             let Some(next) = next else { return Ok((number, AttemptOutcome { result, loss })) };
             self.output.notice(&Text::of(TextStyle::Yellow, format!("Attempt {number} {result}; trying again")));
-            (number, earlier_loss) = (next, loss);
+            number = next;
+            earlier_loss = loss;
         }
     }
 
     /// The number of the attempt that tries the same run again, once it exists.
     async fn next_try(&self, number: u64) -> Result<Option<u64>, Failure> {
         loop {
-            let found = self.attempts().await?;
-            let next = found.attempts.iter().find(|attempt| attempt.number > number && attempt.tries > 1);
-            if next.is_some() || found.retry.is_none() {
+            let history = self.attempts().await?;
+            let next = history.attempts.iter().find(|attempt| attempt.number > number && attempt.tries > 1);
+            if next.is_some() || history.retry.is_none() {
                 return Ok(next.map(|attempt| attempt.number));
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn end(&self, attempt: u64, outcome: &AttemptOutcome) -> Result<ExitCode, Failure> {
+    fn report_result(&self, attempt: u64, outcome: &AttemptOutcome) -> Result<ExitCode, Failure> {
         let AttemptOutcome { result, loss } = outcome;
-        let (service, exit_code) = (&self.service, exit_code(outcome));
+        let service = &self.service;
+        let exit_code = exit_code(outcome);
         if self.output.json {
             let outcome = if exit_code == 0 { "done" } else { "failed" };
             let output_incomplete = loss.as_deref();
@@ -92,6 +96,7 @@ impl Run<'_> {
                 .object("result", &RunResult { service, attempt, outcome, exit_code, result, output_incomplete });
             return Ok(ExitCode::from(exit_code));
         }
+
         match (result.exit_code(), loss) {
             (None, _) => return Err(Failure::general(format!("{service} {result}"))),
             (Some(0), None) => {}
@@ -109,12 +114,12 @@ impl Run<'_> {
 
     /// Reports whether the work continues. A command is stopped if its user has interrupted it or closed its output, or
     /// if it still depends on this process for input.
-    async fn abandon(&self, number: u64, abandoned: AbandonReason) -> Failure {
+    async fn abandon(&self, number: u64, reason: AbandonReason) -> Failure {
         let is_command = self.kind == RunKind::Command;
-        let is_unwanted = is_command && matches!(abandoned, AbandonReason::Signal | AbandonReason::Unwritable(_));
+        let is_unwanted = is_command && matches!(reason, AbandonReason::Signal | AbandonReason::Unwritable(_));
         let should_stop = is_unwanted || self.has_pending_input();
-        let is_unknown = matches!(abandoned, AbandonReason::Cluster(_));
-        let mut failure = match abandoned {
+        let is_unknown = matches!(reason, AbandonReason::Cluster(_));
+        let mut failure = match reason {
             AbandonReason::Signal if is_command => Failure::new(Exit::Interrupted, "interrupted"),
             AbandonReason::Signal => Failure::new(Exit::TimedOut, "detached"),
             AbandonReason::Timeout => {
@@ -124,10 +129,12 @@ impl Run<'_> {
             AbandonReason::Unreadable(error) => Failure::general("the input cannot be read").why(error.to_string()),
             AbandonReason::Cluster(failure) => failure,
         };
+
         if should_stop && self.stop(number).await {
             failure.message.push_str("; the command is being stopped");
             return failure;
         }
+
         let subject = if is_command { "command" } else { "job" };
         let state = if should_stop || is_unknown { "may still be running" } else { "continues" };
         failure.message = format!("{}; the {subject} {state}", failure.message);

@@ -4,7 +4,8 @@
 /// Keeps tabs, and keeps colour sequences if `colour` is set. Other control characters become U+FFFD.
 pub fn neutralize(line: &str, colour: bool) -> String {
     let mut rest = line.trim_end_matches(['\r', '\n']);
-    let (mut shown, mut is_styled) = (String::with_capacity(rest.len()), false);
+    let mut shown = String::with_capacity(rest.len());
+    let mut is_styled = false;
     while let Some(c) = rest.chars().next() {
         if let Some(after) = strip_colour(rest) {
             if colour {

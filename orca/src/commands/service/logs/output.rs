@@ -11,7 +11,7 @@ use crate::output::Screen;
 use crate::output::text::{Text, TextStyle};
 
 pub fn event(screen: &Screen, event: &Event) -> Text {
-    let ink = match event.kind {
+    let style = match event.kind {
         EventKind::NodeDead
         | EventKind::RolloutFailed
         | EventKind::ServiceDown
@@ -79,9 +79,10 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | EventKind::BackupWarning
         | EventKind::LogsLost => TextStyle::Yellow,
     };
+
     let service = event.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
     Text::of(TextStyle::Dim, moment::date(event.at, &screen.zone))
-        .and(ink, format!("  {:<18}", event.kind.to_string()))
+        .and(style, format!("  {:<18}", event.kind.to_string()))
         .and(TextStyle::Bold, service)
         .and(TextStyle::Plain, event.text.clone())
         .and(TextStyle::Dim, format!("  ({})", author(event)))
@@ -90,8 +91,10 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
 /// `by alice from 10.0.0.7`. An event with an address but no token comes from an unauthenticated client.
 fn author(event: &Event) -> String {
     // Omit the port, which differs for each connection.
-    let from = |source: &str| source.parse().map_or_else(|_| source.to_owned(), |at: SocketAddr| at.ip().to_string());
-    match (&event.actor, event.source.as_deref().map(from)) {
+    let without_port = |source: &str| {
+        source.parse().map_or_else(|_| source.to_owned(), |address: SocketAddr| address.ip().to_string())
+    };
+    match (&event.actor, event.source.as_deref().map(without_port)) {
         (actor @ Actor::Token { .. }, Some(from)) => format!("by {actor} from {from}"),
         (Actor::Orca, Some(from)) => format!("from {from}"),
         (actor @ (Actor::Token { .. } | Actor::Orca), None) | (actor @ Actor::Push { .. }, _) => format!("by {actor}"),
@@ -101,27 +104,28 @@ fn author(event: &Event) -> String {
 /// Renders a replica's log line. The text is unchanged, including the application's colours. If several services are
 /// shown, each line starts with its service.
 pub fn log(screen: &Screen, line: &LogLine, service: Option<&Label>, prefix: bool, timestamps: bool) -> String {
-    let mut front = Text::new();
+    let mut line_prefix = Text::new();
     if timestamps {
-        front = front.and(TextStyle::Dim, format!("{} ", moment::precise(line.at)));
+        line_prefix = line_prefix.and(TextStyle::Dim, format!("{} ", moment::precise(line.at)));
     }
     if prefix {
         let service = service.map(|service| format!("{service}/")).unwrap_or_default();
-        front = front.and(replica_ink(line.replica), format!("{service}{} ", line.replica));
-        let bar = match line.stream {
+        line_prefix = line_prefix.and(replica_style(line.replica), format!("{service}{} ", line.replica));
+        let (style, bar) = match line.stream {
             LogStream::Stdout => (TextStyle::Dim, "| "),
             LogStream::Stderr => (TextStyle::Red, "| "),
         };
-        front = front.and(bar.0, bar.1);
+        line_prefix = line_prefix.and(style, bar);
     }
-    format!("{}{}\n", front.render(screen.colour), super::escape::neutralize(&line.text, screen.colour))
+
+    format!("{}{}\n", line_prefix.render(screen.colour), super::escape::neutralize(&line.text, screen.colour))
 }
 
 /// The style of a replica, which is stable for its lifetime.
-fn replica_ink(replica: ReplicaId) -> TextStyle {
-    const INKS: [TextStyle; 5] =
+fn replica_style(replica: ReplicaId) -> TextStyle {
+    const STYLES: [TextStyle; 5] =
         [TextStyle::Cyan, TextStyle::Green, TextStyle::Yellow, TextStyle::Magenta, TextStyle::Blue];
-    INKS[usize::try_from(replica.0 % INKS.len() as u64).unwrap_or(0)]
+    STYLES[usize::try_from(replica.0 % STYLES.len() as u64).unwrap_or(0)]
 }
 
 #[cfg(test)]
@@ -132,10 +136,11 @@ mod tests {
     use crate::output::sample::{at, name, screen, show};
 
     #[test]
-    fn an_event_says_who_did_it_and_from_where() {
-        let of = |actor: Actor, source: Option<&str>, kind: EventKind, text: &str| {
+    fn an_event_shows_its_actor_and_source_address() {
+        let render = |actor: Actor, source: Option<&str>, kind: EventKind, text: &str| {
             let service = (kind == EventKind::Deployed).then(|| name("shop/api"));
-            let (source, text) = (source.map(str::to_owned), text.to_owned());
+            let source = source.map(str::to_owned);
+            let text = text.to_owned();
             event(&screen(), &Event { index: (1, 0), at: at(9), actor, source, kind, service, replica: None, text })
         };
         let alice = || Actor::Token { id: "abcd2345".to_owned(), name: "alice".to_owned() };
@@ -147,11 +152,11 @@ mod tests {
             2026-01-31 14:02:02  refused           an invalid token was used  (from 10.0.0.9)
         "#]]
         .assert_eq(&show(&[
-            of(alice(), Some("10.0.0.7:51234"), EventKind::Deployed, "created as v1"),
-            of(alice(), Some("[fd00::7]:51234"), EventKind::TokenCreated, "token ci made"),
-            of(alice(), None, EventKind::ClusterFounded, "main"),
-            of(Actor::Orca, None, EventKind::RolloutDone, "v1 serves"),
-            of(Actor::Orca, Some("10.0.0.9:4"), EventKind::Refused, "an invalid token was used"),
+            render(alice(), Some("10.0.0.7:51234"), EventKind::Deployed, "created as v1"),
+            render(alice(), Some("[fd00::7]:51234"), EventKind::TokenCreated, "token ci made"),
+            render(alice(), None, EventKind::ClusterFounded, "main"),
+            render(Actor::Orca, None, EventKind::RolloutDone, "v1 serves"),
+            render(Actor::Orca, Some("10.0.0.9:4"), EventKind::Refused, "an invalid token was used"),
         ]));
     }
 }

@@ -23,7 +23,8 @@ pub fn list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
         let name = Text::of(TextStyle::Bold, volume.name.to_string());
         rows.push(row(name, &volume.stored, status, volume.generation, services.join(", ")));
         for copy in &volume.retained {
-            let (name, status) = (Text::of(TextStyle::Dim, "  retained copy"), Text::plain(word(&copy.status)));
+            let name = Text::of(TextStyle::Dim, "  retained copy");
+            let status = Text::plain(word(&copy.status));
             rows.push(row(name, &copy.stored, status, copy.generation, expiry(screen, copy)));
         }
     }
@@ -32,7 +33,8 @@ pub fn list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
 
 fn row(name: Text, stored: &StoredAt, status: Text, generation: u32, last: String) -> Vec<Text> {
     let (Location::Docker(location) | Location::Host(location)) = &stored.location;
-    let (generation, location) = (Text::plain(generation.to_string()), Text::plain(location));
+    let generation = Text::plain(generation.to_string());
+    let location = Text::plain(location);
     vec![name, Text::plain(node(stored)), status, generation, location, Text::plain(last)]
 }
 

@@ -91,7 +91,8 @@ mod tests {
             node: Some("n1".to_owned()),
             snapshots: Vec::new(),
         };
-        let (repository, unread) = (Some("/mnt/backups".to_owned()), vec!["n2 is not connected".to_owned()]);
+        let repository = Some("/mnt/backups".to_owned());
+        let unread = vec!["n2 is not connected".to_owned()];
         let list = BackupList { repository, volumes: vec![volume], states: Vec::new(), unread };
         expect![[r#"
             /mnt/backups

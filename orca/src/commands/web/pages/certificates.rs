@@ -19,7 +19,7 @@ pub fn page(screen: &Screen, certificates: &[CertificateStatus]) -> Vec<Section>
             Text::plain(services.join(", ")),
             certs::next(screen, certificate),
         ];
-        Row { cells, notes: certs::trouble(screen, certificate).into_iter().collect(), ..Row::default() }
+        Row { cells, notes: certs::last_failure(screen, certificate).into_iter().collect(), ..Row::default() }
     };
     let table = Block::table_or(COLUMNS, certificates.iter().map(row).collect(), "No service has a domain.");
     vec![Section { title: "Hosts", blocks: vec![table] }]

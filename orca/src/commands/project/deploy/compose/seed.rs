@@ -25,9 +25,9 @@ use crate::session::{Session, unexpected};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a server that stopped reading may take to send the reason.
 const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
-const STOP: &str = "stop the containers that use the data (`docker compose stop`), then deploy again";
-const PRIVILEGES: &str = "if only root can read the files, run the deploy with `sudo -E`";
-const SKIP: &str = "to start the volumes that were not copied empty, pass --no-seed";
+const STOP_HINT: &str = "stop the containers that use the data (`docker compose stop`), then deploy again";
+const PRIVILEGES_HINT: &str = "if only root can read the files, run the deploy with `sudo -E`";
+const SKIP_HINT: &str = "to start the volumes that were not copied empty, pass --no-seed";
 
 /// A volume that the deploy creates with content.
 #[derive(Debug, Clone)]
@@ -79,7 +79,7 @@ impl Search {
             [node] => Some(Origin::Node(NodeVolume { node: node.clone(), name, subpath })),
             nodes => {
                 let message = format!("the Docker volume {name} exists on several nodes: {}", nodes.join(", "));
-                return Err(Failure::input(message).fix("keep it on only the node with the right data").fix(SKIP));
+                return Err(Failure::input(message).fix("keep it on only the node with the right data").fix(SKIP_HINT));
             }
         })
     }
@@ -91,8 +91,8 @@ impl PlannedSeed {
         matches!(self.origin, Origin::LocalVolume { .. })
     }
 
-    fn failure(&self, why: impl Into<String>) -> Failure {
-        Failure::general(format!("cannot copy {self}; nothing was deployed")).why(why)
+    fn failure(&self, reason: impl Into<String>) -> Failure {
+        Failure::general(format!("cannot copy {self}; nothing was deployed")).why(reason)
     }
 }
 
@@ -116,26 +116,31 @@ pub async fn plan(
     sources: &BTreeMap<String, SeedSource>,
     skips_data: bool,
 ) -> Result<Vec<PlannedSeed>, Failure> {
-    let all = &deploy.project.services;
-    let chosen = all.iter().filter(|(name, _)| deploy.only.is_empty() || deploy.only.contains(*name));
-    let mounted: BTreeSet<&Label> = chosen.flat_map(|(_, service)| service.named_volumes()).collect();
+    let project_services = &deploy.project.services;
+    let selected = project_services.iter().filter(|(name, _)| deploy.only.is_empty() || deploy.only.contains(*name));
+    let mounted: BTreeSet<&Label> = selected.flat_map(|(_, service)| service.named_volumes()).collect();
     let name = |label: &Label| VolumeName { project: deploy.project.name.clone(), volume: label.clone() };
-    let mut wanted: BTreeMap<VolumeName, &SeedSource> =
+    let mut new_volumes: BTreeMap<VolumeName, &SeedSource> =
         mounted.into_iter().filter_map(|label| Some((name(label), sources.get(label.as_str())?))).collect();
-    wanted.retain(|_, source| !skips_data || matches!(source, SeedSource::Directory { is_data: false, .. }));
-    if wanted.is_empty() {
+    new_volumes.retain(|_, source| !skips_data || matches!(source, SeedSource::Directory { is_data: false, .. }));
+    if new_volumes.is_empty() {
         return Ok(Vec::new());
     }
+
     let listed = match session.ask(&Request::Volume(VolumeRequest::List)).await {
         Ok(Response::Volumes { volumes }) => volumes,
         Ok(other) => return Err(unexpected(&other)),
-        Err(failure) => return Err(failure.fix(SKIP)),
+        Err(failure) => return Err(failure.fix(SKIP_HINT)),
     };
+
     // A deploy that failed left these. They are copied again, because their sources may have changed since.
-    let unused = listed.iter().filter(|it| it.generation == UNUSED_SEED && it.status == VolumeStatus::Ready);
-    let unused: BTreeSet<&VolumeName> = unused.map(|it| &it.name).collect();
-    for existing in listed.iter().filter(|it| it.status != VolumeStatus::Absent && !unused.contains(&it.name)) {
-        let (volume, Some(source)) = (&existing.name, wanted.remove(&existing.name)) else { continue };
+    let unused =
+        listed.iter().filter(|volume| volume.generation == UNUSED_SEED && volume.status == VolumeStatus::Ready);
+    let unused: BTreeSet<&VolumeName> = unused.map(|volume| &volume.name).collect();
+    for existing in
+        listed.iter().filter(|volume| volume.status != VolumeStatus::Absent && !unused.contains(&volume.name))
+    {
+        let (volume, Some(source)) = (&existing.name, new_volumes.remove(&existing.name)) else { continue };
         if existing.status == VolumeStatus::Deleting {
             let message = format!("volume {volume} is being deleted");
             return Err(Failure::general(message).fix("deploy again when `orca volume ls` no longer lists it"));
@@ -146,27 +151,33 @@ pub async fn plan(
             ));
         }
     }
-    let mut namesakes = BTreeSet::new();
-    for other in listed.iter().filter(|it| it.status != VolumeStatus::Absent) {
-        let is_new = wanted.contains_key(&name(&other.name.volume));
-        if is_new && !other.services.is_empty() && other.services.iter().all(|it| all.contains_key(&it.service)) {
-            namesakes.insert(&other.name.project);
+
+    let mut similar_projects = BTreeSet::new();
+    for other in listed.iter().filter(|volume| volume.status != VolumeStatus::Absent) {
+        let is_new = new_volumes.contains_key(&name(&other.name.volume));
+        if is_new
+            && !other.services.is_empty()
+            && other.services.iter().all(|user| project_services.contains_key(&user.service))
+        {
+            similar_projects.insert(&other.name.project);
         }
     }
-    for project in namesakes {
+    for project in similar_projects {
         output.warn(&format!(
             "the project {project} has volumes and services with the same names; if you renamed its directory, add \
              `name: {project}` to the Compose file to keep using its data"
         ));
     }
-    let docker_names = wanted.values().filter_map(|source| match source {
+
+    let docker_names = new_volumes.values().filter_map(|source| match source {
         SeedSource::Docker { name, .. } => Some(name.clone()),
         SeedSource::Directory { .. } => None,
     });
     let docker_names: BTreeSet<String> = docker_names.collect();
     let found = search(session, &docker_names).await?;
+
     let mut seeds = Vec::new();
-    for (volume, source) in wanted {
+    for (volume, source) in new_volumes {
         let origin = match source.clone() {
             SeedSource::Directory { path, is_data } => Origin::Directory { path: path.into(), is_data },
             SeedSource::Docker { name, subpath } => {
@@ -179,7 +190,7 @@ pub async fn plan(
                 origin
             }
         };
-        let seed = PlannedSeed { services: colocated(all, &volume.volume), volume, origin };
+        let seed = PlannedSeed { services: colocated(project_services, &volume.volume), volume, origin };
         if let Origin::Unknown { reason, .. } = &seed.origin {
             output.warn(&format!("cannot copy {seed}, so a deploy without --no-seed fails: {reason}"));
         } else {
@@ -196,6 +207,7 @@ async fn search(session: &Session, names: &BTreeSet<String>) -> Result<Search, F
     if names.is_empty() {
         return Ok(search);
     }
+
     let mut results = session.follow(&Request::Volume(VolumeRequest::Find { names: names.clone() })).await?;
     while let Some(found) = results.next::<FoundVolumes>().await.map_err(|error| error.into_failure(session))? {
         match found.names {
@@ -205,6 +217,7 @@ async fn search(session: &Session, names: &BTreeSet<String>) -> Result<Search, F
             Err(reason) => _ = search.node_errors.insert(reason),
         }
     }
+
     if socket_from_environment().exists() {
         match engine().existing_volumes(names).await {
             Ok(found) => search.local = found,
@@ -215,11 +228,11 @@ async fn search(session: &Session, names: &BTreeSet<String>) -> Result<Search, F
 }
 
 /// The services that mount a volume, and those that must run on their node because of other volumes.
-fn colocated(all: &BTreeMap<Label, Service>, volume: &Label) -> Vec<Service> {
+fn colocated(project_services: &BTreeMap<Label, Service>, volume: &Label) -> Vec<Service> {
     let mut volumes = BTreeSet::from([volume]);
     loop {
-        let is_tied = |service: &&Service| service.named_volumes().any(|own| volumes.contains(own));
-        let services: Vec<&Service> = all.values().filter(is_tied).collect();
+        let shares_volume = |service: &&Service| service.named_volumes().any(|mounted| volumes.contains(mounted));
+        let services: Vec<&Service> = project_services.values().filter(shares_volume).collect();
         let before = volumes.len();
         volumes.extend(services.iter().copied().flat_map(Service::named_volumes));
         if volumes.len() == before {
@@ -251,6 +264,7 @@ pub async fn run(session: &Session, output: &Output, seeds: &[PlannedSeed]) -> R
             output.warn(&format!("cannot check whether a container writes to {}: {error}", path.display()));
         }
     }
+
     for seed in seeds {
         let directory = local_directory(seed).await?;
         let source = match &seed.origin {
@@ -259,6 +273,7 @@ pub async fn run(session: &Session, output: &Output, seeds: &[PlannedSeed]) -> R
             Origin::Directory { .. } | Origin::LocalVolume { .. } if directory.is_none() => continue,
             Origin::Directory { .. } | Origin::LocalVolume { .. } => None,
         };
+
         let request = Seed { volume: seed.volume.clone(), services: seed.services.clone(), source };
         let mut stream = session.stream(&Request::Volume(VolumeRequest::Seed(Box::new(request)))).await?;
         stream.may_rest();
@@ -278,13 +293,14 @@ pub async fn run(session: &Session, output: &Output, seeds: &[PlannedSeed]) -> R
                 SeedMessage::Refused(refused) => {
                     let mut failure = Failure::from(*refused);
                     if directory.is_none() {
-                        failure = failure.fix(format!("on its node, {STOP}"));
+                        failure = failure.fix(format!("on its node, {STOP_HINT}"));
                     }
-                    return Err(failure.fix(SKIP));
+                    return Err(failure.fix(SKIP_HINT));
                 }
             }
         }
     }
+
     // This comes last, so that a deploy with --no-seed then has the data that could be copied.
     check_complete(seeds)
 }
@@ -294,7 +310,7 @@ fn check_complete(seeds: &[PlannedSeed]) -> Result<(), Failure> {
     for seed in seeds {
         if let Origin::Unknown { reason, .. } = &seed.origin {
             let failure = seed.failure(format!("the search for it is incomplete: {reason}"));
-            return Err(failure.fix("deploy again as an admin, when Docker responds on every machine").fix(SKIP));
+            return Err(failure.fix("deploy again as an admin, when Docker responds on every machine").fix(SKIP_HINT));
         }
     }
     Ok(())
@@ -305,14 +321,18 @@ async fn local_directory(seed: &PlannedSeed) -> Result<Option<PathBuf>, Failure>
     match &seed.origin {
         Origin::Node(_) | Origin::Unknown { .. } => Ok(None),
         Origin::LocalVolume { name, subpath } => {
-            let refused = |error: DockerError| seed.failure(error.to_string()).fix(STOP).fix(PRIVILEGES).fix(SKIP);
+            let refused =
+                |error: DockerError| seed.failure(error.to_string()).fix(STOP_HINT).fix(PRIVILEGES_HINT).fix(SKIP_HINT);
             engine().seed_directory(name, subpath).await.map_err(refused)
         }
         Origin::Directory { path, is_data } => {
             let directory = fs::canonicalize(path).map_err(|error| unreadable(seed, &error))?;
             // This machine need not have an engine.
             if *is_data && let Ok(Some(writer)) = engine().writer_of(&directory).await {
-                return Err(seed.failure(format!("the container {writer} still uses it")).fix(STOP).fix(SKIP));
+                return Err(seed
+                    .failure(format!("the container {writer} still uses it"))
+                    .fix(STOP_HINT)
+                    .fix(SKIP_HINT));
             }
             Ok(Some(directory))
         }
@@ -326,13 +346,14 @@ async fn upload(
     directory: &Path,
     stream: &mut Stream,
 ) -> Result<(), Failure> {
-    let mut shown = Instant::now();
+    let mut last_progress = Instant::now();
     let progress = |bytes: u64| {
-        if shown.elapsed() >= PROGRESS_INTERVAL {
-            shown = Instant::now();
+        if last_progress.elapsed() >= PROGRESS_INTERVAL {
+            last_progress = Instant::now();
             output.notice(&Text::of(TextStyle::Dim, format!("  sent {}", megabytes(bytes))));
         }
     };
+
     match orca_agent::volumes::upload(directory.to_owned(), stream, progress).await {
         Ok(read) => read.map_err(|error| unreadable(seed, &error)),
         Err(error) => match stream.next_within::<SeedMessage>(REASON_WAIT_MAX).await {
@@ -343,8 +364,8 @@ async fn upload(
 }
 
 fn unreadable(seed: &PlannedSeed, error: &io::Error) -> Failure {
-    let fix = if error.kind() == io::ErrorKind::PermissionDenied { PRIVILEGES } else { STOP };
-    seed.failure(error.to_string()).fix(fix).fix(SKIP)
+    let fix = if error.kind() == io::ErrorKind::PermissionDenied { PRIVILEGES_HINT } else { STOP_HINT };
+    seed.failure(error.to_string()).fix(fix).fix(SKIP_HINT)
 }
 
 #[cfg(test)]
@@ -357,7 +378,8 @@ mod tests {
     fn a_volume_starts_empty_only_after_a_complete_search() {
         let origin = |search: &Search| search.origin("db".to_owned(), String::new()).unwrap();
         let failure = |search: &Search| {
-            let (volume, origin) = ("shop/db".parse().unwrap(), origin(search).unwrap());
+            let volume = "shop/db".parse().unwrap();
+            let origin = origin(search).unwrap();
             check_complete(&[PlannedSeed { volume, services: Vec::new(), origin }]).unwrap_err().why.concat()
         };
         let mut search = Search::default();
@@ -374,16 +396,16 @@ mod tests {
     }
 
     #[test]
-    fn services_are_tied_through_all_their_volumes() {
+    fn services_are_colocated_through_all_their_volumes() {
         let service = |name: &str, volumes: &[&str]| {
             let volumes: Vec<String> =
-                volumes.iter().map(|it| format!("{{ name = '{it}', path = '/{it}' }}")).collect();
+                volumes.iter().map(|volume| format!("{{ name = '{volume}', path = '/{volume}' }}")).collect();
             format!("[[service]]\nname = '{name}'\nimage = 'a'\nvolume = [{}]\n", volumes.join(", "))
         };
         let text =
             [service("a", &["x"]), service("b", &["x", "y"]), service("c", &["y"]), service("d", &["z"])].concat();
         let project = project(&SourceFile { name: "service.toml".to_owned(), text }, &"p".parse().unwrap()).unwrap();
-        let tied = colocated(&project.services, &"x".parse().unwrap());
-        assert_eq!(Vec::from_iter(tied.iter().map(|service| service.name.as_str())), ["a", "b", "c"]);
+        let services = colocated(&project.services, &"x".parse().unwrap());
+        assert_eq!(Vec::from_iter(services.iter().map(|service| service.name.as_str())), ["a", "b", "c"]);
     }
 }
