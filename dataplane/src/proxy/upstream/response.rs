@@ -1,5 +1,6 @@
-//! Parses HTTP/1.1 responses from replicas (RFC 9112), without I/O. As with [requests](super::framing), a response with
-//! ambiguous framing is rejected: leftover bytes would otherwise become the next client's response.
+//! Parses HTTP/1.1 responses from replicas (RFC 9112), without I/O. As with
+//! [requests](crate::proxy::protocol::framing), a response with ambiguous framing is rejected: leftover bytes would
+//! otherwise become the next client's response.
 
 use std::mem::MaybeUninit;
 
