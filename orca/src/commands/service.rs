@@ -6,4 +6,5 @@ pub mod job;
 pub mod logs;
 pub mod maintenance;
 pub mod proxy;
+mod redeploy_warnings;
 pub mod status;

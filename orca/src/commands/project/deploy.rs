@@ -4,7 +4,7 @@ pub mod build;
 mod changed;
 mod compose;
 mod jobs;
-pub mod late_warnings;
+mod late_warnings;
 pub mod plan;
 pub mod schedule;
 

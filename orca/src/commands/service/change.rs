@@ -9,7 +9,7 @@ use orca_model::id::{Generation, Label, Revision, ServiceName};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use crate::commands::project::deploy::late_warnings;
+use super::redeploy_warnings;
 use crate::commands::wait::rollout;
 use crate::commands::{done, waiting_session};
 use crate::exit::{Exit, Failure};
@@ -150,7 +150,7 @@ impl Change<'_> {
         let result = rollout::follow(session, output, global, &wait, conditions, latest_generation).await;
         if !result.has_failed() {
             for name in &redeployed {
-                Box::pin(late_warnings::show_for_redeploy(session, output, name)).await;
+                Box::pin(redeploy_warnings::show(session, output, name)).await;
             }
         }
         result.with_failures(failures).report(output)

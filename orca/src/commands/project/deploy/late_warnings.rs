@@ -4,9 +4,8 @@
 use std::time::Duration;
 
 use orca_model::command::put::ServiceOutcome;
-use orca_model::id::{Label, ServiceName};
+use orca_model::id::Label;
 use orca_model::spec::Project;
-use orca_wire::message::client::{Deploy, Request, Response};
 use tokio::time::timeout;
 
 use super::{DeployOptions, DeployTarget, Services};
@@ -31,40 +30,12 @@ pub(super) async fn show(
     }
     deploys.retain(|deploy| !deploy.only.is_empty());
 
-    for warning in plan(session, deploys).await.iter().filter(|warning| !shown.contains(warning)) {
-        output.warn(warning);
-    }
-}
-
-/// Shows the warnings for a service whose image was pulled again.
-pub async fn show_for_redeploy(session: &Session, output: &Output, name: &ServiceName) {
-    let request = Request::Spec { service: name.clone() };
-    let Ok(Ok(Response::Spec { spec, .. })) = timeout(PLAN_TIMEOUT, session.ask(&request)).await else { return };
-    if spec.data_mounts().next().is_none() {
-        return;
-    }
-
-    let deploy = Deploy {
-        project: Project { name: name.project.clone(), services: [(name.service.clone(), *spec)].into() },
-        only: vec![name.service.clone()],
-        prune: false,
-        replace: false,
-        if_generation: None,
-        settings: None,
-        allow_host: Default::default(),
-        allow_empty_volumes: false,
-        omitted: None,
-    };
-    for warning in plan(session, vec![deploy]).await {
-        output.warn(&warning);
-    }
-}
-
-/// If the plan fails, the next `orca plan` or `orca deploy` shows the warnings.
-async fn plan(session: &Session, deploys: Vec<Deploy>) -> Vec<String> {
-    match timeout(PLAN_TIMEOUT, DeployTarget::Projects(deploys).plan(session)).await {
-        Ok(Ok((_, outcome))) => outcome.warnings,
-        Ok(Err(_)) | Err(_) => Vec::new(),
+    // If the plan fails, the next `orca plan` or `orca deploy` shows the warnings.
+    let target = DeployTarget::Projects(deploys);
+    if let Ok(Ok((_, outcome))) = timeout(PLAN_TIMEOUT, target.plan(session)).await {
+        for warning in outcome.warnings.iter().filter(|warning| !shown.contains(warning)) {
+            output.warn(warning);
+        }
     }
 }
 

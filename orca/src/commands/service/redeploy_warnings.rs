@@ -1,0 +1,45 @@
+//! A redeploy has no plan, and its tag may now name an image that stores its data at another path. The service is therefore
+//! planned after the rollout, when a node has the image.
+
+use std::time::Duration;
+
+use orca_model::id::ServiceName;
+use orca_model::spec::Project;
+use orca_wire::message::client::{Deploy, Request, Response};
+use tokio::time::timeout;
+
+use crate::output::Output;
+use crate::session::Session;
+
+/// The redeploy has succeeded, so an unreachable cluster must not delay its result for long.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// If the plan fails, the next `orca plan` or `orca deploy` shows the warnings.
+pub(super) async fn show(session: &Session, output: &Output, name: &ServiceName) {
+    if let Ok(Some(warnings)) = timeout(PLAN_TIMEOUT, plan_warnings(session, name)).await {
+        warnings.iter().for_each(|warning| output.warn(warning));
+    }
+}
+
+/// `None` for a service without writable mounts.
+async fn plan_warnings(session: &Session, name: &ServiceName) -> Option<Vec<String>> {
+    let Ok(Response::Spec { spec, .. }) = session.ask(&Request::Spec { service: name.clone() }).await else {
+        return None;
+    };
+    spec.data_mounts().next()?;
+
+    let deploy = Deploy {
+        project: Project { name: name.project.clone(), services: [(name.service.clone(), *spec)].into() },
+        only: vec![name.service.clone()],
+        prune: false,
+        replace: false,
+        if_generation: None,
+        settings: None,
+        allow_host: Default::default(),
+        allow_empty_volumes: false,
+        omitted: None,
+    };
+    let Ok(Response::Planned { outcome, .. }) = session.ask(&Request::Plan(deploy)).await else { return None };
+
+    Some(outcome.warnings)
+}
