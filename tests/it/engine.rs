@@ -94,6 +94,22 @@ fn a_restart_of_orca_without_the_engine_keeps_the_containers_in_service() {
 }
 
 #[test]
+fn the_containers_of_another_engine_are_not_adopted() {
+    requires_docker!();
+    let mut node = Node::start();
+    node.deploy(&container("web", "1", "")).succeeded();
+
+    node.kill9();
+    node.set_env("DOCKER_HOST", "unix:///nonexistent/docker.sock");
+    node.boot();
+
+    wait_until("the first report of the new process", WAIT_TIMEOUT, || {
+        node.json(&["nodes"])["nodes"][0]["facts"]["containers"].to_string().contains("/nonexistent/docker.sock")
+    });
+    assert_eq!(node.status("web")["ready"], 0);
+}
+
+#[test]
 fn an_engine_that_stops_its_containers_with_it_gets_them_back() {
     requires_docker!();
     let mut engine = Engine::start(false);

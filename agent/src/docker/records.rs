@@ -46,7 +46,10 @@ struct ContainerRecord {
 impl ContainerRecords {
     pub(super) fn new(docker: &Docker) -> ContainerRecords {
         let config = docker.config();
-        let path = config.runtime_directory.join(&config.cluster).join("containers.json");
+
+        // Nodes on one machine share the runtime directory, and must not adopt the containers of another engine.
+        let engine = crc32c::crc32c(config.socket.as_os_str().as_encoded_bytes());
+        let path = config.runtime_directory.join(&config.cluster).join(format!("containers-{engine:08x}.json"));
 
         ContainerRecords { path, running: BTreeMap::new() }
     }

@@ -198,6 +198,11 @@ impl Node {
         self.directory().join("server.log")
     }
 
+    /// Sets an environment variable for the processes that are started from now on.
+    pub fn set_env(&mut self, name: &str, value: &str) {
+        self.setup.env.push((name.to_owned(), value.to_owned()));
+    }
+
     /// Starts the server and waits until it responds.
     #[track_caller]
     pub fn boot(&mut self) -> Duration {
