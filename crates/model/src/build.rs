@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{Label, ServiceName};
 use crate::spec::image::{self, is_sha256};
 
-/// A manifest is sent in one message.
+/// The maximum number of entries, because a manifest is sent in one message.
 pub const ENTRIES_MAX: usize = 50_000;
 /// The limit for the total size of the files, which a node keeps between builds.
 pub const BYTES_MAX: u64 = 4 << 30;
@@ -18,13 +18,14 @@ const DEPTH_MAX: usize = 256;
 /// Permissions only: no setuid, setgid or sticky bit.
 const MODE_MAX: u32 = 0o777;
 /// The top-level domain never resolves, so a built image is never pulled.
-const PREFIX: &str = "build.orca.invalid/";
+const IMAGE_PREFIX: &str = "build.orca.invalid/";
 
+/// The files, directories and symbolic links of a build context.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The path of a file among the entries.
     pub dockerfile: String,
-    /// By relative path. A directory sorts before its contents.
+    /// The entries by relative path. A directory sorts before its contents.
     pub entries: BTreeMap<String, Entry>,
 }
 
@@ -45,26 +46,30 @@ impl Manifest {
                 BYTES_MAX >> 30
             ));
         }
-        let is_text = |text: &str| (1..PATH_LENGTH_MAX).contains(&text.len()) && !text.contains('\0');
-        let is_directory = |path: &str| matches!(self.entries.get(path), Some(Entry::Directory { .. }));
+
         for (path, entry) in &self.entries {
-            let is_inside = is_text(path)
+            let is_inside = is_valid_path(path)
                 && path.split('/').count() <= DEPTH_MAX
                 && path.split('/').all(|name| !matches!(name, "" | "." | ".."))
-                && path.rsplit_once('/').is_none_or(|(parent, _)| is_directory(parent));
+                && path.rsplit_once('/').is_none_or(|(parent, _)| self.is_directory(parent));
             let is_valid = match entry {
                 Entry::Directory { mode } => *mode <= MODE_MAX,
                 Entry::File { mode, size: _, sha256 } => *mode <= MODE_MAX && is_sha256(sha256),
-                Entry::Link { target } => is_text(target),
+                Entry::Link { target } => is_valid_path(target),
             };
             if !is_inside || !is_valid {
                 return Err(format!("{path:?} is not a valid entry of a build context"));
             }
         }
+
         match self.entries.get(&self.dockerfile) {
             Some(Entry::File { .. }) => Ok(()),
             Some(_) | None => Err(format!("the Dockerfile {:?} is not a file of the build context", self.dockerfile)),
         }
+    }
+
+    fn is_directory(&self, path: &str) -> bool {
+        matches!(self.entries.get(path), Some(Entry::Directory { .. }))
     }
 
     /// The total size of the files with these paths.
@@ -77,22 +82,31 @@ impl Manifest {
     }
 }
 
+fn is_valid_path(text: &str) -> bool {
+    (1..PATH_LENGTH_MAX).contains(&text.len()) && !text.contains('\0')
+}
+
+/// The name of the image that Orca builds for a service from the source with this fingerprint.
 pub fn image_name(service: &ServiceName, fingerprint: &str) -> String {
-    format!("{PREFIX}{}/{}:{fingerprint}", component(&service.project), component(&service.service))
+    format!(
+        "{IMAGE_PREFIX}{}/{}:{fingerprint}",
+        image_name_component(&service.project),
+        image_name_component(&service.service)
+    )
 }
 
 /// Whether this is the name of an image that Orca builds.
 pub fn is_built(image: &str) -> bool {
-    image.starts_with(PREFIX)
+    image.starts_with(IMAGE_PREFIX)
 }
 
 /// Whether this is the name of an image that Orca builds for this project.
 pub fn is_built_for(image: &str, project: &Label) -> bool {
-    image.starts_with(&format!("{PREFIX}{}/", component(project)))
+    image.starts_with(&format!("{IMAGE_PREFIX}{}/", image_name_component(project)))
 }
 
 /// Labels allow sequences such as `_-` that image names do not. They have no dots, so the result is still unique.
-fn component(label: &Label) -> String {
+fn image_name_component(label: &Label) -> String {
     let text = label.as_str();
     if image::check(text).is_ok() { text.to_owned() } else { text.replace('_', "0.0") }
 }
@@ -105,7 +119,7 @@ mod tests {
         Entry::File { mode, size, sha256: "0".repeat(64) }
     }
 
-    fn check(dockerfile: &str, path: &str, entry: Entry) -> Result<(), String> {
+    fn manifest_with(dockerfile: &str, path: &str, entry: Entry) -> Manifest {
         let entries = [
             ("Dockerfile", file(0o644, 1)),
             ("src", Entry::Directory { mode: 0o755 }),
@@ -113,20 +127,20 @@ mod tests {
             (path, entry),
         ];
         let entries = entries.into_iter().map(|(path, entry)| (path.to_owned(), entry)).collect();
-        Manifest { dockerfile: dockerfile.to_owned(), entries }.check()
+        Manifest { dockerfile: dockerfile.to_owned(), entries }
     }
 
     #[test]
     fn a_manifest_stays_inside_its_context_and_its_limits() {
-        assert_eq!(check("Dockerfile", "src/a", file(0o755, 1)), Ok(()));
+        assert_eq!(manifest_with("Dockerfile", "src/a", file(0o755, 1)).check(), Ok(()));
         for path in ["", "/a", "..", "src/..", "src/../../a", "src//a", "./a", "link/a", "absent/a", "a\0"] {
-            assert!(check("Dockerfile", path, file(0o644, 1)).is_err(), "{path}");
+            assert!(manifest_with("Dockerfile", path, file(0o644, 1)).check().is_err(), "{path}");
         }
         for entry in [file(0o4755, 1), file(0o644, u64::MAX)] {
-            assert!(check("Dockerfile", "a", entry).is_err());
+            assert!(manifest_with("Dockerfile", "a", entry).check().is_err());
         }
         for dockerfile in ["link", "src", "../Dockerfile"] {
-            assert!(check(dockerfile, "a", file(0o644, 1)).is_err(), "{dockerfile}");
+            assert!(manifest_with(dockerfile, "a", file(0o644, 1)).check().is_err(), "{dockerfile}");
         }
     }
 

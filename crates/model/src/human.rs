@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-/// `48,211`.
+/// A number with thousands separators: `48,211`.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -15,13 +15,13 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
-/// `1 replica`, `2 replicas`.
+/// A number with its noun in the singular or plural: `1 replica`, `2 replicas`.
 pub fn count(number: impl Into<u64>, noun: &str) -> String {
     let number = number.into();
     if number == 1 { format!("1 {noun}") } else { format!("{} {noun}s", grouped(number)) }
 }
 
-/// `41 ms`, `0.4 ms`, `1.2 s`.
+/// A latency in a suitable unit: `41 ms`, `0.4 ms`, `1.2 s`.
 pub fn latency(micros: u64) -> String {
     match micros {
         0..=9_999 => format!("{:.1} ms", micros as f64 / 1e3),
@@ -31,8 +31,8 @@ pub fn latency(micros: u64) -> String {
 }
 
 /// A coarse age: `45s`, `12m`, `2h`, `3d`.
-pub fn age(span: Duration) -> String {
-    match span.as_secs() {
+pub fn age(elapsed: Duration) -> String {
+    match elapsed.as_secs() {
         seconds @ 0..=59 => format!("{seconds}s"),
         seconds @ 60..=599 if seconds % 60 != 0 => format!("{}m {}s", seconds / 60, seconds % 60),
         seconds @ 60..=3_599 => format!("{}m", seconds / 60),
@@ -52,7 +52,7 @@ pub fn short_source(source: &str) -> String {
     }
 }
 
-/// Rounds down to two decimals, so that only the whole is shown as 100%.
+/// A percentage, rounded down to two decimals so that only the whole is shown as 100%.
 pub fn per_cent(part: u64, whole: u64) -> String {
     let hundredths = part.saturating_mul(10_000) / whole.max(1);
     format!("{}%", hundredths as f64 / 100.0)

@@ -18,16 +18,17 @@ const PREFIX_LENGTH: usize = size_of::<u128>();
 /// displayed as written and equals `my-app`.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-// Shared: each service's name is in the state, in tables, desired states and reports, and all of these are copied all the time.
-pub struct Label(Arc<Spelling>);
+// The text is shared, because each service's name is in the state, routing tables, desired states and reports, all of
+// which are cloned frequently.
+pub struct Label(Arc<LabelData>);
 
-struct Spelling {
+struct LabelData {
     /// The first bytes of `name`, big-endian and padded with zeros. It has the same order, and decides most comparisons.
     prefix: u128,
     /// The form used for comparison, with hyphens only.
     name: Box<str>,
     /// The original spelling, if it differs.
-    written: Option<Box<str>>,
+    original: Option<Box<str>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -50,8 +51,8 @@ impl Label {
         if text.is_empty() {
             return Err(LabelError::Empty);
         }
-        if let Some(bad) = text.chars().find(|c| !matches!(c, 'a'..='z' | '0'..='9' | '-' | '_')) {
-            return Err(LabelError::Character(bad));
+        if let Some(invalid) = text.chars().find(|c| !matches!(c, 'a'..='z' | '0'..='9' | '-' | '_')) {
+            return Err(LabelError::Character(invalid));
         }
         if text.len() > LABEL_LENGTH_MAX {
             return Err(LabelError::TooLong(text.len()));
@@ -59,18 +60,19 @@ impl Label {
         if text.starts_with(['-', '_']) || text.ends_with(['-', '_']) {
             return Err(LabelError::Hyphen);
         }
+
         let hyphenated = text.replace('_', "-");
-        let written = (hyphenated != text).then(|| text.into());
+        let original = (hyphenated != text).then(|| text.into());
         let mut prefix = [0; PREFIX_LENGTH];
         prefix.iter_mut().zip(hyphenated.bytes()).for_each(|(slot, byte)| *slot = byte);
-        Ok(Label(Arc::new(Spelling { prefix: u128::from_be_bytes(prefix), name: hyphenated.into(), written })))
+        Ok(Label(Arc::new(LabelData { prefix: u128::from_be_bytes(prefix), name: hyphenated.into(), original })))
     }
 
     pub fn as_str(&self) -> &str {
-        self.0.written.as_deref().unwrap_or(&self.0.name)
+        self.0.original.as_deref().unwrap_or(&self.0.name)
     }
 
-    /// As a host name.
+    /// The form for host names, in which underscores are replaced by hyphens.
     pub fn hyphenated(&self) -> &str {
         &self.0.name
     }
@@ -95,9 +97,10 @@ impl PartialOrd for Label {
 impl Ord for Label {
     #[inline]
     fn cmp(&self, other: &Label) -> Ordering {
-        let (own, other) = (&*self.0, &*other.0);
-        match own.prefix.cmp(&other.prefix) {
-            Ordering::Equal if own.name.len() >= PREFIX_LENGTH => own.name.cmp(&other.name),
+        let left = &*self.0;
+        let right = &*other.0;
+        match left.prefix.cmp(&right.prefix) {
+            Ordering::Equal if left.name.len() >= PREFIX_LENGTH => left.name.cmp(&right.name),
             order => order,
         }
     }
@@ -213,9 +216,9 @@ pub struct ClusterIdError(String);
 impl FromStr for ClusterId {
     type Err = ClusterIdError;
     fn from_str(text: &str) -> Result<ClusterId, ClusterIdError> {
-        let form = text.len() == 32 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+        let is_well_formed = text.len() == 32 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
         match u128::from_str_radix(text, 16) {
-            Ok(id) if form => Ok(ClusterId(id)),
+            Ok(id) if is_well_formed => Ok(ClusterId(id)),
             _ => Err(ClusterIdError(text.to_owned())),
         }
     }
@@ -246,7 +249,7 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-macro_rules! number {
+macro_rules! numeric_id {
     ($(#[$doc:meta])* $name:ident, $prefix:literal) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -274,16 +277,16 @@ macro_rules! number {
     };
 }
 
-number!(
-    /// A node: the index of the log entry that admitted it. A wiped disk means a new one.
+numeric_id!(
+    /// A node, identified by the index of the log entry that admitted it. A node whose disk was wiped gets a new ID.
     NodeId, "n");
-number!(
+numeric_id!(
     /// One running or desired copy of a service. Unique for the lifetime of the cluster.
     ReplicaId, "r");
-number!(
+numeric_id!(
     /// A service's specification at one deploy. Counts up from 1 for each service.
     Revision, "v");
-number!(
+numeric_id!(
     /// Counts the changes to [`State`](crate::state::State).
     Generation, "");
 
@@ -316,12 +319,12 @@ mod tests {
         #[test]
         fn labels_are_ordered_like_their_hyphenated_text(
             common in "a{1,18}",
-            own in "([a0_-]{0,2}[a0])?",
-            other in "([a0_-]{0,2}[a0])?",
+            left in "([a0_-]{0,2}[a0])?",
+            right in "([a0_-]{0,2}[a0])?",
         ) {
-            let [own, other] = [own, other].map(|end| Label::new(&format!("{common}{end}")).unwrap());
-            prop_assert_eq!(own.cmp(&other), own.hyphenated().cmp(other.hyphenated()));
-            prop_assert_eq!(own == other, own.hyphenated() == other.hyphenated());
+            let [left, right] = [left, right].map(|end| Label::new(&format!("{common}{end}")).unwrap());
+            prop_assert_eq!(left.cmp(&right), left.hyphenated().cmp(right.hyphenated()));
+            prop_assert_eq!(left == right, left.hyphenated() == right.hyphenated());
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::spec::template::SECRET_NAME_LENGTH_MAX;
 /// it before sending, as do the control node and the node that runs the module.
 pub const MODULE_BYTES_MAX: u64 = 64 << 20;
 
-/// The maximum usage; see [`Limits::OURS`]. A limit that an entry omits does not apply to that entry.
+/// The maximum usage; see [`Limits::CURRENT`]. A limit that an entry omits does not apply to that entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Limits {
@@ -37,16 +37,16 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Limits {
-        let none = u64::MAX;
+        let unlimited = u64::MAX;
         Limits {
-            projects: none,
-            services: none,
-            tokens: none,
-            secrets: none,
-            secret_bytes: none,
-            scope_secrets: none,
-            scope_secret_bytes: none,
-            desired_state_bytes: none,
+            projects: unlimited,
+            services: unlimited,
+            tokens: unlimited,
+            secrets: unlimited,
+            secret_bytes: unlimited,
+            scope_secrets: unlimited,
+            scope_secret_bytes: unlimited,
+            desired_state_bytes: unlimited,
         }
     }
 }
@@ -97,6 +97,7 @@ pub struct Excess {
     pub wanted: u64,
 }
 
+/// Identifies one of the [`Limits`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Limit {
@@ -112,26 +113,28 @@ pub enum Limit {
 
 impl fmt::Display for Excess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Excess { what, limit, wanted } = self;
-        // Rounded up, so that it is never the same as the limit.
-        let (kib, max) = (wanted.div_ceil(1 << 10), Memory(*limit));
-        match what {
+        let Excess { what: kind, limit, wanted: requested } = self;
+        // The size is rounded up, so that it is never displayed as equal to the limit.
+        let kib = requested.div_ceil(1 << 10);
+        let max = Memory(*limit);
+
+        match kind {
             Limit::Projects => write!(
                 f,
-                "the cluster would have {wanted} projects, and the limit is {limit}; remove the services and secrets \
+                "the cluster would have {requested} projects, and the limit is {limit}; remove the services and secrets \
                  of a project that you no longer need"
             ),
             Limit::Services => write!(
                 f,
-                "the cluster would have {wanted} services, and the limit is {limit}; remove some with `orca rm`"
+                "the cluster would have {requested} services, and the limit is {limit}; remove some with `orca rm`"
             ),
             Limit::Tokens => write!(
                 f,
-                "the cluster would have {wanted} tokens, and the limit is {limit}; revoke some with `orca token revoke`"
+                "the cluster would have {requested} tokens, and the limit is {limit}; revoke some with `orca token revoke`"
             ),
             Limit::Secrets => write!(
                 f,
-                "the cluster would have {wanted} secrets, and the limit is {limit}; remove some with `orca secrets rm`"
+                "the cluster would have {requested} secrets, and the limit is {limit}; remove some with `orca secrets rm`"
             ),
             Limit::SecretBytes => write!(
                 f,
@@ -140,14 +143,14 @@ impl fmt::Display for Excess {
             ),
             Limit::ScopeSecrets(scope) => write!(
                 f,
-                "{} would have {wanted} secrets, and the limit is {limit}; remove some with `orca secrets rm`",
-                Owner(scope)
+                "{} would have {requested} secrets, and the limit is {limit}; remove some with `orca secrets rm`",
+                ScopeDescription(scope)
             ),
             Limit::ScopeSecretBytes(scope) => write!(
                 f,
                 "the secrets of {} would take {kib} KiB in total, and the limit is {max}; remove some with `orca \
                  secrets rm`, and keep large files in a volume",
-                Owner(scope)
+                ScopeDescription(scope)
             ),
             Limit::GoalBytes => write!(
                 f,
@@ -158,9 +161,10 @@ impl fmt::Display for Excess {
     }
 }
 
-struct Owner<'a>(&'a Scope);
+/// Formats a scope of secrets for use in a sentence.
+struct ScopeDescription<'a>(&'a Scope);
 
-impl fmt::Display for Owner<'_> {
+impl fmt::Display for ScopeDescription<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Scope::Project(project) => write!(f, "project {project}"),

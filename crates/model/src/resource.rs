@@ -30,7 +30,7 @@ pub struct Resources {
 pub struct GpuRequest {
     pub count: u32,
     pub vendor: Option<GpuVendor>,
-    /// The least video memory of each device.
+    /// The minimum video memory of each device.
     pub vram_min: Option<Memory>,
 }
 
@@ -44,7 +44,7 @@ pub enum GpuVendor {
 impl GpuVendor {
     pub const ALL: [GpuVendor; 2] = [GpuVendor::Nvidia, GpuVendor::Amd];
 
-    /// As written in a file.
+    /// The name in a configuration file.
     pub fn name(self) -> &'static str {
         match self {
             GpuVendor::Nvidia => "nvidia",
@@ -74,6 +74,7 @@ impl FromStr for Memory {
         if number.is_empty() {
             return Err(MemoryError::Form);
         }
+
         let number: u64 = number.parse().map_err(|_| MemoryError::TooMuch)?;
         let factor: u64 = match unit {
             "" => return Err(MemoryError::Form),
@@ -88,6 +89,7 @@ impl FromStr for Memory {
             "T" | "TB" => 1_000_000_000_000,
             other => return Err(MemoryError::Unit(other.to_owned())),
         };
+
         number.checked_mul(factor).map(Memory).ok_or(MemoryError::TooMuch)
     }
 }
@@ -95,6 +97,7 @@ impl FromStr for Memory {
 impl fmt::Display for Memory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const UNITS: [(u64, &str); 4] = [(1 << 40, "Ti"), (1 << 30, "Gi"), (1 << 20, "Mi"), (1 << 10, "Ki")];
+
         for (size, unit) in UNITS {
             if self.0 >= size {
                 let tenths = (u128::from(self.0) * 10 + u128::from(size) / 2) / u128::from(size);
@@ -105,6 +108,7 @@ impl fmt::Display for Memory {
                 };
             }
         }
+
         write!(f, "{}B", self.0)
     }
 }

@@ -23,6 +23,7 @@ use crate::shared::CowMap;
 use crate::spec::edge::{HeaderRules, PortRoute};
 use crate::spec::{DottedAlias, Edge, ExposedPort, Exposure, Host, Protocol, ProxySettings, Route, Service};
 
+/// The routing tables of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tables {
     /// The version of the desired state that carried these tables. The node acknowledges it.
@@ -54,7 +55,7 @@ pub struct Tables {
     /// The limit on new connections to the HTTP and HTTPS ports, per client address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_connections_per_second: Option<u32>,
-    /// Absent if it has only default values.
+    /// Absent if all of its fields have their default values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Arc<Ingress>>,
 }
@@ -73,7 +74,7 @@ pub struct Ingress {
 impl Tables {
     /// Whether the tables have the same content, ignoring their version.
     pub fn is_same(&self, other: &Tables) -> bool {
-        // No `..`: changes to a field that is not compared would not be sent to nodes.
+        // The pattern lists every field, because changes to a field that is not compared would not be sent to nodes.
         let Tables {
             number: _,
             generation: _,
@@ -89,6 +90,7 @@ impl Tables {
             http_connections_per_second,
             ingress,
         } = other;
+
         self.routes == *routes
             && self.services == *services
             && self.certificates == *certificates
@@ -140,13 +142,13 @@ impl Exposed {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Certificates {
-    /// The edge's own CA in PEM. It signs certificates for hosts that have no other.
+    /// The proxies' internal CA in PEM. It signs certificates for hosts that have no other.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub authority: Option<String>,
     /// Client-trusted chains from the ACME CA, by host, in PEM with the leaf certificate first.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub chains: BTreeMap<String, String>,
-    /// By host.
+    /// The pending ACME challenges, by host.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub challenges: BTreeMap<String, Challenge>,
     /// The host under which the cluster's own HTTP API is reached.
@@ -205,7 +207,8 @@ pub struct Upstream {
     /// Additional names for the containers of its project.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub dotted_aliases: BTreeSet<DottedAlias>,
-    /// A canary with `auto_promote` runs. HTTP calls by name go through the proxy, so that they count for its verdict.
+    /// Whether a canary with `auto_promote` is running. HTTP calls by name then go through the proxy, so that they
+    /// count toward the decision to promote it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub measured: bool,
     /// The service does not set `response_timeout`, so it does not apply to a gRPC call that has a deadline.
@@ -237,7 +240,7 @@ pub struct Rewrite {
     /// Only the exposed ports for which the target revision has the opposite setting.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub proxy_protocol: BTreeMap<ExposedPort, bool>,
-    /// Absent if they are those of the target revision.
+    /// Absent if the port routes equal those of the target revision.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port_routes: Option<Vec<PortRoute>>,
 }
@@ -246,10 +249,15 @@ impl Rewrite {
     /// The keys of `spec`, if they differ from those of `target`.
     pub fn between(spec: &Service, target: &Service) -> Option<Rewrite> {
         let ports = spec.expose.iter().map(|(port, exposure)| (*port, exposure.proxy_protocol));
-        let proxy_protocol: BTreeMap<ExposedPort, bool> =
-            ports.filter(|(port, own)| target.expose.get(port).is_some_and(|it| it.proxy_protocol != *own)).collect();
-        let (strip_prefix, headers) = (&spec.edge.strip_prefix, &spec.edge.headers.request);
+        let proxy_protocol: BTreeMap<ExposedPort, bool> = ports
+            .filter(|(port, is_enabled)| {
+                target.expose.get(port).is_some_and(|exposure| exposure.proxy_protocol != *is_enabled)
+            })
+            .collect();
+        let strip_prefix = &spec.edge.strip_prefix;
+        let headers = &spec.edge.headers.request;
         let port_routes = (spec.edge.port_routes != target.edge.port_routes).then(|| spec.edge.port_routes.clone());
+
         let is_same = *strip_prefix == target.edge.strip_prefix
             && *headers == target.edge.headers.request
             && proxy_protocol.is_empty()
@@ -274,7 +282,7 @@ pub struct Endpoint {
     /// port 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// Other projects may use it too.
+    /// Whether other projects may use the service too.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub internal: bool,
 }
@@ -285,16 +293,17 @@ impl Endpoint {
     }
 }
 
+/// A replica to which the proxy can forward requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredBackend")]
 pub struct Backend {
     pub replica: ReplicaId,
     pub revision: Revision,
     pub reach: Reach,
-    /// Only with [`Reach::Via`]: the container's own address, if it is in its node's subnet of its project.
+    /// Only with [`BackendLocation::Remote`]: the container's own address, if it is in its node's subnet of its project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub routed: Option<SocketAddr>,
-    /// Share of the requests relative to the other backends, 1 to 1000; equal for all but a canary.
+    /// The share of the requests relative to the other backends, 1 to 1000. It differs only while a canary runs.
     pub weight: u16,
     /// Follows the replica's revision, as the keys of [`Rewrite`] do: during a rollout there may be replicas of both kinds.
     #[serde(default, skip_serializing_if = "Protocol::is_default")]
@@ -344,6 +353,7 @@ impl From<StoredBackend> for Backend {
     }
 }
 
+/// The reason why a service has no ready backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Absence {
@@ -380,10 +390,14 @@ impl From<RouteKey> for String {
     }
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` is not a route: it has no path")]
+pub struct RouteKeyError(String);
+
 impl TryFrom<String> for RouteKey {
-    type Error = String;
-    fn try_from(text: String) -> Result<RouteKey, String> {
-        let slash = text.find('/').ok_or_else(|| format!("`{text}` is not a route: it has no path"))?;
+    type Error = RouteKeyError;
+    fn try_from(text: String) -> Result<RouteKey, RouteKeyError> {
+        let slash = text.find('/').ok_or_else(|| RouteKeyError(text.clone()))?;
         let (host, path) = text.split_at(slash);
         let host = match (host, host.strip_prefix("*.")) {
             ("*", _) => Host::Any,
@@ -398,22 +412,26 @@ impl TryFrom<String> for RouteKey {
 mod tests {
     use super::*;
 
-    #[test]
-    fn nodes_of_the_first_release_know_why_there_is_no_replica() {
-        const KNOWN: [&str; 4] = ["starting", "stopped", "scaled_to_zero", "failing"];
-        let all = [Absence::Starting, Absence::Stopped, Absence::ScaledToZero, Absence::Failing];
-        let known = |absence: Absence| match absence {
+    /// The exhaustive match stops compiling if a variant is added.
+    fn serialize_known_variant(absence: Absence) -> serde_json::Value {
+        match absence {
             Absence::Starting | Absence::Stopped | Absence::ScaledToZero | Absence::Failing => {
                 serde_json::to_value(absence).unwrap()
             }
-        };
-        assert_eq!(all.map(known), KNOWN.map(serde_json::Value::from));
+        }
+    }
+
+    #[test]
+    fn the_first_release_can_parse_every_reason_for_having_no_backends() {
+        const KNOWN: [&str; 4] = ["starting", "stopped", "scaled_to_zero", "failing"];
+        let all = [Absence::Starting, Absence::Stopped, Absence::ScaledToZero, Absence::Failing];
+        assert_eq!(all.map(serialize_known_variant), KNOWN.map(serde_json::Value::from));
         // Some earlier builds wrote this value.
         assert_eq!(serde_json::from_str::<Absence>("\"replacing\"").unwrap(), Absence::Failing);
     }
 
     #[test]
-    fn keys_are_stored_as_they_always_were() {
+    fn route_keys_keep_their_stored_form() {
         for key in ["a.test/x", "*.a.test/", "*/x"] {
             assert_eq!(String::from(RouteKey::try_from(key.to_owned()).unwrap()), key);
         }

@@ -56,18 +56,18 @@ pattern!(TokenName, TokenName::PATTERN, TOKEN_NAME_LENGTH_MAX);
 
 /// Gives types the unnamed schema of another type.
 macro_rules! described_as {
-    ($plain:ty: $($name:ty,)+) => {$(
+    ($base:ty: $($name:ty,)+) => {$(
         impl JsonSchema for $name {
             fn inline_schema() -> bool {
                 true
             }
 
             fn schema_name() -> Cow<'static, str> {
-                <$plain>::schema_name()
+                <$base>::schema_name()
             }
 
             fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-                <$plain>::json_schema(generator)
+                <$base>::json_schema(generator)
             }
         }
     )+};

@@ -30,23 +30,23 @@ impl Timestamp {
         self.format("%Y-%m-%d %H:%M:%S UTC")
     }
 
-    fn format(self, how: &str) -> String {
+    fn format(self, pattern: &str) -> String {
         let at = i64::try_from(self.0).ok().and_then(chrono::DateTime::from_timestamp_millis);
-        at.map_or_else(|| format!("{self:?}"), |at| at.format(how).to_string())
+        at.map_or_else(|| format!("{self:?}"), |at| at.format(pattern).to_string())
     }
 }
 
 impl Add<Duration> for Timestamp {
     type Output = Timestamp;
-    fn add(self, span: Duration) -> Timestamp {
-        Timestamp(self.0.saturating_add(u64::try_from(span.as_millis()).unwrap_or(u64::MAX)))
+    fn add(self, duration: Duration) -> Timestamp {
+        Timestamp(self.0.saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
     }
 }
 
 impl Sub<Duration> for Timestamp {
     type Output = Timestamp;
-    fn sub(self, span: Duration) -> Timestamp {
-        Timestamp(self.0.saturating_sub(u64::try_from(span.as_millis()).unwrap_or(u64::MAX)))
+    fn sub(self, duration: Duration) -> Timestamp {
+        Timestamp(self.0.saturating_sub(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
     }
 }
 
@@ -59,53 +59,54 @@ impl fmt::Debug for Timestamp {
 /// The minimum difference between two readings that indicates a clock step rather than drift or slewing.
 pub const SET_MIN: Duration = Duration::from_secs(60);
 
-/// Both clocks are read in whole milliseconds. Following the resulting error would shift every converted time.
+/// Both clocks are read in whole milliseconds. A difference up to this is ignored, because adopting the rounding error
+/// would shift every converted time.
 const ROUNDING_MAX: Duration = Duration::from_millis(2);
 
 /// The system clock, relative to the monotonic time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct WallClock {
-    /// The offset from the steady time in milliseconds. `None` before the first reading.
-    ahead: Option<i64>,
+    /// The offset from the monotonic time in milliseconds. `None` before the first reading.
+    offset_millis: Option<i64>,
     /// The expected and the actual reading at the last clock step.
-    set: Option<(Timestamp, Timestamp)>,
+    last_step: Option<(Timestamp, Timestamp)>,
 }
 
 impl WallClock {
     /// Records that the system clock shows `wall` at `now`.
     pub fn read(&mut self, wall: Timestamp, now: Timestamp) {
         let expected = self.at(now);
-        match self.ahead.map(|_| wall.since(expected).max(expected.since(wall))) {
+        match self.offset_millis.map(|_| wall.since(expected).max(expected.since(wall))) {
             Some(difference) if difference <= ROUNDING_MAX => return,
-            Some(difference) if difference >= SET_MIN => self.set = Some((expected, wall)),
+            Some(difference) if difference >= SET_MIN => self.last_step = Some((expected, wall)),
             Some(_) | None => {}
         }
-        self.ahead = i64::try_from(i128::from(wall.0) - i128::from(now.0)).ok();
+        self.offset_millis = i64::try_from(i128::from(wall.0) - i128::from(now.0)).ok();
     }
 
-    /// Converts a steady time to wall-clock time. Returns it unchanged before the first reading.
-    pub fn at(&self, steady: Timestamp) -> Timestamp {
-        Timestamp(steady.0.saturating_add_signed(self.ahead.unwrap_or(0)))
+    /// Converts a monotonic time to wall-clock time. Returns it unchanged before the first reading.
+    pub fn at(&self, monotonic: Timestamp) -> Timestamp {
+        Timestamp(monotonic.0.saturating_add_signed(self.offset_millis.unwrap_or(0)))
     }
 
-    /// Converts a wall-clock time to steady time, assuming that the clock is not stepped.
+    /// Converts a wall-clock time to monotonic time, assuming that the clock is not stepped.
     pub fn when(&self, wall: Timestamp) -> Timestamp {
-        Timestamp(wall.0.saturating_add_signed(self.ahead.unwrap_or(0).saturating_neg()))
+        Timestamp(wall.0.saturating_add_signed(self.offset_millis.unwrap_or(0).saturating_neg()))
     }
 
-    /// The offset from the steady time in milliseconds.
+    /// The offset from the monotonic time in milliseconds.
     pub fn ahead(&self) -> i64 {
-        self.ahead.unwrap_or(0)
+        self.offset_millis.unwrap_or(0)
     }
 
     /// The expected and the actual reading at the last clock step.
     pub fn set(&self) -> Option<(Timestamp, Timestamp)> {
-        self.set
+        self.last_step
     }
 
     /// The last jump forward, if it went past this time.
     pub fn jumped_past(&self, wall: Timestamp) -> Option<(Timestamp, Timestamp)> {
-        self.set.filter(|(from, to)| *from < wall && wall <= *to)
+        self.last_step.filter(|(from, to)| *from < wall && wall <= *to)
     }
 }
 
@@ -125,21 +126,30 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_is_told_from_the_steady_time_and_what_it_skips_is_known() {
+    fn the_wall_clock_converts_monotonic_times_and_reports_forward_jumps() {
         let mut clock = WallClock::default();
-        let (now, later) = (Timestamp(10 * HOUR), Timestamp(11 * HOUR));
+        let now = Timestamp(10 * HOUR);
+        let later = Timestamp(11 * HOUR);
         assert_eq!((clock.at(now), clock.when(now)), (now, now));
+
         clock.read(Timestamp(20 * HOUR), now);
         assert_eq!((clock.at(later), clock.when(Timestamp(21 * HOUR))), (Timestamp(21 * HOUR), later));
-        assert_eq!(clock.jumped_past(Timestamp(15 * HOUR)), None, "the first reading is no jump");
+        assert_eq!(clock.jumped_past(Timestamp(15 * HOUR)), None, "the first reading is not a jump");
+
         clock.read(Timestamp(21 * HOUR + 5_000), later);
-        assert_eq!(clock.jumped_past(Timestamp(21 * HOUR + 2_000)), None, "nor is a small correction");
+        assert_eq!(clock.jumped_past(Timestamp(21 * HOUR + 2_000)), None, "a small correction is not a jump");
+
         clock.read(Timestamp(30 * HOUR), later);
         let jump = Some((Timestamp(21 * HOUR + 5_000), Timestamp(30 * HOUR)));
         assert_eq!(clock.jumped_past(Timestamp(25 * HOUR)), jump);
         assert_eq!(clock.jumped_past(Timestamp(31 * HOUR)), None);
+
         clock.read(Timestamp(2 * HOUR), later);
-        assert_eq!(clock.jumped_past(Timestamp(25 * HOUR)), None, "set back, it shows that time yet");
+        assert_eq!(
+            clock.jumped_past(Timestamp(25 * HOUR)),
+            None,
+            "after a step back, that time is in the future again"
+        );
         assert_eq!((clock.at(Timestamp(HOUR)), clock.when(Timestamp(0))), (Timestamp(0), Timestamp(9 * HOUR)));
     }
 }

@@ -33,20 +33,22 @@ pub use crate::spec::repo;
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 
-/// Pushes of one hook that are begun in a [`RATE_WINDOW`].
+/// The maximum number of pushes that one webhook starts to apply within a [`RATE_WINDOW`].
 pub const RATE_MAX: usize = 10;
 const RATE_WINDOW: Duration = Duration::from_secs(60);
-/// How long the ids of deliveries are remembered, and how many of each hook.
-const DELIVERIES_KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+/// How long delivery IDs are remembered.
+const DELIVERY_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+/// The maximum number of delivery IDs that are remembered for each webhook.
 pub const DELIVERIES_MAX: usize = 1_000;
-/// Commits that are remembered of each hook. Older ones are known by their time.
+/// The maximum number of commits that are remembered for each webhook. Older ones are recognized by their commit time.
 pub const COMMITS_MAX: usize = 300;
 /// How long a commit awaits its image. Some commits never get one, and a replayed delivery must not replace replicas
 /// indefinitely.
 pub const IMAGE_AWAITED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
-/// Webhooks that a cluster may have.
+/// The maximum number of webhooks in a cluster.
 pub const WEBHOOKS_MAX: usize = 200;
 
+/// The webhooks of a cluster, and the repository that it polls.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Webhooks {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -65,7 +67,7 @@ pub struct Polled {
     pub progress: Progress,
 }
 
-/// The name of that repository among the webhooks.
+/// The name under which the polled repository is listed among the webhooks.
 pub const POLLED: &str = "gitops";
 
 impl Polled {
@@ -79,7 +81,7 @@ impl Polled {
         })
     }
 
-    /// Whether the other one stands for the same files.
+    /// Whether both refer to the same repository, branch and directory.
     pub fn is_same(&self, other: &Polled) -> bool {
         (&self.repo, &self.branch, &self.path) == (&other.repo, &other.branch, &other.path)
     }
@@ -90,9 +92,9 @@ impl Webhooks {
         *self == Webhooks::default()
     }
 
-    /// By its id, or by its name.
-    pub fn find(&self, named: &str) -> Option<(&TokenId, &Webhook)> {
-        self.hooks.iter().find(|(id, webhook)| id.as_str() == named || webhook.name == named)
+    /// Finds a webhook by its ID or its name.
+    pub fn find(&self, id_or_name: &str) -> Option<(&TokenId, &Webhook)> {
+        self.hooks.iter().find(|(id, webhook)| id.as_str() == id_or_name || webhook.name == id_or_name)
     }
 }
 
@@ -118,13 +120,13 @@ pub struct Webhook {
     pub progress: Progress,
 }
 
+/// The action that a webhook performs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WebhookTarget {
     /// Deploy the projects of the repository, below this directory of it.
-    Infra {
-        path: Option<String>,
-    },
+    Infra { path: Option<String> },
+    /// Replace the replicas of this service.
     Redeploy(ServiceName),
     /// Create previews of a project for pull requests. From cluster version 2.
     Previews {
@@ -147,7 +149,7 @@ pub struct Progress {
     /// The recently accepted pushes, with their delivery IDs.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub deliveries: VecDeque<(Timestamp, String)>,
-    /// Newest last.
+    /// The IDs of the known commits, newest last.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub commits: VecDeque<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -155,13 +157,13 @@ pub struct Progress {
     /// The last completed or attempted deploy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<Handled>,
-    /// The commit that was last taken.
+    /// The most recently accepted commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest: Option<Commit>,
-    /// The commit whose files were last carried out, or could not be.
+    /// The last commit whose files were applied, successfully or not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub head: Option<String>,
-    /// They could not be.
+    /// Whether applying the files of `head` failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub head_failed: bool,
     /// The commits whose image has not been deployed yet, oldest first, each with the wall time of its first delivery.
@@ -176,12 +178,13 @@ pub struct Progress {
 /// A push that has not been applied yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pending {
-    /// When it was taken; no two of one hook have the same.
+    /// When the push was accepted. The time is unique among the pushes of one webhook.
     pub since: Timestamp,
-    /// Absent if somebody asked for whatever the branch has.
+    /// Absent if a user requested a deploy of the current head of the branch.
     pub commit: Option<Commit>,
 }
 
+/// The result of processing a push.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "WebhookRun"))]
 pub struct Handled {
@@ -198,7 +201,7 @@ pub struct Handled {
 #[serde(rename_all = "snake_case")]
 pub enum PushOutcome {
     Done,
-    /// The commit was not to be deployed.
+    /// The commit did not require a deploy.
     Ignored,
     Failed,
 }
@@ -219,7 +222,7 @@ pub enum WebhookUpdate {
         id: TokenId,
         settings: Box<settings::WebhookSettings>,
     },
-    /// A delivery, if it is [new](Webhook::judge) still.
+    /// Accepts a delivery, if it is still new.
     Take {
         id: TokenId,
         delivery: Option<String>,
@@ -243,14 +246,14 @@ pub enum WebhookUpdate {
         since: Timestamp,
         handled: Handled,
     },
-    /// Somebody asks for what the branch has now, whether or not it was dealt with.
+    /// A user requests a deploy of the current head of the branch, even if it was already processed.
     Ask {
         id: Option<TokenId>,
     },
-    /// Of a hook, or without one of the repository that is polled.
+    /// Records the result of a push for a webhook, or for the polled repository if `id` is `None`.
     Finish {
         id: Option<TokenId>,
-        /// Of the push that is over. Without it, what is pending stays so.
+        /// When the finished push was accepted. `None` keeps any pending push pending.
         since: Option<Timestamp>,
         handled: Handled,
     },
@@ -288,7 +291,7 @@ pub enum Ignored {
 }
 
 impl Webhook {
-    /// Whether a delivery with a valid signature is to be carried out. `now` is the wall time.
+    /// Checks whether a delivery with a valid signature should be accepted. `now` is the wall time.
     pub fn judge(
         &self,
         delivery: Option<&str>,
@@ -313,6 +316,7 @@ impl Webhook {
         if self.progress.commits.contains(&push.commit.id) {
             return Err(Ignored::Known);
         }
+
         match &self.target {
             // The Git history determines which commits are new. Commit times depend on the committer's clock.
             WebhookTarget::Infra { .. } => Ok(()),
@@ -337,9 +341,11 @@ impl Progress {
     /// Whether the push moves the branch from its newest commit to an earlier one, or back to the deployed one. Its
     /// commit is known, but the push is not a replay.
     fn is_reset(&self, push: &Push) -> bool {
-        let leaves = |newest: &Commit| push.before.as_ref() == Some(&newest.id) && push.commit.id != newest.id;
-        self.newest.as_ref().is_some_and(leaves)
-            && (push.with.is_empty() || self.head.as_ref() == Some(&push.commit.id))
+        let leaves_newest = self
+            .newest
+            .as_ref()
+            .is_some_and(|newest| push.before.as_ref() == Some(&newest.id) && push.commit.id != newest.id);
+        leaves_newest && (push.with.is_empty() || self.head.as_ref() == Some(&push.commit.id))
     }
 
     fn is_older(&self, push: &Push) -> bool {
@@ -351,26 +357,27 @@ impl Progress {
         })
     }
 
+    /// Accepts a push: records its delivery and commits, and makes it pending.
     pub fn take(&mut self, delivery: Option<String>, push: Push, now: Timestamp) {
-        self.receive(delivery.unwrap_or_else(|| push.commit.id.clone()), now);
+        self.remember_delivery(delivery.unwrap_or_else(|| push.commit.id.clone()), now);
         // CI may report on a commit after the next one was pushed.
         if self.is_reset(&push) || !self.commits.contains(&push.commit.id) {
             self.newest = Some(push.commit.clone());
         }
         let Push { before, commit, with, .. } = push;
-        before.into_iter().chain(with).chain([commit.id.clone()]).for_each(|id| self.know(id));
+        before.into_iter().chain(with).chain([commit.id.clone()]).for_each(|id| self.remember_commit(id));
         self.pending = Some(Pending { since: now, commit: Some(commit) });
     }
 
     /// Accepts a registry's announcement. It is coalesced with a pending push, whose commit is kept.
     pub fn publish(&mut self, fingerprint: String, now: Timestamp) {
-        self.receive(fingerprint, now);
+        self.remember_delivery(fingerprint, now);
         let commit = self.pending.take().and_then(|pending| pending.commit);
         self.pending = Some(Pending { since: now, commit });
     }
 
-    fn receive(&mut self, delivery: String, now: Timestamp) {
-        self.deliveries.retain(|(at, _)| now.since(*at) < DELIVERIES_KEPT_FOR);
+    fn remember_delivery(&mut self, delivery: String, now: Timestamp) {
+        self.deliveries.retain(|(at, _)| now.since(*at) < DELIVERY_RETENTION);
         self.deliveries.push_back((now, delivery));
         while self.deliveries.len() > DELIVERIES_MAX {
             self.deliveries.pop_front();
@@ -392,7 +399,7 @@ impl Progress {
         self.awaited.retain(|(since, _)| now.since(*since) < IMAGE_AWAITED_FOR);
     }
 
-    fn know(&mut self, commit: String) {
+    fn remember_commit(&mut self, commit: String) {
         self.commits.retain(|known| *known != commit);
         self.commits.push_back(commit);
         while self.commits.len() > COMMITS_MAX {
@@ -410,26 +417,30 @@ impl Progress {
         if handled.ending == PushOutcome::Done {
             self.awaited.pop_front();
         }
+
         if let Some(commit) = &handled.commit {
-            self.know(commit.id.clone());
+            self.remember_commit(commit.id.clone());
             if handled.ending != PushOutcome::Ignored {
                 self.head = Some(commit.id.clone());
                 self.head_failed = handled.ending == PushOutcome::Failed;
             }
+
             // Git chose the commit, and no delivery has arrived since. Commit times can tie or run backwards.
             let is_from_git = self.pending.is_none()
-                && finished.map_or(since.is_none(), |it| it.commit.is_none_or(|pushed| pushed.id != commit.id));
-            let replaces = |newest: &Commit| match version >= ClusterVersion::V2 {
+                && finished
+                    .map_or(since.is_none(), |pending| pending.commit.is_none_or(|pushed| pushed.id != commit.id));
+            let replaces_newest = self.newest.as_ref().is_none_or(|newest| match version >= ClusterVersion::V2 {
                 // The delivery may have more details about the commit than Git, or fewer.
                 true => is_from_git || newest.id == commit.id,
                 false => newest.at <= commit.at,
-            };
-            if self.newest.as_ref().is_none_or(replaces) {
+            });
+            if replaces_newest {
                 self.newest = Some(commit.clone());
             }
         }
-        let said = |handled: &Handled| (handled.commit.clone(), handled.outcome.clone());
-        let is_new = self.last.as_ref().map(said) != Some(said(&handled));
+
+        let is_new =
+            self.last.as_ref().is_none_or(|last| last.commit != handled.commit || last.outcome != handled.outcome);
         self.last = Some(handled);
         is_new
     }
@@ -439,7 +450,8 @@ impl Progress {
         self.pending = self.pull_requests.next_pending().map(|(since, _)| Pending { since, commit: None });
     }
 
-    /// Whether the files of the newest commit could not be carried out. A host that does not answer says nothing about them.
+    /// Whether the files of the newest commit could not be applied. An unreachable Git host does not count as such a
+    /// failure.
     pub fn has_failed(&self) -> bool {
         self.head_failed
     }
@@ -450,7 +462,7 @@ impl Progress {
 pub struct PushThrottle(VecDeque<Timestamp>);
 
 impl PushThrottle {
-    /// How long the next one has to wait. Whatever comes until then is carried out with it.
+    /// How long the next push has to wait. Pushes that arrive in the meantime are coalesced with it.
     pub fn wait(&self, now: Timestamp) -> Duration {
         match self.0.front() {
             Some(first) if self.0.len() >= RATE_MAX => (*first + RATE_WINDOW).since(now),
@@ -458,6 +470,7 @@ impl PushThrottle {
         }
     }
 
+    /// Records that the leader starts to apply a push.
     pub fn begin(&mut self, now: Timestamp) {
         self.0.push_back(now);
         while self.0.len() > RATE_MAX {
@@ -469,8 +482,10 @@ impl PushThrottle {
 /// The relation in Git history between the head of a branch and the last commit deployed from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Relation {
+    /// No commit has been deployed from the branch yet.
     First,
     Same,
+    /// The head is a descendant of the last deployed commit.
     Follows,
     /// The branch was moved back.
     Precedes,
@@ -483,13 +498,13 @@ pub enum Relation {
 pub enum SyncTrigger {
     Push,
     Poll,
-    /// Somebody asked for just this.
+    /// A user requested the deploy explicitly.
     Person,
 }
 
-/// Whether what the branch has is to be deployed; if not, why.
-pub fn is_due(cause: SyncTrigger, relation: Relation, last_failed: bool) -> Result<(), &'static str> {
-    match (cause, relation) {
+/// Checks whether the head of the branch should be deployed. The error is the reason why not.
+pub fn is_due(trigger: SyncTrigger, relation: Relation, last_failed: bool) -> Result<(), &'static str> {
+    match (trigger, relation) {
         (SyncTrigger::Person, _) | (_, Relation::First | Relation::Follows) => Ok(()),
         // A missing dependency, such as a secret, may exist by now.
         (SyncTrigger::Poll, Relation::Same) if last_failed => Ok(()),

@@ -27,11 +27,11 @@ impl HostCertificate {
             return None;
         }
         let renewal = self.issued.as_ref().filter(|issued| issued.directory == directory).map(|issued| issued.renew_at);
-        let wanted = renewal.filter(|_| !self.asked).unwrap_or_default();
-        let is_over = self.asked || self.failures.back().is_some_and(|last| last.at > wall);
-        let paused = if is_over { Timestamp::default() } else { pause_ends(self) };
-        let protected = self.protected_until(directory).unwrap_or_default();
-        Some(wanted.max(paused).max(allowed_at(self, wall)).max(protected))
+        let due_at = renewal.filter(|_| !self.asked).unwrap_or_default();
+        let skips_backoff = self.asked || self.failures.back().is_some_and(|last| last.at > wall);
+        let backoff_until = if skips_backoff { Timestamp::default() } else { backoff_end(self) };
+        let protected_until = self.protected_until(directory).unwrap_or_default();
+        Some(due_at.max(backoff_until).max(allowed_at(self, wall)).max(protected_until))
     }
 
     /// The expiry time of a trusted certificate that an order at `directory` would replace with a staging one.
@@ -43,7 +43,7 @@ impl HostCertificate {
     /// Whether the CA could not connect, and the next order should use port 443 instead of port 80.
     pub fn has_another_port(&self) -> bool {
         let Some(last) = self.failures.back().filter(|last| last.problem == Problem::Connection) else { return false };
-        match alike(self) {
+        match consecutive_failures(self) {
             // The count no longer changes, but the orders are now at least an hour apart.
             FAILURES_KEPT => last.at.since(Timestamp::default()).as_secs() / HOUR.as_secs() % 2 == 1,
             count => count % 2 == 1,
@@ -57,43 +57,52 @@ impl HostCertificate {
 }
 
 /// The number of most recent consecutive failures with the same reason.
-fn alike(record: &HostCertificate) -> usize {
+fn consecutive_failures(record: &HostCertificate) -> usize {
     let last = record.failures.back().map(|failure| failure.problem);
     record.failures.iter().rev().take_while(|failure| Some(failure.problem) == last).count()
 }
 
 /// Whether the order reached the CA, and so counts against its limits.
-fn is_counted(failure: &CertificateFailure) -> bool {
+fn counts_against_limit(failure: &CertificateFailure) -> bool {
     !matches!(failure.problem, Problem::Unreachable | Problem::Untrusted)
 }
 
-/// When the pause after the last failure is over.
-fn pause_ends(record: &HostCertificate) -> Timestamp {
+/// The time at which the backoff after the last failure ends.
+fn backoff_end(record: &HostCertificate) -> Timestamp {
     let Some(last) = record.failures.back() else { return Timestamp::default() };
     if let Some(at) = last.retry_at {
         return at.clamp(last.at + MINUTE, last.at + RETRY_AFTER_MAX);
     }
-    let doubled = |first: Duration, max: Duration| {
-        let doublings = u32::try_from(alike(record).saturating_sub(1)).unwrap_or(u32::MAX).min(16);
-        first.saturating_mul(1 << doublings).min(max)
-    };
-    let count = |problem| record.failures.iter().filter(|failure| failure.problem == problem).count();
-    let pause = match last.problem {
+
+    let delay = match last.problem {
         Problem::Interrupted => return last.at,
         // Port 443 is tried immediately, once.
-        Problem::Connection if count(Problem::Connection) == 1 => return last.at,
-        Problem::Unreachable | Problem::Untrusted => doubled(MINUTE, HOUR),
-        Problem::RateLimited | Problem::Rejected => doubled(HOUR, DAY),
+        Problem::Connection if failure_count(record, Problem::Connection) == 1 => return last.at,
+        Problem::Unreachable | Problem::Untrusted => exponential_delay(record, MINUTE, HOUR),
+        Problem::RateLimited | Problem::Rejected => exponential_delay(record, HOUR, DAY),
         Problem::Dns | Problem::Connection | Problem::WrongAnswer | Problem::Caa | Problem::Other => {
-            let counted = record.failures.iter().filter(|failure| is_counted(failure)).count();
-            let without_delay = count(Problem::Interrupted) + count(Problem::Connection).min(1);
+            let counted = record.failures.iter().filter(|failure| counts_against_limit(failure)).count();
+            let without_delay =
+                failure_count(record, Problem::Interrupted) + failure_count(record, Problem::Connection).min(1);
             let earlier_delays = counted.saturating_sub(without_delay + 1);
             FIRST_DELAYS.get(earlier_delays).map_or_else(|| long_delay(record), |minutes| MINUTE * *minutes)
         }
     };
+
     // Several more attempts must fit before the certificate expires.
-    let remaining = record.issued.as_ref().map(|issued| issued.not_after.since(last.at)).filter(|left| !left.is_zero());
-    last.at + remaining.map_or(pause, |remaining| pause.min(remaining / 4).max(MINUTE))
+    let remaining =
+        record.issued.as_ref().map(|issued| issued.not_after.since(last.at)).filter(|remaining| !remaining.is_zero());
+    last.at + remaining.map_or(delay, |remaining| delay.min(remaining / 4).max(MINUTE))
+}
+
+/// A delay that starts at `first` and doubles with each consecutive failure for the same reason, up to `max`.
+fn exponential_delay(record: &HostCertificate, first: Duration, max: Duration) -> Duration {
+    let doublings = u32::try_from(consecutive_failures(record).saturating_sub(1)).unwrap_or(u32::MAX).min(16);
+    first.saturating_mul(1 << doublings).min(max)
+}
+
+fn failure_count(record: &HostCertificate, problem: Problem) -> usize {
+    record.failures.iter().filter(|failure| failure.problem == problem).count()
 }
 
 /// The delay after the first ones: an hour, growing over months to about a day. Let's Encrypt pauses a name after 1,152
@@ -112,11 +121,12 @@ fn long_delay(record: &HostCertificate) -> Duration {
 /// The earliest time at which another failure would stay within the limit.
 fn allowed_at(record: &HostCertificate, wall: Timestamp) -> Timestamp {
     let slack = FAILURE_REFILL * (FAILURE_BURST - 1);
-    let past = || record.failures.iter().filter(|failure| failure.at <= wall);
+    let past_failures = record.failures.iter().filter(|failure| failure.at <= wall);
+
     // If older failures may have been dropped, assume that they had emptied the bucket.
-    let oldest = past().next().filter(|_| record.failures.len() >= FAILURES_KEPT);
+    let oldest = past_failures.clone().next().filter(|_| record.failures.len() >= FAILURES_KEPT);
     let mut full_at = oldest.map_or(Timestamp::default(), |oldest| oldest.at + slack);
-    for failure in past().filter(|failure| is_counted(failure)) {
+    for failure in past_failures.filter(|failure| counts_against_limit(failure)) {
         full_at = full_at.max(failure.at) + FAILURE_REFILL;
     }
     full_at - slack

@@ -58,10 +58,7 @@ pub enum KeyAlgorithm {
 impl Acme {
     /// The most specific zone that contains a host or a wildcard.
     pub fn zone_of(&self, host: &str) -> Option<&DnsZone> {
-        let contains = |zone: &&DnsZone| {
-            host.strip_suffix(zone.zone.as_str()).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
-        };
-        self.dns.iter().filter(contains).max_by_key(|zone| zone.zone.len())
+        self.dns.iter().filter(|zone| zone.contains(host)).max_by_key(|zone| zone.zone.len())
     }
 
     /// The secrets that it refers to.
@@ -82,6 +79,10 @@ impl fmt::Display for Acme {
 impl DnsZone {
     pub const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(120);
     pub const PROPAGATION_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+
+    fn contains(&self, host: &str) -> bool {
+        host.strip_suffix(self.zone.as_str()).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    }
 
     pub fn propagation_timeout(&self) -> Duration {
         self.propagation_timeout.unwrap_or(DnsZone::PROPAGATION_TIMEOUT)
@@ -131,14 +132,17 @@ pub fn is_staging(directory: &str) -> bool {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_host_belongs_to_the_most_specific_zone() {
-        let zone = |zone: &str| DnsZone {
+    fn zone(zone: &str) -> DnsZone {
+        DnsZone {
             zone: zone.to_owned(),
             provider: DnsProvider::Exec { program: "/hook".to_owned() },
             name_servers: Vec::new(),
             propagation_timeout: None,
-        };
+        }
+    }
+
+    #[test]
+    fn a_host_belongs_to_the_most_specific_zone() {
         let acme = Acme { eab: None, dns: vec![zone("dev.example.com"), zone("example.com")] };
         for (host, expected) in [
             ("example.com", Some("example.com")),

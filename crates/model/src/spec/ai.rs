@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::Host;
 use super::template::Template;
 
+/// The connection settings of a language model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ai {
     /// The base address of an API that is compatible with OpenAI's: `/chat/completions` is added to it. Only an
@@ -29,22 +30,23 @@ impl Ai {
     }
 
     /// Each invalid key, with the reason and a hint.
-    pub fn faults(&self) -> Vec<(&'static str, &'static str, &'static str)> {
-        let mut faults = Vec::new();
-        if !is_address(&self.endpoint) {
-            faults.push(("ai.endpoint", "this is not an http:// or https:// URL", Ai::ENDPOINT_HINT));
+    pub fn validation_errors(&self) -> Vec<(&'static str, &'static str, &'static str)> {
+        let mut errors = Vec::new();
+        if !is_http_url(&self.endpoint) {
+            errors.push(("ai.endpoint", "this is not an http:// or https:// URL", Ai::ENDPOINT_HINT));
         }
         if self.model.trim().is_empty() {
-            faults.push(("ai.model", "the model name is empty", Ai::MODEL_HINT));
+            errors.push(("ai.model", "the model name is empty", Ai::MODEL_HINT));
         }
         if self.key.as_ref().is_some_and(|key| key.as_secret().is_none()) {
-            faults.push(("ai.key", Ai::NO_REFERENCE, Ai::KEY_HINT));
+            errors.push(("ai.key", Ai::NO_REFERENCE, Ai::KEY_HINT));
         }
-        faults
+
+        errors
     }
 }
 
-fn is_address(text: &str) -> bool {
+fn is_http_url(text: &str) -> bool {
     let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
     let host = rest.and_then(|rest| rest.split(['/', ':']).next()).map(str::parse::<Host>);
     matches!(host, Some(Ok(Host::Exact(_))))

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Label, LabelError};
 
-/// The limit of DNS.
+/// The maximum length of a DNS name.
 const LENGTH_MAX: usize = 253;
 
 /// Two or more labels, separated by dots.
@@ -37,6 +37,7 @@ impl DottedAlias {
         for label in text.split('.') {
             Label::new(label)?;
         }
+
         Ok(DottedAlias(text.to_owned()))
     }
 

@@ -68,7 +68,7 @@ pub enum RepositoryError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RetentionPolicy {
-    /// The newest ones, whatever their age.
+    /// The number of newest snapshots that are kept regardless of their age.
     pub last: u32,
     pub daily: u32,
     pub weekly: u32,
@@ -76,7 +76,7 @@ pub struct RetentionPolicy {
     pub yearly: u32,
 }
 
-/// `[service.backup]`.
+/// `[service.backup]`: the commands and limits for backing up the volumes of one service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Preparation {
     /// Runs in a replica before its volumes are read, such as a database's dump into the volume. May be empty.
@@ -84,17 +84,18 @@ pub struct Preparation {
     /// Overrides [`BackupSettings::pause`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<Duration>,
-    /// A drill runs it in a temporary container that has the restored volumes.
+    /// The command that verifies a test restore (a drill). It runs in a temporary container that has the restored
+    /// volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub check: Vec<String>,
-    /// The default is [`CHECK_TIMEOUT`](Preparation::CHECK_TIMEOUT).
+    /// The default is [`CHECK_TIMEOUT`](ServiceBackup::CHECK_TIMEOUT).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check_timeout: Option<Duration>,
 }
 
 impl Preparation {
     pub const CHECK_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-    /// Other backups wait for a drill.
+    /// The check is bounded, because other backups wait until a drill has finished.
     pub const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 }
 
@@ -132,7 +133,7 @@ impl RetentionPolicy {
 }
 
 impl Repository {
-    /// Whether each node that writes to it may have one of its own.
+    /// Whether this is a local directory, in which case each node that writes to it may have a separate repository.
     pub fn is_directory(&self) -> bool {
         matches!(self, Repository::Directory(_))
     }
@@ -147,10 +148,12 @@ impl FromStr for Repository {
                 path => Ok(Repository::Directory(path.to_owned())),
             };
         }
+
         let address = text.strip_prefix("s3:").ok_or_else(|| RepositoryError::Unknown(text.to_owned()))?;
         if !address.chars().all(|c| c.is_ascii_graphic() && !matches!(c, '?' | '#' | '@' | '%' | '\\')) {
             return Err(RepositoryError::Character(text.to_owned()));
         }
+
         let (scheme, rest) = match address.split_once("://") {
             Some((scheme @ ("https" | "http"), rest)) => (scheme, rest),
             Some(_) => return Err(RepositoryError::Unknown(text.to_owned())),
@@ -161,7 +164,9 @@ impl FromStr for Repository {
         if host.is_empty() || bucket.is_empty() {
             return Err(RepositoryError::NoBucket(text.to_owned()));
         }
-        let (endpoint, prefix) = (format!("{scheme}://{host}"), prefix.trim_matches('/').to_owned());
+
+        let endpoint = format!("{scheme}://{host}");
+        let prefix = prefix.trim_matches('/').to_owned();
         Ok(Repository::S3 { endpoint, bucket: bucket.to_owned(), prefix })
     }
 }
@@ -193,14 +198,17 @@ impl From<Repository> for String {
 mod tests {
     use super::*;
 
+    fn normalize(text: &str) -> String {
+        text.parse::<Repository>().unwrap().to_string()
+    }
+
     #[test]
-    fn repositories_are_written_as_restic_takes_them() {
-        let same = |text: &str| text.parse::<Repository>().unwrap().to_string();
+    fn repositories_are_formatted_in_restic_syntax() {
         for text in ["/mnt/backups", "s3:https://s3.example.com/orca", "s3:http://10.0.0.5:9000/orca/prod/a"] {
-            assert_eq!(same(text), text);
+            assert_eq!(normalize(text), text);
         }
-        assert_eq!(same("/mnt/backups/"), "/mnt/backups");
-        assert_eq!(same("s3:s3.amazonaws.com/orca/"), "s3:https://s3.amazonaws.com/orca");
+        assert_eq!(normalize("/mnt/backups/"), "/mnt/backups");
+        assert_eq!(normalize("s3:s3.amazonaws.com/orca/"), "s3:https://s3.amazonaws.com/orca");
         for text in ["", "/", "backups", "s3:", "s3:https://host", "s3:https:///b", "s3:ftp://h/b", "s3:https://u@h/b"]
         {
             assert!(text.parse::<Repository>().is_err(), "{text}");

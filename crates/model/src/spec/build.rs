@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::repo::{Branch, Repo};
 
-/// The image of a service with a build, from parsing until the deploy has determined the real name.
+/// The placeholder image name of a service with a build, from parsing until the deploy has determined the real name.
 pub const UNBUILT: &str = "unbuilt.orca.invalid/image";
 
+/// The source and the options of an image build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildSpec {
     /// The build context, relative to the service file or to the root of `repo`.

@@ -6,6 +6,7 @@ mod backup;
 mod container;
 mod edge;
 mod proxy;
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -13,15 +14,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::gitops::GitOps;
+pub use self::settings::settings;
 use super::{
-    AutoPromote, BuildSpec, Check, Deploy, HostAccess, HttpRequest, Job, Label, Module, ModuleLimits, Notify,
-    Observability, Placement, Probe, Registry, Release, Scheme, SecretsAs, Service, Settings, Source, Strategy, Update,
-    Volume, VolumeSource,
+    AutoPromote, BuildSpec, Check, Deploy, HostAccess, HttpRequest, Job, Module, ModuleLimits, Placement, Probe,
+    Registry, Release, Schedule, Scheme, SecretsAs, Service, Source, Strategy, Volume, VolumeSource,
 };
 use crate::autoscale::Autoscale;
 use crate::human::count;
-use crate::network::overlay::{CONTAINER_CIDR, TunnelKind};
 use crate::resource::{Memory, Resources};
 
 /// The impact of a difference, ordered from least to most disruptive.
@@ -46,127 +45,8 @@ pub enum Effect {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
     pub effect: Effect,
-    pub what: String,
-}
-
-/// Human-readable differences between two versions of the cluster settings.
-pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
-    let Settings {
-        name,
-        domain,
-        log_level,
-        acme_email,
-        acme_directory,
-        acme,
-        allow_host,
-        allow_outbound,
-        service_cidr: _,
-        xdp,
-        container_cidr: _,
-        tunnel,
-        tunnel_port: _,
-        connections_per_second,
-        proxy,
-        gitops,
-        ai,
-        update,
-        backup,
-        observability,
-        notify,
-    } = new;
-    let mut change = Change::default();
-    let or_none = |text: Option<&str>| text.unwrap_or("none").to_owned();
-    let of_label = |name: &Option<Label>| or_none(name.as_ref().map(Label::as_str));
-    change.compare(Effect::Remember, "name", &old.name, name, of_label);
-    change
-        .compare(Effect::Remember, "domain of the HTTP API", &old.domain, domain, |domain| or_none(domain.as_deref()));
-    change.compare(Effect::Remember, "log level", &old.log_level, log_level, |level| or_none(level.as_deref()));
-    change.compare(Effect::Remember, "acme_email", &old.acme_email, acme_email, |email| or_none(email.as_deref()));
-    match (&old.acme_email, acme_email) {
-        (None, Some(_)) => change.note(Effect::Remember, "certificate issuance is enabled"),
-        (Some(_), None) => change.note(Effect::Remember, "certificate issuance and renewal are disabled"),
-        (None, None) | (Some(_), Some(_)) => {}
-    }
-    change.compare(Effect::Remember, "acme_directory", &old.acme_directory, acme_directory, |url| {
-        url.clone().unwrap_or_else(|| "Let's Encrypt".to_owned())
-    });
-    if old.acme_directory() != new.acme_directory() && old.acme_email.is_some() && acme_email.is_some() {
-        let note = if super::acme::is_staging(new.acme_directory()) {
-            "trusted certificates are kept until they expire, and are not renewed"
-        } else {
-            "all certificates will be reissued"
-        };
-        change.note(Effect::Remember, note);
-    }
-    let [old_acme, new_acme] = [&old.acme, acme].map(|acme| acme.as_ref().map(ToString::to_string));
-    change.compare(Effect::Remember, "[acme]", &old_acme, &new_acme, |text| or_none(text.as_deref()));
-    if old_acme == new_acme && old.acme != *acme {
-        change.note(Effect::Remember, "[acme] credentials or DNS provider options");
-    }
-    change.compare_sets(Effect::Remember, "allow_host", &old.allow_host, allow_host);
-    change.compare_sets(Effect::Remember, "allow_outbound", &old.allow_outbound, allow_outbound);
-    proxy::change(&mut change, old.proxy.as_deref(), proxy.as_deref());
-    if old.gitops != *gitops {
-        let of = |gitops: &Option<GitOps>| gitops.clone().unwrap_or_default();
-        let (old, new) = (of(&old.gitops), of(gitops));
-        let of_repo = |gitops: &GitOps| gitops.repo.as_ref().map_or_else(|| "none".to_owned(), ToString::to_string);
-        change.compare(Effect::Remember, "gitops.repo", &of_repo(&old), &of_repo(&new), String::clone);
-        change.compare(Effect::Remember, "gitops.prune", &old.prune, &new.prune, ToString::to_string);
-        change.compare_sets(Effect::Remember, "gitops.allow_hosts", &old.allow_hosts, &new.allow_hosts);
-        let rest = |gitops: &GitOps| {
-            (gitops.branch.clone(), gitops.path.clone(), gitops.interval_secs, gitops.credential.clone())
-        };
-        if rest(&old) != rest(&new) {
-            change.note(Effect::Remember, "[gitops] source or polling interval");
-        }
-    }
-    change.compare(Effect::Remember, "[ai]", &old.ai, ai, |ai| {
-        ai.as_ref().map_or_else(|| "none".to_owned(), |ai| format!("{} at {}", ai.model, ai.endpoint))
-    });
-    let index = |update: &Option<Update>| or_none(update.as_ref().map(|update| update.index.as_str()));
-    change.compare(Effect::Remember, "release index", &old.update, update, index);
-    backup::change(&mut change, old.backup.as_ref(), backup.as_ref());
-    let none = Observability::default();
-    let [before, after] = [&old.observability, observability].map(|one| one.as_deref().unwrap_or(&none));
-    change.compare(Effect::Remember, "otlp_endpoint", &before.otlp_endpoint, &after.otlp_endpoint, |to| {
-        or_none(to.as_deref())
-    });
-    change.compare(Effect::Remember, "loki_endpoint", &before.loki_endpoint, &after.loki_endpoint, |to| {
-        or_none(to.as_deref())
-    });
-    change.compare_maps(Effect::Remember, "collector header", &before.headers, &after.headers);
-    let receivers = |all: &[Notify]| all.iter().map(|one| (one.to.key(), one.clone())).collect::<BTreeMap<_, _>>();
-    let (before, after) = (receivers(&old.notify), receivers(notify));
-    for key in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
-        let (verb, notify) = match (before.get(key), after.get(key)) {
-            (None, Some(one)) => ("added", one),
-            (Some(one), None) => ("removed", one),
-            (Some(old), Some(one)) if old != one => ("changed", one),
-            (Some(_), Some(_)) | (None, None) => continue,
-        };
-        change.note(Effect::Remember, format!("notify {} {verb}", notify.to));
-    }
-    change.compare(Effect::Remember, "xdp", &old.xdp, xdp, |mode| mode.name().to_owned());
-    change.compare(Effect::Remember, "tunnel", &old.tunnel, tunnel, |kind| kind.name().to_owned());
-    if old.tunnel != *tunnel && *tunnel == TunnelKind::Vxlan {
-        change.note(Effect::Remember, "container traffic between nodes is no longer encrypted");
-    }
-    change.compare(Effect::Remember, "tunnel_port", &old.tunnel_port(), &new.tunnel_port(), u16::to_string);
-    let limit = &old.connections_per_second;
-    change.compare(Effect::Remember, "connections_per_second", limit, connections_per_second, |limit| {
-        limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string())
-    });
-    let [before, after] = [old, new].map(|settings| settings.container_cidr.unwrap_or(CONTAINER_CIDR));
-    change.compare(Effect::Remember, "container_cidr", &before, &after, ToString::to_string);
-    if !after.contains(&before) {
-        change.note(Effect::Remember, "replicas outside the new range use the mesh until they are replaced");
-    }
-    let (old, new) = (old.service_cidr(), new.service_cidr());
-    if old != new {
-        change.compare(Effect::Remember, "service_cidr", &old, &new, ToString::to_string);
-        change.note(Effect::Remember, "running containers need `orca restart` to resolve services on other nodes");
-    }
-    change.describe()
+    #[serde(rename = "what")]
+    pub description: String,
 }
 
 /// All differences between two specifications of one service.
@@ -191,14 +71,15 @@ impl Change {
 
     /// A human-readable description of each difference.
     pub fn describe(&self) -> Vec<String> {
-        self.differences.iter().map(|difference| difference.what.clone()).collect()
+        self.differences.iter().map(|difference| difference.description.clone()).collect()
     }
 
-    pub fn note(&mut self, effect: Effect, what: impl Into<String>) {
-        self.differences.push(Difference { effect, what: what.into() });
+    /// Records a difference.
+    pub fn note(&mut self, effect: Effect, description: impl Into<String>) {
+        self.differences.push(Difference { effect, description: description.into() });
     }
 
-    /// Notes `name old -> new` if they differ.
+    /// Records `name old -> new` if the values differ.
     fn compare<T: PartialEq>(&mut self, effect: Effect, name: &str, old: &T, new: &T, show: impl Fn(&T) -> String) {
         if old != new {
             self.note(effect, format!("{name} {} -> {}", show(old), show(new)));
@@ -225,15 +106,13 @@ impl Change {
     }
 
     fn compare_sets<T: Ord + Display>(&mut self, effect: Effect, name: &str, old: &BTreeSet<T>, new: &BTreeSet<T>) {
-        let of = |set: &BTreeSet<T>| set.iter().map(|element| (element.to_string(), ())).collect();
-        let (old, new): (BTreeMap<String, ()>, BTreeMap<String, ()>) = (of(old), of(new));
-        self.compare_maps(effect, name, &old, &new);
+        self.compare_maps(effect, name, &set_as_map(old), &set_as_map(new));
     }
 }
 
 /// The change from `old` to `new`, which must be the same service.
 pub fn change(old: &Service, new: &Service) -> Change {
-    debug_assert_eq!(old.name, new.name, "two services are not two versions of one");
+    debug_assert_eq!(old.name, new.name, "only versions of the same service can be compared");
     let Service {
         name: _,
         source,
@@ -274,8 +153,9 @@ pub fn change(old: &Service, new: &Service) -> Change {
         backup,
         build,
     } = new;
+
     let mut change = Change::default();
-    source_change(&mut change, &old.source, source);
+    compare_source(&mut change, &old.source, source);
     change.compare(Effect::Replace, "command", &old.command, command, |command| match command.as_slice() {
         [] => "image default".to_owned(),
         words => words.join(" "),
@@ -285,11 +165,12 @@ pub fn change(old: &Service, new: &Service) -> Change {
     if autoscale.is_none() && old.autoscale.is_none() {
         change.compare(Effect::Rescale, "replicas", &old.replicas, replicas, u32::to_string);
     } else {
-        autoscale_change(&mut change, old, new);
+        compare_autoscale(&mut change, old, new);
     }
+
     change.compare_sets(Effect::Reroute, "route", &old.routes, routes);
     if !(old.is_module() || new.is_module()) {
-        // Writing the default down has an effect only on gRPC calls.
+        // Setting the timeout explicitly to its default affects only gRPC calls.
         if old.response_timeout() == new.response_timeout()
             && old.response_timeout != new.response_timeout
             && old.follows_deadlines() != new.follows_deadlines()
@@ -298,43 +179,55 @@ pub fn change(old: &Service, new: &Service) -> Change {
             change.note(Effect::Reroute, format!("gRPC calls are limited by {limit}"));
         }
         let [old, new] = [old, new].map(Service::response_timeout);
-        change.compare(Effect::Reroute, "response_timeout", &old, &new, |span| format!("{span:?}"));
+        change.compare(Effect::Reroute, "response_timeout", &old, &new, duration_text);
     }
+
     let [old_head_max, new_head_max] = [old, new].map(Service::response_head_max);
     change.compare(Effect::Reroute, "response_head_max", &old_head_max, &new_head_max, Memory::to_string);
-    edge::change(&mut change, &old.edge, new_edge);
+    edge::compare(&mut change, &old.edge, new_edge);
     change.compare(Effect::Reroute, "internal", &old.internal, internal, bool::to_string);
     change.compare_sets(Effect::Reroute, "alias", &old.aliases, aliases);
     change.compare_sets(Effect::Reroute, "alias", &old.dotted_aliases, dotted_aliases);
     change.compare_maps(Effect::Reroute, "exposed port", &old.expose, expose);
+
     change.compare_maps(Effect::Replace, "env", &old.env, env);
-    change.compare(Effect::Replace, "secrets as", &old.secrets_as, secrets_as, |way| match way {
+    change.compare(Effect::Replace, "secrets as", &old.secrets_as, secrets_as, |mode| match mode {
         SecretsAs::Env => "env".to_owned(),
         SecretsAs::Files => "files".to_owned(),
     });
+
     let Resources { memory, cpu, gpu } = resources;
     // A module's memory is one of its limits, and the reservation does not affect running instances.
     let effect = if new.is_module() { Effect::Remember } else { Effect::Replace };
     change.compare(effect, "memory", &old.resources.memory, memory, or_none);
     change.compare(Effect::Replace, "cpu", &old.resources.cpu, cpu, or_none);
     change.compare(Effect::Replace, "gpu", &old.resources.gpu, gpu, or_none);
-    host_change(&mut change, old, new);
-    probe_change(&mut change, "liveness", old.liveness.as_ref(), liveness.as_ref());
-    probe_change(&mut change, "readiness", old.readiness.as_ref(), readiness.as_ref());
+
+    compare_probe_host(&mut change, old, new);
+    compare_probe(&mut change, "liveness", old.liveness.as_ref(), liveness.as_ref());
+    compare_probe(&mut change, "readiness", old.readiness.as_ref(), readiness.as_ref());
+
     change.compare_sets(Effect::Remember, "depends_on", &old.depends_on, depends_on);
-    deploy_change(&mut change, &old.deploy, deploy);
+    compare_deploy(&mut change, &old.deploy, deploy);
+
     let Placement { node, labels, spread, strategy } = placement;
     change.compare(Effect::Replace, "node", &old.placement.node, node, or_none);
     change.compare_maps(Effect::Replace, "node label", &old.placement.labels, labels);
     change.compare(Effect::Replace, "spread", &old.placement.spread, spread, or_none);
-    change
-        .compare(Effect::Remember, "placement strategy", &old.placement.strategy, strategy, |it| it.name().to_owned());
-    volumes_change(&mut change, &old.volumes, volumes);
-    let crons = |schedules: &[super::Schedule]| schedules.iter().map(|schedule| schedule.cron.clone()).collect();
-    let (old_crons, new_crons): (BTreeSet<String>, BTreeSet<String>) = (crons(&old.schedules), crons(schedules));
-    change.compare_sets(Effect::Reschedule, "schedule", &old_crons, &new_crons);
-    limits_change(&mut change, old, limits);
-    registry_change(&mut change, old.registry.as_ref(), registry.as_ref());
+    change.compare(Effect::Remember, "placement strategy", &old.placement.strategy, strategy, |strategy| {
+        strategy.name().to_owned()
+    });
+
+    compare_volumes(&mut change, &old.volumes, volumes);
+    change.compare_sets(
+        Effect::Reschedule,
+        "schedule",
+        &cron_expressions(&old.schedules),
+        &cron_expressions(schedules),
+    );
+    compare_module_limits(&mut change, old, limits);
+    compare_registry(&mut change, old.registry.as_ref(), registry.as_ref());
+
     let HostAccess { privileged, network } = host;
     change.compare(Effect::Replace, "privileged", &old.host.privileged, privileged, bool::to_string);
     change.compare(Effect::Replace, "host network", &old.host.network, network, bool::to_string);
@@ -342,33 +235,32 @@ pub fn change(old: &Service, new: &Service) -> Change {
         Some(init) => init.to_string(),
         None => "automatic".to_owned(),
     });
-    container::change(&mut change, &old.container, new_container);
-    release_change(&mut change, old.release.as_ref(), release.as_ref());
-    job_change(&mut change, old.job.as_ref(), job.as_ref());
+    container::compare(&mut change, &old.container, new_container);
+
+    compare_release(&mut change, old.release.as_ref(), release.as_ref());
+    compare_job(&mut change, old.job.as_ref(), job.as_ref());
     change.compare_maps(Effect::Remember, "dependency condition for", &old.conditions, conditions);
-    backup::service(&mut change, old, volumes, backup.as_ref());
-    build_change(&mut change, old.build.as_deref(), build.as_deref());
+    backup::compare_service(&mut change, old, volumes, backup.as_ref());
+    compare_build(&mut change, old.build.as_deref(), build.as_deref());
     change
 }
 
-/// The change of the count of a service that has `autoscale` in at least one specification.
-fn autoscale_change(change: &mut Change, old: &Service, new: &Service) {
-    let scale = |service: &Service| match &service.autoscale {
-        Some(autoscale) => autoscale.to_string(),
-        None => count(service.replicas, "replica"),
-    };
-    change.compare(Effect::Rescale, "autoscale", &scale(old), &scale(new), String::clone);
-    if let (Some(old), Some(new)) = (old.autoscale.as_deref(), new.autoscale.as_deref()) {
+/// Compares the replica counts of a service that has `autoscale` in at least one specification.
+fn compare_autoscale(change: &mut Change, old: &Service, new: &Service) {
+    change.compare(Effect::Rescale, "autoscale", &scale_text(old), &scale_text(new), String::clone);
+    if let Some(old) = old.autoscale.as_deref()
+        && let Some(new) = new.autoscale.as_deref()
+    {
         // The bounds and targets are part of the text above.
         let Autoscale { min: _, max: _, cpu: _, requests_per_second: _, scale_up_after, scale_down_after } = new;
-        let span = |span: &Duration| format!("{span:?}");
-        change.compare(Effect::Remember, "scale_up_after", &old.scale_up_after, scale_up_after, span);
-        change.compare(Effect::Remember, "scale_down_after", &old.scale_down_after, scale_down_after, span);
+
+        change.compare(Effect::Remember, "scale_up_after", &old.scale_up_after, scale_up_after, duration_text);
+        change.compare(Effect::Remember, "scale_down_after", &old.scale_down_after, scale_down_after, duration_text);
     }
 }
 
 /// A change that affects the result of the build also changes the image name, which replaces the replicas.
-fn build_change(change: &mut Change, old: Option<&BuildSpec>, new: Option<&BuildSpec>) {
+fn compare_build(change: &mut Change, old: Option<&BuildSpec>, new: Option<&BuildSpec>) {
     match (old, new) {
         (None, None) => {}
         (None, Some(_)) => change.note(Effect::Remember, "build added"),
@@ -382,22 +274,24 @@ fn build_change(change: &mut Change, old: Option<&BuildSpec>, new: Option<&Build
             change.compare(Effect::Remember, "build target", &old.target, target, or_none);
             change.compare_maps(Effect::Remember, "build argument", &old.args, args);
             change.compare_maps(Effect::Remember, "build secret", &old.secrets, secrets);
-            change.compare(Effect::Remember, "build timeout", &old.timeout, timeout, |span| format!("{span:?}"));
+            change.compare(Effect::Remember, "build timeout", &old.timeout, timeout, duration_text);
         }
     }
 }
 
 /// A changed release command must run, and it runs only before new replicas start.
-fn release_change(change: &mut Change, old: Option<&Release>, new: Option<&Release>) {
-    let command = |release: Option<&Release>| release.map(|release| release.command.join(" "));
+fn compare_release(change: &mut Change, old: Option<&Release>, new: Option<&Release>) {
+    let [old_command, new_command] = [old, new].map(|release| release.map(|release| release.command.join(" ")));
     let effect = if new.is_some() { Effect::Replace } else { Effect::Remember };
-    change.compare(effect, "release command", &command(old), &command(new), or_none);
-    if let (Some(Release { command: _, timeout: old }), Some(Release { command: _, timeout: new })) = (old, new) {
-        change.compare(Effect::Remember, "release command timeout", old, new, |span| format!("{span:?}"));
+    change.compare(effect, "release command", &old_command, &new_command, or_none);
+    if let Some(Release { command: _, timeout: old_timeout }) = old
+        && let Some(Release { command: _, timeout: new_timeout }) = new
+    {
+        change.compare(Effect::Remember, "release command timeout", old_timeout, new_timeout, duration_text);
     }
 }
 
-fn job_change(change: &mut Change, old: Option<&Job>, new: Option<&Job>) {
+fn compare_job(change: &mut Change, old: Option<&Job>, new: Option<&Job>) {
     match (old, new) {
         (None, None) => {}
         (None, Some(_)) => change.note(Effect::Replace, "service -> job"),
@@ -405,12 +299,12 @@ fn job_change(change: &mut Change, old: Option<&Job>, new: Option<&Job>) {
         (Some(old), Some(Job { retries, timeout, run_on_deploy })) => {
             change.compare(Effect::Remember, "run_on_deploy", &old.run_on_deploy, run_on_deploy, bool::to_string);
             change.compare(Effect::Remember, "retries", &old.retries, retries, u32::to_string);
-            change.compare(Effect::Remember, "timeout", &old.timeout, timeout, |span| format!("{span:?}"));
+            change.compare(Effect::Remember, "timeout", &old.timeout, timeout, duration_text);
         }
     }
 }
 
-fn source_change(change: &mut Change, old: &Source, new: &Source) {
+fn compare_source(change: &mut Change, old: &Source, new: &Source) {
     match (old, new) {
         (Source::Image(old), Source::Image(new)) => {
             change.compare(Effect::Replace, "image", old, new, String::clone);
@@ -433,7 +327,7 @@ fn source_change(change: &mut Change, old: &Source, new: &Source) {
 }
 
 /// These settings only affect future replica starts and stops.
-fn deploy_change(change: &mut Change, old: &Deploy, new: &Deploy) {
+fn compare_deploy(change: &mut Change, old: &Deploy, new: &Deploy) {
     let Deploy {
         strategy,
         max_unavailable,
@@ -446,6 +340,7 @@ fn deploy_change(change: &mut Change, old: &Deploy, new: &Deploy) {
         stop_grace,
         auto_promote,
     } = new;
+
     change.compare(Effect::Remember, "strategy", &old.strategy, strategy, |strategy| match strategy {
         Strategy::Rolling => "rolling".to_owned(),
         Strategy::Recreate => "recreate".to_owned(),
@@ -458,11 +353,13 @@ fn deploy_change(change: &mut Change, old: &Deploy, new: &Deploy) {
         }
         None => "none".to_owned(),
     });
+
     change.compare(Effect::Remember, "min_healthy", &old.min_healthy, min_healthy, |period| {
         period.map_or_else(|| "default".to_owned(), |period| format!("{period:?}"))
     });
     change.compare(Effect::Remember, "max_unavailable", &old.max_unavailable, max_unavailable, u32::to_string);
     change.compare(Effect::Remember, "max_surge", &old.max_surge, max_surge, u32::to_string);
+
     for (name, old, new) in [
         ("ready_timeout", old.ready_timeout, *ready_timeout),
         ("drain_timeout", old.drain_timeout, *drain_timeout),
@@ -470,35 +367,30 @@ fn deploy_change(change: &mut Change, old: &Deploy, new: &Deploy) {
         ("hold", old.hold, *hold),
         ("stop_grace", old.stop_grace, *stop_grace),
     ] {
-        change.compare(Effect::Remember, name, &old, &new, |span| format!("{span:?}"));
+        change.compare(Effect::Remember, name, &old, &new, duration_text);
     }
 }
 
-fn volumes_change(change: &mut Change, old: &[Volume], new: &[Volume]) {
-    let by_path = |volumes: &[Volume]| -> BTreeMap<String, Volume> {
-        volumes.iter().map(|volume| (volume.path.clone(), Volume { backup: None, ..volume.clone() })).collect()
-    };
-    let named = |volumes: BTreeMap<String, Volume>| -> BTreeMap<String, Volume> {
-        let name = |volume: &Volume| {
-            let Volume { source, path, subpath: _, backup: _, read_only: _ } = volume;
-            match source {
-                VolumeSource::Named(name) => format!("{name} at {path}"),
-                VolumeSource::Host(host) => format!("host path {host} at {path}"),
-            }
-        };
-        volumes.into_values().map(|volume| (name(&volume), volume)).collect()
-    };
-    change.compare_maps(Effect::Replace, "volume", &named(by_path(old)), &named(by_path(new)));
+fn compare_volumes(change: &mut Change, old: &[Volume], new: &[Volume]) {
+    change.compare_maps(Effect::Replace, "volume", &volumes_by_description(old), &volumes_by_description(new));
 }
 
-/// A container has no instances to bound.
-fn limits_change(change: &mut Change, old: &Service, new: &ModuleLimits) {
+/// The volumes without their `backup` key, which is compared separately because it replaces no replica.
+fn volumes_by_description(volumes: &[Volume]) -> BTreeMap<String, Volume> {
+    let by_path: BTreeMap<String, Volume> =
+        volumes.iter().map(|volume| (volume.path.clone(), Volume { backup: None, ..volume.clone() })).collect();
+    by_path.into_values().map(|volume| (volume_text(&volume), volume)).collect()
+}
+
+/// Instance limits apply only to modules, so they are ignored for a container.
+fn compare_module_limits(change: &mut Change, old: &Service, new: &ModuleLimits) {
     if !old.is_module() {
         return;
     }
+
     let ModuleLimits { memory, timeout, concurrency, outbound, host } = new;
     change.compare(Effect::Replace, "instance memory", &old.limits.memory, memory, ToString::to_string);
-    change.compare(Effect::Replace, "request timeout", &old.limits.timeout, timeout, |span| format!("{span:?}"));
+    change.compare(Effect::Replace, "request timeout", &old.limits.timeout, timeout, duration_text);
     change.compare(Effect::Replace, "concurrent requests", &old.limits.concurrency, concurrency, u32::to_string);
     change.compare_sets(Effect::Replace, "outbound host", &old.limits.outbound, outbound);
     change.compare(Effect::Replace, "max_resources", &old.limits.host.resources, &host.resources, u32::to_string);
@@ -508,7 +400,7 @@ fn limits_change(change: &mut Change, old: &Service, new: &ModuleLimits) {
 }
 
 /// Credentials apply to the next pull. Running replicas are unaffected.
-fn registry_change(change: &mut Change, old: Option<&Registry>, new: Option<&Registry>) {
+fn compare_registry(change: &mut Change, old: Option<&Registry>, new: Option<&Registry>) {
     match (old, new) {
         (None, None) => {}
         (None, Some(Registry { username: _, password: _ })) => change.note(Effect::Remember, "registry login added"),
@@ -518,25 +410,22 @@ fn registry_change(change: &mut Change, old: Option<&Registry>, new: Option<&Reg
     }
 }
 
-fn or_none<T: Display>(value: &Option<T>) -> String {
-    value.as_ref().map_or_else(|| "none".to_owned(), T::to_string)
-}
-
 /// Compares the default host that probes send.
-fn host_change(change: &mut Change, old: &Service, new: &Service) {
-    let is_named = |service: &Service| {
-        let probes = [&service.liveness, &service.readiness];
-        probes.into_iter().flatten().any(|probe| matches!(probe.check, Check::Http(_)) && probe.http.host.is_none())
-    };
-    if is_named(old) && is_named(new) {
-        let host = |service: &Service| service.probe_host().map(str::to_owned);
-        change.compare(Effect::Reprobe, "probe host", &host(old), &host(new), |host| {
+fn compare_probe_host(change: &mut Change, old: &Service, new: &Service) {
+    if sends_default_probe_host(old) && sends_default_probe_host(new) {
+        let [old_host, new_host] = [old, new].map(|service| service.probe_host().map(str::to_owned));
+        change.compare(Effect::Reprobe, "probe host", &old_host, &new_host, |host| {
             host.clone().unwrap_or_else(|| "replica address".to_owned())
         });
     }
 }
 
-fn probe_change(change: &mut Change, name: &str, old: Option<&Probe>, new: Option<&Probe>) {
+fn sends_default_probe_host(service: &Service) -> bool {
+    let probes = [&service.liveness, &service.readiness];
+    probes.into_iter().flatten().any(|probe| matches!(probe.check, Check::Http(_)) && probe.http.host.is_none())
+}
+
+fn compare_probe(change: &mut Change, name: &str, old: Option<&Probe>, new: Option<&Probe>) {
     let (old, new) = match (old, new) {
         (None, None) => return,
         (None, Some(new)) => {
@@ -545,6 +434,7 @@ fn probe_change(change: &mut Change, name: &str, old: Option<&Probe>, new: Optio
         (Some(_), None) => return change.note(Effect::Reprobe, format!("{name} removed")),
         (Some(old), Some(new)) => (old, new),
     };
+
     let Probe { check, interval, timeout, failure_threshold, success_threshold, initial_delay, http } = new;
     // The protocol is compared at the service level.
     let HttpRequest { host, headers, scheme, protocol: _ } = http;
@@ -555,18 +445,20 @@ fn probe_change(change: &mut Change, name: &str, old: Option<&Probe>, new: Optio
         Scheme::Http => "http".to_owned(),
         Scheme::Https => "https".to_owned(),
     });
-    for (what, old, new) in [
+
+    for (key, old, new) in [
         ("interval", old.interval, *interval),
         ("timeout", old.timeout, *timeout),
         ("initial_delay", old.initial_delay, *initial_delay),
     ] {
-        change.compare(Effect::Reprobe, &format!("{name} {what}"), &old, &new, |span| format!("{span:?}"));
+        change.compare(Effect::Reprobe, &format!("{name} {key}"), &old, &new, duration_text);
     }
-    for (what, old, new) in [
+
+    for (key, old, new) in [
         ("failure_threshold", old.failure_threshold, *failure_threshold),
         ("success_threshold", old.success_threshold, *success_threshold),
     ] {
-        change.compare(Effect::Reprobe, &format!("{name} {what}"), &old, &new, u32::to_string);
+        change.compare(Effect::Reprobe, &format!("{name} {key}"), &old, &new, u32::to_string);
     }
 }
 
@@ -578,4 +470,37 @@ fn check_text(check: &Check) -> String {
         Check::Grpc => "grpc".to_owned(),
         Check::OfImage => "image HEALTHCHECK".to_owned(),
     }
+}
+
+fn volume_text(volume: &Volume) -> String {
+    let Volume { source, path, subpath: _, backup: _, read_only: _ } = volume;
+    match source {
+        VolumeSource::Named(name) => format!("{name} at {path}"),
+        VolumeSource::Host(host) => format!("host path {host} at {path}"),
+    }
+}
+
+fn scale_text(service: &Service) -> String {
+    match &service.autoscale {
+        Some(autoscale) => autoscale.to_string(),
+        None => count(service.replicas, "replica"),
+    }
+}
+
+fn duration_text(duration: &Duration) -> String {
+    format!("{duration:?}")
+}
+
+/// Formats an optional value, as `none` if it is absent.
+fn or_none<T: Display>(value: &Option<T>) -> String {
+    value.as_ref().map_or_else(|| "none".to_owned(), T::to_string)
+}
+
+fn cron_expressions(schedules: &[Schedule]) -> BTreeSet<String> {
+    schedules.iter().map(|schedule| schedule.cron.clone()).collect()
+}
+
+/// A map whose keys are the elements in their text form, which determines the order of the descriptions.
+fn set_as_map<T: Display>(set: &BTreeSet<T>) -> BTreeMap<String, ()> {
+    set.iter().map(|element| (element.to_string(), ())).collect()
 }

@@ -15,6 +15,7 @@ mod probe;
 mod process;
 mod project;
 mod proxy;
+mod redirect;
 mod scheduling;
 mod settings;
 mod syntax;
@@ -27,11 +28,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use self::container::{FILE_CONTENT_BYTES_MAX, FILES_MAX};
-pub use self::deploy::node_label;
+pub use self::deploy::{NodeLabelError, node_label};
 pub use self::process::is_env_name;
 pub use self::project::{project, together};
 pub use self::settings::{LOG_LEVELS, settings};
-pub use super::paths::{FILE_PATH_LENGTH_MAX, file_path, is_within, request_path};
+pub use super::paths::{FILE_PATH_LENGTH_MAX, FilePathError, file_path, is_within, request_path};
 use super::size::{self, TooLong};
 use super::{Host, Service, Source};
 use crate::resource::{Cpu, Memory};
@@ -78,7 +79,7 @@ pub const HEADER_NAME_LENGTH_MAX: usize = 128;
 pub const HEADER_VALUE_LENGTH_MAX: usize = 4096;
 
 /// The maximum timeout, delay or interval. More than an hour is almost certainly a typo.
-pub const SPAN_MAX: Duration = Duration::from_secs(3600);
+pub const DURATION_MAX: Duration = Duration::from_secs(3600);
 /// The minimum probe interval. A shorter one would put significant load on the service.
 pub const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The minimum timeout of a probe or request.
@@ -89,7 +90,7 @@ pub const THRESHOLD_MAX: u32 = 100;
 pub const CPU_MIN: Cpu = Cpu(10);
 /// More CPUs than any known server has.
 pub const CPU_MAX: Cpu = Cpu(1_024_000);
-/// All that a 32-bit module can address.
+/// The address space of a 32-bit module.
 pub const MODULE_MEMORY_MAX: Memory = Memory(4 << 30);
 /// Maximum concurrent requests per module replica.
 pub const CONCURRENCY_MAX: u32 = 10_000;
@@ -161,12 +162,12 @@ impl KeyPath {
 
     #[must_use]
     pub fn key(&self, key: impl Into<Cow<'static, str>>) -> KeyPath {
-        self.and(KeySegment::Key(key.into()))
+        self.with_segment(KeySegment::Key(key.into()))
     }
 
     #[must_use]
     pub fn index(&self, index: usize) -> KeyPath {
-        self.and(KeySegment::Index(index))
+        self.with_segment(KeySegment::Index(index))
     }
 
     /// This path with `inner` appended.
@@ -181,30 +182,30 @@ impl KeyPath {
 
     /// Whether one path contains the other. Case is ignored, because header names are stored in lowercase.
     pub fn touches(&self, other: &KeyPath) -> bool {
-        self.0.iter().zip(&other.0).all(|steps| match steps {
-            (KeySegment::Key(mine), KeySegment::Key(theirs)) => mine.eq_ignore_ascii_case(theirs),
-            (mine, theirs) => mine == theirs,
+        self.0.iter().zip(&other.0).all(|segments| match segments {
+            (KeySegment::Key(left), KeySegment::Key(right)) => left.eq_ignore_ascii_case(right),
+            (left, right) => left == right,
         })
     }
 
-    fn and(&self, step: KeySegment) -> KeyPath {
-        let mut steps = self.0.clone();
-        steps.push(step);
-        KeyPath(steps)
+    fn with_segment(&self, segment: KeySegment) -> KeyPath {
+        let mut segments = self.0.clone();
+        segments.push(segment);
+        KeyPath(segments)
     }
 }
 
 impl FromIterator<KeySegment> for KeyPath {
-    fn from_iter<I: IntoIterator<Item = KeySegment>>(steps: I) -> KeyPath {
-        KeyPath(steps.into_iter().collect())
+    fn from_iter<I: IntoIterator<Item = KeySegment>>(segments: I) -> KeyPath {
+        KeyPath(segments.into_iter().collect())
     }
 }
 
 impl fmt::Display for KeyPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, step) in self.0.iter().enumerate() {
-            match step {
-                KeySegment::Key(key) if at == 0 => write!(f, "{key}")?,
+        for (position, segment) in self.0.iter().enumerate() {
+            match segment {
+                KeySegment::Key(key) if position == 0 => write!(f, "{key}")?,
                 KeySegment::Key(key) => write!(f, ".{key}")?,
                 KeySegment::Index(index) => write!(f, "[{index}]")?,
             }
@@ -222,65 +223,75 @@ impl ValidationError {
         ValidationError { kind: Kind::Conflict, hint: Some(hint.to_owned()), ..ValidationError::new(at, message) }
     }
 
-    fn given(&mut self, places: &[&'static str]) -> &mut ValidationError {
+    /// Records the other keys on which this error depends, which turns an invalid value into a conflict.
+    fn related_to(&mut self, keys: &[&'static str]) -> &mut ValidationError {
         if self.kind == Kind::Value {
             self.kind = Kind::Conflict;
         }
-        self.given.extend(places.iter().map(|keys| KeyPath::of(keys)));
+        self.given.extend(keys.iter().map(|key| KeyPath::of(key)));
         self
     }
 
-    fn of_key(&mut self) -> &mut ValidationError {
+    /// Points the error at the key rather than its value.
+    fn point_at_key(&mut self) -> &mut ValidationError {
         self.is_key = true;
         self
     }
 
-    fn of_kind(&mut self, kind: Kind) -> &mut ValidationError {
+    fn with_kind(&mut self, kind: Kind) -> &mut ValidationError {
         self.kind = kind;
         self
     }
 
-    fn advise(&mut self, hint: impl Into<String>) -> &mut ValidationError {
+    fn with_hint(&mut self, hint: impl Into<String>) -> &mut ValidationError {
         self.hint = Some(hint.into());
         self
     }
 }
 
+/// Collects the validation errors of one service or of the cluster settings.
 #[derive(Default)]
-struct SpecValidator(Vec<ValidationError>);
+struct SpecValidator {
+    errors: Vec<ValidationError>,
+}
 
 impl SpecValidator {
+    /// Adds an error at a dot-separated key, and returns it so that the caller can add details.
     fn add(&mut self, at: &'static str, message: impl Into<String>) -> &mut ValidationError {
         self.add_at(KeyPath::of(at), message)
     }
 
+    /// Like [`add`](Self::add), for a path that is built at run time.
     fn add_at(&mut self, at: KeyPath, message: impl Into<String>) -> &mut ValidationError {
-        self.0.push(ValidationError::new(at, message));
-        self.0.last_mut().expect("one was pushed")
+        self.errors.push(ValidationError::new(at, message));
+        self.errors.last_mut().expect("an error was just pushed")
     }
 
+    /// Like [`add`](Self::add), for an error without details.
     fn push(&mut self, at: &'static str, message: String) {
-        self.0.push(ValidationError::new(KeyPath::of(at), message));
+        self.errors.push(ValidationError::new(KeyPath::of(at), message));
     }
 
-    /// Only the first `max` items are validated, because the excess may be arbitrarily large.
-    fn at_most(&mut self, at: &'static str, count: usize, max: usize, what: &str) {
+    /// Adds an error if a collection is too large. Callers validate only its first `max` items, because the excess may
+    /// be arbitrarily large.
+    fn check_count(&mut self, at: &'static str, count: usize, max: usize, noun: &str) {
         if count > max {
-            self.push(at, format!("there can be at most {max} {what}"));
+            self.push(at, format!("there can be at most {max} {noun}"));
         }
     }
 
-    fn span(&mut self, at: KeyPath, span: Duration, min: Duration, max: Duration) {
-        if span < min || span > max {
-            let [span, min, max] = [span, min, max].map(|span| span.as_secs_f64());
-            self.add_at(at, format!("{span} seconds is out of range: {min} to {max}"));
+    /// Adds an error if a duration is out of range.
+    fn check_duration(&mut self, at: KeyPath, duration: Duration, min: Duration, max: Duration) {
+        if duration < min || duration > max {
+            let [duration, min, max] = [duration, min, max].map(|duration| duration.as_secs_f64());
+            self.add_at(at, format!("{duration} seconds is out of range: {min} to {max}"));
         }
     }
 }
 
 /// Validates one service in isolation.
 pub fn service(service: &Service) -> Vec<ValidationError> {
-    // No `..`, so that a new field must be validated, here or in a callee, or explicitly ignored.
+    // The pattern lists every field, so that a new one must be validated, here or in a callee, or explicitly ignored.
     let Service {
         name,
         source,
@@ -318,72 +329,82 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
         backup,
         build,
     } = service;
-    let mut faults = SpecValidator::default();
+
+    let mut validator = SpecValidator::default();
     match source {
         Source::Image(image) => {
-            faults.image(image);
-            faults.image_only(limits, if job.is_some() { 0 } else { schedules.len() });
+            validator.check_image(image);
+            validator.reject_module_settings(limits, if job.is_some() { 0 } else { schedules.len() });
         }
         Source::Module(module) => {
-            faults.module(module);
-            faults.module_only(service);
+            validator.check_module(module);
+            validator.reject_container_settings(service);
         }
     }
-    faults.arguments("command", command, *secrets_as);
+
+    validator.check_arguments("command", command, *secrets_as);
     if let Some(too_long) = size::too_long(service, |_| 0) {
-        faults.add_at(too_long.place(), too_long.to_string()).advise(TooLong::HINT);
+        validator.add_at(too_long.place(), too_long.to_string()).with_hint(TooLong::HINT);
     }
-    faults.port(service);
-    faults.response_timeout(service, *response_timeout);
-    faults.response_head_max(service, *response_head_max);
+
+    validator.check_port(service);
+    validator.check_response_timeout(service, *response_timeout);
+    validator.check_response_head_max(service, *response_head_max);
     if let Some(autoscale) = autoscale {
-        faults.autoscale(service, autoscale);
+        validator.check_autoscale(service, autoscale);
     } else if *replicas > REPLICAS_MAX {
-        faults.add("replicas", format!("a service can have at most {REPLICAS_MAX} replicas, not {replicas}"));
+        validator.add("replicas", format!("a service can have at most {REPLICAS_MAX} replicas, not {replicas}"));
     }
-    faults.routes(service);
-    if let Some(main) = main_domain
-        && !service.routes.iter().any(|route| matches!(&route.host, Host::Exact(name) if name == main))
+
+    validator.check_routes(service);
+    if let Some(main_domain) = main_domain
+        && !service.routes.iter().any(|route| matches!(&route.host, Host::Exact(name) if name == main_domain))
     {
-        faults.push("domain", format!("`{main}` is not one of the service's domains"));
+        validator.push("domain", format!("`{main_domain}` is not one of the service's domains"));
     }
-    faults.env(env, service.is_module());
-    faults.resources(resources, limits, service.is_module());
+
+    validator.check_env(env, service.is_module());
+    validator.check_resources(resources, limits, service.is_module());
     if let Some(gpu) = resources.gpu {
-        faults.gpu(service, gpu);
+        validator.check_gpu(service, gpu);
     }
+
     for (key, probe) in [("liveness", liveness), ("readiness", readiness)] {
         if let Some(probe) = probe {
-            faults.probe(key, probe, service);
+            validator.check_probe(key, probe, service);
         }
     }
+
     if depends_on.contains(name) {
-        faults.add("depends_on", format!("`{name}` cannot depend on itself"));
+        validator.add("depends_on", format!("`{name}` cannot depend on itself"));
     }
-    faults.at_most("depends_on", depends_on.len(), DEPENDENCIES_MAX, "dependencies");
-    faults.at_most("aliases", aliases.len() + dotted_aliases.len(), ALIASES_MAX, "aliases");
-    faults.deploy(service, deploy);
-    faults.placement(placement);
-    faults.placement_strategy(service);
-    faults.volumes(volumes, *secrets_as);
-    faults.schedules(service);
-    faults.limits(limits);
-    faults.edge(service);
-    faults.expose(service);
-    faults.container(service);
+
+    validator.check_count("depends_on", depends_on.len(), DEPENDENCIES_MAX, "dependencies");
+    validator.check_count("aliases", aliases.len() + dotted_aliases.len(), ALIASES_MAX, "aliases");
+
+    validator.check_deploy(service, deploy);
+    validator.check_placement(placement);
+    validator.check_placement_strategy(service);
+    validator.check_volumes(volumes, *secrets_as);
+    validator.check_schedules(service);
+    validator.check_module_limits(limits);
+    validator.check_edge(service);
+    validator.check_expose(service);
+    validator.check_container(service);
     if let Some(release) = release {
-        faults.release(service, release);
+        validator.check_release(service, release);
     }
     if let Some(job) = job {
-        faults.job(service, job);
+        validator.check_job(service, job);
     }
     if let Some(backup) = backup {
-        faults.preparation(service, backup);
+        validator.check_service_backup(service, backup);
     }
     if let Some(build) = build {
-        faults.build(service, build);
+        validator.check_build(service, build);
     }
-    faults.0
+
+    validator.errors
 }
 
 /// The words in quotes: `one of "a", "b"`.

@@ -18,7 +18,7 @@ pub struct ContainerOptions {
     pub entrypoint: Option<Vec<String>>,
     /// `1000`, `1000:1000` or names defined in the image.
     pub user: Option<String>,
-    /// Absolute.
+    /// An absolute path inside the container.
     pub working_dir: Option<String>,
     pub hostname: Option<String>,
     /// The signal that stops the process: `SIGINT`, `SIGRTMIN+3`.
@@ -29,7 +29,7 @@ pub struct ContainerOptions {
     pub tmpfs: BTreeMap<String, String>,
     /// The size of `/dev/shm`.
     pub shm_size: Option<Memory>,
-    /// By the names of `setrlimit(2)` in lower case, without `RLIMIT_`.
+    /// Resource limits, by their names in `setrlimit(2)` in lower case and without `RLIMIT_`.
     pub ulimits: BTreeMap<String, Ulimit>,
     /// Names of `capabilities(7)` without `CAP_`, or `ALL`.
     pub cap_add: BTreeSet<String>,
@@ -53,7 +53,7 @@ pub struct ContainerOptions {
     /// Where the socket of the node's engine is mounted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub docker_socket: Option<String>,
-    /// In the syntax of [`Device`](super::device::Device).
+    /// Host devices, in the syntax of [`Device`](super::device::Device).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub devices: BTreeSet<String>,
     /// Kernel parameters of the container's namespaces.
@@ -73,10 +73,10 @@ pub struct Ulimit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PullPolicy {
-    /// If its node does not have the image.
+    /// Pull only if the node does not have the image.
     #[default]
     Missing,
-    /// With each new revision.
+    /// Pull for each new revision.
     Always,
     Never,
 }
@@ -97,7 +97,7 @@ impl Default for LogLimits {
 /// A file that Orca puts into the container. It is kept in memory on the node, because there may be secrets in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct File {
-    /// Absolute, inside the container.
+    /// The absolute path inside the container.
     pub path: String,
     /// As in an argument, only `${secrets.NAME}` is a reference, because configuration files use `${…}` for their own
     /// purposes.
@@ -133,11 +133,12 @@ pub struct OwnerError;
 impl FromStr for Owner {
     type Err = OwnerError;
 
-    /// `1000:1000`; `1000` means both.
+    /// Parses `USER:GROUP`. A single number is both the user and the group.
     fn from_str(text: &str) -> Result<Owner, OwnerError> {
         let (user, group) = text.split_once(':').unwrap_or((text, text));
-        let number = |text: &str| text.parse().map_err(|_| OwnerError);
-        Ok(Owner { user: number(user)?, group: number(group)? })
+        let user = user.parse().map_err(|_| OwnerError)?;
+        let group = group.parse().map_err(|_| OwnerError)?;
+        Ok(Owner { user, group })
     }
 }
 
@@ -152,8 +153,8 @@ impl ContainerOptions {
         *self == ContainerOptions::default()
     }
 
-    /// The keys that were written, by their names in the file.
-    pub fn given(&self) -> impl Iterator<Item = &'static str> {
+    /// The names of the keys that do not have their default value.
+    pub fn configured_keys(&self) -> impl Iterator<Item = &'static str> {
         let ContainerOptions {
             entrypoint,
             user,
@@ -178,6 +179,7 @@ impl ContainerOptions {
             devices,
             sysctls,
         } = self;
+
         let keys = [
             (entrypoint.is_some(), "entrypoint"),
             (user.is_some(), "user"),
@@ -202,7 +204,8 @@ impl ContainerOptions {
             (!devices.is_empty(), "devices"),
             (!sysctls.is_empty(), "sysctls"),
         ];
-        keys.into_iter().filter(|(is_given, _)| *is_given).map(|(_, key)| key)
+
+        keys.into_iter().filter(|(is_set, _)| *is_set).map(|(_, key)| key)
     }
 
     /// The secrets that it refers to.
@@ -218,7 +221,7 @@ impl ContainerOptions {
 }
 
 /// Docker's default capabilities.
-const USUAL: [&str; 14] = [
+const DEFAULT_CAPABILITIES: [&str; 14] = [
     "AUDIT_WRITE",
     "CHOWN",
     "DAC_OVERRIDE",
@@ -235,8 +238,8 @@ const USUAL: [&str; 14] = [
     "SYS_CHROOT",
 ];
 
-/// Every capability of Linux 6 that is not in [`USUAL`], plus `ALL`.
-const SPECIAL: [&str; 28] = [
+/// Every capability of Linux 6 that is not in [`DEFAULT_CAPABILITIES`], plus `ALL`.
+const OTHER_CAPABILITIES: [&str; 28] = [
     "ALL",
     "AUDIT_CONTROL",
     "AUDIT_READ",
@@ -269,11 +272,11 @@ const SPECIAL: [&str; 28] = [
 
 /// Whether this capability is outside the engine's default set.
 pub fn is_special(capability: &str) -> bool {
-    !USUAL.contains(&capability)
+    !DEFAULT_CAPABILITIES.contains(&capability)
 }
 
 pub fn capabilities() -> impl Iterator<Item = &'static str> {
-    USUAL.into_iter().chain(SPECIAL)
+    DEFAULT_CAPABILITIES.into_iter().chain(OTHER_CAPABILITIES)
 }
 
 /// The limits that an engine can set.

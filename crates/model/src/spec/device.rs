@@ -16,7 +16,7 @@ impl<'a> Device<'a> {
     pub fn of(text: &'a str) -> Device<'a> {
         let (host, rest) = text.split_once(':').unwrap_or((text, text));
         let (container, permissions) = match rest.split_once(':') {
-            Some(both) => both,
+            Some(parts) => parts,
             None if rest.starts_with('/') => (rest, "rwm"),
             None => (host, rest),
         };
@@ -37,7 +37,9 @@ pub fn is_device_path(path: &str) -> bool {
 /// Whether a kernel parameter belongs to the container's network or IPC namespace. Any other would change the host.
 pub fn is_namespaced(sysctl: &str) -> bool {
     sysctl.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
-        && ["net.", "fs.mqueue.", "kernel.msg", "kernel.sem", "kernel.shm"].iter().any(|it| sysctl.starts_with(it))
+        && ["net.", "fs.mqueue.", "kernel.msg", "kernel.sem", "kernel.shm"]
+            .iter()
+            .any(|prefix| sysctl.starts_with(prefix))
 }
 
 #[cfg(test)]
@@ -55,8 +57,9 @@ mod tests {
             assert_eq!(Device::of(text), Device { host: "/dev/a", container, permissions });
             assert!(Device::of(text).is_valid(), "{text}");
         }
-        for wrong in ["", "/dev", "/dev/../etc", "/etc/a", "/dev/a:x", "/dev/a:/b:", "vendor.com/gpu=all"] {
-            assert!(!Device::of(wrong).is_valid(), "{wrong}");
+
+        for invalid in ["", "/dev", "/dev/../etc", "/etc/a", "/dev/a:x", "/dev/a:/b:", "vendor.com/gpu=all"] {
+            assert!(!Device::of(invalid).is_valid(), "{invalid}");
         }
     }
 }

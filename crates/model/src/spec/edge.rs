@@ -12,6 +12,7 @@ use super::template::Template;
 use crate::id::{Label, ServiceName};
 use crate::resource::Memory;
 
+/// The rules that the HTTP proxy applies to the requests of one service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Edge {
@@ -92,6 +93,7 @@ pub struct PortRoute {
     pub protocol: Protocol,
 }
 
+/// The protocol in which the proxy forwards requests to replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Protocol {
@@ -107,7 +109,7 @@ pub enum Protocol {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Tls {
-    /// From the ACME CA. The edge's own CA is used until one is issued, and for local names.
+    /// From the ACME CA. The proxies' internal CA is used until a certificate is issued, and for local names.
     #[default]
     Auto,
     /// Plain HTTP only: no certificate is ordered, and no request is redirected to HTTPS.
@@ -126,6 +128,7 @@ pub struct Redirect {
     pub status: u16,
 }
 
+/// The requests that a redirect applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RedirectFrom {
@@ -220,11 +223,11 @@ impl Edge {
 
     /// The secrets that it refers to.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
-        let own = match &self.tls {
+        let tls_templates = match &self.tls {
             Tls::Own { certificate, key } => vec![certificate, key],
             Tls::Auto | Tls::Off => Vec::new(),
         };
-        own.into_iter().chain(&self.basic_auth).flat_map(Template::secrets)
+        tls_templates.into_iter().chain(&self.basic_auth).flat_map(Template::secrets)
     }
 
     pub fn is_default(&self) -> bool {
@@ -232,36 +235,55 @@ impl Edge {
     }
 }
 
-/// Whether the proxy can verify passwords with this hash: bcrypt, or argon2 in the format of its own tool. Parameters
+const BCRYPT_COST_MAX: u32 = 16;
+const ARGON2_KIB_MAX: u32 = 256 << 10;
+const ARGON2_PASSES_MAX: u32 = 16;
+
+/// Why a password hash is rejected. Each message continues a sentence whose subject is the password.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PasswordHashError {
+    #[error("has a hash with cost {0}; the allowed range is 4 to {BCRYPT_COST_MAX}")]
+    BcryptCost(String),
+    #[error(
+        "has a hash that is too expensive to verify: m can be at most {ARGON2_KIB_MAX}, t and p at most \
+         {ARGON2_PASSES_MAX}"
+    )]
+    Argon2Cost,
+    #[error("is not hashed with bcrypt or argon2")]
+    Format,
+}
+
+/// Checks that the proxy can verify passwords with this hash: bcrypt, or argon2 in the PHC string format. Parameters
 /// that need more than a few seconds or a quarter of a gigabyte per request are rejected, because they would allow
 /// denial of service.
-pub fn password_hash(text: &str) -> Result<(), String> {
-    const BCRYPT_COST_MAX: u32 = 16;
-    const ARGON2_KIB_MAX: u32 = 256 << 10;
-    const ARGON2_PASSES_MAX: u32 = 16;
-    let is_base64 = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"./+".contains(&byte));
+pub fn password_hash(text: &str) -> Result<(), PasswordHashError> {
     let parts: Vec<&str> = text.split('$').collect();
     match parts.as_slice() {
         ["", "2a" | "2b" | "2y", cost, hash] if cost.len() == 2 && hash.len() == 53 && is_base64(hash) => {
             match cost.parse::<u32>() {
                 Ok(4..=BCRYPT_COST_MAX) => Ok(()),
-                _ => Err(format!("has a hash with cost {cost}; the allowed range is 4 to {BCRYPT_COST_MAX}")),
+                _ => Err(PasswordHashError::BcryptCost((*cost).to_owned())),
             }
         }
         ["", "argon2id" | "argon2i" | "argon2d", "v=19", costs, salt, hash]
             if !salt.is_empty() && !hash.is_empty() && is_base64(salt) && is_base64(hash) =>
         {
-            let cost = |name| costs.split(',').find_map(|cost| cost.strip_prefix(name)?.parse::<u32>().ok());
-            match (cost("m="), cost("t="), cost("p=")) {
+            match (argon2_parameter(costs, "m="), argon2_parameter(costs, "t="), argon2_parameter(costs, "p=")) {
                 (Some(8..=ARGON2_KIB_MAX), Some(1..=ARGON2_PASSES_MAX), Some(1..=ARGON2_PASSES_MAX)) => Ok(()),
-                _ => Err(format!(
-                    "has a hash that is too expensive to verify: m can be at most \
-                         {ARGON2_KIB_MAX}, t and p at most {ARGON2_PASSES_MAX}"
-                )),
+                _ => Err(PasswordHashError::Argon2Cost),
             }
         }
-        _ => Err("is not hashed with bcrypt or argon2".to_owned()),
+        _ => Err(PasswordHashError::Format),
     }
+}
+
+fn is_base64(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"./+".contains(&byte))
+}
+
+/// The number after `prefix` in a list such as `m=65536,t=3,p=4`.
+fn argon2_parameter(parameters: &str, prefix: &str) -> Option<u32> {
+    parameters.split(',').find_map(|parameter| parameter.strip_prefix(prefix)?.parse().ok())
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

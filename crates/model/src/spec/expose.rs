@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::num::NonZero;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use ipnet::IpNet;
@@ -29,7 +30,7 @@ pub enum Transport {
 pub struct Exposure {
     /// The port on which the replicas listen.
     pub to: NonZero<u16>,
-    /// Client addresses that may connect; empty: all.
+    /// The client addresses that may connect. If empty, all may.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub from: BTreeSet<IpNet>,
     /// Whether each connection starts with a PROXY v2 header that has the client's address.
@@ -76,6 +77,7 @@ impl Exposure {
     /// The hint for a port that another service uses.
     pub const ELSEWHERE: &str = "use another node port: `\"5433:5432/tcp\"` forwards to container port 5432";
 
+    /// Whether this client may connect to the port.
     pub fn admits(&self, client: IpAddr) -> bool {
         let client = client.to_canonical();
         self.from.is_empty() || self.from.iter().any(|network| network.contains(&client))
@@ -91,14 +93,15 @@ impl PortMapping {
             Err(error @ (PortError::NoTransport(_) | PortError::Malformed(_))) => return Err(error),
         };
         let (ports, transport) = text.split_once('/').ok_or_else(|| PortError::NoTransport(text.to_owned()))?;
-        let (outer, inner) = ports.split_once(':').unwrap_or((ports, ports));
-        let numbers = |text: &str| {
-            let (first, last) = text.split_once('-')?;
-            Some(first.parse::<u16>().ok()?..=last.parse::<u16>().ok()?)
-        };
-        match (numbers(outer), numbers(inner)) {
-            (Some(outer), Some(inner)) if outer.len() == inner.len() && (1..=count_max).contains(&outer.len()) => {
-                outer.zip(inner).map(|(outer, inner)| format!("{outer}:{inner}/{transport}").parse()).collect()
+        let (node_side, replica_side) = ports.split_once(':').unwrap_or((ports, ports));
+        match (parse_port_range(node_side), parse_port_range(replica_side)) {
+            (Some(node_side), Some(replica_side))
+                if node_side.len() == replica_side.len() && (1..=count_max).contains(&node_side.len()) =>
+            {
+                node_side
+                    .zip(replica_side)
+                    .map(|(node_side, replica_side)| format!("{node_side}:{replica_side}/{transport}").parse())
+                    .collect()
             }
             _ => Err(error),
         }
@@ -109,23 +112,35 @@ impl FromStr for PortMapping {
     type Err = PortError;
 
     fn from_str(text: &str) -> Result<PortMapping, PortError> {
-        let malformed = || PortError::Malformed(text.to_owned());
         let (ports, transport) = text.split_once('/').unwrap_or((text, ""));
-        let (outer, inner) = ports.split_once(':').unwrap_or((ports, ports));
-        if [outer, inner].iter().any(|port| port.split_once('-').is_some_and(|(from, to)| is_port(from) && is_port(to)))
+        let (node_side, replica_side) = ports.split_once(':').unwrap_or((ports, ports));
+        if [node_side, replica_side]
+            .iter()
+            .any(|port| port.split_once('-').is_some_and(|(from, to)| is_port(from) && is_port(to)))
         {
             return Err(PortError::Range(text.to_owned()));
         }
-        let number = |text: &str| text.parse().ok().filter(|_| is_port(text)).ok_or_else(malformed);
-        let (number, to) = (number(outer)?, number(inner)?);
+
+        let number = parse_port(node_side).ok_or_else(|| PortError::Malformed(text.to_owned()))?;
+        let to = parse_port(replica_side).ok_or_else(|| PortError::Malformed(text.to_owned()))?;
         let transport = match transport {
             "tcp" => Transport::Tcp,
             "udp" => Transport::Udp,
             "" if !text.contains('/') => return Err(PortError::NoTransport(text.to_owned())),
-            _ => return Err(malformed()),
+            _ => return Err(PortError::Malformed(text.to_owned())),
         };
+
         Ok(PortMapping { port: ExposedPort { number, transport }, to })
     }
+}
+
+fn parse_port_range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-')?;
+    Some(first.parse::<u16>().ok()?..=last.parse::<u16>().ok()?)
+}
+
+fn parse_port(text: &str) -> Option<NonZero<u16>> {
+    text.parse().ok().filter(|_| is_port(text))
 }
 
 fn is_port(text: &str) -> bool {
@@ -170,21 +185,24 @@ mod tests {
     fn a_range_is_expanded_up_to_the_limit() {
         let expected = ["90:80/udp", "91:81/udp"].map(|text| text.parse::<PortMapping>().unwrap());
         assert_eq!(PortMapping::range("90-91:80-81/udp", 2).unwrap(), expected);
-        for wrong in ["1-3/tcp", "2-1/tcp", "1-2:5/tcp", "1-2", "1-2/sctp"] {
-            assert!(PortMapping::range(wrong, 2).is_err(), "{wrong}");
+        for invalid in ["1-3/tcp", "2-1/tcp", "1-2:5/tcp", "1-2", "1-2/sctp"] {
+            assert!(PortMapping::range(invalid, 2).is_err(), "{invalid}");
         }
     }
 
+    fn parse_and_format(text: &str) -> Result<String, PortError> {
+        text.parse::<PortMapping>().map(|PortMapping { port, to }| format!("{port} {to}"))
+    }
+
     #[test]
-    fn a_port_is_read_as_it_is_written() {
-        let read = |text: &str| text.parse::<PortMapping>().map(|PortMapping { port, to }| format!("{port} {to}"));
-        assert_eq!(read("5432/tcp").unwrap(), "5432/tcp 5432");
-        assert_eq!(read("5433:5432/tcp").unwrap(), "5433/tcp 5432");
-        assert_eq!(read("53/udp").unwrap(), "53/udp 53");
-        assert_eq!(read("5432"), Err(PortError::NoTransport("5432".to_owned())));
-        assert_eq!(read("3000-3005/tcp"), Err(PortError::Range("3000-3005/tcp".to_owned())));
-        for wrong in ["", "/tcp", "0/tcp", "65536/tcp", "+1/tcp", "53/sctp", "53/", "1:2:3/tcp", "127.0.0.1:53/tcp"] {
-            assert!(read(wrong).is_err(), "{wrong}");
+    fn a_mapping_is_parsed_into_a_node_port_and_a_target_port() {
+        assert_eq!(parse_and_format("5432/tcp").unwrap(), "5432/tcp 5432");
+        assert_eq!(parse_and_format("5433:5432/tcp").unwrap(), "5433/tcp 5432");
+        assert_eq!(parse_and_format("53/udp").unwrap(), "53/udp 53");
+        assert_eq!(parse_and_format("5432"), Err(PortError::NoTransport("5432".to_owned())));
+        assert_eq!(parse_and_format("3000-3005/tcp"), Err(PortError::Range("3000-3005/tcp".to_owned())));
+        for invalid in ["", "/tcp", "0/tcp", "65536/tcp", "+1/tcp", "53/sctp", "53/", "1:2:3/tcp", "127.0.0.1:53/tcp"] {
+            assert!(parse_and_format(invalid).is_err(), "{invalid}");
         }
         assert!(ExposedPort::try_from("5433:5432/tcp".to_owned()).is_err(), "a key names one port");
     }

@@ -24,7 +24,7 @@ pub struct GitOps {
     /// The secret with which a private repository is read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credential: Option<SecretName>,
-    /// Whether a push removes services that are no longer in their project's file. Holds for webhooks too.
+    /// Whether a push removes services that are no longer in their project's file. It also applies to webhooks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prune: bool,
     /// Hosts that may have a private address and use plain HTTP.
@@ -49,8 +49,8 @@ impl GitOps {
 
     /// The reason why this repository is refused, if any.
     pub fn refuses(&self, repo: &Repo) -> Option<String> {
-        let plain = repo.scheme() == Scheme::Http && !self.allows(repo.host());
-        plain.then(|| {
+        let is_unencrypted = repo.scheme() == Scheme::Http && !self.allows(repo.host());
+        is_unencrypted.then(|| {
             format!(
                 "{repo} is not encrypted; use https://, or have an administrator add \"{}\" to \
                      `allow_hosts` under [gitops] in cluster.toml",
@@ -66,14 +66,17 @@ pub fn trimmed(path: &str) -> Option<&str> {
     (!path.is_empty() && path != ".").then_some(path)
 }
 
-/// Whether this names a directory within a repository.
+/// Checks that a path names a directory within a repository.
 pub fn directory(path: &str) -> Result<(), &'static str> {
-    let is_part = |part: &str| !part.is_empty() && part != "." && part != ".." && !part.eq_ignore_ascii_case(".git");
-    let is_plain = path.len() <= 500 && !path.contains('\\') && !path.chars().any(char::is_control);
-    match is_plain && path.split('/').all(is_part) {
+    let has_valid_characters = path.len() <= 500 && !path.contains('\\') && !path.chars().any(char::is_control);
+    match has_valid_characters && path.split('/').all(is_directory_name) {
         true => Ok(()),
         false => Err("this is not a directory within the repository, such as clusters/prod"),
     }
+}
+
+fn is_directory_name(part: &str) -> bool {
+    !part.is_empty() && part != "." && part != ".." && !part.eq_ignore_ascii_case(".git")
 }
 
 #[cfg(test)]
@@ -81,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_named_as_shells_complete_it() {
+    fn a_leading_dot_and_a_trailing_slash_are_removed_from_a_directory() {
         for (text, path) in [
             ("./services/", Some("services")),
             ("clusters/prod", Some("clusters/prod")),

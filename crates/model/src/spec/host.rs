@@ -1,13 +1,12 @@
 //! The host resources that a service can request, and the cluster policy that allows them.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::device::{Device, is_device_path};
 use super::paths::{file_path, is_within};
-use super::{Service, Settings, VolumeSource};
+use super::{Service, VolumeSource};
 
 /// A container's access to the host. Any non-default value requires `admin` and `[policy] allow_host`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -50,9 +49,9 @@ pub enum Allowance {
 }
 
 /// The prefix of a capability allowance.
-const CAPABILITY: &str = "cap:";
-pub(super) const DEVICE: &str = "device:";
-pub(super) const SYSCTL: &str = "sysctl:";
+const CAPABILITY_PREFIX: &str = "cap:";
+pub(super) const DEVICE_PREFIX: &str = "device:";
+pub(super) const SYSCTL_PREFIX: &str = "sysctl:";
 
 impl Service {
     /// The host access that this service requests. Empty for nearly all services.
@@ -64,11 +63,13 @@ impl Service {
         if self.host.network {
             demands.push(HostDemand::Network);
         }
+
         for volume in &self.volumes {
             if let VolumeSource::Host(path) = &volume.source {
                 demands.push(HostDemand::Path(path));
             }
         }
+
         demands.extend(self.container.special_capabilities().map(HostDemand::Capability));
         demands.extend(self.container.devices.iter().map(|device| HostDemand::Device(Device::of(device).host)));
         demands.extend(self.container.docker_socket.iter().map(|_| HostDemand::DockerSocket));
@@ -77,27 +78,10 @@ impl Service {
     }
 }
 
-impl Settings {
-    /// The host access that a service requests but is not allowed.
-    pub fn forbids<'a>(&self, service: &'a Service) -> Vec<HostDemand<'a>> {
-        service.host_demands().into_iter().filter(|demand| !self.allows(*demand)).collect()
-    }
-
-    fn allows(&self, demand: HostDemand<'_>) -> bool {
-        self.allow_host.iter().any(|allowance| allowance.allows(demand))
-    }
-
-    /// The host access that a service has under these settings and would lose under `next`.
-    pub fn takes_away(&self, next: &Settings, service: &Service) -> BTreeSet<Allowance> {
-        let lost = next.forbids(service).into_iter().filter(|demand| self.allows(*demand));
-        lost.map(Allowance::from).collect()
-    }
-}
-
 /// Mounting these paths, their descendants or their ancestors would give a container control of the host or access to
 /// Orca's secrets. Each socket grants root: those of the engine and containerd create containers, and that of systemd
 /// starts processes.
-const NEVER: [&str; 13] = [
+const PROTECTED_PATHS: [&str; 13] = [
     "/proc",
     "/sys",
     "/etc",
@@ -114,7 +98,7 @@ const NEVER: [&str; 13] = [
 ];
 
 /// Non-secret paths in `/etc` that applications need. They may be mounted read-only.
-const READABLE: [&str; 11] = [
+const READ_ONLY_PATHS: [&str; 11] = [
     "/etc/ca-certificates",
     "/etc/hostname",
     "/etc/hosts",
@@ -128,7 +112,7 @@ const READABLE: [&str; 11] = [
     "/etc/timezone",
 ];
 
-/// Why a path of the host can never be mounted, whatever a cluster allows.
+/// The reason why a host path can never be mounted, regardless of the cluster's policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unmountable {
     #[error("it is the host's root directory")]
@@ -145,30 +129,31 @@ pub fn mountable(path: &str, read_only: bool) -> Result<(), Unmountable> {
     if path == "/" {
         return Err(Unmountable::Whole);
     }
-    if READABLE.iter().any(|readable| is_within(path, readable)) {
+    if READ_ONLY_PATHS.iter().any(|readable| is_within(path, readable)) {
         return if read_only { Ok(()) } else { Err(Unmountable::Writable) };
     }
-    match NEVER.iter().find(|never| is_within(path, never) || is_within(never, path)) {
-        Some(never) => Err(Unmountable::Opens(never)),
+    match PROTECTED_PATHS.iter().find(|protected| is_within(path, protected) || is_within(protected, path)) {
+        Some(protected) => Err(Unmountable::Opens(protected)),
         None => Ok(()),
     }
 }
 
-/// Why allowing a path would have no effect: neither it nor anything below it can be mounted.
+/// Checks that allowing a path would have an effect. It has none if neither the path nor anything below it can be
+/// mounted.
 pub fn allowable(path: &str) -> Result<(), Unmountable> {
     match mountable(path, true) {
         // Some paths below it may be mountable.
-        Err(Unmountable::Opens(never)) if is_within(path, never) => {
-            let has_readable = READABLE.iter().any(|readable| is_within(readable, path));
-            if has_readable { Ok(()) } else { Err(Unmountable::Opens(never)) }
+        Err(Unmountable::Opens(protected)) if is_within(path, protected) => {
+            let has_readable = READ_ONLY_PATHS.iter().any(|readable| is_within(readable, path));
+            if has_readable { Ok(()) } else { Err(Unmountable::Opens(protected)) }
         }
         Err(Unmountable::Opens(_)) | Ok(()) => Ok(()),
         Err(unmountable @ (Unmountable::Whole | Unmountable::Writable)) => Err(unmountable),
     }
 }
 
-/// The hint for each error.
 impl Unmountable {
+    /// The hint that accompanies the error message.
     pub fn advice(self) -> String {
         match self {
             Unmountable::Whole => {
@@ -193,20 +178,20 @@ impl Unmountable {
 }
 
 impl Allowance {
-    fn allows(&self, demand: HostDemand<'_>) -> bool {
+    pub(super) fn allows(&self, demand: HostDemand<'_>) -> bool {
         match (self, demand) {
             // Compares whole components of canonical paths, so that `/data` allows neither `/database` nor
             // `/data/../etc`.
             (Allowance::Below(directory), HostDemand::Path(path)) => {
                 file_path(directory).is_ok() && file_path(path).is_ok() && is_within(path, directory)
             }
-            (Allowance::Capability(allowed), HostDemand::Capability(wanted)) => {
-                allowed.strip_prefix(CAPABILITY) == Some(wanted)
+            (Allowance::Capability(allowed), HostDemand::Capability(requested)) => {
+                allowed.strip_prefix(CAPABILITY_PREFIX) == Some(requested)
             }
             (Allowance::Device(allowed), HostDemand::Device(path)) => allowed
-                .strip_prefix(DEVICE)
+                .strip_prefix(DEVICE_PREFIX)
                 .is_some_and(|allowed| is_device_path(allowed) && is_device_path(path) && is_within(path, allowed)),
-            (Allowance::Sysctl(allowed), HostDemand::Sysctl(name)) => allowed.strip_prefix(SYSCTL) == Some(name),
+            (Allowance::Sysctl(allowed), HostDemand::Sysctl(name)) => allowed.strip_prefix(SYSCTL_PREFIX) == Some(name),
             (Allowance::Network, demand) => demand == HostDemand::Network,
             (Allowance::DockerSocket, demand) => demand == HostDemand::DockerSocket,
             (Allowance::Privileged, demand) => matches!(demand, HostDemand::Privileged | HostDemand::Capability(_)),
@@ -220,11 +205,13 @@ impl Allowance {
             Allowance::Privileged => "to be privileged".to_owned(),
             Allowance::Network => "the host's network".to_owned(),
             Allowance::DockerSocket => "the Docker socket".to_owned(),
-            Allowance::Device(text) => format!("the device {}", text.strip_prefix(DEVICE).unwrap_or(text)),
-            Allowance::Sysctl(text) => format!("the kernel parameter {}", text.strip_prefix(SYSCTL).unwrap_or(text)),
+            Allowance::Device(text) => format!("the device {}", text.strip_prefix(DEVICE_PREFIX).unwrap_or(text)),
+            Allowance::Sysctl(text) => {
+                format!("the kernel parameter {}", text.strip_prefix(SYSCTL_PREFIX).unwrap_or(text))
+            }
             Allowance::Below(path) => format!("the host's {path}"),
             Allowance::Capability(text) => {
-                format!("the capability {}", text.strip_prefix(CAPABILITY).unwrap_or(text))
+                format!("the capability {}", text.strip_prefix(CAPABILITY_PREFIX).unwrap_or(text))
             }
         }
     }
@@ -249,10 +236,10 @@ impl From<HostDemand<'_>> for Allowance {
             HostDemand::Privileged => Allowance::Privileged,
             HostDemand::Network => Allowance::Network,
             HostDemand::DockerSocket => Allowance::DockerSocket,
-            HostDemand::Device(path) => Allowance::Device(format!("{DEVICE}{path}")),
-            HostDemand::Sysctl(name) => Allowance::Sysctl(format!("{SYSCTL}{name}")),
+            HostDemand::Device(path) => Allowance::Device(format!("{DEVICE_PREFIX}{path}")),
+            HostDemand::Sysctl(name) => Allowance::Sysctl(format!("{SYSCTL_PREFIX}{name}")),
             HostDemand::Path(path) => Allowance::Below(path.to_owned()),
-            HostDemand::Capability(name) => Allowance::Capability(format!("{CAPABILITY}{name}")),
+            HostDemand::Capability(name) => Allowance::Capability(format!("{CAPABILITY_PREFIX}{name}")),
         }
     }
 }
@@ -262,10 +249,10 @@ impl From<String> for Allowance {
         match text.as_str() {
             "network" => Allowance::Network,
             "privileged" => Allowance::Privileged,
-            name if name.starts_with(CAPABILITY) => Allowance::Capability(text),
+            name if name.starts_with(CAPABILITY_PREFIX) => Allowance::Capability(text),
             "docker-socket" => Allowance::DockerSocket,
-            name if name.starts_with(DEVICE) => Allowance::Device(text),
-            name if name.starts_with(SYSCTL) => Allowance::Sysctl(text),
+            name if name.starts_with(DEVICE_PREFIX) => Allowance::Device(text),
+            name if name.starts_with(SYSCTL_PREFIX) => Allowance::Sysctl(text),
             _ => Allowance::Below(text),
         }
     }

@@ -95,7 +95,7 @@ pub enum ImageError {
     Digest(String),
 }
 
-/// Whether this can be the name of an image.
+/// Validates an image reference.
 pub fn check(text: &str) -> Result<(), ImageError> {
     if text.is_empty() {
         return Err(ImageError::Empty);
@@ -106,6 +106,7 @@ pub fn check(text: &str) -> Result<(), ImageError> {
     if let Some((scheme, _)) = text.split_once("://") {
         return Err(ImageError::Scheme(format!("{scheme}://")));
     }
+
     let (text, digest) = match text.split_once('@') {
         Some((text, digest)) => (text, Some(digest)),
         None => (text, None),
@@ -115,6 +116,7 @@ pub fn check(text: &str) -> Result<(), ImageError> {
     {
         return Err(ImageError::Digest(digest.to_owned()));
     }
+
     // A colon after the last slash starts a tag. An earlier colon starts a registry's port.
     let (name, tag) = match text.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
@@ -125,12 +127,14 @@ pub fn check(text: &str) -> Result<(), ImageError> {
     {
         return Err(ImageError::Tag(tag.to_owned()));
     }
+
     if name.is_empty() {
         return Err(ImageError::Empty);
     }
     if name.len() > NAME_LENGTH_MAX {
         return Err(ImageError::TooLong(name.len()));
     }
+
     let path = match name.split_once('/') {
         Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => {
             if !is_registry(first) {
@@ -148,13 +152,14 @@ pub fn check(text: &str) -> Result<(), ImageError> {
             return Err(ImageError::Component(component.to_owned()));
         }
     }
+
     Ok(())
 }
 
 /// A digest shortened as Docker shows it: `sha256:0123456789ab`.
 pub fn short_digest(digest: &str) -> &str {
-    const SHOWN: usize = "sha256:".len() + 12;
-    digest.get(..SHOWN).unwrap_or(digest)
+    const SHORT_LENGTH: usize = "sha256:".len() + 12;
+    digest.get(..SHORT_LENGTH).unwrap_or(digest)
 }
 
 /// Whether a reference follows a mutable tag rather than a fixed digest.
@@ -189,11 +194,17 @@ fn is_registry(text: &str) -> bool {
 
 /// Runs of `[a-z0-9]` with one separator between each two: `.`, `_`, `__` or any number of hyphens.
 fn is_component(text: &str) -> bool {
-    let is_letter = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_separator = |s: &str| matches!(s, "." | "_" | "__") || s.bytes().all(|b| b == b'-');
-    text.starts_with(is_letter)
-        && text.ends_with(is_letter)
-        && text.split(is_letter).filter(|between| !between.is_empty()).all(is_separator)
+    text.starts_with(is_lowercase_or_digit)
+        && text.ends_with(is_lowercase_or_digit)
+        && text.split(is_lowercase_or_digit).filter(|between| !between.is_empty()).all(is_separator)
+}
+
+fn is_lowercase_or_digit(c: char) -> bool {
+    c.is_ascii_lowercase() || c.is_ascii_digit()
+}
+
+fn is_separator(text: &str) -> bool {
+    matches!(text, "." | "_" | "__") || text.bytes().all(|byte| byte == b'-')
 }
 
 #[cfg(test)]
@@ -201,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_registries_accept_is_accepted() {
+    fn valid_references_are_accepted() {
         let digest = "a".repeat(64);
         for name in [
             "redis",
@@ -222,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_registries_refuse_is_refused() {
+    fn invalid_references_are_rejected() {
         for name in [
             "",
             ":7",
@@ -247,6 +258,7 @@ mod tests {
         ] {
             assert!(check(name).is_err(), "{name}");
         }
+
         assert!(check(&"a".repeat(256)).is_err());
         assert!(check(&format!("a:{}", "t".repeat(129))).is_err());
     }

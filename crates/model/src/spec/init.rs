@@ -35,14 +35,14 @@ pub fn is_init(argv: &[String]) -> bool {
     match argv {
         // The shell form of ENTRYPOINT and CMD: a shell replaces itself by the only command it is given.
         [shell, flag, script, ..] if flag == "-c" && SHELLS.contains(&base_name(shell)) => {
-            script.split_ascii_whitespace().find(|word| *word != "exec").is_some_and(is_named_as_init)
+            script.split_ascii_whitespace().find(|word| *word != "exec").is_some_and(has_init_name)
         }
-        [program, ..] => is_named_as_init(program),
+        [program, ..] => has_init_name(program),
         [] => false,
     }
 }
 
-fn is_named_as_init(program: &str) -> bool {
+fn has_init_name(program: &str) -> bool {
     let name = base_name(program);
     // The names of tini's release binaries: `tini-static`, `tini-amd64`.
     INITS.contains(&name) || name.starts_with("tini-")
@@ -56,9 +56,16 @@ fn base_name(program: &str) -> &str {
 mod tests {
     use super::*;
 
+    fn starts_init(command_line: &str) -> bool {
+        is_init(&command_line.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    }
+
+    fn shell_starts_init(script: &str) -> bool {
+        is_init(&["/bin/sh", "-c", script].map(str::to_owned))
+    }
+
     #[test]
-    fn an_init_is_known_by_the_name_of_the_program_that_starts() {
-        let starts_init = |argv: &str| is_init(&argv.split(' ').map(str::to_owned).collect::<Vec<_>>());
+    fn an_init_is_recognized_by_the_name_of_its_executable() {
         for argv in [
             "/init",
             "/init /app",
@@ -78,18 +85,19 @@ mod tests {
         ] {
             assert!(starts_init(argv), "{argv}");
         }
+
         for argv in
             ["/docker-entrypoint.sh", "/app init", "/initialize", "python3 -m tini", "/init.sh", "/init/app", ""]
         {
             assert!(!starts_init(argv), "{argv}");
         }
+
         assert!(!is_init(&[]));
     }
 
     #[test]
-    fn a_shell_is_looked_through_where_it_is_replaced_by_what_it_starts() {
-        let in_shell = |script: &str| is_init(&["/bin/sh", "-c", script].map(str::to_owned));
-        assert!(in_shell("/init") && in_shell("exec /sbin/tini -- app"));
-        assert!(!in_shell("app --init") && !in_shell("") && !in_shell("exec app"));
+    fn an_init_is_recognized_as_the_command_of_a_shell() {
+        assert!(shell_starts_init("/init") && shell_starts_init("exec /sbin/tini -- app"));
+        assert!(!shell_starts_init("app --init") && !shell_starts_init("") && !shell_starts_init("exec app"));
     }
 }

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// The settings that apply only to jobs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     /// The number of retries after a failed run.
     pub retries: u32,
     /// An attempt that exceeds this is stopped and fails.
     pub timeout: Duration,
-    /// It runs once after each change, also if no service depends on it.
+    /// Whether the job runs once after each change, even if no service depends on it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub run_on_deploy: bool,
 }

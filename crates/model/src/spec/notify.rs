@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::template::Template;
 use crate::event::EventKind;
 
+/// A receiver and the events of which it is notified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notify {
     pub to: Receiver,
@@ -74,8 +75,8 @@ impl fmt::Display for Receiver {
         match self {
             Receiver::Webhook(address) => {
                 let address = address.to_string();
-                let path = address.match_indices('/').nth(2).map_or(address.len(), |(at, _)| at);
-                f.write_str(&address[..path])
+                let path_start = address.match_indices('/').nth(2).map_or(address.len(), |(index, _)| index);
+                f.write_str(&address[..path_start])
             }
             Receiver::Email(email) => f.write_str(&Vec::from_iter(email.to.iter().map(String::as_str)).join(", ")),
         }

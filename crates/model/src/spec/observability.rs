@@ -8,13 +8,13 @@ use super::template::Template;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Observability {
-    /// OTLP over HTTP. It omits `/v1/logs`, like OpenTelemetry's own variable.
+    /// The base URL for OTLP over HTTP. It omits `/v1/logs`, like OpenTelemetry's own variable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub otlp_endpoint: Option<String>,
-    /// Without `/loki/api/v1/push`.
+    /// The base URL of Loki, without `/loki/api/v1/push`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loki_endpoint: Option<String>,
-    /// Sent with every request to either: a token, a tenant.
+    /// Headers for every request to either endpoint, such as a token or a tenant ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, Template>,
 }
@@ -29,7 +29,7 @@ pub enum Collector {
 impl Observability {
     /// The configured endpoints.
     pub fn collectors(&self) -> impl Iterator<Item = (Collector, &str)> {
-        let all = [(Collector::Otlp, &self.otlp_endpoint), (Collector::Loki, &self.loki_endpoint)];
-        all.into_iter().filter_map(|(collector, address)| Some((collector, address.as_deref()?)))
+        let endpoints = [(Collector::Otlp, &self.otlp_endpoint), (Collector::Loki, &self.loki_endpoint)];
+        endpoints.into_iter().filter_map(|(collector, address)| Some((collector, address.as_deref()?)))
     }
 }

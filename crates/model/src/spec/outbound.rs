@@ -11,8 +11,8 @@ pub fn is_permitted(allowed: &BTreeSet<IpNet>, address: IpAddr) -> bool {
     is_public(address) || (!is_always_refused(address) && allowed.iter().any(|network| network.contains(&address)))
 }
 
-/// Whether no policy opens this address. Cloud metadata services are link-local, and a connection to the unspecified
-/// address reaches the node itself.
+/// Whether this address is refused regardless of the policy. Cloud metadata services are link-local, and a connection
+/// to the unspecified address reaches the node itself.
 pub fn is_always_refused(address: IpAddr) -> bool {
     let is_link_local = match address {
         IpAddr::V4(v4) => v4.is_link_local(),
@@ -27,7 +27,7 @@ pub fn is_public(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(v4) => {
             let [a, b, c, _] = v4.octets();
-            let special = a == 0
+            let is_special_purpose = a == 0
                 || v4.is_private()
                 || v4.is_loopback()
                 || v4.is_link_local()
@@ -36,12 +36,12 @@ pub fn is_public(address: IpAddr) -> bool {
                 || (a == 192 && b == 0 && c == 0)
                 || (a == 198 && b & 0xfe == 18)
                 || a >= 224;
-            !special
+            !is_special_purpose
         }
         IpAddr::V6(v6) => match v6.segments() {
             // NAT64 and 6to4 carry an IPv4 address to check instead.
-            [0x64, 0xff9b, 0, 0, 0, 0, high, low] => is_public(embedded(high, low)),
-            [0x2002, high, low, ..] => is_public(embedded(high, low)),
+            [0x64, 0xff9b, 0, 0, 0, 0, high, low] => is_public(embedded_ipv4(high, low)),
+            [0x2002, high, low, ..] => is_public(embedded_ipv4(high, low)),
             [0x2001, 0xdb8, ..] => false,
             // Only 2000::/3 is allocated.
             [first, ..] => v6 != Ipv6Addr::UNSPECIFIED && first & 0xe000 == 0x2000,
@@ -49,8 +49,9 @@ pub fn is_public(address: IpAddr) -> bool {
     }
 }
 
-fn embedded(high: u16, low: u16) -> IpAddr {
-    let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
+fn embedded_ipv4(high: u16, low: u16) -> IpAddr {
+    let [a, b] = high.to_be_bytes();
+    let [c, d] = low.to_be_bytes();
     IpAddr::V4(Ipv4Addr::new(a, b, c, d))
 }
 
@@ -103,6 +104,7 @@ mod tests {
         ] {
             assert!(!is_public(address.parse().unwrap()), "{address}");
         }
+
         for address in ["1.1.1.1", "93.184.216.34", "2606:4700::1111", "64:ff9b::101:101"] {
             assert!(is_public(address.parse().unwrap()), "{address}");
         }

@@ -5,29 +5,46 @@ use super::template::REFERENCE;
 /// Maximum bytes of a path on disk (Linux, `PATH_MAX`).
 pub const FILE_PATH_LENGTH_MAX: usize = 4095;
 
-const NOT_FILLED_IN: &str = "secrets cannot be used in a path";
+const SECRET_IN_PATH: &str = "secrets cannot be used in a path";
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FilePathError {
+    #[error("the path must be absolute")]
+    Relative,
+    #[error("a path cannot contain control characters")]
+    ControlCharacter,
+    #[error("a path cannot contain `:`")]
+    Colon,
+    #[error("the path cannot contain an empty segment, `.`, `..` or a trailing slash")]
+    NotCanonical,
+    #[error("a path can have at most {FILE_PATH_LENGTH_MAX} bytes, this one has {0}")]
+    TooLong(usize),
+    #[error("{SECRET_IN_PATH}")]
+    SecretReference,
+}
 
 /// Checks that a path is absolute and canonical. Paths compared with `[policy] allow_host` must have only one spelling.
-pub fn file_path(text: &str) -> Result<(), String> {
+pub fn file_path(text: &str) -> Result<(), FilePathError> {
     if !text.starts_with('/') {
-        return Err("the path must be absolute".to_owned());
+        return Err(FilePathError::Relative);
     }
     if text.len() > FILE_PATH_LENGTH_MAX {
-        return Err(format!("a path can have at most {FILE_PATH_LENGTH_MAX} bytes, this one has {}", text.len()));
+        return Err(FilePathError::TooLong(text.len()));
     }
     if text.chars().any(char::is_control) {
-        return Err("a path cannot contain control characters".to_owned());
+        return Err(FilePathError::ControlCharacter);
     }
     if text.contains(REFERENCE) {
-        return Err(NOT_FILLED_IN.to_owned());
+        return Err(FilePathError::SecretReference);
     }
     // Docker treats `:` as the end of the path.
     if text.contains(':') {
-        return Err("a path cannot contain `:`".to_owned());
+        return Err(FilePathError::Colon);
     }
     if text != "/" && text[1..].split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err("the path cannot contain an empty segment, `.`, `..` or a trailing slash".to_owned());
+        return Err(FilePathError::NotCanonical);
     }
+
     Ok(())
 }
 
@@ -45,10 +62,11 @@ pub fn request_path(text: &str) -> Result<(), String> {
         return Err(format!("a path can have at most {} characters", super::PATH_LENGTH_MAX));
     }
     if text.contains(REFERENCE) {
-        return Err(NOT_FILLED_IN.to_owned());
+        return Err(SECRET_IN_PATH.to_owned());
     }
+
     match text.chars().find(|c| !c.is_ascii_graphic() || *c == '#') {
-        Some(bad) => Err(format!("a path cannot contain `{bad}`")),
+        Some(invalid) => Err(format!("a path cannot contain `{invalid}`")),
         None => Ok(()),
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
-    /// In place of the service's own command.
+    /// The command that runs instead of the service's own.
     pub command: Vec<String>,
     /// A command that exceeds this is stopped and fails.
     pub timeout: Duration,

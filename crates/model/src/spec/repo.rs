@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::host_name;
 
-/// Longest address of a repository, and longest name of a branch.
+/// The maximum length of a repository URL and of a branch name.
 pub const REPO_LENGTH_MAX: usize = 500;
 
 /// The host for the short form `owner/name`.
@@ -54,7 +54,7 @@ impl Repo {
         self.scheme
     }
 
-    /// A name, or an address without brackets.
+    /// The host name, or the IP address without brackets.
     pub fn host(&self) -> &str {
         &self.host
     }
@@ -75,8 +75,8 @@ impl Repo {
     /// Whether the repository has this name on its Git host, such as `myorg/infra`. Hosts ignore case and a trailing
     /// `.git`.
     pub fn is_named(&self, full_name: &str) -> bool {
-        let plain = |text: &str| text.trim_matches('/').trim_end_matches(".git").to_ascii_lowercase();
-        let (path, name) = (plain(&self.path), plain(full_name));
+        let path = normalize_name(&self.path);
+        let name = normalize_name(full_name);
         path == name || path.ends_with(&format!("/{name}"))
     }
 }
@@ -85,29 +85,33 @@ impl FromStr for Repo {
     type Err = RepoError;
 
     fn from_str(text: &str) -> Result<Repo, RepoError> {
-        let wrong = || RepoError::Form(text.chars().filter(|c| !c.is_control()).take(100).collect());
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-~/+%:@[]".contains(c);
-        if text.is_empty() || text.len() > REPO_LENGTH_MAX || text.starts_with('-') || !text.chars().all(is_plain) {
-            return Err(wrong());
+        if text.is_empty()
+            || text.len() > REPO_LENGTH_MAX
+            || text.starts_with('-')
+            || !text.chars().all(is_url_character)
+        {
+            return Err(malformed(text));
         }
+
         let schemes = [("https://", Scheme::Https), ("http://", Scheme::Http), ("ssh://", Scheme::Ssh)];
-        let known = schemes.into_iter().find_map(|(start, scheme)| Some((text.strip_prefix(start)?, scheme)));
-        let (url, scheme, authority, path) = match known {
+        let with_scheme = schemes.into_iter().find_map(|(prefix, scheme)| Some((text.strip_prefix(prefix)?, scheme)));
+        let (url, scheme, authority, path) = match with_scheme {
             Some((rest, scheme)) => {
-                let (authority, path) = rest.split_once('/').ok_or_else(wrong)?;
+                let (authority, path) = rest.split_once('/').ok_or_else(|| malformed(text))?;
                 (text.to_owned(), scheme, authority, path)
             }
-            None if text.contains("://") || text.contains("::") => return Err(wrong()),
+            None if text.contains("://") || text.contains("::") => return Err(malformed(text)),
             // `git@host:path`, as hosts show it.
             None => match text.split_once(':') {
                 Some((authority, path)) if authority.contains('@') => (text.to_owned(), Scheme::Ssh, authority, path),
-                Some(_) => return Err(wrong()),
+                Some(_) => return Err(malformed(text)),
                 None if text.split('/').count() == 2 => {
                     (format!("https://{SHORT_HOST}/{text}"), Scheme::Https, SHORT_HOST, text)
                 }
-                None => return Err(wrong()),
+                None => return Err(malformed(text)),
             },
         };
+
         let (user, host) = match authority.rsplit_once('@') {
             Some((user, host)) => (Some(user), host),
             None => (None, authority),
@@ -117,17 +121,36 @@ impl FromStr for Repo {
             (Scheme::Ssh, Some(user)) if !user.contains(':') && !user.starts_with('-') && !user.is_empty() => {}
             (Scheme::Ssh | Scheme::Https | Scheme::Http, Some(_)) => return Err(RepoError::Password),
         }
-        let (host, port) = host_and_port(host).ok_or_else(wrong)?;
-        let is_part = |part: &str| !part.is_empty() && part != "." && part != ".." && !part.starts_with('-');
+
+        let (host, port) = parse_host_and_port(host).ok_or_else(|| malformed(text))?;
+
         let path = path.trim_end_matches('/');
-        if !path.trim_start_matches('/').split('/').all(is_part) || path.contains(['@', '[', ']', ':']) {
-            return Err(wrong());
+        if !path.trim_start_matches('/').split('/').all(is_path_segment) || path.contains(['@', '[', ']', ':']) {
+            return Err(malformed(text));
         }
+
         Ok(Repo { scheme, host, port, path: path.to_owned(), url })
     }
 }
 
-fn host_and_port(text: &str) -> Option<(String, Option<u16>)> {
+fn normalize_name(text: &str) -> String {
+    text.trim_matches('/').trim_end_matches(".git").to_ascii_lowercase()
+}
+
+/// The error for text that is not a repository. It quotes at most 100 characters, without control characters.
+fn malformed(text: &str) -> RepoError {
+    RepoError::Form(text.chars().filter(|c| !c.is_control()).take(100).collect())
+}
+
+fn is_url_character(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "._-~/+%:@[]".contains(c)
+}
+
+fn is_path_segment(part: &str) -> bool {
+    !part.is_empty() && part != "." && part != ".." && !part.starts_with('-')
+}
+
+fn parse_host_and_port(text: &str) -> Option<(String, Option<u16>)> {
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => {
             let (address, rest) = rest.split_once(']')?;
@@ -136,6 +159,7 @@ fn host_and_port(text: &str) -> Option<(String, Option<u16>)> {
         }
         None => text.split_once(':').unwrap_or((text, "")),
     };
+
     let port = if port.is_empty() { None } else { Some(port.parse().ok().filter(|port| *port != 0)?) };
     let is_host = host.parse::<std::net::IpAddr>().is_ok() || host_name(&host.to_ascii_lowercase()).is_ok();
     is_host.then(|| (host.to_ascii_lowercase(), port))
@@ -191,17 +215,21 @@ impl FromStr for Branch {
     type Err = BranchError;
 
     fn from_str(text: &str) -> Result<Branch, BranchError> {
-        let is_plain = |c: char| c.is_alphanumeric() || "._-/+#=,@!%".contains(c);
-        let is_part = |part: &str| {
-            !part.is_empty() && !part.starts_with(['.', '-']) && !part.ends_with('.') && !part.ends_with(".lock")
-        };
         let is_branch = text.len() <= REPO_LENGTH_MAX
-            && text.chars().all(is_plain)
-            && text.split('/').all(is_part)
+            && text.chars().all(is_branch_character)
+            && text.split('/').all(is_branch_segment)
             && !text.contains("..")
             && text != "@";
         if is_branch { Ok(Branch(text.to_owned())) } else { Err(BranchError) }
     }
+}
+
+fn is_branch_character(c: char) -> bool {
+    c.is_alphanumeric() || "._-/+#=,@!%".contains(c)
+}
+
+fn is_branch_segment(part: &str) -> bool {
+    !part.is_empty() && !part.starts_with(['.', '-']) && !part.ends_with('.') && !part.ends_with(".lock")
 }
 
 impl TryFrom<String> for Branch {
@@ -234,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repository_is_named_shortly_or_by_its_address() {
+    fn a_repository_is_parsed_from_the_short_form_or_a_url() {
         for (text, url, host, port) in [
             ("myorg/infra", "https://github.com/myorg/infra", "github.com", 443),
             ("https://git.example.com:8443/a/b.git", "https://git.example.com:8443/a/b.git", "git.example.com", 8443),
@@ -245,13 +273,14 @@ mod tests {
             let repo: Repo = text.parse().unwrap();
             assert_eq!((repo.as_str(), repo.host(), repo.port()), (url, host, port), "{text}");
         }
+
         assert!("myorg/infra".parse::<Repo>().unwrap().is_named("MyOrg/infra"));
         assert!("git@gitlab.com:a/b/c.git".parse::<Repo>().unwrap().is_named("a/b/c"));
         assert!(!"myorg/infra".parse::<Repo>().unwrap().is_named("other/infra"));
     }
 
     #[test]
-    fn nothing_else_reaches_git() {
+    fn local_paths_other_transports_and_options_are_rejected() {
         for text in [
             "",
             "infra",
@@ -278,11 +307,12 @@ mod tests {
         ] {
             assert!(text.parse::<Repo>().is_err(), "{text}");
         }
+
         assert_eq!("https://u:pw@example.com/a/b".parse::<Repo>(), Err(RepoError::Password));
     }
 
     #[test]
-    fn a_branch_is_no_option_and_no_path() {
+    fn a_branch_name_cannot_be_an_option_or_a_path() {
         for text in ["main", "release/1.2", "f\u{fc}r-alle", "a_b"] {
             assert!(text.parse::<Branch>().is_ok(), "{text}");
         }

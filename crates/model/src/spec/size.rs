@@ -14,9 +14,9 @@ use super::{SecretsAs, Service, Source};
 /// Maximum bytes of one variable or argument, with its NUL (`MAX_ARG_STRLEN`).
 pub const STRING_BYTES_MAX: usize = 128 << 10;
 /// Maximum total bytes. This is half the usual Linux limit, because the image has its own variables.
-pub const ALL_BYTES_MAX: usize = 1 << 20;
+pub const TOTAL_BYTES_MAX: usize = 1 << 20;
 /// The kernel's overhead per string: a NUL and a pointer.
-const EACH: usize = 1 + 8;
+const STRING_OVERHEAD_BYTES: usize = 1 + 8;
 
 /// An argument or environment that exceeds the kernel's size limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,8 +30,9 @@ pub struct TooLong {
 #[serde(rename_all = "snake_case")]
 pub enum OversizedPart {
     Variable(String),
-    /// By its position in `command`.
+    /// An argument, identified by its index in `command`.
     Argument(usize),
+    /// All variables and arguments together.
     All,
 }
 
@@ -42,8 +43,8 @@ impl TooLong {
 
 impl fmt::Display for TooLong {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let TooLong { what, bytes, max } = self;
-        match what {
+        let TooLong { what: part, bytes, max } = self;
+        match part {
             OversizedPart::Variable(name) => write!(
                 f,
                 "the variable `{name}` has {bytes} bytes, including its name and substituted \
@@ -65,9 +66,9 @@ impl fmt::Display for TooLong {
 }
 
 /// The first part of a service that exceeds the process limits, given the size of each secret. Modules are exempt.
-pub fn too_long(service: &Service, of_secret: impl Fn(&str) -> usize) -> Option<TooLong> {
+pub fn too_long(service: &Service, secret_size: impl Fn(&str) -> usize) -> Option<TooLong> {
     match service.source {
-        Source::Image(_) => too_long_for_process(&service.env, &service.command, service.secrets_as, of_secret),
+        Source::Image(_) => too_long_for_process(&service.env, &service.command, service.secrets_as, secret_size),
         Source::Module(_) => None,
     }
 }
@@ -76,62 +77,87 @@ fn too_long_for_process(
     env: &BTreeMap<String, Template>,
     command: &[String],
     secrets_as: SecretsAs,
-    of_secret: impl Fn(&str) -> usize,
+    secret_size: impl Fn(&str) -> usize,
 ) -> Option<TooLong> {
-    let is_file = |template: &Template| secrets_as == SecretsAs::Files && template.secrets().next().is_some();
-    let variables = env.iter().filter(|(_, template)| !is_file(template)).map(|(name, template)| {
-        let bytes = name.len() + "=".len() + template.length(&of_secret);
-        (OversizedPart::Variable(name.clone()), bytes)
-    });
+    let variables =
+        env.iter().filter(|(_, template)| !is_mounted_as_file(template, secrets_as)).map(|(name, template)| {
+            let bytes = name.len() + "=".len() + template.length(&secret_size);
+            (OversizedPart::Variable(name.clone()), bytes)
+        });
     let arguments = command.iter().enumerate().map(|(index, text)| {
-        let bytes = Template::of_stored_argument(text).length(&of_secret);
+        let bytes = Template::of_stored_argument(text).length(&secret_size);
         (OversizedPart::Argument(index), bytes)
     });
     too_long_of(variables.chain(arguments))
 }
 
+fn is_mounted_as_file(template: &Template, secrets_as: SecretsAs) -> bool {
+    secrets_as == SecretsAs::Files && template.secrets().next().is_some()
+}
+
 /// The first string that is too long. The given sizes exclude the NUL.
 pub fn too_long_of(strings: impl Iterator<Item = (OversizedPart, usize)>) -> Option<TooLong> {
-    let mut all = 0;
-    for (what, bytes) in strings {
+    let mut total = 0;
+    for (part, bytes) in strings {
         if bytes + 1 > STRING_BYTES_MAX {
-            return Some(TooLong { what, bytes, max: STRING_BYTES_MAX - 1 });
+            return Some(TooLong { what: part, bytes, max: STRING_BYTES_MAX - 1 });
         }
-        all += bytes + EACH;
+        total += bytes + STRING_OVERHEAD_BYTES;
     }
-    (all > ALL_BYTES_MAX).then_some(TooLong { what: OversizedPart::All, bytes: all, max: ALL_BYTES_MAX })
+    (total > TOTAL_BYTES_MAX).then_some(TooLong { what: OversizedPart::All, bytes: total, max: TOTAL_BYTES_MAX })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_name_the_secrets_and_the_nul_count() {
-        let env = |text: String| BTreeMap::from([("BIG".to_owned(), text.parse::<Template>().unwrap())]);
-        let find = |env: &BTreeMap<String, Template>, secrets_as| too_long_for_process(env, &[], secrets_as, |_| 1_000);
-        // With `BIG=` and the NUL: exactly 128 KiB, and one more.
-        let fits = STRING_BYTES_MAX - 5;
-        assert_eq!(find(&env("x".repeat(fits)), SecretsAs::Env), None);
-        let too_long = TooLong { what: OversizedPart::Variable("BIG".to_owned()), bytes: 131_072, max: 131_071 };
-        assert_eq!(find(&env("x".repeat(fits + 1)), SecretsAs::Env), Some(too_long.clone()));
-        let with_secret = |rest: usize| env(format!("${{secrets.A}}{}", "x".repeat(rest)));
-        assert_eq!(find(&with_secret(fits - 1_000), SecretsAs::Env), None);
-        assert_eq!(find(&with_secret(fits - 999), SecretsAs::Env), Some(too_long));
-        // The limit does not apply to files.
-        assert_eq!(find(&with_secret(fits), SecretsAs::Files), None);
-        assert!(find(&env("x".repeat(fits + 1)), SecretsAs::Files).is_some());
+    fn env_with_value(text: String) -> BTreeMap<String, Template> {
+        BTreeMap::from([("BIG".to_owned(), text.parse::<Template>().unwrap())])
+    }
+
+    fn env_with_secret(padding: usize) -> BTreeMap<String, Template> {
+        env_with_value(format!("${{secrets.A}}{}", "x".repeat(padding)))
+    }
+
+    /// Checks an environment in which each secret has 1,000 bytes.
+    fn check_env(env: &BTreeMap<String, Template>, secrets_as: SecretsAs) -> Option<TooLong> {
+        too_long_for_process(env, &[], secrets_as, |_| 1_000)
+    }
+
+    /// Checks arguments in which each secret has 70,000 bytes.
+    fn check_arguments(arguments: &[String]) -> Option<TooLong> {
+        too_long_for_process(&BTreeMap::new(), arguments, SecretsAs::Env, |_| 70_000)
+    }
+
+    fn text_of_length(bytes: usize) -> String {
+        "x".repeat(bytes)
+    }
+
+    fn oversized_argument(index: usize, bytes: usize) -> Option<TooLong> {
+        Some(TooLong { what: OversizedPart::Argument(index), bytes, max: 131_071 })
     }
 
     #[test]
-    fn arguments_count_as_variables_do_and_all_of_them_together() {
-        let find = |arguments: &[String]| too_long_for_process(&BTreeMap::new(), arguments, SecretsAs::Env, |_| 70_000);
-        let long = |bytes: usize| "x".repeat(bytes);
-        assert_eq!(find(&[long(131_071)]), None);
-        let argument = |index, bytes| Some(TooLong { what: OversizedPart::Argument(index), bytes, max: 131_071 });
-        assert_eq!(find(&["a".to_owned(), long(131_072)]), argument(1, 131_072));
-        assert_eq!(find(&["${secrets.A}${secrets.A}".to_owned()]), argument(0, 140_000));
-        let all = find(&vec![long(131_000); 9]).unwrap();
-        assert_eq!((all.what, all.bytes), (OversizedPart::All, 9 * 131_009));
+    fn the_size_of_a_variable_includes_its_name_its_secrets_and_the_nul() {
+        // With `BIG=` and the NUL, the first value has exactly 128 KiB, and the second has one byte more.
+        let fits = STRING_BYTES_MAX - 5;
+        assert_eq!(check_env(&env_with_value("x".repeat(fits)), SecretsAs::Env), None);
+        let too_long = TooLong { what: OversizedPart::Variable("BIG".to_owned()), bytes: 131_072, max: 131_071 };
+        assert_eq!(check_env(&env_with_value("x".repeat(fits + 1)), SecretsAs::Env), Some(too_long.clone()));
+
+        assert_eq!(check_env(&env_with_secret(fits - 1_000), SecretsAs::Env), None);
+        assert_eq!(check_env(&env_with_secret(fits - 999), SecretsAs::Env), Some(too_long));
+        // The limit does not apply to files.
+        assert_eq!(check_env(&env_with_secret(fits), SecretsAs::Files), None);
+        assert!(check_env(&env_with_value("x".repeat(fits + 1)), SecretsAs::Files).is_some());
+    }
+
+    #[test]
+    fn arguments_are_limited_individually_and_in_total() {
+        assert_eq!(check_arguments(&[text_of_length(131_071)]), None);
+        assert_eq!(check_arguments(&["a".to_owned(), text_of_length(131_072)]), oversized_argument(1, 131_072));
+        assert_eq!(check_arguments(&["${secrets.A}${secrets.A}".to_owned()]), oversized_argument(0, 140_000));
+        let too_long = check_arguments(&vec![text_of_length(131_000); 9]).unwrap();
+        assert_eq!((too_long.what, too_long.bytes), (OversizedPart::All, 9 * 131_009));
     }
 }

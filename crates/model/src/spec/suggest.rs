@@ -7,11 +7,14 @@ pub fn suggestion<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> O
     if word.len() > LENGTH_MAX {
         return None;
     }
-    let close = |candidate: &str| {
-        let distance = strsim::osa_distance(word, candidate);
-        (distance <= (candidate.len().min(word.len()) / 3).max(1)).then_some(distance)
-    };
-    let best =
-        known.into_iter().filter_map(|candidate| close(candidate).map(|distance| (distance, candidate))).min()?;
-    Some(format!("did you mean `{}`?", best.1))
+
+    let (_, closest) =
+        known.into_iter().filter_map(|candidate| Some((typo_distance(word, candidate)?, candidate))).min()?;
+    Some(format!("did you mean `{closest}`?"))
+}
+
+/// The edit distance between two words, if it is small enough for a typo.
+fn typo_distance(word: &str, candidate: &str) -> Option<usize> {
+    let distance = strsim::osa_distance(word, candidate);
+    (distance <= (candidate.len().min(word.len()) / 3).max(1)).then_some(distance)
 }

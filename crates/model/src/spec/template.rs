@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::secret::{SECRET_NAME_LENGTH_MAX, is_secret_name};
 
+/// A string that may contain secret references.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Template {
@@ -78,7 +79,8 @@ impl Template {
 
     /// The secrets that are written into the credentials or the query of a URL without `urlencode`.
     pub fn unencoded_in_urls(&self) -> Vec<(&str, UrlPart)> {
-        let (mut text, mut references) = (String::new(), Vec::new());
+        let mut text = String::new();
+        let mut references = Vec::new();
         for part in &self.parts {
             match part {
                 Part::Text(literal) => text.push_str(literal),
@@ -93,7 +95,7 @@ impl Template {
     /// shell.
     pub fn of_argument(text: &str) -> Result<Template, TemplateError> {
         let mut parts = Vec::new();
-        for piece in pieces(text)? {
+        for piece in split_argument(text)? {
             match (piece, parts.last_mut()) {
                 (Piece::Text(""), _) => {}
                 (Piece::Text(text), Some(Part::Text(before))) => before.push_str(text),
@@ -112,12 +114,12 @@ impl Template {
 
     /// The length in bytes after substitution, given the size of each secret. URL encoding can add more, which the node
     /// checks.
-    pub fn length(&self, mut of_secret: impl FnMut(&str) -> usize) -> usize {
-        let part = |part: &Part| match part {
+    pub fn length(&self, mut secret_size: impl FnMut(&str) -> usize) -> usize {
+        let lengths = self.parts.iter().map(|part| match part {
             Part::Text(text) => text.len(),
-            Part::Secret(name, _) => of_secret(name),
-        };
-        self.parts.iter().map(part).sum()
+            Part::Secret(name, _) => secret_size(name),
+        });
+        lengths.sum()
     }
 
     /// Replaces every reference with the result of `value`. The error is the first name without a value.
@@ -135,6 +137,7 @@ impl Template {
                 }
             }
         }
+
         Ok(text)
     }
 
@@ -153,6 +156,7 @@ impl Template {
                 }
             }
         }
+
         Ok(bytes)
     }
 }
@@ -160,13 +164,12 @@ impl Template {
 impl UrlPart {
     /// The part that contains this offset of a text, in which a URL ends at white space or a quote.
     fn at(text: &str, offset: usize) -> Option<UrlPart> {
-        let is_boundary = |c: char| c.is_whitespace() || c == '"' || c == '\'';
         let (before, after) = text.split_at(offset);
-        let (_, before) = before.rsplit(is_boundary).next()?.rsplit_once("://")?;
+        let (_, before) = before.rsplit(is_url_boundary).next()?.rsplit_once("://")?;
         if before.contains(['/', '?', '#']) {
             return (before.contains('?') && before.ends_with('=')).then_some(UrlPart::QueryValue);
         }
-        let authority = after.split(|c: char| is_boundary(c) || matches!(c, '/' | '?' | '#')).next()?;
+        let authority = after.split(|c: char| is_url_boundary(c) || matches!(c, '/' | '?' | '#')).next()?;
         authority.contains('@').then_some(UrlPart::UserInfo)
     }
 
@@ -177,16 +180,29 @@ impl UrlPart {
             // Servers read `+` as a space.
             UrlPart::QueryValue => b"!$'()*,;=:@/?",
         };
-        let is_escape = |at: usize| value.get(at + 1..at + 3).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit));
         let mut bytes = value.iter().copied().enumerate();
-        bytes.all(|(at, byte)| is_unreserved(byte) || allowed.contains(&byte) || (byte == b'%' && is_escape(at)))
+        bytes.all(|(at, byte)| {
+            is_unreserved(byte) || allowed.contains(&byte) || (byte == b'%' && is_percent_escape(value, at))
+        })
     }
 }
 
 /// Percent-encodes every byte except the unreserved characters of RFC 3986, so the result is valid in any part of a URL.
 pub fn url_encoded(value: &[u8]) -> String {
-    let encode = |byte: u8| if is_unreserved(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
-    value.iter().copied().map(encode).collect()
+    value.iter().copied().map(encode_byte).collect()
+}
+
+fn encode_byte(byte: u8) -> String {
+    if is_unreserved(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }
+}
+
+fn is_url_boundary(c: char) -> bool {
+    c.is_whitespace() || c == '"' || c == '\''
+}
+
+/// Whether two hexadecimal digits follow the `%` at this offset.
+fn is_percent_escape(value: &[u8], offset: usize) -> bool {
+    value.get(offset + 1..offset + 3).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
 }
 
 fn is_unreserved(byte: u8) -> bool {
@@ -194,7 +210,7 @@ fn is_unreserved(byte: u8) -> bool {
 }
 
 /// Parses the text between `${secrets.` and `}`.
-fn reference(inner: &str) -> Result<(&str, Encoding), TemplateError> {
+fn parse_reference(inner: &str) -> Result<(&str, Encoding), TemplateError> {
     let (name, encoding) = match inner.split_once('|') {
         None => (inner, Encoding::Exact),
         Some((name, filter)) if filter.trim() == "urlencode" => (name.trim_end(), Encoding::Url),
@@ -205,18 +221,20 @@ fn reference(inner: &str) -> Result<(&str, Encoding), TemplateError> {
 
 /// The secrets that an argument names, in order of appearance. Empty if any reference is invalid.
 pub fn argument_secrets(text: &str) -> impl Iterator<Item = &str> {
-    pieces(text).unwrap_or_default().into_iter().filter_map(|piece| match piece {
+    split_argument(text).unwrap_or_default().into_iter().filter_map(|piece| match piece {
         Piece::Secret(name, _) => Some(name),
         Piece::Text(_) => None,
     })
 }
 
+/// A borrowed [`Part`] of an argument.
 enum Piece<'a> {
     Text(&'a str),
     Secret(&'a str, Encoding),
 }
 
-fn pieces(text: &str) -> Result<Vec<Piece<'_>>, TemplateError> {
+/// Splits an argument into literal text and secret references.
+fn split_argument(text: &str) -> Result<Vec<Piece<'_>>, TemplateError> {
     let mut pieces = Vec::new();
     let mut rest = text;
     while let Some(at) = rest.find(REFERENCE) {
@@ -228,10 +246,11 @@ fn pieces(text: &str) -> Result<Vec<Piece<'_>>, TemplateError> {
         }
         let inner = &from[REFERENCE.len()..];
         let end = inner.find('}').ok_or(TemplateError::Unclosed)?;
-        let (name, encoding) = reference(&inner[..end])?;
+        let (name, encoding) = parse_reference(&inner[..end])?;
         pieces.extend([Piece::Text(before), Piece::Secret(name, encoding)]);
         rest = &inner[end + 1..];
     }
+
     pieces.push(Piece::Text(rest));
     Ok(pieces)
 }
@@ -254,17 +273,19 @@ impl FromStr for Template {
             let end = inner.find('}').ok_or(TemplateError::Unclosed)?;
             let name =
                 inner[..end].strip_prefix("secrets.").ok_or_else(|| TemplateError::Unknown(inner[..end].to_owned()))?;
-            let (name, encoding) = reference(name)?;
+            let (name, encoding) = parse_reference(name)?;
             if !literal.is_empty() {
                 parts.push(Part::Text(std::mem::take(&mut literal)));
             }
             parts.push(Part::Secret(name.to_owned(), encoding));
             rest = &inner[end + 1..];
         }
+
         literal.push_str(rest);
         if !literal.is_empty() {
             parts.push(Part::Text(literal));
         }
+
         Ok(Template { parts })
     }
 }
@@ -308,59 +329,63 @@ mod tests {
 
     use super::*;
 
-    fn check(text: &str, expect: &str) {
+    fn assert_resolves_to(text: &str, expected: &str) {
         let parsed: Result<Template, _> = text.parse();
-        let got = match &parsed {
-            Ok(t) => t.resolve(|name| Some(format!("<{name}>"))).unwrap_or_default(),
-            Err(e) => format!("error: {e}"),
+        let actual = match &parsed {
+            Ok(template) => template.resolve(|name| Some(format!("<{name}>"))).unwrap_or_default(),
+            Err(error) => format!("error: {error}"),
         };
-        assert_eq!(got, expect);
-        if let Ok(t) = parsed {
-            assert_eq!(t.to_string().parse::<Template>().as_ref(), Ok(&t));
+        assert_eq!(actual, expected);
+        if let Ok(template) = parsed {
+            assert_eq!(template.to_string().parse::<Template>().as_ref(), Ok(&template));
         }
     }
 
     #[test]
     fn references_are_found_and_everything_else_is_text() {
-        check("", "");
-        check("plain $HOME $ {x}", "plain $HOME $ {x}");
-        check("${secrets.A}", "<A>");
-        check("a:${secrets.A_1}@${secrets.B}/", "a:<A_1>@<B>/");
-        check("literal $${secrets.A}", "literal ${secrets.A}");
+        assert_resolves_to("", "");
+        assert_resolves_to("plain $HOME $ {x}", "plain $HOME $ {x}");
+        assert_resolves_to("${secrets.A}", "<A>");
+        assert_resolves_to("a:${secrets.A_1}@${secrets.B}/", "a:<A_1>@<B>/");
+        assert_resolves_to("literal $${secrets.A}", "literal ${secrets.A}");
+    }
+
+    /// Replaces each reference by `<NAME>`. Returns `None` if the argument is invalid.
+    fn resolve_argument(text: &str) -> Option<String> {
+        let template = Template::of_argument(text).ok()?;
+        let named: Vec<&str> = argument_secrets(text).collect();
+        assert_eq!(named, template.secrets().collect::<Vec<_>>());
+        template.resolve(|name| Some(format!("<{name}>"))).ok()
     }
 
     #[test]
-    fn of_an_argument_only_what_names_a_secret_is_a_reference() {
-        let resolved = |text: &str| {
-            let template = Template::of_argument(text).map_err(|error| error.to_string())?;
-            let named: Vec<&str> = argument_secrets(text).collect();
-            assert_eq!(named, template.secrets().collect::<Vec<_>>());
-            template.resolve(|name| Some(format!("<{name}>"))).map_err(str::to_owned)
-        };
-        for (text, expect) in [
+    fn only_secret_references_are_substituted_in_an_argument() {
+        for (text, expected) in [
             ("", ""),
             ("echo ${HOME} $${x} $$ ${env.A} ${", "echo ${HOME} $${x} $$ ${env.A} ${"),
             ("${secrets.A}", "<A>"),
             ("--token=${secrets.A_1}:${secrets.B}!", "--token=<A_1>:<B>!"),
             ("literal $${secrets.A} and ${secrets.B}", "literal ${secrets.A} and <B>"),
         ] {
-            assert_eq!(resolved(text).as_deref(), Ok(expect));
+            assert_eq!(resolve_argument(text).as_deref(), Some(expected));
             assert_eq!(Template::of_stored_argument(text), Template::of_argument(text).unwrap());
         }
+
         for text in ["${secrets.A", "${secrets.9}", "${secrets.}", "a ${secrets.A-B} b"] {
-            assert!(resolved(text).is_err(), "{text}");
+            assert!(resolve_argument(text).is_none(), "{text}");
             assert_eq!(argument_secrets(text).count(), 0);
             assert_eq!(Template::of_stored_argument(text).resolve(|_| None), Ok(text.to_owned()));
         }
+
         let template = Template::of_argument("a${secrets.A}bc").unwrap();
         assert_eq!(template.length(|_| 10), 13);
     }
 
     #[test]
-    fn a_reference_that_is_not_one_is_an_error() {
-        check("${secrets.A", "error: `${` is never closed; write `$${` for a literal `${`");
-        check("${env.A}", "error: `${env.A}` is not supported; only ${secrets.NAME} is");
-        check(
+    fn a_malformed_reference_is_an_error() {
+        assert_resolves_to("${secrets.A", "error: `${` is never closed; write `$${` for a literal `${`");
+        assert_resolves_to("${env.A}", "error: `${env.A}` is not supported; only ${secrets.NAME} is");
+        assert_resolves_to(
             "${secrets.9}",
             "error: `9` is not a valid secret name: use letters, digits and underscores, and do not start with a digit",
         );
@@ -368,9 +393,9 @@ mod tests {
 
     #[test]
     fn urlencode_is_the_only_filter() {
-        check("x://u:${secrets.A|urlencode}@h/${secrets.A}", "x://u:%3CA%3E@h/<A>");
-        check("${secrets.A | urlencode}", "%3CA%3E");
-        check(
+        assert_resolves_to("x://u:${secrets.A|urlencode}@h/${secrets.A}", "x://u:%3CA%3E@h/<A>");
+        assert_resolves_to("${secrets.A | urlencode}", "%3CA%3E");
+        assert_resolves_to(
             "${secrets.A|url}",
             "error: `url` is not a secret filter; the only filter is `urlencode`, as in ${secrets.NAME|urlencode}",
         );
@@ -394,9 +419,11 @@ mod tests {
             let template: Template = text.parse().unwrap();
             assert_eq!(template.unencoded_in_urls(), Vec::from_iter(expected.map(|part| ("A", part))), "{text}");
         }
+
         for value in ["a/b", "a@b", "a#b", "a?b", "a b", "100%", "a\n"] {
             assert!(!UrlPart::UserInfo.accepts(value.as_bytes()), "{value}");
         }
+
         assert!(UrlPart::UserInfo.accepts(b"a+b=%2F") && !UrlPart::QueryValue.accepts(b"a+b"));
     }
 

@@ -12,7 +12,7 @@ pub struct Update {
     pub key: Option<String>,
 }
 
-/// Characters of a minisign public key in Base64: 42 bytes.
+/// The length of a minisign public key, which is 42 bytes in Base64.
 const KEY_LENGTH: usize = 56;
 
 impl Update {
@@ -27,7 +27,10 @@ impl Update {
     }
 
     pub fn is_key(text: &str) -> bool {
-        let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte);
         text.len() == KEY_LENGTH && text.starts_with("RW") && text.bytes().all(is_base64)
     }
+}
+
+fn is_base64(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"+/=".contains(&byte)
 }

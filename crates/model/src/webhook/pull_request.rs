@@ -16,7 +16,8 @@ use super::repo::{Branch, Repo};
 use crate::id::{Label, LabelError};
 use crate::time::Timestamp;
 
-/// Records of one webhook; ten times the previews that a project can have. The oldest closed one is dropped first.
+/// The maximum number of records per webhook: ten times the previews that a project can have. The oldest closed one is
+/// dropped first.
 pub const RECORDS_MAX: usize = 200;
 
 /// The settings of the previews that a webhook creates.
@@ -53,7 +54,7 @@ pub struct Head {
 pub struct PullRequestEvent {
     /// The name of the repository on its host, such as `myorg/shop`.
     pub repo: String,
-    /// By the Git host's clock.
+    /// The time of the event, by the Git host's clock.
     pub at: Timestamp,
     pub change: PullRequestChange,
 }
@@ -67,6 +68,7 @@ pub enum PullRequestChange {
     WorkflowSucceeded { commit: String },
 }
 
+/// The latest known state of one pull request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PullRequest {
     pub number: u64,
@@ -82,7 +84,7 @@ pub struct PullRequest {
     pub failed: bool,
 }
 
-/// The least recently updated comes first.
+/// The records of one webhook, with the least recently updated first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PullRequests(Vec<PullRequest>);
@@ -98,11 +100,10 @@ impl PreviewRules {
 
     /// The images of one pull request.
     pub fn images_for(&self, number: u64, commit: &Commit) -> BTreeMap<Label, String> {
-        let expand = |template: &str| {
-            let image = template.replace("{number}", &number.to_string());
-            image.replace("{commit}", &commit.id).replace("{short_commit}", commit.short())
-        };
-        self.images.iter().map(|(service, template)| (service.clone(), expand(template))).collect()
+        self.images
+            .iter()
+            .map(|(service, template)| (service.clone(), expand_image(template, number, commit)))
+            .collect()
     }
 }
 
@@ -126,20 +127,27 @@ impl PullRequests {
         if !repo.is_named(&event.repo) {
             return Err(Ignored::OtherBase);
         }
+
         match event.change {
             // A known pull request keeps its preview if its base changes, so that closing it still removes the preview.
             PullRequestChange::Updated { number, base, .. } if base != *branch && self.get(number).is_none() => {
                 Err(Ignored::OtherBase)
             }
-            PullRequestChange::Updated { number, base: _, head } => {
-                let (updated, workflow) = (event.at, Timestamp::default());
-                self.update(PullRequest { number, head, updated, workflow, pending: Some(now), failed: false })
-            }
+            PullRequestChange::Updated { number, base: _, head } => self.update(PullRequest {
+                number,
+                head,
+                updated: event.at,
+                workflow: Timestamp::default(),
+                pending: Some(now),
+                failed: false,
+            }),
             PullRequestChange::WorkflowSucceeded { commit } => {
                 let mut result = Err(Ignored::NoChange);
                 for record in &mut self.0 {
                     if record.commit() == Some(commit.as_str()) && record.workflow < event.at {
-                        (record.workflow, record.pending, result) = (event.at, Some(now), Ok(()));
+                        record.workflow = event.at;
+                        record.pending = Some(now);
+                        result = Ok(());
                     }
                 }
                 result
@@ -158,9 +166,11 @@ impl PullRequests {
                 Some(oldest.ok_or(Ignored::TooManyPending)?.0)
             }
         };
+
         if let Some(index) = replaced {
             self.0.remove(index);
         }
+
         self.0.push(new);
         Ok(())
     }
@@ -172,8 +182,10 @@ impl PullRequests {
 
     /// Completes the work that was pending since this time, unless a newer event has arrived.
     pub fn finish(&mut self, number: u64, since: Timestamp, failed: bool) {
-        if let Some(record) = self.0.iter_mut().find(|it| it.number == number && it.pending == Some(since)) {
-            (record.pending, record.failed) = (None, failed);
+        if let Some(record) = self.0.iter_mut().find(|record| record.number == number && record.pending == Some(since))
+        {
+            record.pending = None;
+            record.failed = failed;
         }
     }
 
@@ -190,11 +202,18 @@ impl PullRequest {
         self.head.as_ref().map(|head| head.commit.id.as_str())
     }
 
-    /// Hosts report whole seconds. Within one second, an open pull request can get another commit or be closed.
+    /// Whether this state is newer than `earlier`. Hosts report whole seconds, and within one second an open pull
+    /// request can get another commit or be closed.
     fn follows(&self, earlier: &PullRequest) -> bool {
         self.updated > earlier.updated
             || (self.updated == earlier.updated && earlier.head.is_some() && self.commit() != earlier.commit())
     }
+}
+
+/// Replaces the placeholders in an entry of [`PreviewRules::images`].
+fn expand_image(template: &str, number: u64, commit: &Commit) -> String {
+    let image = template.replace("{number}", &number.to_string());
+    image.replace("{commit}", &commit.id).replace("{short_commit}", commit.short())
 }
 
 #[cfg(test)]
@@ -205,63 +224,70 @@ mod tests {
         Commit::new(&digit.to_string().repeat(40), "Anna", "Fix it", Timestamp::default()).unwrap()
     }
 
-    /// A push of this commit, or a close.
+    /// A push of the commit whose ID repeats this digit, or a close event if it is `None`.
     fn update(number: u64, head: Option<char>) -> PullRequestChange {
         let head = head.map(|digit| Head { branch: "fix".parse().unwrap(), commit: commit(digit) });
         PullRequestChange::Updated { number, base: Branch::default(), head }
     }
 
-    fn take(all: &mut PullRequests, at: u64, change: PullRequestChange) -> Result<(), Ignored> {
+    fn deliver(pull_requests: &mut PullRequests, at: u64, change: PullRequestChange) -> Result<(), Ignored> {
         let event = PullRequestEvent { repo: "myorg/shop".to_owned(), at: Timestamp(at), change };
-        all.take((&"myorg/shop".parse().unwrap(), &Branch::default()), event, Timestamp(at))
+        pull_requests.take((&"myorg/shop".parse().unwrap(), &Branch::default()), event, Timestamp(at))
+    }
+
+    fn workflow_success(digit: char) -> PullRequestChange {
+        PullRequestChange::WorkflowSucceeded { commit: commit(digit).id }
+    }
+
+    fn pending_since(pull_requests: &PullRequests) -> Option<u64> {
+        pull_requests.next_pending().map(|(since, _)| since.0)
     }
 
     #[test]
     fn a_closed_pull_request_stays_closed_in_any_order_of_deliveries() {
         let events = [(1, Some('a')), (2, Some('b')), (2, None)];
         for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-            let mut all = PullRequests::default();
-            let taken = order.map(|index| take(&mut all, events[index].0, update(7, events[index].1)));
-            assert_eq!(all.get(7).unwrap().head, None, "{order:?}: {taken:?}");
+            let mut pull_requests = PullRequests::default();
+            let results = order.map(|index| deliver(&mut pull_requests, events[index].0, update(7, events[index].1)));
+            assert_eq!(pull_requests.get(7).unwrap().head, None, "{order:?}: {results:?}");
             for (at, head) in events {
-                assert_eq!(take(&mut all, at, update(7, head)), Err(Ignored::Outdated), "a replay");
+                assert_eq!(deliver(&mut pull_requests, at, update(7, head)), Err(Ignored::Outdated), "a replay");
             }
-            assert_eq!(take(&mut all, 3, update(7, Some('b'))), Ok(()), "it is reopened");
+            assert_eq!(deliver(&mut pull_requests, 3, update(7, Some('b'))), Ok(()), "it is reopened");
         }
     }
 
     #[test]
     fn an_event_during_an_update_is_not_lost_and_a_failure_can_be_retried() {
-        let mut all = PullRequests::default();
-        let pending = |all: &PullRequests| all.next_pending().map(|(since, _)| since.0);
-        take(&mut all, 1, update(7, Some('a'))).unwrap();
-        take(&mut all, 2, update(7, Some('b'))).unwrap();
-        all.finish(7, Timestamp(1), false);
-        assert_eq!(pending(&all), Some(2));
-        all.finish(7, Timestamp(2), true);
-        assert_eq!(pending(&all), None);
-        all.retry(Timestamp(3));
-        assert_eq!(pending(&all), Some(3));
+        let mut pull_requests = PullRequests::default();
+        deliver(&mut pull_requests, 1, update(7, Some('a'))).unwrap();
+        deliver(&mut pull_requests, 2, update(7, Some('b'))).unwrap();
+        pull_requests.finish(7, Timestamp(1), false);
+        assert_eq!(pending_since(&pull_requests), Some(2));
+        pull_requests.finish(7, Timestamp(2), true);
+        assert_eq!(pending_since(&pull_requests), None);
+        pull_requests.retry(Timestamp(3));
+        assert_eq!(pending_since(&pull_requests), Some(3));
 
-        let workflow = |digit| PullRequestChange::WorkflowSucceeded { commit: commit(digit).id };
-        assert_eq!(take(&mut all, 4, workflow('a')), Err(Ignored::NoChange), "an earlier commit");
-        assert_eq!(take(&mut all, 4, workflow('b')), Ok(()));
-        assert_eq!(take(&mut all, 4, workflow('b')), Err(Ignored::NoChange), "a replay");
-        assert_eq!(pending(&all), Some(4));
+        assert_eq!(deliver(&mut pull_requests, 4, workflow_success('a')), Err(Ignored::NoChange), "an earlier commit");
+        assert_eq!(deliver(&mut pull_requests, 4, workflow_success('b')), Ok(()));
+        assert_eq!(deliver(&mut pull_requests, 4, workflow_success('b')), Err(Ignored::NoChange), "a replay");
+        assert_eq!(pending_since(&pull_requests), Some(4));
     }
 
     #[test]
     fn other_branches_are_ignored_and_the_records_are_bounded() {
-        let mut all = PullRequests::default();
+        let mut pull_requests = PullRequests::default();
         let other = PullRequestChange::Updated { number: 1, base: "next".parse().unwrap(), head: None };
-        assert_eq!(take(&mut all, 1, other), Err(Ignored::OtherBase));
+        assert_eq!(deliver(&mut pull_requests, 1, other), Err(Ignored::OtherBase));
         for number in 1..=RECORDS_MAX as u64 {
-            take(&mut all, 1, update(number, (number != 2).then_some('a'))).unwrap();
+            deliver(&mut pull_requests, 1, update(number, (number != 2).then_some('a'))).unwrap();
         }
-        assert_eq!(take(&mut all, 2, update(999, Some('a'))), Err(Ignored::TooManyPending));
-        all.finish(1, Timestamp(1), false);
-        all.finish(2, Timestamp(1), false);
-        assert_eq!(take(&mut all, 2, update(999, Some('a'))), Ok(()));
-        assert!(all.get(1).is_some() && all.get(2).is_none(), "the closed one is dropped");
+
+        assert_eq!(deliver(&mut pull_requests, 2, update(999, Some('a'))), Err(Ignored::TooManyPending));
+        pull_requests.finish(1, Timestamp(1), false);
+        pull_requests.finish(2, Timestamp(1), false);
+        assert_eq!(deliver(&mut pull_requests, 2, update(999, Some('a'))), Ok(()));
+        assert!(pull_requests.get(1).is_some() && pull_requests.get(2).is_none(), "the closed one is dropped");
     }
 }

@@ -6,15 +6,19 @@ use super::{Change, Effect, or_none};
 use crate::spec::backup::{BackupSettings, Preparation};
 use crate::spec::{Service, Volume};
 
-pub(super) fn change(change: &mut Change, old: Option<&BackupSettings>, new: Option<&BackupSettings>) {
-    let repository = |backup: Option<&BackupSettings>| backup.map(|backup| backup.repository.to_string());
-    change.compare(Effect::Remember, "backup repository", &repository(old), &repository(new), or_none);
-    let (Some(old), Some(new)) = (old, new) else { return };
+/// Compares the `[backup]` table of the cluster settings.
+pub(super) fn compare_settings(change: &mut Change, old: Option<&BackupSettings>, new: Option<&BackupSettings>) {
+    let [old_repository, new_repository] = [old, new].map(|backup| backup.map(|backup| backup.repository.to_string()));
+    change.compare(Effect::Remember, "backup repository", &old_repository, &new_repository, or_none);
+
+    let Some(old) = old else { return };
+    let Some(new) = new else { return };
     let BackupSettings { repository: _, region, access_key, secret_key, schedule, drill, keep, exclude, pause } = new;
     change.compare(Effect::Remember, "backup pause limit", &old.pause, pause, or_default);
     change.compare(Effect::Remember, "backup region", &old.region, region, or_none);
     change.compare(Effect::Remember, "backup schedule", &old.schedule, schedule, or_none);
     change.compare(Effect::Remember, "backup drill", &old.drill, drill, or_none);
+
     if (&old.access_key, &old.secret_key) != (access_key, secret_key) {
         change.note(Effect::Remember, "backup keys changed");
     }
@@ -26,23 +30,34 @@ pub(super) fn change(change: &mut Change, old: Option<&BackupSettings>, new: Opt
     }
 }
 
-/// `[service.backup]` and the `backup` key of each volume. None of them replaces a replica.
-pub(super) fn service(change: &mut Change, old: &Service, volumes: &[Volume], new: Option<&Preparation>) {
-    let was = old.backup.clone().unwrap_or_default();
+/// Compares `[service.backup]` and the `backup` key of each volume. Changing them replaces no replica.
+pub(super) fn compare_service(change: &mut Change, old: &Service, volumes: &[Volume], new: Option<&Preparation>) {
+    let previous = old.backup.clone().unwrap_or_default();
     let Preparation { before, pause, check, check_timeout } = new.cloned().unwrap_or_default();
-    let command = |words: &[String]| (!words.is_empty()).then(|| words.join(" "));
-    change.compare(Effect::Remember, "pre-backup command", &command(&was.before), &command(&before), or_none);
-    change.compare(Effect::Remember, "backup pause limit", &was.pause, &pause, or_default);
-    change.compare(Effect::Remember, "backup check", &command(&was.check), &command(&check), or_none);
-    change.compare(Effect::Remember, "backup check timeout", &was.check_timeout, &check_timeout, or_default);
+
+    change.compare(
+        Effect::Remember,
+        "pre-backup command",
+        &command_text(&previous.before),
+        &command_text(&before),
+        or_none,
+    );
+    change.compare(Effect::Remember, "backup pause limit", &previous.pause, &pause, or_default);
+    change.compare(Effect::Remember, "backup check", &command_text(&previous.check), &command_text(&check), or_none);
+    change.compare(Effect::Remember, "backup check timeout", &previous.check_timeout, &check_timeout, or_default);
+
     for volume in volumes {
-        if old.volumes.iter().any(|was| was.path == volume.path && was.backup != volume.backup) {
-            let is = if volume.is_backed_up() { "is" } else { "is not" };
-            change.note(Effect::Remember, format!("the volume at {} {is} backed up", volume.path));
+        if old.volumes.iter().any(|previous| previous.path == volume.path && previous.backup != volume.backup) {
+            let verb = if volume.is_backed_up() { "is" } else { "is not" };
+            change.note(Effect::Remember, format!("the volume at {} {verb} backed up", volume.path));
         }
     }
 }
 
-fn or_default(span: &Option<Duration>) -> String {
-    span.map_or_else(|| "the default".to_owned(), |span| format!("{span:?}"))
+fn or_default(duration: &Option<Duration>) -> String {
+    duration.map_or_else(|| "the default".to_owned(), |duration| format!("{duration:?}"))
+}
+
+fn command_text(words: &[String]) -> Option<String> {
+    (!words.is_empty()).then(|| words.join(" "))
 }

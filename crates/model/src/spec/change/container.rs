@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Change, Effect, or_none};
 use crate::spec::container::{ContainerOptions, File, LogLimits, PullPolicy, Ulimit};
 
-pub(super) fn change(change: &mut Change, old: &ContainerOptions, new: &ContainerOptions) {
+pub(super) fn compare(change: &mut Change, old: &ContainerOptions, new: &ContainerOptions) {
     let ContainerOptions {
         entrypoint,
         user,
@@ -30,29 +30,29 @@ pub(super) fn change(change: &mut Change, old: &ContainerOptions, new: &Containe
         devices,
         sysctls,
     } = new;
+
     const EFFECT: Effect = Effect::Replace;
-    let of_image = |text: &Option<String>| text.clone().unwrap_or_else(|| "image default".to_owned());
+
     change.compare(EFFECT, "entrypoint", &old.entrypoint, entrypoint, |entrypoint| match entrypoint.as_deref() {
         None => "image default".to_owned(),
         Some([]) => "none".to_owned(),
         Some(words) => words.join(" "),
     });
-    change.compare(EFFECT, "user", &old.user, user, of_image);
-    change.compare(EFFECT, "working_dir", &old.working_dir, working_dir, of_image);
+    change.compare(EFFECT, "user", &old.user, user, or_image_default);
+    change.compare(EFFECT, "working_dir", &old.working_dir, working_dir, or_image_default);
     change.compare(EFFECT, "hostname", &old.hostname, hostname, or_none);
-    change.compare(EFFECT, "stop_signal", &old.stop_signal, stop_signal, of_image);
+    change.compare(EFFECT, "stop_signal", &old.stop_signal, stop_signal, or_image_default);
+
     change.compare(EFFECT, "read_only", &old.read_only, read_only, bool::to_string);
     change.compare_maps(EFFECT, "tmpfs", &old.tmpfs, tmpfs);
     change.compare(EFFECT, "shm_size", &old.shm_size, shm_size, or_none);
-    let shown = |limits: &BTreeMap<String, Ulimit>| -> BTreeMap<String, (u64, u64)> {
-        limits.iter().map(|(name, Ulimit { soft, hard })| (name.clone(), (*soft, *hard))).collect()
-    };
-    change.compare_maps(EFFECT, "ulimit", &shown(&old.ulimits), &shown(ulimits));
+    change.compare_maps(EFFECT, "ulimit", &ulimit_pairs(&old.ulimits), &ulimit_pairs(ulimits));
     change.compare_sets(EFFECT, "added capability", &old.cap_add, cap_add);
     change.compare_sets(EFFECT, "dropped capability", &old.cap_drop, cap_drop);
     change.compare_maps(EFFECT, "extra host", &old.extra_hosts, extra_hosts);
     change.compare_maps(EFFECT, "label", &old.labels, labels);
-    // Applies to the next image.
+
+    // The pull policy applies to the next pull, so running containers are unaffected.
     change.compare(Effect::Remember, "pull_policy", &old.pull_policy, pull_policy, |policy| match policy {
         PullPolicy::Missing => "missing".to_owned(),
         PullPolicy::Always => "always".to_owned(),
@@ -61,14 +61,24 @@ pub(super) fn change(change: &mut Change, old: &ContainerOptions, new: &Containe
     change.compare(EFFECT, "log", &old.log, log, |LogLimits { max_size, max_files }| {
         format!("{max_files} files of {max_size}")
     });
-    let by_path = |files: &[File]| -> BTreeMap<String, File> {
-        files.iter().map(|file| (file.path.clone(), file.clone())).collect()
-    };
-    change.compare_maps(EFFECT, "file", &by_path(&old.files), &by_path(files));
+
+    change.compare_maps(EFFECT, "file", &files_by_path(&old.files), &files_by_path(files));
     change.compare_sets(Effect::Remember, "shared path", &old.shared_paths, shared_paths);
     change.compare_sets(Effect::Remember, "ephemeral path", &old.ephemeral_paths, ephemeral_paths);
     change.compare_sets(EFFECT, "created path", &old.create_paths, create_paths);
     change.compare(EFFECT, "docker_socket", &old.docker_socket, docker_socket, or_none);
     change.compare_sets(EFFECT, "device", &old.devices, devices);
     change.compare_maps(EFFECT, "sysctl", &old.sysctls, sysctls);
+}
+
+fn or_image_default(text: &Option<String>) -> String {
+    text.clone().unwrap_or_else(|| "image default".to_owned())
+}
+
+fn ulimit_pairs(limits: &BTreeMap<String, Ulimit>) -> BTreeMap<String, (u64, u64)> {
+    limits.iter().map(|(name, Ulimit { soft, hard })| (name.clone(), (*soft, *hard))).collect()
+}
+
+fn files_by_path(files: &[File]) -> BTreeMap<String, File> {
+    files.iter().map(|file| (file.path.clone(), file.clone())).collect()
 }

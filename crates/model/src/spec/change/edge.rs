@@ -8,7 +8,7 @@ use super::{Change, Effect, or_none};
 use crate::spec::edge::{Edge, HeaderRules, Headers, PortRoute, RateLimit, Redirect, RedirectFrom, Sticky, Tls};
 use crate::spec::template::Template;
 
-pub(super) fn change(change: &mut Change, old: &Edge, new: &Edge) {
+pub(super) fn compare(change: &mut Change, old: &Edge, new: &Edge) {
     let Edge {
         protocol,
         tls,
@@ -29,17 +29,31 @@ pub(super) fn change(change: &mut Change, old: &Edge, new: &Edge) {
         error_pages,
         port_routes,
     } = new;
+
     const EFFECT: Effect = Effect::Reroute;
+
     change.compare(EFFECT, "protocol", &old.protocol, protocol, |protocol| protocol.name().to_owned());
     change.compare(EFFECT, "tls", &old.tls, tls, tls_text);
-    change.compare(EFFECT, "hsts", &old.hsts, hsts, |span| span.map_or_else(|| "none".to_owned(), days));
-    redirects_change(change, &old.redirects, redirects);
+    change.compare(EFFECT, "hsts", &old.hsts, hsts, |duration| duration.map_or_else(|| "none".to_owned(), hsts_text));
+    compare_redirects(change, &old.redirects, redirects);
     change.compare(EFFECT, "strip_prefix", &old.strip_prefix, strip_prefix, or_none);
+
     let Headers { request, response } = headers;
-    change.compare_maps(EFFECT, "request header rule", &by_name(&old.headers.request), &by_name(request));
-    change.compare_maps(EFFECT, "response header rule", &by_name(&old.headers.response), &by_name(response));
+    change.compare_maps(
+        EFFECT,
+        "request header rule",
+        &rules_by_header(&old.headers.request),
+        &rules_by_header(request),
+    );
+    change.compare_maps(
+        EFFECT,
+        "response header rule",
+        &rules_by_header(&old.headers.response),
+        &rules_by_header(response),
+    );
     change.compare(EFFECT, "compress", &old.compress, compress, bool::to_string);
-    change.compare_maps(EFFECT, "login", &by_user(&old.basic_auth), &by_user(basic_auth));
+
+    change.compare_maps(EFFECT, "login", &logins_by_user(&old.basic_auth), &logins_by_user(basic_auth));
     change.compare_sets(EFFECT, "allowed network", &old.allow, allow);
     change.compare_sets(EFFECT, "denied network", &old.deny, deny);
     change.compare(EFFECT, "max_body", &old.max_body, max_body, or_none);
@@ -52,6 +66,7 @@ pub(super) fn change(change: &mut Change, old: &Edge, new: &Edge) {
         Some(RateLimit { requests_per_second, burst }) => format!("{requests_per_second}/s (burst {burst})"),
         None => "none".to_owned(),
     });
+
     change.compare(EFFECT, "rewrite_location", &old.rewrite_location, rewrite_location, bool::to_string);
     change.compare(EFFECT, "allow_preflight", &old.allow_preflight, allow_preflight, bool::to_string);
     change.compare(EFFECT, "forward_auth", &old.forward_auth, forward_auth, |auth| {
@@ -76,16 +91,16 @@ fn tls_text(tls: &Tls) -> String {
         Tls::Auto => "auto".to_owned(),
         Tls::Off => "off".to_owned(),
         Tls::Own { certificate, key } => {
-            let name = |template: &Template| template.as_secret().unwrap_or("a secret").to_owned();
-            format!("custom certificate ({}, {})", name(certificate), name(key))
+            let [certificate, key] = [certificate, key].map(|template| template.as_secret().unwrap_or("a secret"));
+            format!("custom certificate ({certificate}, {key})")
         }
     }
 }
 
-/// Formats a duration for display.
-fn days(span: Duration) -> String {
+/// Formats an HSTS duration in whole years, days or hours.
+fn hsts_text(duration: Duration) -> String {
     const HOUR: u64 = 60 * 60;
-    let hours = span.as_secs() / HOUR;
+    let hours = duration.as_secs() / HOUR;
     match (hours / 24, hours % 24) {
         (days, 0) if days > 0 && days % 365 == 0 => format!("{}y", days / 365),
         (days, 0) => format!("{days}d"),
@@ -93,39 +108,48 @@ fn days(span: Duration) -> String {
     }
 }
 
-fn redirects_change(change: &mut Change, old: &[Redirect], new: &[Redirect]) {
-    let by_from = |redirects: &[Redirect]| -> BTreeMap<String, Redirect> {
-        let from = |redirect: &Redirect| match &redirect.from {
-            RedirectFrom::Host(name) => name.clone(),
-            RedirectFrom::Path(path) => path.clone(),
-            RedirectFrom::Prefix(path) => format!("{}/*", path.trim_end_matches('/')),
-        };
-        redirects.iter().map(|redirect| (from(redirect), redirect.clone())).collect()
-    };
-    let [by_old, by_new] = [old, new].map(by_from);
-    change.compare_maps(Effect::Reroute, "redirect from", &by_old, &by_new);
+fn compare_redirects(change: &mut Change, old: &[Redirect], new: &[Redirect]) {
+    let [old_by_source, new_by_source] = [old, new].map(redirects_by_source);
+    change.compare_maps(Effect::Reroute, "redirect from", &old_by_source, &new_by_source);
     // Order matters, because the first match applies.
-    if by_old == by_new && old != new {
+    if old_by_source == new_by_source && old != new {
         change.note(Effect::Reroute, "redirect order changed");
     }
 }
 
-/// The operations on each header.
-fn by_name(rules: &HeaderRules) -> BTreeMap<&str, [Option<&str>; 3]> {
-    let HeaderRules { remove, set, add } = rules;
-    let mut all: BTreeMap<&str, [Option<&str>; 3]> = BTreeMap::new();
-    for name in remove {
-        all.entry(name).or_default()[0] = Some("");
-    }
-    for (at, fields) in [(1, set), (2, add)] {
-        for (name, value) in fields {
-            all.entry(name).or_default()[at] = Some(value);
-        }
-    }
-    all
+fn redirects_by_source(redirects: &[Redirect]) -> BTreeMap<String, Redirect> {
+    redirects.iter().map(|redirect| (source_text(&redirect.from), redirect.clone())).collect()
 }
 
-fn by_user(users: &[Template]) -> BTreeMap<String, &Template> {
-    let name = |user: &Template| user.to_string().split(':').next().unwrap_or_default().to_owned();
-    users.iter().map(|user| (name(user), user)).collect()
+fn source_text(source: &RedirectFrom) -> String {
+    match source {
+        RedirectFrom::Host(name) => name.clone(),
+        RedirectFrom::Path(path) => path.clone(),
+        RedirectFrom::Prefix(path) => format!("{}/*", path.trim_end_matches('/')),
+    }
+}
+
+/// The operations on each header, in the order `remove`, `set`, `add`.
+fn rules_by_header(rules: &HeaderRules) -> BTreeMap<&str, [Option<&str>; 3]> {
+    let HeaderRules { remove, set, add } = rules;
+    let mut operations: BTreeMap<&str, [Option<&str>; 3]> = BTreeMap::new();
+    for name in remove {
+        operations.entry(name).or_default()[0] = Some("");
+    }
+
+    for (slot, fields) in [(1, set), (2, add)] {
+        for (name, value) in fields {
+            operations.entry(name).or_default()[slot] = Some(value);
+        }
+    }
+
+    operations
+}
+
+fn logins_by_user(users: &[Template]) -> BTreeMap<String, &Template> {
+    users.iter().map(|user| (user_name(user), user)).collect()
+}
+
+fn user_name(user: &Template) -> String {
+    user.to_string().split(':').next().unwrap_or_default().to_owned()
 }

@@ -3,13 +3,17 @@
 use super::{Change, Effect, or_none};
 use crate::spec::ProxySettings;
 
-pub(super) fn change(change: &mut Change, old: Option<&ProxySettings>, new: Option<&ProxySettings>) {
+pub(super) fn compare(change: &mut Change, old: Option<&ProxySettings>, new: Option<&ProxySettings>) {
     const EFFECT: Effect = Effect::Remember;
+
     let unset = ProxySettings::default();
-    let (old, new) = (old.unwrap_or(&unset), new.unwrap_or(&unset));
+    let old = old.unwrap_or(&unset);
+    let new = new.unwrap_or(&unset);
+
     change.compare_sets(EFFECT, "trusted proxy", &old.trusted_proxies, &new.trusted_proxies);
     change.compare_sets(EFFECT, "PROXY protocol source", &old.proxy_protocol, &new.proxy_protocol);
     change.compare(EFFECT, "proxy.health_path", &old.health_path, &new.health_path, or_none);
+
     for ((key, before), (_, after)) in old.timeouts().into_iter().zip(new.timeouts()) {
         change.compare(EFFECT, key, &before, &after, |timeout| {
             timeout.map_or_else(|| "default".to_owned(), |timeout| timeout.as_secs_f64().to_string())

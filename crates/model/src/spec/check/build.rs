@@ -23,69 +23,81 @@ const NAME_HINT: &str = "use letters, digits, `_`, `.` and `-`, and do not start
 impl BuildSpec {
     /// Validates a build that arrives without its project. The error describes the first problem.
     pub fn check(&self) -> Result<(), String> {
-        let mut faults = SpecValidator::default();
-        faults.build_keys(self);
-        faults.0.first().map_or(Ok(()), |fault| Err(fault.to_string()))
+        let mut validator = SpecValidator::default();
+        validator.check_build_keys(self);
+        validator.errors.first().map_or(Ok(()), |error| Err(error.to_string()))
     }
 }
 
 impl SpecValidator {
-    pub(super) fn build(&mut self, service: &Service, build: &BuildSpec) {
+    pub(super) fn check_build(&mut self, service: &Service, build: &BuildSpec) {
         if service.is_module() {
-            self.add("build", "only a container can be built").of_key().given(&["module"]);
+            self.add("build", "only a container can be built").point_at_key().related_to(&["module"]);
         }
         if service.registry.is_some() {
             self.add("registry", "`registry` has no effect with `build`")
-                .advise("remove it; for a private base image, pull it on the nodes first")
-                .of_key()
-                .given(&["build"]);
+                .with_hint("remove it; for a private base image, pull it on the nodes first")
+                .point_at_key()
+                .related_to(&["build"]);
         }
-        self.build_keys(build);
+        self.check_build_keys(build);
     }
 
-    fn build_keys(&mut self, build: &BuildSpec) {
+    fn check_build_keys(&mut self, build: &BuildSpec) {
         let BuildSpec { path, repo, dockerfile, target, args, secrets, timeout } = build;
         for (key, path) in [("build.path", Some(path)), ("build.dockerfile", dockerfile.as_ref())] {
             if path.is_some_and(|path| !is_path(path)) {
                 self.add(key, "this is not a valid file path");
             }
         }
+
         if let Some(BuildRepo { url: _, branch: _, credential }) = repo {
             if gitops::trimmed(path).is_some_and(|path| gitops::directory(path).is_err()) {
                 self.add("build.path", "this is not a directory within the repository")
-                    .advise("for example \"services/api\"");
+                    .with_hint("for example \"services/api\"");
             }
             if credential.as_deref().is_some_and(|name| !is_secret_name(name)) {
                 self.add("build.credential", "this is not a valid secret name");
             }
         }
+
         if let Some(target) = target.as_deref().filter(|target| !is_name(target)) {
-            self.add("build.target", format!("`{target}` is not a valid stage name")).advise(NAME_HINT);
+            self.add("build.target", format!("`{target}` is not a valid stage name")).with_hint(NAME_HINT);
         }
-        self.at_most("build.args", args.len(), ARGS_MAX, "build arguments");
+
+        self.check_count("build.args", args.len(), ARGS_MAX, "build arguments");
         let bytes = args.iter().map(|(name, value)| name.len() + value.len()).sum();
-        self.at_most("build.args", bytes, ARGS_BYTES_MAX, "bytes of build arguments");
+        self.check_count("build.args", bytes, ARGS_BYTES_MAX, "bytes of build arguments");
         for (name, value) in args.iter().take(ARGS_MAX) {
             let at = KeyPath::of("build.args").key(name.clone());
             if !is_env_name(name) {
-                self.add_at(at, format!("`{name}` is not a valid argument name")).of_key();
+                self.add_at(at, format!("`{name}` is not a valid argument name")).point_at_key();
             } else if value.contains('\0') {
                 self.add_at(at, "a build argument cannot contain a NUL character");
             } else if value.contains(REFERENCE) {
                 self.add_at(at, "a secret cannot be a build argument, because the image records its arguments")
-                    .advise("move it to `secrets`, and read it with `RUN --mount=type=secret,id=ID` in the Dockerfile");
+                    .with_hint(
+                        "move it to `secrets`, and read it with `RUN --mount=type=secret,id=ID` in the Dockerfile",
+                    );
             }
         }
-        self.at_most("build.secrets", secrets.len(), SECRETS_MAX, "build secrets");
+
+        self.check_count("build.secrets", secrets.len(), SECRETS_MAX, "build secrets");
         for (id, name) in secrets.iter().take(SECRETS_MAX) {
             let at = KeyPath::of("build.secrets").key(id.clone());
             if !is_name(id) {
-                self.add_at(at, format!("`{id}` is not a valid secret ID")).advise(NAME_HINT).of_key();
+                self.add_at(at, format!("`{id}` is not a valid secret ID")).with_hint(NAME_HINT).point_at_key();
             } else if !is_secret_name(name) {
                 self.add_at(at, "this is not a valid secret name");
             }
         }
-        self.span(KeyPath::of("build.timeout_secs"), *timeout, Duration::from_secs(1), BuildSpec::TIMEOUT_MAX);
+
+        self.check_duration(
+            KeyPath::of("build.timeout_secs"),
+            *timeout,
+            Duration::from_secs(1),
+            BuildSpec::TIMEOUT_MAX,
+        );
     }
 }
 

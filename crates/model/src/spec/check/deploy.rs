@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::{KeyPath, LABELS_MAX, REPLICAS_MAX, ROUTE_KEYS, SPAN_MAX, SpecValidator};
+use super::{DURATION_MAX, KeyPath, LABELS_MAX, REPLICAS_MAX, ROUTE_KEYS, SpecValidator};
 use crate::spec::{AutoPromote, Deploy, HOST_LENGTH_MAX, Placement, Service, Strategy, VolumeSource};
 
 impl SpecValidator {
-    pub(super) fn deploy(&mut self, service: &Service, deploy: &Deploy) {
+    pub(super) fn check_deploy(&mut self, service: &Service, deploy: &Deploy) {
         let Deploy {
             strategy,
             max_unavailable,
@@ -19,27 +19,44 @@ impl SpecValidator {
             stop_grace,
             auto_promote,
         } = deploy;
+
         for (at, count) in [("deploy.max_unavailable", *max_unavailable), ("deploy.max_surge", *max_surge)] {
             if count > REPLICAS_MAX {
                 self.push(at, format!("{count} is out of range: 0 to {REPLICAS_MAX}"));
             }
         }
-        self.span(KeyPath::of("deploy.ready_timeout_secs"), *ready_timeout, Duration::from_secs(1), SPAN_MAX);
-        self.span(KeyPath::of("deploy.min_healthy_secs"), min_healthy.unwrap_or_default(), Duration::ZERO, SPAN_MAX);
-        self.span(KeyPath::of("deploy.drain_timeout_secs"), *drain_timeout, Duration::ZERO, SPAN_MAX);
-        self.span(KeyPath::of("deploy.websocket_drain_secs"), *websocket_drain, Duration::ZERO, SPAN_MAX);
-        self.span(KeyPath::of("deploy.hold_secs"), *hold, Duration::ZERO, Deploy::HOLD_MAX);
-        self.span(KeyPath::of("deploy.stop_grace_secs"), *stop_grace, Duration::ZERO, SPAN_MAX);
+
+        self.check_duration(
+            KeyPath::of("deploy.ready_timeout_secs"),
+            *ready_timeout,
+            Duration::from_secs(1),
+            DURATION_MAX,
+        );
+        self.check_duration(
+            KeyPath::of("deploy.min_healthy_secs"),
+            min_healthy.unwrap_or_default(),
+            Duration::ZERO,
+            DURATION_MAX,
+        );
+        self.check_duration(KeyPath::of("deploy.drain_timeout_secs"), *drain_timeout, Duration::ZERO, DURATION_MAX);
+        self.check_duration(KeyPath::of("deploy.websocket_drain_secs"), *websocket_drain, Duration::ZERO, DURATION_MAX);
+        self.check_duration(KeyPath::of("deploy.hold_secs"), *hold, Duration::ZERO, Deploy::HOLD_MAX);
+        self.check_duration(KeyPath::of("deploy.stop_grace_secs"), *stop_grace, Duration::ZERO, DURATION_MAX);
         if let Some(AutoPromote { after, success_per_10_000 }) = auto_promote {
-            self.span(KeyPath::of("deploy.auto_promote.after_secs"), *after, Duration::from_secs(1), SPAN_MAX);
+            self.check_duration(
+                KeyPath::of("deploy.auto_promote.after_secs"),
+                *after,
+                Duration::from_secs(1),
+                DURATION_MAX,
+            );
             if !(1..=10_000).contains(success_per_10_000) {
                 let at = "deploy.auto_promote.success_rate";
                 self.push(at, "the success rate must be greater than 0 and at most 100 percent".to_owned());
             }
             if !matches!(strategy, Strategy::Canary { .. }) {
                 self.add("deploy.auto_promote", "`auto_promote` needs strategy \"canary\"")
-                    .advise("add `strategy = \"canary\"`, or remove this key")
-                    .given(&["deploy.strategy"]);
+                    .with_hint("add `strategy = \"canary\"`, or remove this key")
+                    .related_to(&["deploy.strategy"]);
             }
         }
 
@@ -54,74 +71,80 @@ impl SpecValidator {
                         "deploy.strategy",
                         "a canary needs a share of the requests, but no requests are routed to this service",
                     )
-                    .advise("give it a `domain` or `routes`, or use strategy \"rolling\"")
-                    .given(&ROUTE_KEYS);
+                    .with_hint("give it a `domain` or `routes`, or use strategy \"rolling\"")
+                    .related_to(&ROUTE_KEYS);
                 }
                 true
             }
             Strategy::Recreate | Strategy::BlueGreen => false,
         };
+
         if replaces_one_by_one && *max_unavailable == 0 && *max_surge == 0 {
             self.add(
                 "deploy.max_surge",
                 "with `max_surge` and `max_unavailable` both 0, no replica could ever be replaced",
             )
-            .advise("remove one of them: by default one new replica starts before an old one stops")
-            .given(&["deploy.max_unavailable", "deploy.strategy"]);
+            .with_hint("remove one of them: by default one new replica starts before an old one stops")
+            .related_to(&["deploy.max_unavailable", "deploy.strategy"]);
         }
-        let exclusive = service.volumes.iter().find_map(|volume| match &volume.source {
+
+        let writable_volume = service.volumes.iter().find_map(|volume| match &volume.source {
             VolumeSource::Named(name) if !volume.read_only => Some(name),
             VolumeSource::Named(_) | VolumeSource::Host(_) => None,
         });
-        if let Some(volume) = exclusive {
+        if let Some(volume) = writable_volume {
             if *strategy != Strategy::Recreate {
                 self.add(
                     "deploy.strategy",
                     format!("the old and the new replica cannot both use the volume `{volume}`"),
                 )
-                .advise("use strategy \"recreate\" (the default with volumes), or keep the data in another service")
-                .given(&["volume"]);
+                .with_hint("use strategy \"recreate\" (the default with volumes), or keep the data in another service")
+                .related_to(&["volume"]);
             }
             if service.replicas > 1 && service.autoscale.is_none() {
                 self.add("replicas", format!("{} replicas cannot all use the volume `{volume}`", service.replicas))
-                    .advise("use 1 replica, or keep the data in a separate service")
-                    .given(&["volume"]);
+                    .with_hint("use 1 replica, or keep the data in a separate service")
+                    .related_to(&["volume"]);
             }
         } else if service.is_exclusive() && *strategy != Strategy::Recreate {
             self.add("deploy.strategy", "the old and the new replica cannot both use the port on the host network")
-                .advise("use strategy \"recreate\" (the default with `network = \"host\"` and a port)")
-                .given(&["network", "port"]);
+                .with_hint("use strategy \"recreate\" (the default with `network = \"host\"` and a port)")
+                .related_to(&["network", "port"]);
         }
     }
 
-    pub(super) fn placement(&mut self, placement: &Placement) {
+    pub(super) fn check_placement(&mut self, placement: &Placement) {
         let Placement { node, labels, spread, strategy: _ } = placement;
         if node.as_ref().is_some_and(|node| !is_label(node)) {
             self.push("placement.node", "this is not a valid node name".to_owned());
         }
-        self.at_most("placement.labels", labels.len(), LABELS_MAX, "labels");
+
+        self.check_count("placement.labels", labels.len(), LABELS_MAX, "labels");
         for (key, value) in labels.iter().take(LABELS_MAX) {
             if !is_label(key) || !is_label(value) {
                 self.add_at(
                     KeyPath::of("placement.labels").key(key.clone()),
                     format!("`{key}` = `{value}` is not a valid label"),
                 )
-                .advise("use 1 to 253 letters, digits, `.`, `_`, `/` and `-`");
+                .with_hint("use 1 to 253 letters, digits, `.`, `_`, `/` and `-`");
             }
         }
+
         if spread.as_ref().is_some_and(|label| !is_label(label)) {
             self.push("placement.spread", "this is not a valid label name".to_owned());
         }
     }
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` is not a label; write KEY=VALUE, each with 1 to 253 letters, digits, `.`, `_`, `/`, `-`")]
+pub struct NodeLabelError(String);
+
 /// Parses a node label, `KEY=VALUE`, in the form that `placement.labels` can select.
-pub fn node_label(text: &str) -> Result<(String, String), String> {
+pub fn node_label(text: &str) -> Result<(String, String), NodeLabelError> {
     match text.split_once('=') {
         Some((key, value)) if is_label(key) && is_label(value) => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!(
-            "`{text}` is not a label; write KEY=VALUE, each with 1 to 253 letters, digits, `.`, `_`, `/`, `-`"
-        )),
+        _ => Err(NodeLabelError(text.to_owned())),
     }
 }
 

@@ -4,28 +4,31 @@ use super::{KeyPath, SpecValidator, TIMEOUT_MIN};
 use crate::spec::{Condition, Job, Release, Service};
 
 impl SpecValidator {
-    pub(super) fn release(&mut self, service: &Service, release: &Release) {
+    pub(super) fn check_release(&mut self, service: &Service, release: &Release) {
         if service.is_module() {
             let message = "only a container can have a release command".to_owned();
-            self.add_at(KeyPath::of("release"), message).advise("run it as a `[[job]]` with an image");
+            self.add_at(KeyPath::of("release"), message).with_hint("run it as a `[[job]]` with an image");
             return;
         }
+
         if release.command.is_empty() {
             let at = KeyPath::of("release").key("command");
-            self.add_at(at, "the release command is empty".to_owned()).advise("for example [\"./migrate\"]");
+            self.add_at(at, "the release command is empty".to_owned()).with_hint("for example [\"./migrate\"]");
         }
-        self.arguments("release.command", &release.command, service.secrets_as);
-        self.span(KeyPath::of("release.timeout_secs"), release.timeout, TIMEOUT_MIN, Job::TIMEOUT_MAX);
+
+        self.check_arguments("release.command", &release.command, service.secrets_as);
+        self.check_duration(KeyPath::of("release.timeout_secs"), release.timeout, TIMEOUT_MIN, Job::TIMEOUT_MAX);
     }
 
     /// Validates jobs from API clients. The file reader has its own messages for keys that a job cannot have.
-    pub(super) fn job(&mut self, service: &Service, job: &Job) {
+    pub(super) fn check_job(&mut self, service: &Service, job: &Job) {
         if service.is_module() {
             let message = "a job can only be a container".to_owned();
             self.add_at(KeyPath::of("module"), message)
-                .advise("to schedule a module, define it as a `[[service]]` with the trigger \"cron:…\"");
+                .with_hint("to schedule a module, define it as a `[[service]]` with the trigger \"cron:…\"");
         }
-        let has_no = [
+
+        let forbidden_keys = [
             ("aliases", !service.aliases.is_empty() || !service.dotted_aliases.is_empty()),
             ("autoscale", service.autoscale.is_some()),
             ("port", service.port.is_some()),
@@ -36,22 +39,26 @@ impl SpecValidator {
             ("readiness", service.readiness.is_some()),
             ("release", service.release.is_some()),
         ];
-        for (key, _) in has_no.into_iter().filter(|(_, has)| *has) {
+
+        for (key, _) in forbidden_keys.into_iter().filter(|(_, is_set)| *is_set) {
             self.add_at(KeyPath::of(key), format!("a job cannot have `{key}`"))
-                .advise("remove it, or make it a `[[service]]`");
+                .with_hint("remove it, or make it a `[[service]]`");
         }
+
         if job.retries > Job::RETRIES_MAX {
             let message = format!("a job can be retried at most {} times, not {}", Job::RETRIES_MAX, job.retries);
             self.add_at(KeyPath::of("retries"), message);
         }
-        self.span(KeyPath::of("timeout_secs"), job.timeout, TIMEOUT_MIN, Job::TIMEOUT_MAX);
+
+        self.check_duration(KeyPath::of("timeout_secs"), job.timeout, TIMEOUT_MIN, Job::TIMEOUT_MAX);
     }
 }
 
-/// Whether `condition` can apply to the dependency: jobs complete, but services do not.
-pub(super) fn condition(other: &Service, condition: Condition) -> Result<(), (String, &'static str)> {
-    let name = &other.name;
-    match (&other.job, condition) {
+/// Checks that `condition` can apply to the dependency: jobs complete, but services do not. The error has the problem
+/// and a hint.
+pub(super) fn check_condition(dependency: &Service, condition: Condition) -> Result<(), (String, &'static str)> {
+    let name = &dependency.name;
+    match (&dependency.job, condition) {
         (Some(_), Condition::Started) => {
             Err((format!("`{name}` is a job, so a dependency on it must wait for completion"), "write \"completed\""))
         }

@@ -12,42 +12,46 @@ use crate::spec::template::Template;
 use crate::spec::{ModuleLimits, SecretsAs, image};
 
 impl SpecValidator {
-    pub(super) fn image(&mut self, image: &str) {
+    pub(super) fn check_image(&mut self, image: &str) {
         if let Err(error) = image::check(image) {
             let hint = match &error {
                 image::ImageError::Scheme(scheme) => format!("write `{}`", &image[scheme.len()..]),
                 image::ImageError::UpperCase(_) => format!("write `{}`", image.to_lowercase()),
                 _ => "for example `redis:7` or `ghcr.io/org/app:1.4.2`".to_owned(),
             };
-            self.add("image", error.to_string()).advise(hint);
+            self.add("image", error.to_string()).with_hint(hint);
         }
     }
 
-    pub(super) fn arguments(&mut self, at: &'static str, arguments: &[String], secrets_as: SecretsAs) {
-        self.at_most(at, arguments.len(), ARGUMENTS_MAX, "arguments");
+    pub(super) fn check_arguments(&mut self, at: &'static str, arguments: &[String], secrets_as: SecretsAs) {
+        self.check_count(at, arguments.len(), ARGUMENTS_MAX, "arguments");
         let bytes: usize = arguments.iter().map(String::len).sum();
         if bytes > ARGUMENT_BYTES_MAX {
             self.push(at, format!("the arguments total {bytes} bytes; the limit is {ARGUMENT_BYTES_MAX}"));
         }
+
         for (index, argument) in arguments.iter().enumerate().take(ARGUMENTS_MAX) {
-            let place = KeyPath::of(at).index(index);
+            let key_path = KeyPath::of(at).index(index);
             match Template::of_argument(argument) {
                 Err(error) => {
-                    self.add_at(place, error.to_string())
-                        .advise("write `${secrets.NAME}` for a secret, or `$${secrets.` for a literal `${secrets.`");
+                    self.add_at(key_path, error.to_string())
+                        .with_hint("write `${secrets.NAME}` for a secret, or `$${secrets.` for a literal `${secrets.`");
                 }
                 Ok(template) => {
-                    if let (SecretsAs::Files, Some(name)) = (secrets_as, template.secrets().next()) {
+                    if secrets_as == SecretsAs::Files
+                        && let Some(name) = template.secrets().next()
+                    {
                         let message = format!(
                             "with `secrets_as = \"files\"` ${{secrets.{name}}} cannot be an argument: Docker stores \
                              arguments on disk and displays them"
                         );
                         let hint = "put it in `env`, and have the command read the file /run/secrets/VARIABLE";
-                        self.add_at(place, message).advise(hint).given(&["secrets_as"]);
+                        self.add_at(key_path, message).with_hint(hint).related_to(&["secrets_as"]);
                     }
                 }
             }
         }
+
         if arguments.iter().any(|argument| argument.contains('\0')) {
             self.push(at, "an argument cannot contain a NUL character".to_owned());
         }
@@ -56,30 +60,31 @@ impl SpecValidator {
         }
     }
 
-    pub(super) fn env(&mut self, env: &BTreeMap<String, Template>, is_module: bool) {
+    pub(super) fn check_env(&mut self, env: &BTreeMap<String, Template>, is_module: bool) {
         let mut bytes = 0;
         for (name, value) in env {
             let value = value.to_string();
             bytes += name.len() + value.len();
             if !is_env_name(name) {
                 self.add_at(KeyPath::of("env").key(name.clone()), format!("`{name}` is not a valid variable name"))
-                    .of_key()
-                    .advise("use letters, digits, `_`, `.` and `-`, and do not start with a digit, `.` or `-`");
+                    .point_at_key()
+                    .with_hint("use letters, digits, `_`, `.` and `-`, and do not start with a digit, `.` or `-`");
             }
             if value.contains('\0') {
                 self.add_at(KeyPath::of("env").key(name.clone()), "a value cannot contain a NUL character");
             }
         }
-        // A process has limits of its own.
+
+        // The environment of a container is subject to the kernel's limits instead, which `spec::size` checks.
         if is_module && bytes > MODULE_ENV_BYTES_MAX {
             let message = format!(
                 "the environment of a module can have at most {MODULE_ENV_BYTES_MAX} bytes, this one has {bytes}"
             );
-            self.add("env", message).advise("store large values elsewhere, and have the module fetch them");
+            self.add("env", message).with_hint("store large values elsewhere, and have the module fetch them");
         }
     }
 
-    pub(super) fn resources(&mut self, resources: &Resources, limits: &ModuleLimits, is_module: bool) {
+    pub(super) fn check_resources(&mut self, resources: &Resources, limits: &ModuleLimits, is_module: bool) {
         let Resources { memory, cpu, gpu: _ } = *resources;
         for amount in memory.into_iter().chain([limits.memory]) {
             if amount < MEMORY_MIN {
@@ -87,9 +92,11 @@ impl SpecValidator {
                 break;
             }
         }
+
         if is_module && limits.memory > MODULE_MEMORY_MAX {
             self.push("resources.memory", format!("a module can use at most {MODULE_MEMORY_MAX} of memory"));
         }
+
         if let Some(cpu) = cpu
             && (cpu < CPU_MIN || cpu > CPU_MAX)
         {

@@ -3,13 +3,13 @@
 mod acme;
 
 use super::edge::RATE_MAX;
-use super::syntax::{authority, is_address};
+use super::syntax::{check_authority, is_email_address};
 use super::{KeyPath, Kind, LABELS_MAX, SpecValidator, ValidationError, observability};
 use crate::network;
 use crate::spec::ai::Ai;
 use crate::spec::device::{is_device_path, is_namespaced};
 use crate::spec::gitops::GitOps;
-use crate::spec::host::{DEVICE, SYSCTL, allowable};
+use crate::spec::host::{DEVICE_PREFIX, SYSCTL_PREFIX, allowable};
 use crate::spec::paths::file_path;
 use crate::spec::{Allowance, Host, PATH_LENGTH_MAX, Settings, Update, host_name};
 
@@ -43,85 +43,103 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
         observability,
         notify,
     } = settings;
-    let mut faults = SpecValidator::default();
-    let later = [
+
+    let mut validator = SpecValidator::default();
+    let unsupported = [
         (name.is_some(), "cluster.name", "a cluster name in the settings", NAME_HINT),
         (log_level.is_some(), "cluster.log_level", "a cluster-wide log level", LOG_LEVEL_HINT),
     ];
-    for (_, at, what, hint) in later.into_iter().filter(|(is_set, ..)| *is_set) {
-        faults.add(at, format!("not supported yet: {what}")).of_key().of_kind(Kind::Unsupported).advise(hint);
+    for (_, at, feature, hint) in unsupported.into_iter().filter(|(is_set, ..)| *is_set) {
+        validator
+            .add(at, format!("not supported yet: {feature}"))
+            .point_at_key()
+            .with_kind(Kind::Unsupported)
+            .with_hint(hint);
     }
+
     if domain.as_ref().is_some_and(|domain| domain.parse() != Ok(Host::Exact(domain.clone()))) {
-        faults.push("cluster.domain", "this is not a lowercase host name".to_owned());
+        validator.push("cluster.domain", "this is not a lowercase host name".to_owned());
     }
+
     if acme_email.as_ref().is_some_and(|email| !is_email(email)) {
-        faults.add("cluster.acme_email", "this is not an e-mail address").advise("for example \"ops@example.com\"");
+        validator
+            .add("cluster.acme_email", "this is not an e-mail address")
+            .with_hint("for example \"ops@example.com\"");
     }
-    if acme_directory.as_ref().is_some_and(|url| !is_directory(url)) {
-        faults.add("cluster.acme_directory", "this is not the https:// URL of an ACME directory").advise(
+
+    if acme_directory.as_ref().is_some_and(|url| !is_acme_directory_url(url)) {
+        validator.add("cluster.acme_directory", "this is not the https:// URL of an ACME directory").with_hint(
             "for example \"https://acme-staging-v02.api.letsencrypt.org/directory\", which issues \
                  test certificates; the default is Let's Encrypt",
         );
     }
+
     if let Some(acme) = acme {
-        acme::check(acme, &mut faults);
+        acme::check(acme, &mut validator);
     }
     if let Some(problem) = service_cidr.and_then(network::problem) {
-        faults.add("network.service_cidr", problem).advise(network::CIDR_HINT);
+        validator.add("network.service_cidr", problem).with_hint(network::CIDR_HINT);
     }
+
     if let Some(problem) = container_cidr.and_then(network::container_problem) {
-        faults.add("network.container_cidr", problem).advise(network::CONTAINER_CIDR_HINT);
+        validator.add("network.container_cidr", problem).with_hint(network::CONTAINER_CIDR_HINT);
     } else if container_cidr.is_some() && settings.container_cidr().is_none() {
-        faults
+        validator
             .add("network.container_cidr", format!("this range overlaps `service_cidr` ({})", settings.service_cidr()))
-            .advise("change one of the two ranges")
-            .given(&["network.service_cidr"]);
+            .with_hint("change one of the two ranges")
+            .related_to(&["network.service_cidr"]);
     }
+
     if *tunnel_port == Some(0) {
-        faults.push("network.tunnel_port", "0 is out of range: 1 to 65535".to_owned());
+        validator.push("network.tunnel_port", "0 is out of range: 1 to 65535".to_owned());
     }
     if let Some(limit) = connections_per_second.filter(|limit| !(1..=RATE_MAX).contains(limit)) {
-        faults.push("network.connections_per_second", format!("{limit} is out of range: 1 to {RATE_MAX}"));
+        validator.push("network.connections_per_second", format!("{limit} is out of range: 1 to {RATE_MAX}"));
     }
     if let Some(proxy) = proxy {
-        faults.proxy_settings(proxy);
+        validator.check_proxy_settings(proxy);
     }
     if let Some(gitops) = gitops {
-        check_gitops(gitops, &mut faults);
+        check_gitops(gitops, &mut validator);
     }
-    for (at, message, hint) in ai.iter().flat_map(Ai::faults) {
-        faults.add(at, message).advise(hint);
+
+    for (at, message, hint) in ai.iter().flat_map(Ai::validation_errors) {
+        validator.add(at, message).with_hint(hint);
     }
+
     if let Some(Update { index, key }) = update {
         if !Update::is_index(index) {
-            faults.add("update.index", "this is not the URL of a release index").advise(Update::INDEX_HINT);
+            validator.add("update.index", "this is not the URL of a release index").with_hint(Update::INDEX_HINT);
         }
         if key.as_ref().is_some_and(|key| !Update::is_key(key)) {
-            faults.add("update.key", "this is not a minisign public key").advise(Update::KEY_HINT);
+            validator.add("update.key", "this is not a minisign public key").with_hint(Update::KEY_HINT);
         }
     }
+
     if let Some(backup) = backup {
-        faults.backup_settings(backup);
+        validator.check_backup_settings(backup);
     }
     if let Some(observability) = observability {
-        observability::observability(&mut faults, observability);
+        observability::check_collectors(&mut validator, observability);
     }
-    observability::notify(&mut faults, notify);
-    faults.networks(&KeyPath::of("policy.allow_outbound"), allow_outbound);
-    faults.at_most("policy.allow_host", allow_host.len(), LABELS_MAX, "entries");
+
+    observability::check_receivers(&mut validator, notify);
+
+    validator.check_networks(&KeyPath::of("policy.allow_outbound"), allow_outbound);
+    validator.check_count("policy.allow_host", allow_host.len(), LABELS_MAX, "entries");
     for entry in allow_host.iter().take(LABELS_MAX) {
         let problem = match entry {
             Allowance::Privileged | Allowance::Network | Allowance::DockerSocket => continue,
-            Allowance::Device(text) if text.strip_prefix(DEVICE).is_some_and(is_device_path) => continue,
+            Allowance::Device(text) if text.strip_prefix(DEVICE_PREFIX).is_some_and(is_device_path) => continue,
             Allowance::Device(text) => format!("`{text}` is not a path below /dev"),
-            Allowance::Sysctl(text) if text.strip_prefix(SYSCTL).is_some_and(is_namespaced) => continue,
+            Allowance::Sysctl(text) if text.strip_prefix(SYSCTL_PREFIX).is_some_and(is_namespaced) => continue,
             Allowance::Sysctl(text) => format!("`{text}` is not a kernel parameter of a container"),
             Allowance::Capability(text) => match text.split_once(':') {
                 Some((_, name)) if crate::spec::container::capabilities().any(|known| known == name) => continue,
                 _ => format!("`{text}` is not a known capability"),
             },
             Allowance::Below(path) => match file_path(path) {
-                Err(problem) => problem,
+                Err(problem) => problem.to_string(),
                 Ok(()) if path == "/" => "`/` would allow every host path".to_owned(),
                 Ok(()) => match allowable(path) {
                     Ok(()) => continue,
@@ -129,43 +147,49 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
                 },
             },
         };
-        faults
+
+        validator
             .add_at(KeyPath::of("policy.allow_host").key(entry.to_string()), problem)
-            .advise("write a host path such as \"/srv/media\", \"cap:NET_ADMIN\", \"privileged\" or \"network\"");
+            .with_hint("write a host path such as \"/srv/media\", \"cap:NET_ADMIN\", \"privileged\" or \"network\"");
     }
-    faults.0
+
+    validator.errors
 }
 
-fn check_gitops(gitops: &GitOps, faults: &mut SpecValidator) {
+fn check_gitops(gitops: &GitOps, validator: &mut SpecValidator) {
     let GitOps { repo, branch: _, path, interval_secs, credential: _, prune: _, allow_hosts } = gitops;
     if let Some(problem) = repo.as_ref().and_then(|repo| gitops.refuses(repo)) {
-        faults.push("gitops.repo", problem);
+        validator.push("gitops.repo", problem);
     }
     if let Some(Err(problem)) = path.as_deref().map(crate::spec::gitops::directory) {
-        faults.push("gitops.path", problem.to_owned());
+        validator.push("gitops.path", problem.to_owned());
     }
+
     if interval_secs.is_some_and(|secs| secs < GitOps::INTERVAL_SECS_MIN) {
         let problem = format!("the shortest interval is {} seconds", GitOps::INTERVAL_SECS_MIN);
-        faults.add("gitops.interval", problem).advise("for an immediate deploy, use a webhook: orca webhooks add");
+        validator
+            .add("gitops.interval", problem)
+            .with_hint("for an immediate deploy, use a webhook: orca webhooks add");
     }
-    faults.at_most("gitops.allow_hosts", allow_hosts.len(), GitOps::ALLOW_HOSTS_MAX, "entries");
+
+    validator.check_count("gitops.allow_hosts", allow_hosts.len(), GitOps::ALLOW_HOSTS_MAX, "entries");
     for host in allow_hosts.iter().take(GitOps::ALLOW_HOSTS_MAX) {
         if host.parse::<std::net::IpAddr>().is_err() && host_name(host).is_err() {
             let at = KeyPath::of("gitops.allow_hosts").key(host.clone());
-            faults
+            validator
                 .add_at(at, format!("`{host}` is not a valid host"))
-                .advise("write a name or an address without a port");
+                .with_hint("write a name or an address without a port");
         }
     }
 }
 
 /// Rejects only addresses that a CA would reject immediately.
 fn is_email(text: &str) -> bool {
-    is_address(text) && text.split_once('@').is_some_and(|(_, host)| host.contains('.'))
+    is_email_address(text) && text.split_once('@').is_some_and(|(_, host)| host.contains('.'))
 }
 
-fn is_directory(text: &str) -> bool {
+fn is_acme_directory_url(text: &str) -> bool {
     let Some(rest) = text.strip_prefix("https://") else { return false };
     let host = rest.split('/').next().unwrap_or_default();
-    authority(host).is_ok() && text.len() <= PATH_LENGTH_MAX && text.chars().all(|c| c.is_ascii_graphic())
+    check_authority(host).is_ok() && text.len() <= PATH_LENGTH_MAX && text.chars().all(|c| c.is_ascii_graphic())
 }

@@ -1,6 +1,7 @@
 //! One field of a schedule. `croner` rejects `0/5` and ranges that wrap, so they are expanded to lists first. All other
 //! text is left unchanged, for `croner` to accept or reject.
 
+/// The range and the value names of one of the five fields.
 pub(super) struct Field {
     name: &'static str,
     first: usize,
@@ -35,6 +36,7 @@ pub(super) const FIELDS: [Field; 5] = [
 ];
 
 impl Field {
+    /// Rewrites the elements that `croner` rejects as lists of values.
     pub(super) fn expand(&self, text: &str) -> String {
         // A `+` before the weekdays requires both the day and the weekday to match.
         let (sign, list) = text.strip_prefix('+').map_or(("", text), |list| ("+", list));
@@ -48,27 +50,29 @@ impl Field {
         format!("{sign}{}", elements.join(","))
     }
 
+    /// One warning for each element whose step is too large to match a second value.
     pub(super) fn oversized_steps(&self, text: &str) -> Vec<String> {
+        text.trim_start_matches('+').split(',').filter_map(|element| self.oversized_step_warning(element)).collect()
+    }
+
+    fn oversized_step_warning(&self, element: &str) -> Option<String> {
         let Field { name, frequency, .. } = self;
-        let warning = |element: &str| {
-            let range = self.range(element)?;
-            // `*/60` also matches one minute, but it does run every 60 minutes.
-            let is_oversized = range.step > range.length.max(1) && range.step != self.period;
-            is_oversized.then(|| {
-                format!(
-                    "`{element}` means {frequency}, not every {step} {name}s: a step does not continue past the end of \
+        let range = self.range(element)?;
+        // `*/60` also matches one minute, but it does run every 60 minutes.
+        let is_oversized = range.step > range.length.max(1) && range.step != self.period;
+        is_oversized.then(|| {
+            format!(
+                "`{element}` means {frequency}, not every {step} {name}s: a step does not continue past the end of \
                      its range, so it matches only {name} {start}",
-                    step = range.step,
-                    start = range.start
-                )
-            })
-        };
-        text.trim_start_matches('+').split(',').filter_map(warning).collect()
+                step = range.step,
+                start = range.start
+            )
+        })
     }
 
     fn range(&self, element: &str) -> Option<Range> {
         let (bounds, step) = match element.split_once('/') {
-            Some((bounds, step)) => (bounds, Some(number(step).filter(|step| *step > 0)?)),
+            Some((bounds, step)) => (bounds, Some(parse_number(step).filter(|step| *step > 0)?)),
             None => (element, None),
         };
         let last = self.first + self.period - 1;
@@ -82,6 +86,7 @@ impl Field {
             }
             Some((start, end)) => (self.value(start)?, self.value(end)?, false),
         };
+
         let wraps = start > end;
         let length = if wraps { end + self.period - start } else { end - start };
         Some(Range { start, length, step: step.unwrap_or(1), needs_expansion: is_open || wraps })
@@ -93,7 +98,7 @@ impl Field {
 
     fn value(&self, text: &str) -> Option<usize> {
         let named = self.names.iter().position(|name| name.eq_ignore_ascii_case(text));
-        let value = named.map(|index| self.first + index).or_else(|| number(text))?;
+        let value = named.map(|index| self.first + index).or_else(|| parse_number(text))?;
         let is_valid = (self.first..self.first + self.period).contains(&value) || self.is_weekday() && value == SUNDAY;
         is_valid.then_some(value)
     }
@@ -107,7 +112,7 @@ impl Field {
     }
 }
 
-/// Digits only: `parse` would also accept a sign.
-fn number(text: &str) -> Option<usize> {
+/// Accepts only digits. `str::parse` alone would also accept a sign.
+fn parse_number(text: &str) -> Option<usize> {
     text.parse().ok().filter(|_| !text.starts_with('+'))
 }

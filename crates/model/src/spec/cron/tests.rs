@@ -5,18 +5,23 @@ use proptest::test_runner::RngSeed;
 
 use super::*;
 
-fn at(utc: &str) -> Timestamp {
+fn parse_utc(utc: &str) -> Timestamp {
     timestamp(format!("{utc}:00Z").parse::<jiff::Timestamp>().unwrap().as_second()).unwrap()
 }
 
 /// The next three runs after a UTC time, as `MM-DD HH:MM ZONE`.
-fn runs(text: &str, after: &str) -> String {
-    let runs: Vec<Timestamp> = successors(next_after(text, at(after)), |due| next_after(text, *due)).take(3).collect();
+fn next_runs(text: &str, after: &str) -> String {
+    let runs: Vec<Timestamp> =
+        successors(next_after(text, parse_utc(after)), |due| next_after(text, *due)).take(3).collect();
     for pair in runs.windows(2) {
         assert_eq!(last_before(text, pair[1]), Some(pair[0]), "{text}");
         assert_eq!(next_after(text, Timestamp(pair[1].0 - 1)), Some(pair[1]), "{text}");
     }
     runs.iter().map(|due| local_time(text, *due)["Sun 2026-".len()..].to_owned()).collect::<Vec<_>>().join(", ")
+}
+
+fn next_runs_in_berlin(text: &str, after: &str) -> String {
+    next_runs(&with_zone(text, "Europe/Berlin"), after)
 }
 
 #[test]
@@ -39,7 +44,7 @@ fn names_open_steps_and_wrapping_ranges_are_accepted_and_need_version_2() {
         ("0 0 1 DEC-FEB *", "02-01 00:00 UTC, 12-01 00:00 UTC, 01-01 00:00 UTC"),
         ("CRON_TZ=Asia/Kolkata @daily", "01-02 00:00 IST, 01-03 00:00 IST, 01-04 00:00 IST"),
     ] {
-        assert_eq!(runs(text, "2026-01-01T00:00"), expected, "{text}");
+        assert_eq!(next_runs(text, "2026-01-01T00:00"), expected, "{text}");
         assert!(is_extended(text) && warnings(text).is_empty(), "{text}");
     }
 }
@@ -54,23 +59,34 @@ fn invalid_schedules_are_rejected() {
 
 #[test]
 fn a_skipped_local_time_runs_once_at_the_change() {
-    let berlin = |text| runs(&with_zone(text, "Europe/Berlin"), "2026-03-28T23:45");
-    assert_eq!(berlin("30 2 * * *"), "03-29 03:00 CEST, 03-30 02:30 CEST, 03-31 02:30 CEST");
-    assert_eq!(berlin("0,30 2,3 * * *"), "03-29 03:00 CEST, 03-29 03:30 CEST, 03-30 02:00 CEST");
-    assert_eq!(berlin("30 * * * *"), "03-29 01:30 CET, 03-29 03:30 CEST, 03-29 04:30 CEST");
+    let start = "2026-03-28T23:45";
+    assert_eq!(next_runs_in_berlin("30 2 * * *", start), "03-29 03:00 CEST, 03-30 02:30 CEST, 03-31 02:30 CEST");
+    assert_eq!(next_runs_in_berlin("0,30 2,3 * * *", start), "03-29 03:00 CEST, 03-29 03:30 CEST, 03-30 02:00 CEST");
+    assert_eq!(next_runs_in_berlin("30 * * * *", start), "03-29 01:30 CET, 03-29 03:30 CEST, 03-29 04:30 CEST");
     // Chile changes at midnight.
-    let santiago = runs("CRON_TZ=America/Santiago @daily", "2024-09-06T12:00");
+    let santiago = next_runs("CRON_TZ=America/Santiago @daily", "2024-09-06T12:00");
     assert_eq!(santiago, "09-07 00:00 -04, 09-08 01:00 -03, 09-09 00:00 -03");
 }
 
 #[test]
 fn a_repeated_local_time_runs_once_unless_the_schedule_runs_in_every_hour() {
-    let berlin = |text, after| runs(&with_zone(text, "Europe/Berlin"), after);
-    assert_eq!(berlin("30 2 * * *", "2026-10-24T12:00"), "10-25 02:30 CEST, 10-26 02:30 CET, 10-27 02:30 CET");
+    assert_eq!(
+        next_runs_in_berlin("30 2 * * *", "2026-10-24T12:00"),
+        "10-25 02:30 CEST, 10-26 02:30 CET, 10-27 02:30 CET"
+    );
     // A leader that is elected during the repeated hour does not run it again.
-    assert_eq!(berlin("30 2 * * *", "2026-10-25T01:10"), "10-26 02:30 CET, 10-27 02:30 CET, 10-28 02:30 CET");
-    assert_eq!(berlin("0 2,3 * * *", "2026-10-24T12:00"), "10-25 02:00 CEST, 10-25 03:00 CET, 10-26 02:00 CET");
-    assert_eq!(berlin("@hourly", "2026-10-24T23:30"), "10-25 02:00 CEST, 10-25 02:00 CET, 10-25 03:00 CET");
+    assert_eq!(
+        next_runs_in_berlin("30 2 * * *", "2026-10-25T01:10"),
+        "10-26 02:30 CET, 10-27 02:30 CET, 10-28 02:30 CET"
+    );
+    assert_eq!(
+        next_runs_in_berlin("0 2,3 * * *", "2026-10-24T12:00"),
+        "10-25 02:00 CEST, 10-25 03:00 CET, 10-26 02:00 CET"
+    );
+    assert_eq!(
+        next_runs_in_berlin("@hourly", "2026-10-24T23:30"),
+        "10-25 02:00 CEST, 10-25 02:00 CET, 10-25 03:00 CET"
+    );
 }
 
 #[test]
@@ -83,6 +99,7 @@ fn a_step_that_matches_one_value_is_reported_with_its_real_frequency() {
     ] {
         assert!(warnings(text).concat().starts_with(expected), "{:?}", warnings(text));
     }
+
     for text in ["*/60 */24 * * *", "*/59 * * * *", "5-5 * * * *", "0 0 L * *", "0 0 * * MON#2"] {
         assert_eq!(warnings(text), Vec::<String>::new(), "{text}");
     }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::{Head, PullRequestChange, PullRequestEvent};
 use crate::time::Timestamp;
 use crate::webhook::Ignored;
-use crate::webhook::delivery::{Commit, NotAPush, event, json, time};
+use crate::webhook::delivery::{Commit, NotAPush, event_type, parse_json, parse_time};
 use crate::webhook::repo::Branch;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -31,8 +31,8 @@ struct PullRequestFields {
     title: Option<String>,
     user: Option<User>,
     updated_at: String,
-    head: Side,
-    base: Side,
+    head: BranchRef,
+    base: BranchRef,
 }
 
 #[derive(Deserialize)]
@@ -40,8 +40,9 @@ struct User {
     login: Option<String>,
 }
 
+/// The source or the target branch of a pull request.
 #[derive(Deserialize)]
-struct Side {
+struct BranchRef {
     r#ref: String,
     #[serde(default)]
     sha: String,
@@ -104,55 +105,58 @@ struct WorkflowRun {
     conclusion: Option<String>,
     head_sha: String,
     head_repository: Option<Repository>,
-    /// GitHub's.
+    /// Sent by GitHub.
     updated_at: Option<String>,
-    /// Gitea's.
+    /// Sent by Gitea.
     completed_at: Option<String>,
 }
 
 /// Parses the body of a delivery whose signature was verified.
 pub fn parse<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Result<PullRequestEvent, PayloadError> {
-    match event(header).to_ascii_lowercase().as_str() {
-        "pull_request" => pull_request(json(body)?),
-        "merge request hook" => merge_request(json(body)?),
-        "workflow_run" => workflow(json(body)?),
+    match event_type(header).to_ascii_lowercase().as_str() {
+        "pull_request" => parse_pull_request(parse_json(body)?),
+        "merge request hook" => parse_merge_request(parse_json(body)?),
+        "workflow_run" => parse_workflow(parse_json(body)?),
         _ => Err(Ignored::PullRequestsOnly.into()),
     }
 }
 
-fn pull_request(payload: PullRequestPayload) -> Result<PullRequestEvent, PayloadError> {
+fn parse_pull_request(payload: PullRequestPayload) -> Result<PullRequestEvent, PayloadError> {
     let PullRequestFields { number, title, user, updated_at, head: source, base } = payload.pull_request;
     let repo = base.repo.filter(|base| source.repo.as_ref().is_some_and(|source| source.id == base.id));
     let repo = repo.ok_or(Ignored::Fork)?.full_name;
     let head = match payload.action.as_str() {
         "opened" | "reopened" | "synchronize" | "synchronized" => {
-            Some(head(&source.r#ref, &source.sha, user.and_then(|user| user.login), title)?)
+            Some(parse_head(&source.r#ref, &source.sha, user.and_then(|user| user.login), title)?)
         }
         "closed" => None,
         _ => return Err(Ignored::NoChange.into()),
     };
-    let change = PullRequestChange::Updated { number, base: branch(&base.r#ref)?, head };
-    Ok(PullRequestEvent { repo, at: host_time(&updated_at)?, change })
+
+    let change = PullRequestChange::Updated { number, base: parse_branch(&base.r#ref)?, head };
+    Ok(PullRequestEvent { repo, at: parse_host_time(&updated_at)?, change })
 }
 
-fn merge_request(payload: MergeRequestPayload) -> Result<PullRequestEvent, PayloadError> {
+fn parse_merge_request(payload: MergeRequestPayload) -> Result<PullRequestEvent, PayloadError> {
     let MergeRequestPayload { project, user, object_attributes: request } = payload;
     if request.source_project_id != Some(request.target_project_id) {
         return Err(Ignored::Fork.into());
     }
+
     let head = match (request.action.as_deref(), request.state.as_str(), request.oldrev.is_some()) {
         (Some("open" | "reopen"), "opened", _) | (Some("update"), "opened", true) => {
             let commit = request.last_commit.ok_or(Ignored::NoChange)?.id;
-            Some(head(&request.source_branch, &commit, user.and_then(|user| user.username), request.title)?)
+            Some(parse_head(&request.source_branch, &commit, user.and_then(|user| user.username), request.title)?)
         }
         (Some("close" | "merge"), _, _) => None,
         _ => return Err(Ignored::NoChange.into()),
     };
-    let change = PullRequestChange::Updated { number: request.iid, base: branch(&request.target_branch)?, head };
-    Ok(PullRequestEvent { repo: project.path_with_namespace, at: host_time(&request.updated_at)?, change })
+
+    let change = PullRequestChange::Updated { number: request.iid, base: parse_branch(&request.target_branch)?, head };
+    Ok(PullRequestEvent { repo: project.path_with_namespace, at: parse_host_time(&request.updated_at)?, change })
 }
 
-fn workflow(payload: WorkflowPayload) -> Result<PullRequestEvent, PayloadError> {
+fn parse_workflow(payload: WorkflowPayload) -> Result<PullRequestEvent, PayloadError> {
     let WorkflowPayload { workflow_run: run, repository } = payload;
     if run.head_repository.is_some_and(|head| head.id != repository.id) {
         return Err(Ignored::Fork.into());
@@ -160,31 +164,32 @@ fn workflow(payload: WorkflowPayload) -> Result<PullRequestEvent, PayloadError> 
     if run.conclusion.as_deref() != Some("success") {
         return Err(Ignored::NoChange.into());
     }
-    let at = host_time(&run.updated_at.or(run.completed_at).unwrap_or_default())?;
+    let at = parse_host_time(&run.updated_at.or(run.completed_at).unwrap_or_default())?;
     let commit = Commit::new(&run.head_sha, "", "", at).ok_or_else(|| invalid("`head_sha` is not a commit ID"))?.id;
     Ok(PullRequestEvent { repo: repository.full_name, at, change: PullRequestChange::WorkflowSucceeded { commit } })
 }
 
-fn head(name: &str, id: &str, author: Option<String>, title: Option<String>) -> Result<Head, PayloadError> {
+fn parse_head(name: &str, id: &str, author: Option<String>, title: Option<String>) -> Result<Head, PayloadError> {
     // With Gitea's AGit workflow, any user who can read the repository opens a pull request without a fork or a branch.
     if name.starts_with("refs/") {
         return Err(Ignored::Fork.into());
     }
     let commit = Commit::new(id, &author.unwrap_or_default(), &title.unwrap_or_default(), Timestamp::default());
-    Ok(Head { branch: branch(name)?, commit: commit.ok_or_else(|| invalid("the head is not a commit ID"))? })
+    Ok(Head { branch: parse_branch(name)?, commit: commit.ok_or_else(|| invalid("the head is not a commit ID"))? })
 }
 
-fn branch(name: &str) -> Result<Branch, PayloadError> {
+fn parse_branch(name: &str) -> Result<Branch, PayloadError> {
     name.parse().map_err(|_| invalid("the name of a branch has unsupported characters"))
 }
 
+fn parse_host_time(text: &str) -> Result<Timestamp, PayloadError> {
+    parse_time(text).or_else(|| parse_gitlab_time(text)).ok_or_else(|| invalid("`updated_at` is not a time"))
+}
+
 /// GitLab also writes `2026-01-02 03:04:05 UTC` and `2026-01-02 04:04:05 +0100`.
-fn host_time(text: &str) -> Result<Timestamp, PayloadError> {
-    let spaced = || {
-        let at = chrono::DateTime::parse_from_str(&text.replace("UTC", "+0000"), "%Y-%m-%d %H:%M:%S %z").ok()?;
-        u64::try_from(at.timestamp_millis()).ok().map(Timestamp)
-    };
-    time(text).or_else(spaced).ok_or_else(|| invalid("`updated_at` is not a time"))
+fn parse_gitlab_time(text: &str) -> Option<Timestamp> {
+    let at = chrono::DateTime::parse_from_str(&text.replace("UTC", "+0000"), "%Y-%m-%d %H:%M:%S %z").ok()?;
+    u64::try_from(at.timestamp_millis()).ok().map(Timestamp)
 }
 
 fn invalid(reason: &str) -> PayloadError {
@@ -199,28 +204,34 @@ mod tests {
 
     const HEAD: &str = "2222222222222222222222222222222222222222";
 
-    fn parsed(event: &str, body: &Value) -> Result<PullRequestEvent, PayloadError> {
+    fn parse_event(event: &str, body: &Value) -> Result<PullRequestEvent, PayloadError> {
         parse(|name| (name == "x-github-event").then_some(event), body.to_string().as_bytes())
     }
 
-    fn github(action: &str, branch: &str, source: &Value) -> Result<PullRequestEvent, PayloadError> {
+    fn github_event(action: &str, branch: &str, source: &Value) -> Result<PullRequestEvent, PayloadError> {
         let request = json!({
             "number": 7, "title": "Fix it", "updated_at": "2026-01-02T03:04:05Z",
             "user": { "login": "anna", "username": "anna" },
             "head": { "ref": branch, "sha": HEAD, "repo": source },
             "base": { "ref": "main", "repo": repository(1) },
         });
-        parsed("pull_request", &json!({ "action": action, "pull_request": request }))
+        parse_event("pull_request", &json!({ "action": action, "pull_request": request }))
     }
 
-    fn gitlab(action: &str, state: &str, oldrev: Option<&str>, source: u64) -> Result<PullRequestEvent, PayloadError> {
+    fn gitlab_event(
+        action: &str,
+        state: &str,
+        oldrev: Option<&str>,
+        source: u64,
+    ) -> Result<PullRequestEvent, PayloadError> {
         let request = json!({
             "iid": 7, "title": "Fix it", "action": action, "state": state, "oldrev": oldrev,
             "updated_at": "2026-01-02 03:04:05 UTC", "source_project_id": source, "target_project_id": 1,
             "source_branch": "fix", "target_branch": "main", "last_commit": { "id": HEAD },
         });
-        let (project, user) = (json!({ "path_with_namespace": "myorg/shop" }), json!({ "username": "anna" }));
-        parsed("Merge Request Hook", &json!({ "project": project, "user": user, "object_attributes": request }))
+        let project = json!({ "path_with_namespace": "myorg/shop" });
+        let user = json!({ "username": "anna" });
+        parse_event("Merge Request Hook", &json!({ "project": project, "user": user, "object_attributes": request }))
     }
 
     fn repository(id: u64) -> Value {
@@ -229,25 +240,26 @@ mod tests {
 
     #[test]
     fn all_hosts_open_update_and_close_a_pull_request_alike() {
-        let own = repository(1);
-        let opened = github("opened", "fix", &own).unwrap();
+        let same_repository = repository(1);
+        let opened = github_event("opened", "fix", &same_repository).unwrap();
         let PullRequestChange::Updated { number: 7, head: Some(head), .. } = &opened.change else {
             panic!("{opened:?}")
         };
         assert_eq!((head.branch.as_str(), head.commit.id.as_str(), head.commit.author.as_str()), ("fix", HEAD, "anna"));
-        for same in [
-            github("synchronize", "fix", &own),
-            github("synchronized", "fix", &own),
-            gitlab("open", "opened", None, 1),
-            gitlab("update", "opened", Some(HEAD), 1),
+        for result in [
+            github_event("synchronize", "fix", &same_repository),
+            github_event("synchronized", "fix", &same_repository),
+            gitlab_event("open", "opened", None, 1),
+            gitlab_event("update", "opened", Some(HEAD), 1),
         ] {
-            assert_eq!(same.as_ref(), Ok(&opened));
+            assert_eq!(result.as_ref(), Ok(&opened));
         }
+
         // Gitea reports this name once the branch is deleted.
-        let closed = github("closed", "refs/pull/7/head", &own).unwrap();
+        let closed = github_event("closed", "refs/pull/7/head", &same_repository).unwrap();
         assert!(matches!(closed.change, PullRequestChange::Updated { head: None, .. }));
-        assert_eq!(gitlab("merge", "merged", None, 1), Ok(closed));
-        for other in [github("labeled", "fix", &own), gitlab("update", "opened", None, 1)] {
+        assert_eq!(gitlab_event("merge", "merged", None, 1), Ok(closed));
+        for other in [github_event("labeled", "fix", &same_repository), gitlab_event("update", "opened", None, 1)] {
             assert_eq!(other, Err(PayloadError::Ignored(Ignored::NoChange)));
         }
     }
@@ -259,15 +271,16 @@ mod tests {
             "updated_at": "2026-01-02T03:04:05Z"
         });
         for fork in [
-            github("opened", "fix", &repository(2)),
-            github("closed", "fix", &repository(2)),
-            github("synchronize", "fix", &Value::Null),
-            github("opened", "refs/pull/7/head", &repository(1)),
-            gitlab("open", "opened", None, 2),
-            parsed("workflow_run", &json!({ "workflow_run": run, "repository": repository(1) })),
+            github_event("opened", "fix", &repository(2)),
+            github_event("closed", "fix", &repository(2)),
+            github_event("synchronize", "fix", &Value::Null),
+            github_event("opened", "refs/pull/7/head", &repository(1)),
+            gitlab_event("open", "opened", None, 2),
+            parse_event("workflow_run", &json!({ "workflow_run": run, "repository": repository(1) })),
         ] {
             assert_eq!(fork, Err(PayloadError::Ignored(Ignored::Fork)));
         }
-        assert!(parsed("workflow_run", &json!({ "workflow_run": run, "repository": repository(2) })).is_ok());
+
+        assert!(parse_event("workflow_run", &json!({ "workflow_run": run, "repository": repository(2) })).is_ok());
     }
 }
