@@ -1,5 +1,5 @@
-//! Backups of volumes and of the cluster state: the replicated records, the schedule, and the work assigned to each
-//! node. The leader runs a backup outside its main loop, one node at a time, and records the result with an [`BackupUpdate`].
+//! Backups of volumes and of the cluster state: the replicated records and the schedule. The leader runs a backup
+//! outside its main loop, one node at a time, and records the result with a [`BackupUpdate`].
 //!
 //! All times are wall-clock times, because schedules use the wall clock.
 
@@ -47,8 +47,9 @@ pub struct Snapshot {
     /// After a restore: files that changed while an earlier release read them, so that it recorded a wrong size.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resized: Vec<String>,
+    /// How consistent the files of the copy are.
     pub copied: CopyConsistency,
-    /// Why it is not `frozen`, if that was attempted. The repository does not store this.
+    /// Why the copy is not `frozen`, if pausing the containers was attempted. The repository does not store this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     /// Absent if an earlier release describes the snapshot, and in the state of a version 1 cluster.
@@ -141,12 +142,14 @@ pub struct Record<B = Snapshot> {
     pub lost: bool,
 }
 
+/// A failed backup attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupFailure {
     pub at: Timestamp,
     pub why: String,
 }
 
+/// The result of a drill: a test restore of the newest backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Drill {
@@ -155,7 +158,7 @@ pub struct Drill {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<(String, Timestamp)>,
     pub took_ms: u64,
-    /// Why it cannot be restored; absent if it can.
+    /// Why the snapshot cannot be restored; absent if it can.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }
@@ -164,6 +167,7 @@ pub struct Drill {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupUpdate {
+    /// Sets the repository's password.
     Key(SealedValue),
     /// The runs due by this time have completed or failed.
     Begin {
@@ -179,6 +183,7 @@ pub enum BackupUpdate {
     Stopping(BTreeSet<ServiceName>),
     /// The leader that ran the restore is lost, so the services that it stopped are restarted.
     Resume,
+    /// A backup of a volume was created.
     Made(Snapshot),
     Failed {
         volume: VolumeName,
@@ -192,6 +197,7 @@ pub enum BackupUpdate {
         service: ServiceName,
         snapshots: Vec<Snapshot>,
     },
+    /// A backup of the cluster state was created.
     StateMade(StateBackup),
     StateFailed {
         why: String,
@@ -228,8 +234,8 @@ impl<B> Record<B> {
 
     /// The failure that needs an operator's attention, if any.
     pub fn trouble(&self) -> Option<&str> {
-        let drill = self.drill.as_ref().and_then(|drill| drill.why.as_deref());
-        self.failure.as_ref().map(|failure| failure.why.as_str()).or(drill)
+        let drill_failure = self.drill.as_ref().and_then(|drill| drill.why.as_deref());
+        self.failure.as_ref().map(|failure| failure.why.as_str()).or(drill_failure)
     }
 }
 
@@ -312,18 +318,18 @@ impl Snapshot {
         Some(self.origin.as_ref()?.lineage?.id)
     }
 
-    /// Describes the copy's consistency, and why it is not better.
+    /// Describes the copy's consistency, with the reason if it is not a point-in-time copy.
     pub fn manner(&self) -> String {
         match &self.why {
-            Some(why) => format!("{}, because {why}", self.copied),
+            Some(reason) => format!("{}, because {reason}", self.copied),
             None => self.copied.to_string(),
         }
     }
 
     /// The warning for a copy that is not point-in-time.
     pub fn warning(&self) -> Option<String> {
-        let why = self.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-        (!self.copied.is_point_in_time()).then(|| format!("not a point-in-time copy{why}"))
+        let reason = self.why.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+        (!self.copied.is_point_in_time()).then(|| format!("not a point-in-time copy{reason}"))
     }
 
     /// The ID, shortened for display.

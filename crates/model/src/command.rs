@@ -40,7 +40,7 @@ impl From<VolumeRefusal> for Refusal {
 /// A command with the inputs that must be identical on every server: the proposer's time and the actor.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The steady time of its proposer.
+    /// The proposer's steady clock, which does not jump when the wall clock is set.
     pub at: Timestamp,
     pub actor: Actor,
     /// The address the request came from.
@@ -48,10 +48,13 @@ pub struct Entry {
     pub command: Command,
 }
 
+/// A requested change to the cluster state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Command {
+    /// Creates the cluster with its first node.
     Found(Box<BootstrapConfig>),
+    /// Adds a node to the cluster.
     Admit(NewNode),
     CreateJoinToken {
         id: TokenId,
@@ -119,7 +122,7 @@ pub enum Command {
         service: ServiceName,
         attempt: u64,
     },
-    /// Let the canary (or blue-green's new replicas) take over now.
+    /// Shifts all traffic to the canary, or to the new replicas of a blue-green rollout.
     Promote {
         service: ServiceName,
     },
@@ -208,6 +211,7 @@ pub enum Command {
     },
 }
 
+/// The identity, keys and first node of a new cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BootstrapConfig {
     pub id: String,
@@ -223,10 +227,11 @@ pub struct BootstrapConfig {
     pub version: ClusterVersion,
 }
 
+/// A node that bootstraps or joins the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NewNode {
     pub name: String,
-    /// `host:port` of its QUIC plane. For an agent, which has none, the address that it joined from.
+    /// The `host:port` of its QUIC listener. For an agent, which has none, the address that it joined from.
     pub address: String,
     pub sealing_key: SealingPublicKey,
     #[serde(default, skip_serializing_if = "NodeRole::is_default")]
@@ -234,7 +239,7 @@ pub struct NewNode {
     /// The join token. The bootstrap node has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenId>,
-    /// The root key of the vault, sealed to it; only a server needs it.
+    /// The root key of the vault, sealed to `sealing_key`. Only a server needs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root: Option<Sealed>,
     /// A server that runs no workloads.
@@ -244,8 +249,15 @@ pub struct NewNode {
 
 impl NewNode {
     pub fn server(name: impl Into<String>, address: impl Into<String>, sealing_key: SealingPublicKey) -> NewNode {
-        let (role, token, root) = (NodeRole::Server, None, None);
-        NewNode { name: name.into(), address: address.into(), sealing_key, witness: false, role, token, root }
+        NewNode {
+            name: name.into(),
+            address: address.into(),
+            sealing_key,
+            witness: false,
+            role: NodeRole::Server,
+            token: None,
+            root: None,
+        }
     }
 }
 
@@ -263,7 +275,7 @@ pub struct Announcement {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Applied {
-    /// It changed the state to this generation.
+    /// The command changed the state to this generation.
     Done {
         generation: Generation,
         detail: Detail,
@@ -275,6 +287,7 @@ pub enum Applied {
     Refused(Refusal),
 }
 
+/// The value that a command created, if any.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Detail {
@@ -349,7 +362,7 @@ pub enum Refusal {
     NothingToPromote(ServiceName),
     #[error("secret {name} is used by {}; first deploy these services without it", Joined(.by, ", "))]
     SecretInUse { name: SecretName, by: Vec<ServiceName> },
-    #[error("{}", host_taken(.service, .host, .owner, .held))]
+    #[error("{}", describe_host_conflict(.service, .host, .owner, .held))]
     HostTaken { service: ServiceName, host: Box<Host>, owner: ServiceName, held: Box<Host> },
     #[error("{host} is the host name of this cluster's API; a token limited to {} cannot claim it", .service.project)]
     HostOfCluster { service: ServiceName, host: Box<Host> },
@@ -394,20 +407,21 @@ struct Joined<'a, T>(&'a [T], &'a str);
 
 impl<T: std::fmt::Display> std::fmt::Display for Joined<'_, T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (at, one) in self.0.iter().enumerate() {
-            let between = if at > 0 { self.1 } else { "" };
-            write!(f, "{between}{one}")?;
+        for (index, item) in self.0.iter().enumerate() {
+            let separator = if index > 0 { self.1 } else { "" };
+            write!(f, "{separator}{item}")?;
         }
         Ok(())
     }
 }
 
+/// Displays each missing secret with the command that sets it.
 struct MissingSecrets<'a>(&'a [(ServiceName, String)]);
 
 impl std::fmt::Display for MissingSecrets<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (at, (service, name)) in self.0.iter().enumerate() {
-            if at > 0 {
+        for (index, (service, name)) in self.0.iter().enumerate() {
+            if index > 0 {
                 f.write_str("; ")?;
             }
             let project = &service.project;
@@ -471,16 +485,23 @@ impl Limits {
     }
 }
 
-/// Why `service` may not have `host`, for its refusal.
-pub(super) fn host_taken(service: &ServiceName, host: &Host, owner: &ServiceName, held: &Host) -> String {
-    let limited = format!("a token limited to {} cannot claim", service.project);
+/// The message of [`Refusal::HostTaken`]: `service` may not claim `host`, because `owner` already has `owner_host`.
+pub(super) fn describe_host_conflict(
+    service: &ServiceName,
+    host: &Host,
+    owner: &ServiceName,
+    owner_host: &Host,
+) -> String {
+    let restriction = format!("a token limited to {} cannot claim", service.project);
     match host {
         Host::Any => format!(
-            "{service} has no domain, and {owner} already serves requests to any host; {limited} them: give {service} \
+            "{service} has no domain, and {owner} already serves requests to any host; {restriction} them: give {service} \
              a domain"
         ),
         Host::Exact(_) | Host::Wildcard(_) => {
-            format!("{host} belongs to {owner}, which has {held}; {limited} it: give {service} another domain")
+            format!(
+                "{host} belongs to {owner}, which has {owner_host}; {restriction} it: give {service} another domain"
+            )
         }
     }
 }

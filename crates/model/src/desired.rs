@@ -38,20 +38,21 @@ use crate::volume::scan::{DesiredVolumes, Mount};
 /// ready elsewhere.
 pub const RUN_WITHIN: Duration = Duration::from_secs(5 * 60);
 
+/// The replicas, routing tables, secrets and volumes that one node must have.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DesiredState {
     pub number: DesiredStateVersion,
     /// The generation of the state it was derived from.
     pub generation: Generation,
-    /// Shared by the desired states in which they are the same.
+    /// Consecutive desired states share the entries that did not change.
     pub replicas: BTreeMap<ReplicaId, Arc<DesiredReplica>>,
     pub tables: Tables,
-    /// Every secret that its replicas or its tables refer to, newest version, for this node only.
+    /// The newest version of every secret that the replicas or the tables refer to, sealed to this node.
     pub secrets: BTreeMap<SecretName, Sealed>,
-    /// The private keys of the certificates in its tables, and the proxies' own keys, for this node only.
+    /// The private keys of the certificates in the tables, and the proxies' own keys, sealed to this node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keys: BTreeMap<KeyName, Sealed>,
-    #[serde(default, skip_serializing_if = "LogDestinations::is_nowhere")]
+    #[serde(default, skip_serializing_if = "LogDestinations::is_empty")]
     pub forwarding: LogDestinations,
     /// `[policy] allow_outbound`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -69,6 +70,7 @@ impl DesiredState {
     }
 }
 
+/// The specification of one replica, as its node receives it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredReplica {
     pub service: ServiceName,
@@ -118,6 +120,7 @@ pub enum ProbeTimeoutPolicy {
     Ignore,
 }
 
+/// The action that a node must take for a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DesiredPhase {
@@ -142,9 +145,10 @@ pub enum Workload {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Container {
-    /// As written.
+    /// The image name, as the service file specifies it.
     pub image: String,
-    /// `sha256:…` once the first replica of the revision has resolved it: every later one runs the same bytes.
+    /// The `sha256:…` digest, once the first replica of the revision has resolved it. Later replicas use it, so that
+    /// all run the same image.
     pub digest: Option<String>,
     /// The container is not created until `digest` is set, because another node may resolve the tag differently.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -12,6 +12,7 @@ use crate::id::ReplicaId;
 use crate::report::replica::Phase;
 use crate::state::Evidence;
 
+/// The reason why a service does not run as deployed, with evidence and a fix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Diagnosis {
@@ -61,9 +62,9 @@ pub enum Code {
     Refused,
     ModuleInvalid,
     ModuleMissing,
-    /// Its node has not applied an instruction.
+    /// The service's node has not applied its latest desired state.
     GoalNotTaken,
-    /// One of its routes is answered by another service.
+    /// Another service serves one of the service's routes.
     RouteHeld,
     // Exits.
     Exited,
@@ -74,6 +75,7 @@ pub enum Code {
     EndedWithEngine,
     ExecFailed,
     MissingLibrary,
+    /// The program, such as an init system, refuses to run unless it is PID 1.
     NotProcessOne,
     ReadOnly,
     PermissionDenied,
@@ -90,25 +92,26 @@ pub enum Code {
     ProbeCommand,
     ProbeGrpc,
     // Problems of a service that is serving.
-    /// Requests are refused, since the modules of a node have no memory left.
+    /// Requests are refused, because a node's memory budget for modules is exhausted.
     ModuleMemory,
+    /// Many requests to the service fail.
     Errors,
-    /// Its responses cannot be passed on.
+    /// The proxy cannot forward the service's responses.
     BadResponse,
     CertificateExpired,
     CertificateMissing,
     CertificateNotRenewed,
     RolledBack,
     ScheduleFailed,
-    /// The command that runs before new replicas.
+    /// The release command, which runs before new replicas start, has failed.
     ReleaseFailed,
-    /// The last run of a job.
+    /// The last run of a job has failed.
     JobFailed,
-    /// It finds other services only on its own node.
+    /// The service's containers can resolve only the names of services on their own node.
     Nearsighted,
-    /// A port that it exposes is not open on some node.
+    /// An exposed port of the service is not open on some node.
     PortClosed,
-    /// Clients of a port that it exposes send more than its own limits allow.
+    /// Clients of an exposed port exceed the service's rate limits.
     PortLimited,
     /// The mesh link between two nodes fails.
     LinkBlocked,
@@ -134,12 +137,14 @@ impl Diagnosis {
         Diagnosis { code, cause: cause.into(), evidence: Vec::new(), fix: Some(fix.into()), replica: None }
     }
 
+    /// Adds observations to the evidence.
     pub fn seen(mut self, evidence: impl IntoIterator<Item = String>) -> Diagnosis {
         self.evidence.extend(evidence.into_iter().map(Evidence::Seen));
         self
     }
 }
 
+/// The phase as it is shown to users.
 pub fn phase_word(phase: Phase) -> &'static str {
     match phase {
         Phase::Pending => "pending",

@@ -12,10 +12,10 @@ use crate::id::{ReplicaId, ServiceName};
 use crate::shared::chunked::{ChunkedMap, Entries, Entry};
 use crate::time::Timestamp;
 
-/// How many events are kept; the oldest goes when one more comes.
+/// The number of retained events. When it is reached, each new event evicts an old one.
 pub const EVENTS_MAX: usize = 5_000;
-/// Of these, how many of what people did stay whatever else happens: a container that crashes all night pushes out no
-/// answer to who changed a secret.
+/// The number of user changes that other events cannot evict. Otherwise, a container that crashes all night would erase
+/// the record of who changed a secret.
 const CHANGES_KEPT: usize = EVENTS_MAX / 2;
 
 /// The index of the last event that was processed for each external receiver.
@@ -40,9 +40,9 @@ pub type EventIter<'a> = Map<Entries<'a, u64, Event>, fn(&'a Entry<u64, Event>) 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Actor {
-    /// Somebody with this token; its name is kept too, since tokens are deleted.
+    /// A client with this token. The token's name is stored too, because tokens can be deleted.
     Token { id: String, name: String },
-    /// Somebody pushed a commit to a repository that is followed.
+    /// A commit that was pushed to a repository with a webhook or `[gitops]` polling.
     Push { webhook: String, commit: String, author: String },
     /// The cluster itself, carrying out an earlier request.
     Orca,
@@ -91,21 +91,21 @@ pub enum EventKind {
     RolloutFailed,
     /// No replica of a service has been ready for a while, although some should be.
     ServiceDown,
-    /// One is again.
+    /// A replica of a service that was down is ready again.
     ServiceRecovered,
     ReplicaExited,
     ReplicaRecovered,
     ScheduleRan,
-    /// It failed, or its end is unknown.
+    /// A scheduled run failed, or its result is unknown.
     ScheduleFailed,
     ScheduleSkipped,
-    /// Somebody asked for a job, or for a single command.
+    /// A user requested a run of a job or a one-off command.
     RunAsked,
-    /// Of what runs once: release commands, jobs, single commands.
+    /// A release command, a job or a one-off command has started.
     RunStarted,
     RunDone,
     RunFailed,
-    /// Somebody ran a command in a replica.
+    /// A user ran a command in a replica.
     Executed,
     SecretSet,
     SecretRemoved,
@@ -118,25 +118,25 @@ pub enum EventKind {
     CertificateFailed,
     WebhookCreated,
     WebhookRemoved,
-    /// A push was carried out, or there was nothing to do for it.
+    /// A push was deployed, or required no change.
     Pushed,
     PushFailed,
     PreviewCreated,
-    /// It ends, or is about to.
+    /// A preview has expired, or is about to.
     PreviewEnds,
     PreviewRemoved,
     BackupMade,
-    /// None was made, or the newest cannot be restored.
+    /// No backup was created, or the newest one cannot be restored.
     BackupFailed,
     /// A backup is not a point-in-time copy.
     BackupWarning,
-    /// The newest was restored on trial.
+    /// A test restore of the newest backup has succeeded.
     BackupDrilled,
-    /// Somebody put a backup in the place of a volume.
+    /// A user restored a volume from a backup.
     BackupRestored,
-    /// Somebody was shown what opens the repository, or replaced it.
+    /// A user displayed or replaced the repository's password.
     BackupKeyUsed,
-    /// Events cannot be sent to somebody outside the cluster who should get them.
+    /// Events cannot be delivered to an external receiver.
     NotifyFailed,
     /// Log lines that a node could not send to a collector were dropped.
     LogsLost,
@@ -164,6 +164,7 @@ pub enum EventKind {
     ProblemFound,
     /// A reported finding no longer exists.
     ProblemCleared,
+    /// A request was denied.
     Refused,
 }
 
@@ -203,7 +204,7 @@ impl Events {
         *self = Events::default();
     }
 
-    /// Adds an event regardless of [`EVENTS_MAX`]; see [`keep`].
+    /// Adds an event without evicting another, even if that exceeds [`EVENTS_MAX`].
     pub fn push_back(&mut self, event: Arc<Event>) {
         self.changes += usize::from(event.is_change());
         self.all.insert_shared(self.next, event);
@@ -215,6 +216,7 @@ impl Events {
         self.all.range(self.others_from..).find(|(_, event)| !event.is_change())
     }
 
+    /// Removes the oldest event that is not a change, or the oldest of all if changes exceed [`CHANGES_KEPT`].
     fn evict(&mut self) {
         let other = if self.changes > CHANGES_KEPT { None } else { self.oldest_other().map(|(number, _)| *number) };
         self.others_from = other.unwrap_or(self.others_from);
@@ -223,7 +225,7 @@ impl Events {
     }
 }
 
-/// Adds the newest event, for which an old one goes.
+/// Appends an event, and evicts an old one if the list is full.
 pub fn keep(events: &mut Events, event: Event) {
     if events.len() >= EVENTS_MAX {
         events.evict();
@@ -231,7 +233,7 @@ pub fn keep(events: &mut Events, event: Event) {
     events.push_back(Arc::new(event));
 }
 
-/// Since when all that happened by itself is there; all of it ever, if none of it had to go yet.
+/// The time since which no event has been evicted, apart from user changes. `None` if the list has never been full.
 pub fn complete_since(events: &Events) -> Option<Timestamp> {
     let oldest = events.oldest_other().or_else(|| events.all.iter().next());
     oldest.filter(|_| events.len() >= EVENTS_MAX).map(|(_, event)| event.at)
@@ -338,9 +340,8 @@ impl fmt::Display for EventKind {
 mod tests {
     use super::*;
 
-    #[test]
-    fn what_happens_by_itself_pushes_out_nothing_that_people_did() {
-        let at = |index: u64, actor: Actor, kind: EventKind| Event {
+    fn event(index: u64, actor: Actor, kind: EventKind) -> Event {
+        Event {
             index: (index, 0),
             at: Timestamp(index),
             actor,
@@ -349,24 +350,33 @@ mod tests {
             service: None,
             replica: None,
             text: String::new(),
-        };
-        let alice = || Actor::Token { id: "1".to_owned(), name: "alice".to_owned() };
-        let mut events = Events::default();
-        keep(&mut events, at(0, alice(), EventKind::SecretSet));
-        assert_eq!(complete_since(&events), None);
-        for index in 1..=20_000 {
-            let noise =
-                if index % 2 == 0 { (alice(), EventKind::Refused) } else { (Actor::Orca, EventKind::ReplicaExited) };
-            keep(&mut events, at(index, noise.0, noise.1));
         }
-        let kept: Vec<_> = events.iter().collect();
-        assert_eq!((kept.len(), kept[0].kind, kept[1].index.0), (EVENTS_MAX, EventKind::SecretSet, 15_002));
+    }
+
+    fn alice() -> Actor {
+        Actor::Token { id: "1".to_owned(), name: "alice".to_owned() }
+    }
+
+    #[test]
+    fn automatic_events_do_not_evict_user_changes() {
+        let mut events = Events::default();
+        keep(&mut events, event(0, alice(), EventKind::SecretSet));
+        assert_eq!(complete_since(&events), None);
+
+        for index in 1..=20_000 {
+            let (actor, kind) =
+                if index % 2 == 0 { (alice(), EventKind::Refused) } else { (Actor::Orca, EventKind::ReplicaExited) };
+            keep(&mut events, event(index, actor, kind));
+        }
+        let retained: Vec<_> = events.iter().collect();
+        assert_eq!((retained.len(), retained[0].kind, retained[1].index.0), (EVENTS_MAX, EventKind::SecretSet, 15_002));
         assert_eq!(complete_since(&events), Some(Timestamp(15_002)));
+
         // Frequent user changes evict older user changes and leave room for other events.
         for index in 20_001..=40_000 {
-            let what =
+            let (actor, kind) =
                 if index % 4 == 0 { (Actor::Orca, EventKind::ReplicaExited) } else { (alice(), EventKind::Deployed) };
-            keep(&mut events, at(index, what.0, what.1));
+            keep(&mut events, event(index, actor, kind));
         }
         let changes = events.iter().filter(|event| event.is_change()).count();
         assert!(changes > CHANGES_KEPT && changes < EVENTS_MAX, "{changes}");
@@ -375,29 +385,33 @@ mod tests {
 
     #[test]
     fn eviction_matches_a_plain_list_also_after_the_events_are_stored() {
-        let (mut events, mut list) = (Events::default(), Vec::<Event>::new());
+        let mut events = Events::default();
+        let mut list = Vec::<Event>::new();
         let mut changes = 0;
         for index in 0..20_000_u64 {
             // Changes are alternately the majority and a minority.
             let is_change = index.is_multiple_of(5) == (index / 4_000).is_multiple_of(2);
             let actor = if is_change { Actor::Token { id: String::new(), name: String::new() } } else { Actor::Orca };
-            let (kind, at, text) = (EventKind::Deployed, Timestamp(index), String::new());
-            let event = Event { index: (index, 0), at, actor, source: None, kind, service: None, replica: None, text };
+            let event = event(index, actor, EventKind::Deployed);
+
             if list.len() == EVENTS_MAX {
-                let oldest = if changes > CHANGES_KEPT { None } else { list.iter().position(|it| !it.is_change()) };
+                let oldest =
+                    if changes > CHANGES_KEPT { None } else { list.iter().position(|event| !event.is_change()) };
                 changes -= usize::from(list.remove(oldest.unwrap_or(0)).is_change());
             }
             changes += usize::from(is_change);
             list.push(event.clone());
             keep(&mut events, event);
+
             if (index + 1).is_multiple_of(EVENTS_MAX as u64) {
                 let stored = serde_json::to_string(&events).unwrap();
                 assert!(stored == serde_json::to_string(&list).unwrap(), "after event {index}");
-                let read: Events = serde_json::from_str(&stored).unwrap();
-                assert!(read == events);
-                events = read;
+                let restored: Events = serde_json::from_str(&stored).unwrap();
+                assert!(restored == events);
+                events = restored;
             }
         }
+
         let newer: Vec<u64> = events.after((19_997, 0)).map(|event| event.index.0).collect();
         assert_eq!(newer, [19_998, 19_999]);
     }

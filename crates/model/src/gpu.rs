@@ -50,22 +50,29 @@ impl GpuRequest {
     /// Chooses unassigned devices of one vendor. The smallest suitable ones are taken, which leaves the larger ones to
     /// requests that need them.
     pub fn select<'a>(&self, gpus: &'a [Gpu], is_free: impl Fn(&GpuId) -> bool) -> Result<Vec<&'a GpuId>, GpuShortage> {
-        let matching = |vendor: GpuVendor| gpus.iter().filter(move |gpu| gpu.vendor == vendor && self.matches(gpu));
-        let mut free = GpuVendor::ALL.map(|vendor| Vec::from_iter(matching(vendor).filter(|gpu| is_free(&gpu.id))));
+        let mut free =
+            GpuVendor::ALL.map(|vendor| Vec::from_iter(self.matching(gpus, vendor).filter(|gpu| is_free(&gpu.id))));
         for devices in &mut free {
             devices.sort_by_key(|gpu| gpu.vram);
         }
+
         let sufficient = free.iter().filter_map(|devices| devices.get(..self.count as usize));
         if let Some(chosen) = sufficient.min_by_key(|devices| devices.last().map(|gpu| gpu.vram)) {
             return Ok(chosen.iter().copied().map(|gpu| &gpu.id).collect());
         }
+
         Err(GpuShortage {
             wanted: *self,
             total: gpus.len(),
-            matching: GpuVendor::ALL.into_iter().map(|vendor| matching(vendor).count()).max().unwrap_or(0),
+            matching: GpuVendor::ALL.into_iter().map(|vendor| self.matching(gpus, vendor).count()).max().unwrap_or(0),
             free: free.iter().map(Vec::len).max().unwrap_or(0),
             vram_max: gpus.iter().filter(|gpu| self.accepts_vendor(gpu)).filter_map(|gpu| gpu.vram).max(),
         })
+    }
+
+    /// The devices of this vendor that match the request, assigned or not.
+    fn matching<'a>(&self, gpus: &'a [Gpu], vendor: GpuVendor) -> impl Iterator<Item = &'a Gpu> {
+        gpus.iter().filter(move |gpu| gpu.vendor == vendor && self.matches(gpu))
     }
 
     fn matches(&self, gpu: &Gpu) -> bool {

@@ -4,6 +4,7 @@
 //! [`version`] explains how to add one.
 
 pub mod autoscale;
+pub mod backoff;
 pub mod backup;
 pub mod build;
 pub mod certificate;

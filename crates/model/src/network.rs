@@ -18,10 +18,11 @@ pub const CONTAINER_CIDR_HINT: &str = "for example \"10.96.0.0/11\", which has r
 
 /// The offset of the resolver on every node.
 const RESOLVER: u32 = 1;
+/// The offset of the resolver's second address; see [`direct_resolver`].
 const DIRECT_RESOLVER: u32 = 2;
 /// The lowest offset of a service. Lower ones are reserved for node services other than DNS.
 pub const FIRST: u32 = 16;
-/// Room for twice the services that a cluster may have.
+/// The smallest range has addresses for twice as many services as a cluster may have.
 const PREFIX_MAX: u8 = 20;
 const PREFIX_MIN: u8 = 8;
 
@@ -41,7 +42,7 @@ pub fn address(range: Ipv4Net, index: u32) -> Option<Ipv4Addr> {
     (range.contains(&address) && address != range.broadcast()).then_some(address)
 }
 
-/// Parses a range.
+/// Parses a range of service addresses.
 pub fn range(text: &str) -> Result<Ipv4Net, &'static str> {
     let range: Ipv4Net = text.parse().map_err(|_| "this is not a range of IPv4 addresses")?;
     problem(range).map_or(Ok(range), Err)
@@ -88,8 +89,8 @@ mod tests {
         assert_eq!(resolver(small), Ipv4Addr::new(192, 168, 16, 1));
         assert_eq!(address(small, 4094), Some(Ipv4Addr::new(192, 168, 31, 254)));
         assert_eq!((address(small, 4095), address(small, u32::MAX)), (None, None));
-        for wrong in ["10.0.0.0", "10.0.0.1/16", "10.0.0.0/24", "8.0.0.0/8", "172.0.0.0/8", "::/8", "x"] {
-            assert!(range(wrong).is_err(), "{wrong}");
+        for invalid in ["10.0.0.0", "10.0.0.1/16", "10.0.0.0/24", "8.0.0.0/8", "172.0.0.0/8", "::/8", "x"] {
+            assert!(range(invalid).is_err(), "{invalid}");
         }
     }
 }

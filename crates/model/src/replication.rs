@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 use crate::id::NodeId;
 
 /// The leader sends four heartbeats a second, so a healthy server always responds within this time.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A server this many entries behind does not become a voter: it would count toward the quorum without helping to reach
 /// it.
 pub const LAG_MAX: u64 = 100;
 
+/// The Raft membership, and the progress of each server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationReport {
     pub leader: NodeId,
@@ -47,7 +48,7 @@ impl ReplicationReport {
 
 impl ServerReplication {
     pub fn responds(&self) -> bool {
-        self.silent.is_some_and(|silent| silent < SILENCE_MAX)
+        self.silent.is_some_and(|elapsed| elapsed < RESPONSE_TIMEOUT)
     }
 
     pub fn replicates(&self) -> bool {

@@ -13,7 +13,10 @@ mod placements;
 pub mod preview;
 pub mod problem;
 mod revisions;
+mod rollout;
 pub mod rotation;
+mod schedule;
+mod secrets;
 mod services;
 pub mod verification;
 pub mod volume_move;
@@ -21,7 +24,6 @@ mod volumes;
 mod writers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -31,8 +33,9 @@ use self::overlay::OverlayState;
 pub use self::placements::Placements;
 use self::preview::Preview;
 use self::problem::Problem;
+pub use self::rollout::{Baseline, Direction, Evidence, Outcome, Receipt, Rollout, RolloutFailure, Trial, Window};
+pub use self::schedule::{LastRun, Run, RunOutcome, ScheduleRecord};
 pub use self::services::Services;
-use self::verification::Verification;
 use self::volume_move::VolumeMove;
 use crate::autoscale::Autoscaled;
 use crate::backup::{Backups, VolumeName};
@@ -40,7 +43,6 @@ use crate::certificate::Certificates;
 use crate::event::{Actor, DeliveryCursors, Events};
 use crate::gpu::GpuId;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
-use crate::report::traffic::{TrafficBaseline, TrafficDelta};
 use crate::route::RouteKey;
 pub use crate::secret::Role;
 use crate::secret::{
@@ -55,12 +57,12 @@ use crate::volume::VolumeRecord;
 use crate::volume::history::VolumeHistory;
 use crate::webhook::Webhooks;
 
-/// Revisions kept for each service, besides those still in use.
+/// The number of revisions that are kept for each service, besides those still in use.
 pub const REVISIONS_KEPT: usize = 20;
 
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct State {
-    /// Rises by one with every change.
+    /// Increases by one with every change.
     pub generation: Generation,
     /// Limits what may be stored; see [`version`](crate::version).
     #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
@@ -70,13 +72,13 @@ pub struct State {
     pub nodes: BTreeMap<NodeId, Node>,
     pub services: Services,
     pub placements: Placements,
-    /// From cluster version 2.
+    /// The container address blocks and tunnel keys. From cluster version 2.
     #[serde(default, skip_serializing_if = "OverlayState::is_empty")]
     pub overlay: OverlayState,
-    /// Of the last rebalance, in the order in which they are carried out.
+    /// The moves of the last rebalance, in the order in which they run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<ServiceName, Vec<Move>>,
-    /// Who holds each route; `orca_cluster::plan::route` says what that means.
+    /// The service that currently serves each route. `orca_cluster::plan::route` decides when a route changes hands.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub routes: CowMap<RouteKey, ServiceName>,
     pub secrets: CowMap<SecretName, SecretRecord>,
@@ -89,42 +91,43 @@ pub struct State {
     pub certificates: Certificates,
     #[serde(default, skip_serializing_if = "Webhooks::is_empty")]
     pub webhooks: Webhooks,
-    /// The projects that are copies of others for a while.
+    /// The projects that are temporary copies of other projects.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub previews: BTreeMap<Label, Preview>,
     /// When the last preview of each name ended, by the wall clock. From cluster version 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ended_previews: BTreeMap<Label, Timestamp>,
-    /// Projects of which a service is gone and its volumes are kept.
+    /// The projects in which a service was removed without its volumes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_volumes: BTreeSet<Label>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: CowMap<VolumeName, VolumeRecord>,
-    /// The last [`VolumeId`](crate::volume::VolumeId) given out.
+    /// The last allocated [`VolumeId`](crate::volume::VolumeId).
     #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
     pub volumes_created: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_move: Option<VolumeMove>,
-    /// From cluster version 3.
+    /// Former names and mounts of volumes. From cluster version 3.
     #[serde(default, skip_serializing_if = "VolumeHistory::is_empty")]
     pub volume_history: VolumeHistory,
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
     pub events: Events,
-    /// How far those who get events outside the cluster are.
+    /// The last event that was delivered to each external receiver.
     #[serde(default, skip_serializing_if = "DeliveryCursors::is_empty")]
     pub notified: DeliveryCursors,
     /// The problems that the monitor has reported, by the key of their finding. From cluster version 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub problems: BTreeMap<String, Problem>,
-    /// The last replica number given out.
+    /// The last allocated replica number.
     pub replicas_made: u64,
-    /// By how many milliseconds the wall clock is ahead of the time that entries carry: what people are told is by it.
+    /// The number of milliseconds by which the wall clock is ahead of the timestamps of log entries. Times that are
+    /// shown to users include this offset.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub clock_ahead: i64,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
 fn is_zero(number: &i64) -> bool {
     *number == 0
 }
@@ -135,27 +138,28 @@ pub struct Cluster {
     pub id: String,
     pub name: Label,
     pub founded: Timestamp,
-    /// PEM.
+    /// The CA certificate in PEM format.
     pub ca_certificate: String,
     pub ca_key: SealedValue,
     pub root: SealedRoot,
 }
 
+/// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Node {
     pub name: String,
-    /// `host:port` of its QUIC plane.
+    /// The `host:port` of the node's QUIC listener.
     pub address: String,
     /// The key to which the secrets in its desired states are sealed.
     pub sealing_key: SealingPublicKey,
     pub admitted: Timestamp,
-    /// Its replicas are given up; it comes back as soon as it is heard again.
+    /// The node has been unreachable for so long that its replicas are placed elsewhere. Its next report clears this.
     pub dead: bool,
     #[serde(default, skip_serializing_if = "NodeRole::is_default")]
     pub role: NodeRole,
     #[serde(default, skip_serializing_if = "Availability::is_default")]
     pub duty: Availability,
-    /// The root key of the vault, sealed to this server. One of version 0.1 has none before it was started again.
+    /// The root key of the vault, sealed to this server. A server of version 0.1 has none until it is restarted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root: Option<Sealed>,
     /// A server that votes and runs no workloads. It is not a role, because older clients cannot read a new role.
@@ -167,10 +171,10 @@ pub struct Node {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum NodeRole {
-    /// It has a control plane, and may vote. Its Raft id is its node's number.
+    /// The node runs the control plane, and may vote. Its Raft ID is its node number.
     #[default]
     Server,
-    /// It only runs services.
+    /// The node only runs services.
     Agent,
 }
 
@@ -179,11 +183,12 @@ pub enum NodeRole {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "NodeDuty"))]
 #[serde(rename_all = "lowercase")]
 pub enum Availability {
+    /// The node accepts replicas.
     #[default]
     Serve,
-    /// Its replicas go elsewhere, and none comes.
+    /// The node accepts no new replicas, and its replicas are moved to other nodes.
     Drain,
-    /// The same, and then it goes itself.
+    /// The node is drained, and then removed from the cluster.
     Leave,
 }
 
@@ -196,7 +201,7 @@ pub struct JoinToken {
     pub role: Option<NodeRole>,
     pub created: Timestamp,
     pub expires: Timestamp,
-    /// Who has joined with it.
+    /// The node that has joined with this token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used: Option<NodeId>,
 }
@@ -219,28 +224,30 @@ pub struct Deployed {
     pub revisions: ChunkedMap<Revision, RevisionRecord>,
     /// The desired revision.
     pub target: Revision,
-    /// The newest revision whose rollout ended well: what a failed one returns to.
+    /// The newest revision whose rollout succeeded. A failed rollout returns to it.
     pub settled: Option<Revision>,
     pub rollout: Option<Rollout>,
-    /// `orca stop`: no replicas are wanted, the specification stays.
+    /// Set by `orca stop`: the service has no replicas, and keeps its specification.
     pub stopped: bool,
-    /// It goes as soon as its replicas are gone.
+    /// If set, the service is deleted as soon as its replicas have been removed.
     pub removal: Option<Removal>,
     pub receipts: VecDeque<Receipt>,
-    /// Where its named volumes are, once a replica that writes to them was placed: no other node has what is in them.
+    /// The node that has the service's named volumes, once a replica that writes to them was placed. No other node has
+    /// their data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home: Option<NodeId>,
-    /// Which address of the cluster's `service_cidr` is its own, as long as it exists; see [`network`](crate::network).
+    /// The offset of the service's virtual address in `service_cidr`. It never changes; see
+    /// [`network`](crate::network).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address_index: Option<u32>,
-    /// Where each of its schedules stands, by its cron expression. Empty while no replicas are wanted: what would have
-    /// been due then is not missed.
+    /// The progress of each schedule, by cron expression. It is empty while the desired replica count is zero, so that
+    /// the due times of that period do not count as missed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub schedules: BTreeMap<String, ScheduleRecord>,
     /// Its job runs, release commands and one-off commands.
     #[serde(default, skip_serializing_if = "Attempts::is_empty")]
     pub attempts: Attempts,
-    /// People were told that none of its replicas is ready, and not yet that one is again.
+    /// An event has reported that no replica is ready, and none has reported a recovery yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
     /// `orca maintenance on`: the replicas run, and external requests get the maintenance page.
@@ -251,62 +258,15 @@ pub struct Deployed {
     pub autoscaled: Option<Autoscaled>,
 }
 
-/// The progress of a schedule. The leader decides each due time once, by assigning it to a replica or skipping it. That
-/// decision advances `next`, so no other leader repeats it.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct ScheduleRecord {
-    /// The first due time that is not decided; none if there will be no more.
-    pub next: Option<Timestamp>,
-    /// The run that is assigned to a replica and is not known to have finished.
-    pub run: Option<Run>,
-    pub last: Option<LastRun>,
-    /// When an event last told how a run ended, and how many have ended in the same way since.
-    pub told: Timestamp,
-    pub untold: u32,
-    /// The clock was set back: due times before this one were decided before.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub decided: Option<Timestamp>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run {
-    pub due: Timestamp,
-    pub replica: ReplicaId,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LastRun {
-    pub due: Timestamp,
-    /// Absent if no replica was given it.
-    pub replica: Option<ReplicaId>,
-    pub ending: RunOutcome,
-}
-
-/// The result of a scheduled run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum RunOutcome {
-    Done,
-    Failed {
-        reason: String,
-    },
-    /// It was not begun, and will not be.
-    Skipped {
-        reason: String,
-    },
-    /// A replica had it, but it is unknown how far it came.
-    Unknown {
-        reason: String,
-    },
-}
-
+/// One revision of a service.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RevisionRecord {
     pub spec: Service,
-    /// The revision whose replicas do for this one too: an earlier one where only the number of replicas, the
-    /// routes or the like changed, else itself. Placements name templates.
+    /// The revision from which this revision's replicas are created. It is an earlier revision if the change needs no
+    /// new replicas, as for the replica count or the routes, and otherwise this revision. Placements refer to
+    /// templates.
     pub template: Revision,
-    /// Of the image, once the first replica has resolved it.
+    /// The digest of the image, once the first replica has resolved it.
     pub digest: Option<String>,
     /// Its image, if no registry has it. From cluster version 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -314,19 +274,19 @@ pub struct RevisionRecord {
     /// The nodes that had its image at the deploy, if no registry has it. Without `local`, only these can run it.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub built_on: BTreeSet<NodeId>,
-    /// Ask the registry even if an image of that name is present.
+    /// Query the registry even if the node has an image of that name.
     pub pull: bool,
     pub at: Timestamp,
     pub by: Actor,
-    /// How it came about, in a few words: `deploy`, `rollback to v3`.
+    /// A short description of its cause, such as `deploy` or `rollback to v3`.
     pub note: String,
-    /// Of a template: its release command has to end well before a replica is made from it.
+    /// Only for a template: its release command must succeed before a replica is created from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unreleased: bool,
     /// Its replica count was set by `orca scale`, and survives a rollback. From cluster version 2.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub scaled: bool,
-    /// Of a template: it was promoted, so it is not a canary again after a stop. From cluster version 2.
+    /// Only for a template: it was promoted, so it is not a canary again after a stop. From cluster version 2.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub promoted: bool,
     /// The templates of dependencies in the same deploy, which must settle before this revision starts. From cluster
@@ -335,180 +295,13 @@ pub struct RevisionRecord {
     pub awaits: BTreeMap<Label, Revision>,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Rollout {
-    pub to: Revision,
-    pub from: Option<Revision>,
-    pub started: Timestamp,
-    pub direction: Direction,
-    /// A canary that was promoted goes on as a rolling update.
-    pub promoted: bool,
-    /// The service had no replicas when it started, so the old revision is not started just for a release command or a
-    /// blue-green switch. From cluster version 2.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub from_zero: bool,
-    /// The service's traffic when the rollout began; [`None`] until it was read.
-    pub baseline: Option<Baseline>,
-    /// Replicas that a new one took the place of.
-    pub replaced: u32,
-    /// TCP connections that were open when their replicas were stopped.
-    #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
-    pub cut: u64,
-    /// When the first old replica was told to go that has to end before a new one starts.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub left: Option<Timestamp>,
-    /// From when a canary is measured, if it is to be promoted by that.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trial: Option<Trial>,
-    /// Set when the first new replicas are ready. From cluster version 3.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub verification: Option<Box<Verification>>,
-}
-
-/// The traffic counters at the time when the first replica of a canary started to serve.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Trial {
-    pub since: Timestamp,
-    /// Of the canary.
-    pub tried: TrafficBaseline,
-    /// Of the revision it is to take the place of.
-    pub settled: TrafficBaseline,
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Direction {
-    Forward,
-    /// Going back to the settled revision.
-    Back {
-        why: RolloutFailure,
-    },
-}
-
-/// Why a revision was abandoned: a one-sentence cause and the last output of its replica.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Failure"))]
-pub struct RolloutFailure {
-    pub cause: String,
-    pub evidence: Vec<Evidence>,
-    pub fix: Option<String>,
-    /// Whether a user requested the rollback.
-    pub asked: bool,
-}
-
-/// One observation that supports a diagnosis. It is serialized as one line, in which replica output has the prefix
-/// `log: `.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "String", into = "String")]
-pub enum Evidence {
-    Seen(String),
-    /// A line that the replica wrote.
-    Printed(String),
-}
-
-/// Before a line that a replica wrote.
-const PRINTED: &str = "log: ";
-
-impl From<String> for Evidence {
-    fn from(line: String) -> Evidence {
-        match line.strip_prefix(PRINTED) {
-            Some(printed) => Evidence::Printed(printed.to_owned()),
-            None => Evidence::Seen(line),
-        }
-    }
-}
-
-impl From<Evidence> for String {
-    fn from(evidence: Evidence) -> String {
-        evidence.to_string()
-    }
-}
-
-impl fmt::Display for Evidence {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Evidence::Seen(line) => f.write_str(line),
-            Evidence::Printed(line) => write!(f, "{PRINTED}{line}"),
-        }
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Baseline {
-    pub at: Timestamp,
-    /// By then.
-    #[serde(default)]
-    pub tally: TrafficBaseline,
-    /// In the minute before.
-    pub before: Window,
-}
-
-/// The proxy's counts over a time interval.
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct Window {
-    pub from: Timestamp,
-    pub to: Timestamp,
-    pub requests: u64,
-    /// Responses with a status of 5xx.
-    pub errors: u64,
-    /// The errors that occurred because no replica was available.
-    #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
-    pub unserved: u64,
-    /// Connections that closed before their response or WebSocket ended. During a rollout, this includes TCP
-    /// connections that were open when their replica was stopped.
-    pub cut: u64,
-    /// WebSockets that were closed with 1012 because their replica left, so that their clients connect again.
-    #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
-    pub moved: u64,
-    pub p99_us: Option<u64>,
-    /// Whether the counts are lower bounds, because a proxy was restarted or killed before it reported.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub at_least: bool,
-}
-
-/// The permanent record of a finished rollout.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct Receipt {
-    pub revision: Revision,
-    pub from: Option<Revision>,
-    pub outcome: Outcome,
-    pub started: Timestamp,
-    pub ended: Timestamp,
-    pub replaced: u32,
-    pub before: Window,
-    pub during: Window,
-    /// The ten seconds after the rollout; null until they have passed.
-    pub after: Option<Window>,
-    pub failure: Option<RolloutFailure>,
-    /// The downtime, if the old replica had to stop before the new one started.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gap_ms: Option<u64>,
-    /// Whether the revision was abandoned after its replicas had become ready.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub was_ready: bool,
-    /// The counters at the end of `during`. They are kept until `after` has been computed from them.
-    #[serde(default, skip_serializing_if = "TrafficBaseline::is_empty")]
-    pub tally: TrafficBaseline,
-}
-
-/// How a rollout ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "RolloutOutcome"))]
-#[serde(rename_all = "snake_case")]
-pub enum Outcome {
-    Done,
-    /// The old revision serves as before.
-    RolledBack,
-    /// There was nothing to go back to.
-    Failed,
-}
-
+/// A pending removal of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
+    /// Whether the service's volumes are deleted with it.
     pub volumes: bool,
-    /// It was left out of its project's file, and goes when the new holder of its routes is ready. `orca rm` does not wait.
+    /// The service was pruned from its project's file, and is removed when the new owner of its routes is ready. `orca
+    /// rm` does not wait.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hands_over: bool,
 }
@@ -517,7 +310,7 @@ pub struct Removal {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Placement {
     pub service: ServiceName,
-    /// The template it is made from.
+    /// The template that the replica is created from.
     pub revision: Revision,
     pub node: NodeId,
     pub since: Timestamp,
@@ -530,12 +323,12 @@ pub struct Placement {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PlacementState {
-    /// Gets requests as soon as it is ready.
+    /// The replica receives requests as soon as it is ready.
     Serve,
-    /// Is made ready to start, while a replica that has to end first still serves.
+    /// The replica is prepared but not started, because a predecessor that must exit first still serves.
     Prepare,
-    /// Gets no new requests; `since` is the generation that said so, which every proxy must have acknowledged
-    /// before it is stopped.
+    /// The replica receives no new requests. `since` is the generation that started the drain, which every proxy must
+    /// acknowledge before the replica is stopped.
     Drain {
         since: Generation,
         at: Timestamp,
@@ -543,7 +336,7 @@ pub enum PlacementState {
     Stop {
         erase: bool,
     },
-    /// An attempt runs to its end, or is to be stopped before. Its end is not known yet.
+    /// The replica runs an attempt whose result is not known yet. With `stop`, it is stopped before it finishes.
     Once {
         stop: bool,
     },
@@ -563,7 +356,7 @@ pub struct SecretRecord {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DataKey {
     pub key: SealedDataKey,
-    /// Values it has sealed.
+    /// The number of values that the key has sealed.
     pub uses: u64,
     /// A rotation to this key is in progress: the values of its scope are being resealed with it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -575,7 +368,7 @@ pub struct Token {
     pub name: String,
     pub hash: TokenHash,
     pub role: Role,
-    /// Limits it to one project.
+    /// Limits the token to one project.
     pub project: Option<Label>,
     pub created: Timestamp,
     pub expires: Option<Timestamp>,
@@ -593,8 +386,8 @@ impl<'a> ClaimedRoutes<'a> {
 }
 
 impl State {
-    /// The newest time that anything here which has a length counts from: time goes on from there, also in a process that
-    /// is started after the clock was set back.
+    /// The latest timestamp from which a duration in the state is measured. The steady clock resumes from it, so that
+    /// it does not go backwards in a process that starts after the wall clock was set back.
     pub fn newest(&self) -> Timestamp {
         let placements = self.placements.values().flat_map(|placement| {
             let drained = match placement.state {
@@ -606,99 +399,19 @@ impl State {
             };
             [Some(placement.since), drained]
         });
+
         let services = self.services.values().flat_map(|deployed| {
             let rollout = deployed.rollout.as_ref();
-            let told = deployed.schedules.values().map(|record| Some(record.told));
+            let reported = deployed.schedules.values().map(|record| Some(record.told));
             [rollout.map(|rollout| rollout.started), rollout.and_then(|rollout| Some(rollout.trial.as_ref()?.since))]
                 .into_iter()
                 .chain([rollout.and_then(|rollout| Some(rollout.verification.as_ref()?.started))])
-                .chain(told)
+                .chain(reported)
                 .chain(deployed.attempts.all.iter().map(|attempt| Some(attempt.asked)))
         });
+
         let previews = self.previews.values().map(|preview| Some(preview.since));
         placements.chain(services).chain(previews).flatten().max().unwrap_or_default()
-    }
-
-    /// The secret that `name` means in this project: its own, else that of the project it is a preview of, else the global
-    /// one.
-    pub fn secret(&self, project: &Label, name: &str) -> Option<(SecretName, &SecretRecord)> {
-        let original = self.previews.get(project).map(|preview| Some(preview.from.clone()));
-        let scopes = [Some(project.clone())].into_iter().chain(original).chain([None]);
-        scopes.into_iter().find_map(|scope| {
-            let name = SecretName::new(scope, name).ok()?;
-            self.secrets.get(&name).map(|record| (name, record))
-        })
-    }
-
-    /// Services that refer to this secret: in what is wanted of them, or in what a rollout that fails returns to.
-    pub fn secret_users(&self, name: &SecretName) -> Vec<ServiceName> {
-        let uses = |service: &ServiceName, deployed: &Deployed| {
-            let means = self.secret(&service.project, name.name()).is_some_and(|(meant, _)| meant == *name);
-            let mut records = deployed.records_at_stake();
-            let refers = |record: &RevisionRecord| {
-                record.spec.secrets().contains(name.name()) || record.spec.build_secrets().contains(name.name())
-            };
-            means && deployed.removal.is_none() && records.any(refers)
-        };
-        let using = self.services.iter().filter(|(service, deployed)| uses(service, deployed));
-        using.map(|(service, _)| service.clone()).collect()
-    }
-
-    /// The secrets that were set after a replica of this service was placed. A replica that was not yet created at that time
-    /// has the new value, but is counted too.
-    pub fn outdated_secrets(&self, service: &ServiceName) -> BTreeSet<SecretName> {
-        let mut outdated = BTreeSet::new();
-        let Some(deployed) = self.services.get(service) else { return outdated };
-        // The oldest replica of each template decides.
-        let mut templates = BTreeSet::new();
-        for (replica, placement) in self.placements_of(service) {
-            let stays = matches!(placement.state, PlacementState::Serve | PlacementState::Prepare);
-            if !stays || !templates.insert(placement.revision) {
-                continue;
-            }
-            let Some(template) = deployed.revisions.get(&placement.revision) else { continue };
-            let placed = Timestamp(placement.since.0.saturating_add_signed(self.clock_ahead));
-            for name in template.spec.replica_secrets() {
-                let Some((name, record)) = self.secret(&service.project, name) else { continue };
-                if record.last_replica.map_or(placed < record.at, |last| replica <= last) {
-                    outdated.insert(name);
-                }
-            }
-        }
-        outdated
-    }
-
-    /// The secret that a reference in `cluster.toml` or in a webhook means. A name without a scope is looked up in the
-    /// settings scope first, then in the global one.
-    pub fn credential(&self, reference: &SecretName) -> Option<(&SecretName, &SecretRecord)> {
-        let in_settings = reference.is_global().then(|| self.secrets.get_key_value(&reference.in_settings()));
-        in_settings.flatten().or_else(|| self.secrets.get_key_value(reference))
-    }
-
-    /// The secret that `${secrets.NAME}` means in `cluster.toml`.
-    pub fn settings_secret(&self, name: &str) -> Option<(&SecretName, &SecretRecord)> {
-        self.credential(&SecretName::new(None, name).ok()?)
-    }
-
-    /// The tables of `cluster.toml` and the webhooks that read this secret.
-    pub fn secret_settings(&self, name: &SecretName) -> Vec<String> {
-        let references = [Some(name.clone()), SecretName::new(None, name.name()).ok().filter(|global| global != name)];
-        let means_it =
-            |reference: &SecretName| self.credential(reference).map_or(reference, |(meant, _)| meant) == name;
-        references.into_iter().flatten().filter(means_it).flat_map(|reference| self.settings_with(&reference)).collect()
-    }
-
-    /// The tables of `cluster.toml` and the webhooks that contain this reference.
-    pub fn settings_with(&self, name: &SecretName) -> Vec<String> {
-        let webhooks = self.webhooks.hooks.values().filter(|webhook| webhook.credential.as_ref() == Some(name));
-        let webhooks = webhooks.map(|webhook| format!("webhook {}", webhook.name));
-        self.settings.tables_with(name).into_iter().map(str::to_owned).chain(webhooks).collect()
-    }
-
-    /// The secrets of a data key's scope that an older one sealed.
-    pub fn older_secrets<'a>(&'a self, key: &'a DataKeyId) -> impl Iterator<Item = (&'a SecretName, &'a SecretRecord)> {
-        let scope = self.secrets.iter().filter(move |(name, _)| name.scope() == key.scope);
-        scope.filter(move |(_, record)| record.value.key.version < key.version)
     }
 
     pub fn placements_of<'a>(&'a self, service: &'a ServiceName) -> impl Iterator<Item = (ReplicaId, &'a Placement)> {
@@ -710,8 +423,7 @@ impl State {
         self.nodes.get(&id).map_or_else(|| id.to_string(), |node| node.name.clone())
     }
 
-    /// The services whose volumes are on this node and nowhere else: they keep their replicas there whatever the node is
-    /// to do.
+    /// The services whose volumes exist only on this node. Their replicas stay on it even if it is drained.
     pub fn kept_on(&self, node: NodeId) -> impl Iterator<Item = &ServiceName> {
         self.services.keys().filter(move |name| self.is_pinned(name) && self.data_node(name) == Some(node))
     }
@@ -722,23 +434,26 @@ impl State {
         project: &'a Label,
         volume: &'a Label,
     ) -> impl Iterator<Item = (&'a ServiceName, &'a Deployed)> {
-        let has_it = move |deployed: &Deployed| deployed.spec().named_volumes().any(|name| name == volume);
-        self.services.iter().filter(move |(name, deployed)| name.project == *project && has_it(deployed))
+        self.services.iter().filter(move |(name, deployed)| {
+            name.project == *project && deployed.spec().named_volumes().any(|mounted| mounted == volume)
+        })
     }
 
-    /// Where another service is that only reads this volume, and was placed before one that writes to it.
+    /// The node of another service that only reads this volume, and that was placed before any service that writes to
+    /// it.
     pub fn reader_of_volume(&self, service: &ServiceName, volume: &Label) -> Option<NodeId> {
         let mut others = self.users_of_volume(&service.project, volume).filter(|(name, _)| *name != service);
         others.find_map(|(name, _)| self.placements_of(name).next().map(|(_, placement)| placement.node))
     }
 
-    /// Whether a volume of this service must stay when the service goes: another one has it, too, and does not go with it.
+    /// Whether a volume must be kept when this service is removed, because another service uses it and is not being
+    /// removed with its volumes.
     pub fn is_volume_shared(&self, service: &ServiceName, volume: &Label) -> bool {
-        let keeps = |deployed: &Deployed| deployed.removal.as_ref().is_none_or(|removal| !removal.volumes);
-        self.users_of_volume(&service.project, volume).any(|(name, deployed)| name != service && keeps(deployed))
+        self.users_of_volume(&service.project, volume)
+            .any(|(name, deployed)| name != service && deployed.removal.as_ref().is_none_or(|removal| !removal.volumes))
     }
 
-    /// Who has claimed which route.
+    /// The services that claim each route, except those that are being removed.
     pub fn claimed_routes(&self) -> ClaimedRoutes<'_> {
         let mut claimed: BTreeMap<&Route, Vec<&ServiceName>> = BTreeMap::new();
         for (name, deployed) in self.services.iter().filter(|(_, deployed)| deployed.removal.is_none()) {
@@ -752,12 +467,13 @@ impl State {
         ClaimedRoutes(claimed)
     }
 
-    /// Which other service has this port of the nodes, or had it in the revision that its rollout may return to.
+    /// The service other than `except` that exposes this port, in its target revision or in the one that a failed
+    /// rollout returns to.
     pub fn exposes(&self, port: ExposedPort, except: &ServiceName) -> Option<&ServiceName> {
         let mut others = self.services.iter().filter(|(name, deployed)| *name != except && deployed.removal.is_none());
-        let has_it =
-            |deployed: &Deployed| deployed.records_at_stake().any(|record| record.spec.expose.contains_key(&port));
-        others.find(|(_, deployed)| has_it(deployed)).map(|(name, _)| name)
+        let owner = others
+            .find(|(_, deployed)| deployed.records_at_stake().any(|record| record.spec.expose.contains_key(&port)));
+        owner.map(|(name, _)| name)
     }
 
     /// Asserts the invariants of a state. Tests and the simulator call it after each command.
@@ -774,6 +490,7 @@ impl State {
                 placement.revision
             );
         }
+
         for (name, deployed) in &self.services {
             assert!(deployed.revisions.contains_key(&deployed.target), "{name} has no target");
             for record in deployed.revisions.values() {
@@ -788,7 +505,7 @@ impl State {
 }
 
 impl Deployed {
-    /// The specification that is wanted now.
+    /// The specification of the target revision.
     pub fn spec(&self) -> &Service {
         &self.target_record().spec
     }
@@ -797,22 +514,23 @@ impl Deployed {
         self.revisions.get(&self.target).expect("the target is kept as long as it is the target")
     }
 
-    /// Whether requests of this route are its own: now, or again if what gives it away does not get ready.
+    /// Whether the service claims this route: its target has the route, or will have it again if the rollout that
+    /// removes it fails.
     pub fn claims(&self, route: &Route) -> bool {
         self.claimed().any(|claimed| claimed == route)
     }
 
-    /// All those routes; one may come twice.
+    /// All routes that the service claims. A route may appear twice.
     fn claimed(&self) -> impl Iterator<Item = &Route> {
         let may_return = self.rollout.is_some() || !self.is_proven();
-        let before = self.settled_record().filter(|_| may_return);
-        self.spec().routes.iter().chain(before.into_iter().flat_map(|record| &record.spec.routes))
+        let fallback = self.settled_record().filter(|_| may_return);
+        self.spec().routes.iter().chain(fallback.into_iter().flat_map(|record| &record.spec.routes))
     }
 
     /// The target, and the revision to which the current rollout returns if it fails.
     pub fn records_at_stake(&self) -> impl Iterator<Item = &RevisionRecord> {
-        let before = self.settled_record().filter(|_| self.rollout.is_some());
-        [Some(self.target_record()), before].into_iter().flatten()
+        let fallback = self.settled_record().filter(|_| self.rollout.is_some());
+        [Some(self.target_record()), fallback].into_iter().flatten()
     }
 
     /// Whether any revision has host access, which a caller would gain by entering a replica or changing its image.
@@ -836,14 +554,14 @@ impl Deployed {
         self.revisions.values().next_back().expect("the target is kept as long as it is the target")
     }
 
-    /// The template that replicas should be made from.
+    /// The template that new replicas are created from.
     pub fn template(&self) -> Revision {
         self.target_record().template
     }
 
-    /// The revision whose probes, times and schedules hold for replicas of this template, since those may change without
-    /// new replicas: what is wanted, else what was settled; only for a template of neither it is the newest revision
-    /// that has it, which may have been given up.
+    /// The revision whose probes, timeouts and schedules apply to replicas of this template. These settings can change
+    /// without new replicas, so the target takes precedence, and then the settled revision. If neither has this
+    /// template, it is the newest revision that does, which may have been abandoned.
     pub fn record_for(&self, template: Revision) -> Option<&RevisionRecord> {
         let mut records = [Some(self.target_record()), self.settled_record()]
             .into_iter()
@@ -852,7 +570,7 @@ impl Deployed {
         records.find(|record| record.template == template)
     }
 
-    /// How many replicas are wanted now.
+    /// The desired number of replicas.
     pub fn wanted(&self) -> u32 {
         if self.stopped || self.removal.is_some() || self.spec().job.is_some() {
             0
@@ -869,7 +587,7 @@ impl Deployed {
         }
     }
 
-    /// Whether its schedules count.
+    /// Whether the service's schedules are active.
     pub fn is_scheduled(&self) -> bool {
         match self.spec().job {
             Some(_) => !self.stopped && self.removal.is_none(),
@@ -877,17 +595,17 @@ impl Deployed {
         }
     }
 
-    /// Whether the release command of what is wanted now is yet to end well.
+    /// Whether the release command of the target has not succeeded yet.
     pub fn is_unreleased(&self) -> bool {
         self.revisions.get(&self.template()).is_some_and(|record| record.unreleased)
     }
 
-    /// Whether a job has ended well since what it runs was last changed.
+    /// Whether a job has succeeded since its template last changed.
     pub fn is_completed(&self) -> bool {
         self.attempts.completed == Some(self.template())
     }
 
-    /// Whether what is wanted now would run as replicas of the settled revision, which are known to get ready.
+    /// Whether the target has the template of the settled revision, whose replicas are known to become ready.
     pub fn is_proven(&self) -> bool {
         self.settled_record().is_some_and(|record| record.template == self.template())
     }
@@ -896,73 +614,5 @@ impl Deployed {
 impl Placement {
     pub fn shares_gpu_with(&self, other: &Placement) -> bool {
         self.node == other.node && self.gpus.iter().any(|gpu| other.gpus.contains(gpu))
-    }
-}
-
-impl Outcome {
-    pub fn is_done(self) -> bool {
-        self == Outcome::Done
-    }
-}
-
-impl Receipt {
-    /// The responses with a status of 5xx during and just after the rollout.
-    pub fn failed_requests(&self) -> u64 {
-        self.during.errors.saturating_add(self.after.as_ref().map_or(0, |after| after.errors))
-    }
-
-    /// As it is shown: without what is only counted on from.
-    #[must_use]
-    pub fn told(&self) -> Receipt {
-        Receipt { tally: TrafficBaseline::default(), ..self.clone() }
-    }
-}
-
-impl Window {
-    pub fn between(from: Timestamp, to: Timestamp, counted: &TrafficDelta) -> Window {
-        let TrafficDelta { counters, at_least } = counted;
-        Window {
-            from,
-            to,
-            requests: counters.requests,
-            errors: counters.server_errors(),
-            unserved: counters.unserved,
-            cut: counters.cut,
-            moved: counters.moved,
-            p99_us: counters.latency.quantile(0.99).map(|t| u64::try_from(t.as_micros()).unwrap_or(u64::MAX)),
-            at_least: *at_least,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn evidence_is_stored_as_the_line_it_was() {
-        let lines = r#"["status 500","log: ready","log: log: ready"]"#;
-        let read: Vec<Evidence> = serde_json::from_str(lines).unwrap();
-        let printed = |line: &str| Evidence::Printed(line.to_owned());
-        assert_eq!(read, [Evidence::Seen("status 500".to_owned()), printed("ready"), printed("log: ready")]);
-        assert_eq!(serde_json::to_string(&read).unwrap(), lines);
-    }
-
-    #[test]
-    fn what_was_stored_before_proxies_were_told_apart_is_read() {
-        let window = r#"{"from":1,"to":2,"requests":3,"errors":0,"cut":0,"p99_us":null}"#;
-        let totals = r#"{"requests":3,"statuses":[0,3,0,0,0],"cut":0,"latency":[]}"#;
-        let baseline = format!(r#"{{"at":2,"totals":{totals},"before":{window}}}"#);
-        let rollout = format!(
-            r#"{{"to":2,"from":1,"started":2,"direction":"forward","promoted":false,"baseline":{baseline},"replaced":0}}"#
-        );
-        let receipt = format!(
-            r#"{{"revision":1,"from":null,"outcome":"done","started":1,"ended":2,"replaced":0,"before":{window},
-            "during":{window},"after":null,"failure":null,"totals":{totals}}}"#
-        );
-        let rollout: Rollout = serde_json::from_str(&rollout).unwrap();
-        assert!(rollout.baseline.is_some_and(|baseline| baseline.tally.is_empty()) && rollout.trial.is_none());
-        let receipt: Receipt = serde_json::from_str(&receipt).unwrap();
-        assert!(receipt.tally.is_empty() && !receipt.during.at_least);
     }
 }

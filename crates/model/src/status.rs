@@ -32,6 +32,7 @@ use crate::state::{Availability, NodeRole, Receipt, ScheduleRecord, Window};
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 
+/// The status of the cluster's nodes and services.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Status {
@@ -46,6 +47,7 @@ pub struct Status {
     pub health: Option<Health>,
 }
 
+/// The status of one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct NodeStatus {
@@ -57,11 +59,14 @@ pub struct NodeStatus {
     /// A server that votes and runs no workloads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
+    /// The availability that an operator has set: `serve` accepts replicas, `drain` moves the node's replicas to other
+    /// nodes and accepts no new ones, and `leave` drains the node and then removes it from the cluster.
     #[serde(default)]
     pub duty: Availability,
     /// Whether the node is a voting member of the cluster.
     #[serde(default)]
     pub votes: bool,
+    /// Whether the node is the leader.
     #[serde(default)]
     pub leads: bool,
     pub condition: NodeCondition,
@@ -74,7 +79,8 @@ pub struct NodeStatus {
     /// The time of the last contact with the node's agent.
     pub last_heard: Option<Timestamp>,
     pub replicas: u32,
-    /// Services whose volumes are on the node. Their replicas stay even if it is drained.
+    /// The services that are pinned to the node, because their volumes exist only there. Their replicas stay on the
+    /// node even if it is drained. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<String>"))]
     pub keeps: Vec<ServiceName>,
@@ -110,6 +116,7 @@ impl NodePaths {
     }
 }
 
+/// Whether the leader receives reports from a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -117,12 +124,13 @@ pub enum NodeCondition {
     Alive,
     Suspect,
     Dead,
-    /// This leader has had no report from it yet.
+    /// The current leader has not received a report from the node yet.
     Unheard,
     /// Only in a stale response: the node is not connected to the responding server.
     Unknown,
 }
 
+/// The status of one service.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ServiceStatus {
@@ -137,9 +145,10 @@ pub struct ServiceStatus {
     pub revision: Revision,
     pub digest: Option<String>,
     pub strategy: Strategy,
+    /// The desired number of replicas.
     pub wanted: u32,
     pub ready: u32,
-    /// Present if the autoscaler sets `wanted`.
+    /// Present if the autoscaler sets the desired number of replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscale: Option<AutoscaleStatus>,
     pub replicas: Vec<ReplicaStatus>,
@@ -173,28 +182,29 @@ pub struct ServiceStatus {
 }
 
 impl ServiceStatus {
-    /// How the rollout of this revision ended, if it was the last.
+    /// The receipt of this revision's rollout, if it was the last one to finish.
     pub fn receipt_of(&self, revision: Revision) -> Option<&Receipt> {
         self.last_receipt.as_ref().filter(|receipt| receipt.revision == revision)
     }
 }
 
+/// A summary of a service's health and rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum ServiceState {
-    /// As asked.
+    /// The service runs as deployed.
     Running,
-    /// Not all replicas are ready, for no bad reason known. A readiness probe that does not pass yet is none before
-    /// `ready_timeout_secs`.
+    /// Not all replicas are ready, and no problem is known. A failing readiness probe is not a problem until
+    /// `ready_timeout_secs` has passed.
     Starting,
     Updating,
     RollingBack,
-    /// The canary is ready and waits for a person.
+    /// The canary is ready, and waits for a user to promote it.
     Canary,
-    /// Serves with fewer replicas than asked.
+    /// The service has a problem, and serves with fewer replicas than desired.
     Degraded,
-    /// Serves nothing.
+    /// The service has a problem, and no replica is ready.
     Failing,
     CrashLooping,
     Stopped,
@@ -203,12 +213,14 @@ pub enum ServiceState {
     Unknown,
 }
 
+/// A rollout that is in progress.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct RolloutStatus {
     pub to: Revision,
     pub from: Option<Revision>,
     pub started: Timestamp,
+    /// Whether the rollout is a rollback.
     pub back: bool,
     /// The reason for the rollback.
     pub because: Option<String>,
@@ -217,6 +229,7 @@ pub struct RolloutStatus {
     pub ready_timeout_secs: u64,
 }
 
+/// The status of one replica.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ReplicaStatus {
@@ -236,6 +249,9 @@ pub struct ReplicaStatus {
     pub restarts: u32,
     pub failures: u32,
     pub last_exit: Option<Exit>,
+    /// The error that currently prevents the replica from starting, becoming ready or stopping, such as a failed image
+    /// pull, an exit or a failing probe. It has the time, the cause and the time of the next retry. Null if there is
+    /// none.
     pub trouble: Option<ReplicaError>,
     pub usage: ReplicaUsage,
     pub in_flight: InFlight,
@@ -243,7 +259,8 @@ pub struct ReplicaStatus {
     /// The progress of the image pull, if one is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pulling: Option<Pulling>,
-    /// Why the registry could not be reached, so that the node's cached image was used.
+    /// The error that prevented a requested pull from querying the registry. The replica runs the image that its node
+    /// had cached, which may be outdated. Absent if the registry responded or no pull was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unasked: Option<String>,
     pub ready_after_ms: Option<u64>,

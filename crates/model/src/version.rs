@@ -26,7 +26,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A number and not an enum: a node also reads the versions that newer nodes report.
+/// A cluster version. It is a number and not an enum, because a node also reads the versions that newer nodes report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterVersion(pub u8);
@@ -102,11 +102,17 @@ mod tests {
     use crate::report::replica::HostFacts;
     use crate::state::State;
 
+    /// The requirement of a value with one optional key.
+    fn requirement(is_used: bool) -> Requirement {
+        Requirement::all([Requirement::NONE, Requirement::when(is_used, ClusterVersion::V2, "`a`")])
+    }
+
     #[test]
     fn the_first_version_is_neither_stored_nor_reported() {
         let state = serde_json::to_value(State::default()).unwrap();
         assert_eq!(state.get("version"), None);
         assert_eq!(serde_json::from_value::<State>(state).unwrap().version, ClusterVersion::V1);
+
         let facts = serde_json::to_value(HostFacts::default()).unwrap();
         assert_eq!(facts.get("cluster_version_max"), None);
         assert_eq!(serde_json::from_value::<HostFacts>(facts).unwrap().cluster_version_max, ClusterVersion::V1);
@@ -114,11 +120,9 @@ mod tests {
 
     #[test]
     fn a_key_is_refused_only_while_it_is_used_and_the_cluster_is_older() {
-        let key =
-            |is_used| Requirement::all([Requirement::NONE, Requirement::when(is_used, ClusterVersion::V2, "`a`")]);
-        assert_eq!(key(false).check(ClusterVersion::V1), Ok(()));
-        assert_eq!(key(true).check(ClusterVersion::V2), Ok(()));
-        let refused = key(true).check(ClusterVersion::V1).unwrap_err();
+        assert_eq!(requirement(false).check(ClusterVersion::V1), Ok(()));
+        assert_eq!(requirement(true).check(ClusterVersion::V2), Ok(()));
+        let refused = requirement(true).check(ClusterVersion::V1).unwrap_err();
         assert_eq!(refused.to_string(), "`a` needs cluster version 2, but the cluster is at version 1");
     }
 }

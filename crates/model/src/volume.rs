@@ -25,9 +25,10 @@ pub const REPLACED_KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// The generation of a volume that was filled with existing data, until a service mounts it. Another seed may replace it.
 pub const UNUSED_SEED: u32 = 0;
 
+/// A volume: its identity, its current copy and its retained copies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {
-    /// Never reused: a volume that is deleted and created again under the same name has another one.
+    /// Never reused: a volume that is deleted and created again under the same name has another ID.
     pub id: VolumeId,
     pub kind: VolumeKind,
     pub node: NodeId,
@@ -75,7 +76,7 @@ pub enum VolumeStatus {
     Missing,
     /// Its node was removed from the cluster. Its services wait as for a missing volume.
     Lost,
-    /// A user asked for its deletion, which its node has not confirmed yet.
+    /// A user has requested its deletion, which its node has not confirmed yet.
     Deleting,
     /// Only retained copies remain; `node` and `location` are those of the last current copy. A service that needs the
     /// volume gets a new one.
@@ -98,10 +99,11 @@ pub struct RetainedCopy {
     pub generation: u32,
     pub reason: RetainedReason,
     pub since: Timestamp,
-    /// Wall-clock time of its deletion, announced when it was set aside. Without one, only a user deletes it.
+    /// The wall-clock time of its deletion, which is announced when the copy is retained. If absent, only a user
+    /// deletes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<Timestamp>,
-    /// Its node is to delete it.
+    /// The node has been instructed to delete the copy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleting: bool,
 }
@@ -147,7 +149,7 @@ impl RetainedCopy {
 }
 
 impl VolumeKind {
-    /// The keys with which an image or host volume no longer pins its service.
+    /// A hint that names the setting with which an image or host volume no longer pins its service.
     pub fn undo_hint(&self) -> Option<String> {
         match self {
             VolumeKind::Named => None,
@@ -196,10 +198,11 @@ impl VolumeName {
     /// Records and backups are stored under these names, so the derivation must never change.
     fn derived(service: &ServiceName, kind: &str, path: &str) -> VolumeName {
         let owner = service.service.hyphenated();
-        // FNV-1a, folded to 24 bits.
+        // The suffix is an FNV-1a hash, folded to 24 bits.
         let bytes = [owner, kind, path].join("\0").into_bytes();
         let hash = bytes.iter().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
         let suffix = format!("-{:06x}", (hash >> 24) ^ (hash & 0x00ff_ffff));
+
         let last = path.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
         let words = last.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
         let mut stem = std::iter::once(owner).chain(words).collect::<Vec<_>>().join("-");

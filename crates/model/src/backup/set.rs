@@ -11,7 +11,7 @@ use crate::time::Timestamp;
 pub struct SnapshotQuery<'a> {
     /// The volumes of the service.
     pub volumes: &'a BTreeSet<VolumeName>,
-    /// Those among them that have no data on the target node.
+    /// The subset of `volumes` that has no data on the target node, and so must be restored.
     pub required: &'a BTreeSet<VolumeName>,
     /// A prefix of the ID of any snapshot in the set. The default is the newest set.
     pub id: Option<&'a str>,
@@ -19,12 +19,14 @@ pub struct SnapshotQuery<'a> {
     pub cluster: &'a str,
 }
 
+/// The snapshots to restore, and the warnings for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Selection {
     pub snapshots: Vec<Snapshot>,
     pub warnings: Vec<String>,
 }
 
+/// Why no snapshots can be selected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
     #[error("there is no backup of {0}")]
@@ -37,54 +39,51 @@ pub enum Unavailable {
     OtherVolume { id: String, volume: VolumeName },
 }
 
-/// The cluster and the time.
-type Key<'a> = (Option<&'a str>, Timestamp);
+/// Identifies a set by its cluster and time.
+type SetKey<'a> = (Option<&'a str>, Timestamp);
 
-fn key(snapshot: &Snapshot) -> Key<'_> {
+fn set_key(snapshot: &Snapshot) -> SetKey<'_> {
     (snapshot.origin.as_ref().map(|origin| origin.cluster.as_str()), snapshot.at)
 }
 
-/// Absent for a snapshot of an earlier release, which copied each volume at its own time.
+/// The number of snapshots in this snapshot's set. Absent for a snapshot of an earlier release, which copied each
+/// volume at its own time.
 fn set_size(snapshot: &Snapshot) -> Option<usize> {
     snapshot.origin.as_ref()?.volumes
 }
 
 /// The volumes in each set.
-struct Sets<'a>(BTreeMap<Key<'a>, BTreeSet<&'a VolumeName>>);
+struct Sets<'a>(BTreeMap<SetKey<'a>, BTreeSet<&'a VolumeName>>);
 
 impl<'a> Sets<'a> {
     fn of(snapshots: &'a [Snapshot]) -> Sets<'a> {
         let mut sets = BTreeMap::<_, BTreeSet<_>>::new();
         for snapshot in snapshots {
-            sets.entry(key(snapshot)).or_default().insert(&snapshot.volume);
+            sets.entry(set_key(snapshot)).or_default().insert(&snapshot.volume);
         }
         Sets(sets)
     }
 
     /// False if the run was interrupted between two volumes.
     fn is_complete(&self, snapshot: &'a Snapshot) -> bool {
-        set_size(snapshot).is_none_or(|size| self.0[&key(snapshot)].len() >= size)
+        set_size(snapshot).is_none_or(|size| self.0[&set_key(snapshot)].len() >= size)
     }
 
     fn has_all(&self, snapshot: &'a Snapshot, volumes: &BTreeSet<VolumeName>) -> bool {
-        volumes.iter().all(|volume| self.0[&key(snapshot)].contains(volume))
+        volumes.iter().all(|volume| self.0[&set_key(snapshot)].contains(volume))
     }
 }
 
 /// Chooses the snapshots to restore from all that the repository has.
-pub fn select(all: &[Snapshot], wanted: SnapshotQuery<'_>) -> Result<Selection, Unavailable> {
+pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, Unavailable> {
     let sets = Sets::of(all);
-    let own: Vec<&Snapshot> = all.iter().filter(|snapshot| wanted.volumes.contains(&snapshot.volume)).collect();
-    // Another cluster may have newer backups of a volume that only has the same name.
-    let is_local = |snapshot: &Snapshot| key(snapshot).0.is_none_or(|cluster| cluster == wanted.cluster);
-    let anchor = match wanted.id {
-        Some(id) => by_id(all, id, wanted.volumes)?,
+    let candidates: Vec<&Snapshot> = all.iter().filter(|snapshot| query.volumes.contains(&snapshot.volume)).collect();
+    // The anchor is the snapshot whose set is restored.
+    let anchor = match query.id {
+        Some(id) => find_by_id(all, id, query.volumes)?,
         None => {
-            let rank = |one: &&Snapshot| {
-                let has_required = set_size(one).is_none() || sets.has_all(one, wanted.required);
-                (is_local(one), has_required, sets.is_complete(one), one.at)
-            };
-            match (own.iter().copied().max_by_key(rank), wanted.required.first().or(wanted.volumes.first())) {
+            let newest = candidates.iter().copied().max_by_key(|snapshot| rank(snapshot, &sets, query));
+            match (newest, query.required.first().or(query.volumes.first())) {
                 (Some(newest), _) => newest,
                 (None, Some(volume)) => return Err(Unavailable::NoBackup(volume.clone())),
                 (None, None) => return Ok(Selection { snapshots: Vec::new(), warnings: Vec::new() }),
@@ -92,14 +91,20 @@ pub fn select(all: &[Snapshot], wanted: SnapshotQuery<'_>) -> Result<Selection, 
         }
     };
 
-    let (mut snapshots, mut warnings) = (Vec::new(), Vec::new());
-    for volume in wanted.volumes {
-        let of_volume = || own.iter().copied().filter(|snapshot| snapshot.volume == *volume);
-        let mut in_set = of_volume().filter(|snapshot| key(snapshot) == key(anchor));
+    let mut snapshots = Vec::new();
+    let mut warnings = Vec::new();
+    for volume in query.volumes {
+        let of_volume = candidates.iter().copied().filter(|snapshot| snapshot.volume == *volume);
+        let mut in_set = of_volume.clone().filter(|snapshot| set_key(snapshot) == set_key(anchor));
         let in_set = if anchor.volume == *volume { Some(anchor) } else { in_set.next() };
-        let is_required = wanted.required.contains(volume);
-        let takes_newest = is_required || (wanted.id.is_none() && set_size(anchor).is_none());
-        let newest = of_volume().max_by_key(|snapshot| (is_local(snapshot), snapshot.at)).filter(|_| takes_newest);
+
+        let is_required = query.required.contains(volume);
+        let takes_newest = is_required || (query.id.is_none() && set_size(anchor).is_none());
+        let newest = of_volume
+            .clone()
+            .max_by_key(|snapshot| (is_from_cluster(snapshot, query.cluster), snapshot.at))
+            .filter(|_| takes_newest);
+
         let chosen = match (in_set, newest) {
             (Some(snapshot), _) => snapshot,
             (None, Some(newest)) => {
@@ -112,9 +117,11 @@ pub fn select(all: &[Snapshot], wanted: SnapshotQuery<'_>) -> Result<Selection, 
                 continue;
             }
         };
+
         if let Some(warning) = chosen.warning() {
-            let exact = of_volume().filter(|other| other.copied.is_point_in_time() && key(other).0 == key(chosen).0);
-            let advice = exact.max_by_key(|other| other.at).map(|other| {
+            let point_in_time =
+                of_volume.filter(|other| other.copied.is_point_in_time() && set_key(other).0 == set_key(chosen).0);
+            let advice = point_in_time.max_by_key(|other| other.at).map(|other| {
                 format!(
                     "; the newest point-in-time copy is `--snapshot {}`, taken {}",
                     other.short_id(),
@@ -129,21 +136,35 @@ pub fn select(all: &[Snapshot], wanted: SnapshotQuery<'_>) -> Result<Selection, 
         }
         snapshots.push(chosen.clone());
     }
+
     Ok(Selection { snapshots, warnings })
 }
 
-fn by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &BTreeSet<VolumeName>) -> Result<&'a Snapshot, Unavailable> {
+/// Orders snapshots by how suitable their set is for a restore. The greatest is the best.
+fn rank<'a>(snapshot: &'a Snapshot, sets: &Sets<'a>, query: SnapshotQuery<'_>) -> (bool, bool, bool, Timestamp) {
+    let has_required = set_size(snapshot).is_none() || sets.has_all(snapshot, query.required);
+    (is_from_cluster(snapshot, query.cluster), has_required, sets.is_complete(snapshot), snapshot.at)
+}
+
+/// Whether this cluster created the snapshot, which is assumed if it has no origin. Another cluster may have newer
+/// backups of a volume that only has the same name.
+fn is_from_cluster(snapshot: &Snapshot, cluster: &str) -> bool {
+    snapshot.origin.as_ref().is_none_or(|origin| origin.cluster == cluster)
+}
+
+fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &BTreeSet<VolumeName>) -> Result<&'a Snapshot, Unavailable> {
     let mut found = all.iter().filter(|snapshot| snapshot.id.starts_with(id));
     match (found.next(), found.next()) {
         (None, _) => Err(Unavailable::UnknownId(id.to_owned())),
         (Some(_), Some(_)) => Err(Unavailable::AmbiguousId(id.to_owned())),
-        (Some(one), None) if volumes.contains(&one.volume) => Ok(one),
-        (Some(one), None) => Err(Unavailable::OtherVolume { id: id.to_owned(), volume: one.volume.clone() }),
+        (Some(snapshot), None) if volumes.contains(&snapshot.volume) => Ok(snapshot),
+        (Some(snapshot), None) => Err(Unavailable::OtherVolume { id: id.to_owned(), volume: snapshot.volume.clone() }),
     }
 }
 
-/// The IDs that retention keeps regardless of `keep`: the newest snapshot and the newest good one of each volume, identity and
-/// generation, with the rest of their sets. The snapshots of a volume that have no identity count as one generation.
+/// The IDs that retention keeps regardless of the `keep` setting: the newest snapshot and the newest good one of each
+/// volume, identity and generation, with the rest of their sets. The snapshots of a volume that have no identity count
+/// as one generation.
 ///
 /// An empty snapshot is not good if another has data: a host directory whose disk is not mounted keeps its identity.
 pub fn protected(all: &[Snapshot]) -> BTreeSet<String> {
@@ -153,15 +174,20 @@ pub fn protected(all: &[Snapshot]) -> BTreeSet<String> {
         let lineage = snapshot.origin.as_ref().and_then(|origin| origin.lineage);
         generations.entry((&snapshot.volume, lineage)).or_default().push(snapshot);
     }
-    let mut kept = BTreeSet::new();
+
+    let mut protected_sets = BTreeSet::new();
     for snapshots in generations.values() {
-        let newest = snapshots.iter().max_by_key(|one| one.at);
-        let good = snapshots
-            .iter()
-            .max_by_key(|one| (one.bytes > 0, sets.is_complete(one), one.copied.is_point_in_time(), one.at));
-        kept.extend(newest.into_iter().chain(good).map(|snapshot| key(snapshot)));
+        let newest = snapshots.iter().max_by_key(|snapshot| snapshot.at);
+        let good = snapshots.iter().max_by_key(|snapshot| {
+            (snapshot.bytes > 0, sets.is_complete(snapshot), snapshot.copied.is_point_in_time(), snapshot.at)
+        });
+        protected_sets.extend(newest.into_iter().chain(good).map(|snapshot| set_key(snapshot)));
     }
-    all.iter().filter(|snapshot| kept.contains(&key(snapshot))).map(|snapshot| snapshot.id.clone()).collect()
+
+    all.iter()
+        .filter(|snapshot| protected_sets.contains(&set_key(snapshot)))
+        .map(|snapshot| snapshot.id.clone())
+        .collect()
 }
 
 #[cfg(test)]
@@ -173,7 +199,7 @@ mod tests {
     /// A set of the cluster `prod` with one volume for each letter. An ID is the letter and the time.
     fn set(at: u64, letters: &str) -> Vec<Snapshot> {
         let lineage = Some(Lineage { id: VolumeId(1), generation: 1 });
-        let snapshot = |letter: char| Snapshot {
+        let snapshots = letters.chars().map(|letter| Snapshot {
             id: format!("{letter}{at}"),
             volume: format!("shop/{letter}").parse().unwrap(),
             at: Timestamp(at),
@@ -183,28 +209,40 @@ mod tests {
             copied: CopyConsistency::Frozen,
             why: None,
             origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(letters.len()) }),
-        };
-        letters.chars().map(snapshot).collect()
+        });
+        snapshots.collect()
     }
 
-    fn with(mut set: Vec<Snapshot>, change: impl Fn(&mut Origin)) -> Vec<Snapshot> {
+    fn with_origin(mut set: Vec<Snapshot>, change: impl Fn(&mut Origin)) -> Vec<Snapshot> {
         set.iter_mut().for_each(|snapshot| change(snapshot.origin.as_mut().unwrap()));
         set
     }
 
     fn untagged(at: u64, letter: &str) -> Vec<Snapshot> {
-        with(set(at, letter), |origin| (origin.lineage, origin.volumes) = (None, None))
+        with_origin(set(at, letter), |origin| (origin.lineage, origin.volumes) = (None, None))
     }
 
     fn in_use(set: Vec<Snapshot>) -> Vec<Snapshot> {
         set.into_iter().map(|snapshot| Snapshot { copied: CopyConsistency::InUse, ..snapshot }).collect()
     }
 
+    fn volume_names(letters: &str) -> BTreeSet<VolumeName> {
+        set(0, letters).into_iter().map(|snapshot| snapshot.volume).collect()
+    }
+
+    fn empty_set(at: u64) -> Vec<Snapshot> {
+        set(at, "a").into_iter().map(|snapshot| Snapshot { bytes: 0, ..snapshot }).collect()
+    }
+
+    fn lineage_set(at: u64, id: u64, generation: u32) -> Vec<Snapshot> {
+        with_origin(set(at, "a"), |origin| origin.lineage = Some(Lineage { id: VolumeId(id), generation }))
+    }
+
     /// The IDs and warnings for a service with the volumes `a` and `b`.
     fn selected(sets: &[Vec<Snapshot>], required: &str, id: Option<&str>) -> String {
-        let names = |letters: &str| set(0, letters).into_iter().map(|snapshot| snapshot.volume).collect();
-        let wanted = SnapshotQuery { volumes: &names("ab"), required: &names(required), id, cluster: "prod" };
-        match select(&sets.concat(), wanted) {
+        let query =
+            SnapshotQuery { volumes: &volume_names("ab"), required: &volume_names(required), id, cluster: "prod" };
+        match select(&sets.concat(), query) {
             Ok(Selection { snapshots, warnings }) => {
                 Vec::from_iter(snapshots.into_iter().map(|snapshot| snapshot.id).chain(warnings)).join(", ")
             }
@@ -212,7 +250,7 @@ mod tests {
         }
     }
 
-    fn kept(sets: &[Vec<Snapshot>]) -> String {
+    fn protected_ids(sets: &[Vec<Snapshot>]) -> String {
         Vec::from_iter(protected(&sets.concat())).join(" ")
     }
 
@@ -238,7 +276,7 @@ mod tests {
     #[test]
     fn interrupted_runs_and_other_clusters_are_used_only_if_there_is_nothing_else() {
         let interrupted = set(2, "ab")[..1].to_vec();
-        let foreign = with(set(3, "ab"), |origin| origin.cluster = "test".to_owned());
+        let foreign = with_origin(set(3, "ab"), |origin| origin.cluster = "test".to_owned());
         assert_eq!(selected(&[set(1, "ab"), interrupted, foreign.clone()], "", None), "a1, b1");
         assert_eq!(selected(&[foreign], "ab", None), "a3, b3");
     }
@@ -257,21 +295,24 @@ mod tests {
 
     #[test]
     fn retention_keeps_the_last_backup_with_data_of_a_volume_that_became_empty() {
-        let empty = |at| Vec::from_iter(set(at, "a").into_iter().map(|snapshot| Snapshot { bytes: 0, ..snapshot }));
-        assert_eq!(kept(&[set(1, "a"), set(2, "a"), empty(3), empty(4)]), "a2 a4");
-        assert_eq!(kept(&[empty(1), empty(2)]), "a2");
+        assert_eq!(protected_ids(&[set(1, "a"), set(2, "a"), empty_set(3), empty_set(4)]), "a2 a4");
+        assert_eq!(protected_ids(&[empty_set(1), empty_set(2)]), "a2");
     }
 
     #[test]
     fn retention_keeps_the_last_good_set_of_every_identity_and_generation() {
-        let of = |at, id, generation| {
-            with(set(at, "a"), |origin| origin.lineage = Some(Lineage { id: VolumeId(id), generation }))
-        };
-        let history =
-            [untagged(1, "a"), untagged(2, "a"), of(3, 1, 1), of(4, 1, 1), of(5, 1, 2), of(6, 2, 1), of(7, 2, 1)];
-        assert_eq!(kept(&history), "a2 a4 a5 a7");
-        assert_eq!(kept(&[set(1, "a"), set(2, "a"), in_use(set(3, "a")), in_use(set(4, "a"))]), "a2 a4");
-        assert_eq!(kept(&[set(1, "ab"), set(2, "ab"), set(3, "a"), set(4, "a")]), "a2 a4 b2");
-        assert_eq!(kept(&[set(1, "ab"), set(2, "ab")[..1].to_vec()]), "a1 a2 b1");
+        let history = [
+            untagged(1, "a"),
+            untagged(2, "a"),
+            lineage_set(3, 1, 1),
+            lineage_set(4, 1, 1),
+            lineage_set(5, 1, 2),
+            lineage_set(6, 2, 1),
+            lineage_set(7, 2, 1),
+        ];
+        assert_eq!(protected_ids(&history), "a2 a4 a5 a7");
+        assert_eq!(protected_ids(&[set(1, "a"), set(2, "a"), in_use(set(3, "a")), in_use(set(4, "a"))]), "a2 a4");
+        assert_eq!(protected_ids(&[set(1, "ab"), set(2, "ab"), set(3, "a"), set(4, "a")]), "a2 a4 b2");
+        assert_eq!(protected_ids(&[set(1, "ab"), set(2, "ab")[..1].to_vec()]), "a1 a2 b1");
     }
 }

@@ -34,35 +34,39 @@ impl StateBackup {
 
 /// Selects the backup with the ID prefix `id`. The default is the newest backup of this cluster, or of another cluster
 /// if this one has none.
-pub fn choose<T>(found: Vec<T>, id: Option<&str>, cluster: &str, backup: impl Fn(&T) -> &StateBackup) -> Option<T> {
-    let is_own = |one: &T| backup(one).cluster == cluster;
-    let has_own = found.iter().any(is_own);
-    let fits = |one: &T| match id {
-        Some(id) => backup(one).id.starts_with(id),
-        None => !has_own || is_own(one),
-    };
-    found.into_iter().filter(fits).max_by_key(|one| backup(one).at)
+pub fn choose<T>(
+    candidates: Vec<T>,
+    id: Option<&str>,
+    cluster: &str,
+    backup_of: impl Fn(&T) -> &StateBackup,
+) -> Option<T> {
+    let cluster_has_backup = candidates.iter().any(|candidate| backup_of(candidate).cluster == cluster);
+    let eligible = candidates.into_iter().filter(|candidate| match id {
+        Some(id) => backup_of(candidate).id.starts_with(id),
+        None => !cluster_has_backup || backup_of(candidate).cluster == cluster,
+    });
+
+    eligible.max_by_key(|candidate| backup_of(candidate).at)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn backup(id: &str, cluster: &str, at: u64) -> StateBackup {
+        StateBackup { id: id.to_owned(), cluster: cluster.to_owned(), at: Timestamp(at), bytes: 1, added: 1 }
+    }
+
+    fn chosen_id(id: Option<&str>, cluster: &str) -> Option<String> {
+        let backups = vec![backup("aa", "prod", 1), backup("ab", "prod", 2), backup("ba", "test", 3)];
+        choose(backups, id, cluster, |backup| backup).map(|chosen| chosen.id)
+    }
+
     #[test]
-    fn the_newest_of_the_own_cluster_comes_first_and_another_only_if_it_has_none() {
-        let one = |id: &str, cluster: &str, at: u64| StateBackup {
-            id: id.to_owned(),
-            cluster: cluster.to_owned(),
-            at: Timestamp(at),
-            bytes: 1,
-            added: 1,
-        };
-        let found = vec![one("aa", "prod", 1), one("ab", "prod", 2), one("ba", "test", 3)];
-        let chosen =
-            |id: Option<&str>, cluster: &str| choose(found.clone(), id, cluster, |one| one).map(|chosen| chosen.id);
-        assert_eq!(chosen(None, "prod").as_deref(), Some("ab"));
-        assert_eq!(chosen(None, "new").as_deref(), Some("ba"));
-        assert_eq!(chosen(Some("aa"), "new").as_deref(), Some("aa"));
-        assert_eq!(chosen(Some("c"), "prod"), None);
+    fn a_backup_of_another_cluster_is_the_default_only_if_this_cluster_has_none() {
+        assert_eq!(chosen_id(None, "prod").as_deref(), Some("ab"));
+        assert_eq!(chosen_id(None, "new").as_deref(), Some("ba"));
+        assert_eq!(chosen_id(Some("aa"), "new").as_deref(), Some("aa"));
+        assert_eq!(chosen_id(Some("c"), "prod"), None);
     }
 }

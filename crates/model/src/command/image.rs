@@ -1,16 +1,18 @@
-//! Chooses one image for a name that several nodes have, and records the copies of images that no registry has.
+//! Chooses one image when several nodes have images of the same name, and records the replication of images that no
+//! registry has.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::ServiceName;
 use crate::spec::Source;
 use crate::spec::image::{LocalImage, LocalSource};
-use crate::state::State;
+use crate::state::{Deployed, State};
+use crate::time::Timestamp;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageCommand {
-    /// A restart with a pull, which falls back to this image.
+    /// Restarts the service with a pull. If the pull fails, the service uses the image `local`.
     Redeploy { service: ServiceName, local: LocalSource },
     /// The result of copying the image with this content ID to a second node.
     Replicated { service: ServiceName, content: String, error: Option<String> },
@@ -30,7 +32,8 @@ pub fn newest<'a>(copies: &[&'a LocalImage]) -> Option<&'a LocalImage> {
     copies.iter().copied().max_by_key(|image| image.changed_at)
 }
 
-/// [`None`] if the first replica can resolve the name, because all copies are one image from a registry.
+/// The image that all nodes must use for a name. [`None`] if the first replica can resolve the name, because all copies
+/// are one image from a registry.
 pub fn resolve(copies: &[&LocalImage]) -> Option<ResolvedImage> {
     let newest = newest(copies)?;
     if let Some(digest) = newest.digests.first() {
@@ -51,20 +54,23 @@ pub fn successor<'a>(state: &'a State, name: &str, image: &LocalImage) -> Option
         let target = deployed.target_record();
         let has_name = matches!(&target.spec.source, Source::Image(source) if source == name);
         let current = target.local.as_ref().filter(|local| has_name && local.is_replicated)?;
-        let first_use = |content: &str| {
-            let mut records = deployed.revisions.values();
-            records.find(|it| it.local.as_ref().is_some_and(|local| local.content == content)).map(|it| it.at)
-        };
-        let replaced_at = first_use(&current.content)?;
-        // An image that was tagged again afterwards is wanted.
-        (first_use(image.content.as_deref()?)? < replaced_at && image.changed_at? < replaced_at).then_some(current)
+        let replaced_at = first_use(deployed, &current.content)?;
+
+        // An image that was tagged again after its replacement is the one that the user intends to deploy.
+        let was_used_before = first_use(deployed, image.content.as_deref()?)? < replaced_at;
+        (was_used_before && image.changed_at? < replaced_at).then_some(current)
     })
+}
+
+/// The creation time of the service's first revision that runs the local image with this content ID.
+fn first_use(deployed: &Deployed, content: &str) -> Option<Timestamp> {
+    let mut records = deployed.revisions.values();
+    records.find(|record| record.local.as_ref().is_some_and(|local| local.content == content)).map(|record| record.at)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::Timestamp;
 
     fn image(id: &str, content: &str, digest: Option<&str>, at: u64) -> LocalImage {
         LocalImage {
@@ -79,17 +85,26 @@ mod tests {
 
     #[test]
     fn the_newest_local_image_is_chosen_and_its_copies_are_counted_by_content() {
-        let (old, new, copy) = (image("1", "old", None, 1), image("2", "new", None, 3), image("3", "new", None, 2));
+        let old = image("1", "old", None, 1);
+        let new = image("2", "new", None, 3);
+        let copy = image("3", "new", None, 2);
+
         for (copies, is_replicated) in [(vec![&new, &old], false), (vec![&old, &new, &copy], true)] {
-            let (content, architecture) = ("new".to_owned(), "amd64".to_owned());
-            let expected = LocalSource { content, architecture, is_replicated, copy_error: None };
+            let expected = LocalSource {
+                content: "new".to_owned(),
+                architecture: "amd64".to_owned(),
+                is_replicated,
+                copy_error: None,
+            };
             assert_eq!(resolve(&copies), Some(ResolvedImage::Local(expected)));
         }
     }
 
     #[test]
     fn a_registry_image_is_resolved_in_advance_only_if_nodes_disagree() {
-        let (old, new) = (image("1", "a", Some("old"), 1), image("2", "b", Some("new"), 2));
+        let old = image("1", "a", Some("old"), 1);
+        let new = image("2", "b", Some("new"), 2);
+
         assert_eq!(resolve(&[&new, &image("3", "c", Some("new"), 1)]), None);
         assert_eq!(resolve(&[&new, &old]), Some(ResolvedImage::Registry("new".to_owned())));
     }

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::problem::Problem;
 
-/// Applying a change twice has no further effect, so two leaders cannot report the same problem.
+/// A problem has appeared or cleared. Applying a change twice has no further effect, so two leaders cannot report the
+/// same problem.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemChange {

@@ -8,24 +8,26 @@ use serde::{Deserialize, Serialize};
 use super::image::{ResolvedImage, newest, resolve};
 use crate::certificate::Untrusted;
 use crate::id::{Generation, Label, NodeId, Revision, ServiceName};
+use crate::secret::{SealedValue, SecretName};
 use crate::spec::image::{LocalImage, can_move};
 use crate::spec::{Allowance, Project, Service, Settings, Source};
 use crate::state::{Deployed, RolloutFailure, State};
 
+/// Creates or updates the services of one project.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PutServices {
     pub project: Label,
     pub services: BTreeMap<Label, Service>,
-    /// Remove services of the project that are not among these.
+    /// Removes the project's services that are not in `services`.
     pub prune: bool,
-    /// Take the place of a rollout that runs instead of being refused.
+    /// Replaces a running rollout. Otherwise, a running rollout causes a refusal.
     pub replace: bool,
-    /// Refuse if the state is not at this generation any more.
+    /// The command is refused if the state is no longer at this generation.
     pub if_generation: Option<Generation>,
-    /// The cluster's settings from now on, for these services already; entries of earlier versions have none.
+    /// New cluster settings, which already apply to these services. Entries of earlier versions have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<Box<Settings>>,
-    /// Cancels the removal of a pruned service that is among these and is still handing over its routes. Entries of
+    /// Cancels the removal of a pruned service that is in `services` and is still handing over its routes. Entries of
     /// earlier versions refuse such a service.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub recalls: bool,
@@ -33,14 +35,14 @@ pub struct PutServices {
     /// another image counts as a change.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub images: BTreeMap<NodeId, BTreeMap<String, LocalImage>>,
-    /// The nodes that have an image which no registry has: it was built or loaded there.
+    /// The nodes that have each image that is in no registry, because it was built or loaded on them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub built: BTreeMap<String, BTreeSet<NodeId>>,
     /// The images that new templates run, by name. From cluster version 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub resolved: BTreeMap<String, ResolvedImage>,
-    /// Services without a virtual address get one. Entries of earlier versions give none, also when they are read again:
-    /// servers that begin at different places of the log must agree.
+    /// Allocates a virtual address to each service without one. Entries of earlier versions allocate none, even when
+    /// they are replayed, because servers that start from different positions in the log must reach the same state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub addresses: bool,
 }
@@ -63,17 +65,18 @@ impl PutServices {
         }
     }
 
-    /// Notes which of the images that were asked about are in no registry, as far as their nodes know.
+    /// Sets `built` to the entries of `images` for which no node knows a registry digest.
     pub fn note_built(&mut self) {
-        let mut there: BTreeMap<&String, (bool, BTreeSet<NodeId>)> = BTreeMap::new();
+        let mut by_name: BTreeMap<&String, (bool, BTreeSet<NodeId>)> = BTreeMap::new();
         for (node, images) in &self.images {
             for (name, image) in images {
-                let (known, nodes) = there.entry(name).or_default();
-                *known |= !image.digests.is_empty();
+                let (has_digest, nodes) = by_name.entry(name).or_default();
+                *has_digest |= !image.digests.is_empty();
                 nodes.insert(*node);
             }
         }
-        let built = there.into_iter().filter(|(_, (known, _))| !known);
+
+        let built = by_name.into_iter().filter(|(_, (has_digest, _))| !has_digest);
         self.built = built.map(|(name, (_, nodes))| (name.clone(), nodes)).collect();
     }
 
@@ -85,12 +88,14 @@ impl PutServices {
         for name in names.into_iter().filter(|name| can_move(name)) {
             let copies: Vec<&LocalImage> = self.images.values().filter_map(|images| images.get(&name)).collect();
             let Some(chosen) = newest(&copies).cloned() else { continue };
+
             // A revision inherits the local image of the one before it, unless the name is resolved.
             let was_local = state.services.values().map(Deployed::target_record).any(|record| {
                 record.local.is_some() && matches!(&record.spec.source, Source::Image(image) if *image == name)
             });
             let pulled = chosen.digests.first().filter(|_| was_local).cloned().map(ResolvedImage::Registry);
             let Some(mut resolved) = resolve(&copies).or(pulled) else { continue };
+
             for images in self.images.values_mut() {
                 images.retain(|other, image| *other != name || image.is_same_as(&chosen));
             }
@@ -105,7 +110,8 @@ impl PutServices {
         }
     }
 
-    /// The images whose names may mean another image by now than what runs: those that are deployed as they are written.
+    /// The image names that may now resolve to another image than the running one: those that this deploy leaves
+    /// unchanged.
     pub fn images_that_may_have_moved<'a>(&'a self, state: &'a State) -> BTreeSet<&'a str> {
         let images = self.services.iter().filter_map(|(label, spec)| {
             let deployed = state.services.get(&ServiceName::new(self.project.clone(), label.clone()))?;
@@ -114,25 +120,27 @@ impl PutServices {
         images.collect()
     }
 
-    /// Leaves out what was asked and makes no difference.
+    /// Removes the entries of `images` that cause no change, so that the log entry stays small.
     pub fn forget_images_that_stayed(&mut self, state: &State) {
-        let mut moved = BTreeSet::new();
+        let mut changed = BTreeSet::new();
         for (label, spec) in &self.services {
             let name = ServiceName::new(self.project.clone(), label.clone());
             let Some(deployed) = state.services.get(&name) else { continue };
-            if let (Some((node, _, _)), Some((image, _))) =
-                (self.moved(state, &name, deployed, spec), pinned(deployed, spec))
+            if let Some((node, _, _)) = self.moved(state, &name, deployed, spec)
+                && let Some((image, _)) = pinned(deployed, spec)
             {
-                moved.insert((node, image.to_owned()));
+                changed.insert((node, image.to_owned()));
             }
         }
+
         for (node, images) in &mut self.images {
-            images.retain(|image, _| moved.contains(&(*node, image.clone())));
+            images.retain(|image, _| changed.contains(&(*node, image.clone())));
         }
         self.images.retain(|_, images| !images.is_empty());
     }
 
-    /// Where the name of a service's image means another one than what the service runs; what it ran, and the other one.
+    /// Finds a node on which the service's image name resolves to another image than the one that the service runs.
+    /// Returns the node, the running digest and the node's image.
     pub fn moved(
         &self,
         state: &State,
@@ -142,16 +150,16 @@ impl PutServices {
     ) -> Option<(NodeId, String, &LocalImage)> {
         let (image, digest) = pinned(deployed, spec)?;
         let placed: BTreeSet<NodeId> = state.placements_of(name).map(|(_, placement)| placement.node).collect();
-        // One that has no replicas may get them anywhere.
-        let counts = |node: &NodeId| placed.is_empty() || placed.contains(node);
-        let there = self.images.iter().filter(|(node, _)| counts(node));
-        let mut there = there.filter_map(|(node, images)| Some((*node, images.get(image)?)));
-        let (node, local) = there.find(|(_, local)| !local.is(digest))?;
+        // A service without replicas may be placed on any node.
+        let relevant = self.images.iter().filter(|(node, _)| placed.is_empty() || placed.contains(*node));
+        let mut copies = relevant.filter_map(|(node, images)| Some((*node, images.get(image)?)));
+        let (node, local) = copies.find(|(_, local)| !local.is(digest))?;
+
         Some((node, digest.to_owned(), local))
     }
 }
 
-/// The image of a service that is to be deployed as it is, under a name that can move, and what it was found to be.
+/// The image name and the digest that it resolved to, if the deploy keeps the name and the name is a mutable tag.
 pub fn pinned<'a>(deployed: &'a Deployed, spec: &'a Service) -> Option<(&'a str, &'a str)> {
     let Source::Image(image) = &spec.source else { return None };
     let is_same = matches!(&deployed.spec().source, Source::Image(before) if before == image);
@@ -171,8 +179,9 @@ pub struct PutOutcome {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<String>"))]
     pub unlisted: BTreeSet<ServiceName>,
-    /// Host access that existing services use and the new settings forbid. They keep running, but their next deploy is
-    /// refused.
+    /// The host access that the new `[policy] allow_host` revokes, by service. Each entry lists the permissions that an
+    /// existing service uses and that the new settings no longer allow. The service keeps running, but its next deploy
+    /// is refused. Absent if nothing is revoked.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub taken_away: BTreeMap<ServiceName, BTreeSet<Allowance>>,
     /// Hosts of changed services that will not have a trusted certificate.
@@ -186,6 +195,7 @@ pub struct PutOutcome {
     pub warnings: Vec<String>,
 }
 
+/// The effect of a deploy on one service.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -229,7 +239,8 @@ impl ServiceOutcome {
 }
 
 impl PutOutcome {
-    /// Of services that were picked from their files: whether those list the others too is not known from these.
+    /// The outcome of a deploy of selected services. `unlisted` is cleared, because the request does not show whether
+    /// the project's files list the other services.
     #[must_use]
     pub fn of_picked(self) -> PutOutcome {
         PutOutcome { unlisted: BTreeSet::new(), ..self }
@@ -241,17 +252,15 @@ impl PutOutcome {
     }
 }
 
-use crate::secret::{SealedValue, SecretName};
-
 /// A preview's services and its link to the original project.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PutPreview {
     pub name: Label,
     pub from: Label,
     pub lifetime: Duration,
-    /// How many previews `from` may have.
+    /// The maximum number of previews of the project `from`.
     pub limit: u64,
-    /// All of them: others that the preview has are removed.
+    /// All services of the preview. Any others that it has are removed.
     pub put: PutServices,
     /// The preview's own secrets. They are set in the same entry, so that no replica starts with an inherited value.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -1,5 +1,8 @@
-//! The cluster version that each command and each step of the leader needs. No pattern here has `..` or a `_` arm: see
-//! [`version`](crate::version) for what to do when a new field or variant stops the build.
+//! The cluster version that each command and each step of the leader needs. Each function returns the requirement of
+//! the type that it is named after.
+//!
+//! No pattern here has `..` or a `_` arm: see [`version`](crate::version) for what to do when a new field or variant
+//! stops the build.
 
 pub mod spec;
 
@@ -36,8 +39,8 @@ pub fn format(value: &Command) -> ClusterVersion {
     if let Command::RaiseVersion { parent: _, to } = value {
         return *to;
     }
-    if let Command::Found(founding) = value {
-        return founding.version;
+    if let Command::Found(config) = value {
+        return config.version;
     }
     command(value).version
 }
@@ -45,10 +48,10 @@ pub fn format(value: &Command) -> ClusterVersion {
 /// The version that the cluster must have before this command is proposed.
 pub fn command(value: &Command) -> Requirement {
     match value {
-        Command::Found(value) => founding(value),
+        Command::Found(value) => bootstrap_config(value),
         Command::Admit(node) => new_node(node),
         Command::CreateJoinToken { id: _, token } => join_token(token),
-        Command::SetNodeDuty { node: _, duty } => node_duty(duty),
+        Command::SetNodeDuty { node: _, duty } => node_availability(duty),
         Command::Rebalance { parent: _, targets: _ } => REBALANCE,
         Command::SetSettings(settings) => spec::settings(settings),
         Command::PutServices(put) => put_services(put),
@@ -72,7 +75,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::RunAttached { service: _, command: _, input: _ } => ATTACH,
         Command::Announce(announcements) => Requirement::all(announcements.iter().map(announcement)),
         Command::Limited { limits, command } => self::limits(limits).max(self::command(command)),
-        // The leader proposes it only when every node can read it.
+        // The leader proposes an image command only when every node can read it.
         Command::Image(_) => IMAGE_COMMANDS,
         Command::RaiseVersion { parent: _, to: _ } => Requirement::NONE,
         Command::RemoveNode { node: _ }
@@ -113,7 +116,7 @@ fn step(value: &Step) -> Requirement {
         }
         Step::Settle { service: _, receipt } => self::receipt(receipt),
         Step::Complete { service: _, revision: _, after } => window(after),
-        Step::Ran { service: _, cron: _, due: _, ending } => run_ending(ending),
+        Step::Ran { service: _, cron: _, due: _, ending } => run_outcome(ending),
         Step::AddAttempt { service: _, purpose, tries: _ } => self::purpose(purpose),
         Step::CancelAttempt { service: _, number: _, cancelled } => self::cancelled(cancelled),
         Step::EndAttempt { service: _, number: _, result } => attempt_result(result),
@@ -147,7 +150,7 @@ fn step(value: &Step) -> Requirement {
     }
 }
 
-fn founding(value: &BootstrapConfig) -> Requirement {
+fn bootstrap_config(value: &BootstrapConfig) -> Requirement {
     let BootstrapConfig {
         id: _,
         name: _,
@@ -159,6 +162,7 @@ fn founding(value: &BootstrapConfig) -> Requirement {
         node,
         version: _,
     } = value;
+
     new_node(node)
 }
 
@@ -178,7 +182,7 @@ fn node_role(value: &NodeRole) -> Requirement {
     }
 }
 
-fn node_duty(value: &Availability) -> Requirement {
+fn node_availability(value: &Availability) -> Requirement {
     match value {
         Availability::Serve | Availability::Drain | Availability::Leave => Requirement::NONE,
     }
@@ -214,6 +218,7 @@ fn put_services(value: &PutServices) -> Requirement {
         resolved,
         addresses: _,
     } = value;
+
     Requirement::all([
         if resolved.is_empty() { Requirement::NONE } else { IMAGE_COMMANDS },
         Requirement::all(services.values().map(spec::service)),
@@ -291,7 +296,7 @@ fn webhook_update(value: &webhook::WebhookUpdate) -> Requirement {
 
 fn backup_update(value: &backup::BackupUpdate) -> Requirement {
     match value {
-        backup::BackupUpdate::Made(made) => snapshot(made),
+        backup::BackupUpdate::Made(created) => snapshot(created),
         backup::BackupUpdate::Restored { service: _, snapshots } => Requirement::all(snapshots.iter().map(snapshot)),
         backup::BackupUpdate::Key(_)
         | backup::BackupUpdate::Begin { what: _, at: _ }
@@ -313,12 +318,12 @@ fn snapshot(value: &backup::Snapshot) -> Requirement {
 
 fn baseline(value: &Baseline) -> Requirement {
     let Baseline { at: _, tally, before } = value;
-    Requirement::all([self::tally(tally), window(before)])
+    Requirement::all([traffic_baseline(tally), window(before)])
 }
 
 fn trial(value: &Trial) -> Requirement {
     let Trial { since: _, tried, settled } = value;
-    Requirement::all([tally(tried), tally(settled)])
+    Requirement::all([traffic_baseline(tried), traffic_baseline(settled)])
 }
 
 fn receipt(value: &Receipt) -> Requirement {
@@ -337,6 +342,7 @@ fn receipt(value: &Receipt) -> Requirement {
         was_ready,
         tally,
     } = value;
+
     Requirement::all([
         self::outcome(outcome),
         if *was_ready { VERIFICATION } else { Requirement::NONE },
@@ -344,7 +350,7 @@ fn receipt(value: &Receipt) -> Requirement {
         window(during),
         Requirement::all(after.iter().map(window)),
         Requirement::all(failure.iter().map(self::failure)),
-        self::tally(tally),
+        traffic_baseline(tally),
     ])
 }
 
@@ -365,7 +371,7 @@ fn failure(value: &RolloutFailure) -> Requirement {
     Requirement::NONE
 }
 
-fn tally(value: &TrafficBaseline) -> Requirement {
+fn traffic_baseline(value: &TrafficBaseline) -> Requirement {
     Requirement::all(value.0.values().map(proxy_count))
 }
 
@@ -377,10 +383,10 @@ fn proxy_count(value: &ProxyCount) -> Requirement {
 fn counters(value: &Counters) -> Requirement {
     let Counters { requests: _, statuses: _, cut: _, moved: _, latency: _, latency_total_us: _, unserved: _, faults } =
         value;
-    Requirement::all(faults.keys().map(fault))
+    Requirement::all(faults.keys().map(response_defect))
 }
 
-fn fault(value: &ResponseDefect) -> Requirement {
+fn response_defect(value: &ResponseDefect) -> Requirement {
     match value {
         ResponseDefect::NoResponse
         | ResponseDefect::Late
@@ -397,7 +403,7 @@ fn fault(value: &ResponseDefect) -> Requirement {
     }
 }
 
-fn run_ending(value: &RunOutcome) -> Requirement {
+fn run_outcome(value: &RunOutcome) -> Requirement {
     match value {
         RunOutcome::Done
         | RunOutcome::Failed { reason: _ }

@@ -20,7 +20,7 @@ use crate::volume::step::VolumeStep;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// A new replica of the service's target on this node.
+    /// Places a new replica of the service's target revision on this node.
     Place {
         service: ServiceName,
         node: NodeId,
@@ -30,7 +30,8 @@ pub enum Step {
         service: ServiceName,
         node: NodeId,
     },
-    /// A new replica of the settled revision, which still serves during a rollout.
+    /// Places a new replica of the settled revision (the last one that was rolled out), which still serves during a
+    /// rollout.
     PlaceSettled {
         service: ServiceName,
         node: NodeId,
@@ -72,7 +73,7 @@ pub enum Step {
         replica: ReplicaId,
         failure: Option<String>,
     },
-    /// The replica is confirmed gone.
+    /// Deletes the placement of a replica whose removal its node has confirmed.
     Forget {
         replica: ReplicaId,
     },
@@ -112,12 +113,12 @@ pub enum Step {
         failure: RolloutFailure,
         receipt: Option<Box<Receipt>>,
     },
-    /// The rollout is over.
+    /// Finishes the rollout and records its receipt.
     Settle {
         service: ServiceName,
         receipt: Box<Receipt>,
     },
-    /// Follows ten seconds after `Settle`.
+    /// Adds the traffic of the ten seconds after `Settle` to the receipt.
     Complete {
         service: ServiceName,
         revision: Revision,
@@ -127,7 +128,7 @@ pub enum Step {
     Recover {
         service: ServiceName,
     },
-    /// None of its replicas has been ready for a while.
+    /// None of the service's replicas has been ready for some time.
     Down {
         service: ServiceName,
     },
@@ -144,7 +145,7 @@ pub enum Step {
         volume: VolumeName,
         step: VolumeStep,
     },
-    /// Sets the service's schedules, with the next due times of the new ones.
+    /// Sets the service's schedules, with the next due time of each new one.
     Schedule {
         service: ServiceName,
         next: BTreeMap<String, Option<Timestamp>>,
@@ -219,7 +220,7 @@ pub enum Step {
         route: RouteKey,
         service: Option<ServiceName>,
     },
-    /// Deletes a service after `orca rm`, once its last replica is gone.
+    /// Deletes a service after `orca rm`, once its last replica has been removed.
     Delete {
         service: ServiceName,
     },
@@ -231,7 +232,7 @@ pub enum Step {
     EndPreview {
         project: Label,
     },
-    /// The preview's last service is gone.
+    /// Deletes the record of a preview whose last service has been removed.
     ForgetPreview {
         project: Label,
     },

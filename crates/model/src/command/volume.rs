@@ -10,6 +10,7 @@ use crate::state::volume_move::Destination;
 use crate::time::Timestamp;
 use crate::volume::{Location, RetainedReason, VolumeId, VolumeStatus};
 
+/// A change to the volume records that a user has requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeUpdate {
@@ -52,7 +53,7 @@ pub enum VolumeUpdate {
     FinishMove {
         id: u64,
     },
-    /// Starts the services on the old copies, and has the incomplete ones deleted.
+    /// Starts the services on the old copies, and marks the incomplete copies for deletion.
     AbortMove {
         id: u64,
         why: String,
@@ -71,7 +72,7 @@ pub struct Deletion {
     pub generation: u32,
     /// The status of the current copy, if that is to be deleted.
     pub current: Option<VolumeStatus>,
-    /// Retained copies.
+    /// The retained copies to delete.
     pub copies: Vec<(NodeId, Location)>,
 }
 
@@ -87,7 +88,7 @@ pub struct NewCopy {
     pub previous: Option<Location>,
 }
 
-/// Why an [`VolumeUpdate`] changed nothing.
+/// Why a [`VolumeUpdate`] changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeRefusal {

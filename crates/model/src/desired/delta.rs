@@ -26,7 +26,7 @@ pub struct DesiredStateDelta {
     pub from: DesiredStateVersion,
     pub number: DesiredStateVersion,
     pub generation: Generation,
-    /// The numbers of the tables.
+    /// The new `number` and `generation` of the routing tables.
     pub tables: (DesiredStateVersion, Generation),
     #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
     pub replicas: MapDelta<ReplicaId, Arc<DesiredReplica>>,
@@ -84,8 +84,9 @@ pub struct MapDelta<K, V> {
     /// The added and changed entries.
     #[serde(default = "BTreeMap::new", skip_serializing_if = "BTreeMap::is_empty")]
     pub set: BTreeMap<K, V>,
-    #[serde(default = "BTreeSet::new", skip_serializing_if = "BTreeSet::is_empty")]
-    pub gone: BTreeSet<K>,
+    /// The keys of the removed entries.
+    #[serde(rename = "gone", default = "BTreeSet::new", skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed: BTreeSet<K>,
 }
 
 impl DesiredStateDelta {
@@ -107,6 +108,7 @@ impl DesiredStateDelta {
             http_connections_per_second,
             ingress,
         } = tables;
+
         DesiredStateDelta {
             from: before.number,
             number: *number,
@@ -119,7 +121,7 @@ impl DesiredStateDelta {
             keys: MapDelta::between(&before.keys, keys),
             certificates: (before.tables.certificates != *certificates).then(|| certificates.clone()),
             neighbours: (before.tables.neighbours != *neighbours).then(|| neighbours.clone()),
-            // It is never removed: leaders that support it always send it.
+            // The range is never removed, because a leader that supports it always sends it.
             service_cidr: service_cidr.filter(|_| before.tables.service_cidr != *service_cidr),
             xdp: (before.tables.xdp != *xdp).then_some(*xdp),
             exposed: MapDelta::between(&before.tables.exposed, exposed),
@@ -162,12 +164,15 @@ impl DesiredStateDelta {
             allow_outbound,
             volumes,
         } = self;
+
         if desired.number != from {
             return false;
         }
+
         desired.number = number;
         desired.generation = generation;
         (desired.tables.number, desired.tables.generation) = tables;
+
         replicas.apply_to(&mut desired.replicas);
         // Mutable access would copy the shared map.
         if !routes.is_empty() {
@@ -178,6 +183,7 @@ impl DesiredStateDelta {
         services.apply_to(&mut desired.tables.services);
         secrets.apply_to(&mut desired.secrets);
         keys.apply_to(&mut desired.keys);
+
         if let Some(certificates) = certificates {
             desired.tables.certificates = certificates;
         }
@@ -208,6 +214,7 @@ impl DesiredStateDelta {
         if service_cidr.is_some() {
             desired.tables.service_cidr = service_cidr;
         }
+
         true
     }
 }
@@ -220,13 +227,13 @@ impl<T: PartialEq + Clone> Replacement<T> {
 
 impl<K, V> Default for MapDelta<K, V> {
     fn default() -> MapDelta<K, V> {
-        MapDelta { set: BTreeMap::new(), gone: BTreeSet::new() }
+        MapDelta { set: BTreeMap::new(), removed: BTreeSet::new() }
     }
 }
 
 impl<K, V> MapDelta<K, V> {
     fn is_empty(&self) -> bool {
-        self.set.is_empty() && self.gone.is_empty()
+        self.set.is_empty() && self.removed.is_empty()
     }
 }
 
@@ -236,22 +243,24 @@ impl<K: Ord + Clone, V: PartialEq + Clone> MapDelta<K, V> {
         if std::ptr::eq(before, after) {
             return delta;
         }
+
         let mut before = before.iter().peekable();
         for (key, value) in after {
-            while let Some((gone, _)) = before.next_if(|(old, _)| *old < key) {
-                delta.gone.insert(gone.clone());
+            while let Some((removed, _)) = before.next_if(|(old, _)| *old < key) {
+                delta.removed.insert(removed.clone());
             }
             if before.next_if(|(old, _)| *old == key).is_none_or(|(_, old)| old != value) {
                 delta.set.insert(key.clone(), value.clone());
             }
         }
-        delta.gone.extend(before.map(|(gone, _)| gone.clone()));
+
+        delta.removed.extend(before.map(|(removed, _)| removed.clone()));
         delta
     }
 
     fn apply_to(self, map: &mut BTreeMap<K, V>) {
         map.extend(self.set);
-        for key in self.gone {
+        for key in self.removed {
             map.remove(&key);
         }
     }

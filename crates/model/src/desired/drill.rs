@@ -18,6 +18,6 @@ pub struct Check {
     /// `NAME=value` for the service's variables that have no secret.
     pub env: Vec<String>,
     pub resources: Resources,
-    /// By the path in the container.
+    /// The restored volumes, by their path in the container.
     pub mounts: BTreeMap<String, VolumeName>,
 }

@@ -21,16 +21,18 @@ pub struct LogDestinations {
 }
 
 impl LogDestinations {
-    pub fn is_nowhere(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         *self == LogDestinations::default()
     }
 
+    /// The destinations that the cluster settings configure for this node.
     pub fn of(state: &State, node: NodeId) -> LogDestinations {
         let Some(to) = &state.settings.observability else { return LogDestinations::default() };
-        let named = to.headers.values().flat_map(|header| header.secrets());
+        let names = to.headers.values().flat_map(|header| header.secrets());
         // Cluster settings cannot use project secrets.
-        let means = |name: &str| state.settings_secret(name).map(|(full, _)| full.clone());
-        let secrets = named.filter_map(|name| Some((name.to_owned(), means(name)?))).collect();
+        let secrets =
+            names.filter_map(|name| Some((name.to_owned(), state.settings_secret(name)?.0.clone()))).collect();
+
         LogDestinations { node: state.node_name(node), to: (**to).clone(), secrets }
     }
 }

@@ -23,40 +23,43 @@ impl Container {
         });
     }
 
-    /// Names the current copy of each volume that has a record. `target` decides which paths count as data, also for
-    /// replicas of older revisions. A one-off command runs beside the replica, so it gets image volumes of its own and
-    /// shares the host directories.
+    /// Adds a mount for the current copy of each volume that has a record. `target` decides which paths count as data,
+    /// also for replicas of older revisions. A one-off command runs beside the replica, so it gets image volumes of its
+    /// own and shares the host directories.
     pub fn mount_volumes(&mut self, state: &State, service: &ServiceName, target: &Service, is_command: bool) {
-        let mount = |record: &VolumeRecord, exclusive| Mount {
-            location: record.location.clone(),
-            create: record.status == VolumeStatus::New,
-            exclusive,
-        };
         for volume in &self.volumes {
             let record = match &volume.source {
                 VolumeSource::Named(name) => state.current_volume(&VolumeName::of(service, name)),
-                VolumeSource::Host(host) if target.exclusive_host_paths().any(|own| own == host) => {
+                VolumeSource::Host(host) if target.exclusive_host_paths().any(|path| path == host) => {
                     state.current_volume(&VolumeName::of_host(service, host))
                 }
                 VolumeSource::Host(_) => None,
             };
             let is_shared = is_command && matches!(volume.source, VolumeSource::Host(_));
             let exclusive = !volume.read_only && !is_shared;
-            self.mounts.extend(record.map(|record| (volume.path.clone(), mount(record, exclusive))));
+            self.mounts.extend(record.map(|record| (volume.path.clone(), mount_of(record, exclusive))));
         }
+
         for (_, record) in state.detected_volumes(service, target).filter(|_| !is_command) {
             if let VolumeKind::Image { path, .. } = &record.kind
                 && self.volumes.iter().all(|volume| volume.path != *path)
                 && !self.options.tmpfs.contains_key(path)
             {
-                self.mounts.insert(path.clone(), mount(record, record.kind.is_exclusive(target)));
+                self.mounts.insert(path.clone(), mount_of(record, record.kind.is_exclusive(target)));
             }
         }
+
         // Data from before the declaration is retained like that of any replaced replica.
-        let has_record = |path: &&String| state.current_volume(&VolumeName::of_image(service, path)).is_some();
         let ephemeral = self.options.ephemeral_paths.intersection(&target.container.ephemeral_paths);
-        self.options.ephemeral_paths = ephemeral.filter(|path| !has_record(path)).cloned().collect();
+        let without_record =
+            ephemeral.filter(|path| state.current_volume(&VolumeName::of_image(service, path)).is_none());
+        self.options.ephemeral_paths = without_record.cloned().collect();
     }
+}
+
+/// The mount of a volume's current copy.
+fn mount_of(record: &VolumeRecord, exclusive: bool) -> Mount {
+    Mount { location: record.location.clone(), create: record.status == VolumeStatus::New, exclusive }
 }
 
 /// The current and retained copies on a node.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::ServiceName;
 use crate::time::Timestamp;
 
+/// The response to a question about the cluster: possible causes, and the evidence for them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Answer {
@@ -21,6 +22,7 @@ pub struct Answer {
     pub evidence: Vec<Evidence>,
 }
 
+/// A possible cause of the problem in the question.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Cause {
@@ -34,15 +36,16 @@ pub struct Cause {
     pub evidence: Vec<u32>,
 }
 
+/// How strongly the evidence supports a cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Confidence {
-    /// It may have to do with it.
+    /// The cause may be related to the problem.
     Possible,
-    /// It fits, and something else may be behind it.
+    /// The cause is consistent with the evidence, but may itself be the effect of another.
     Likely,
-    /// It was seen, and explains what is asked about.
+    /// The cause was observed, and explains the problem.
     Certain,
 }
 
@@ -60,11 +63,12 @@ pub struct Evidence {
     pub text: String,
 }
 
+/// The source of an observation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "EvidenceKind"))]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// Somebody or something changed or ended.
+    /// An entry of the event log, such as a change or an exit.
     Event,
     /// A line that a replica wrote.
     Log,
@@ -75,12 +79,12 @@ pub enum Kind {
 }
 
 impl Answer {
-    /// Its number; the same if it is there already.
+    /// Adds the evidence unless it is already listed, and returns its number.
     pub fn number(&mut self, evidence: Evidence) -> u32 {
-        let is_same = |known: &&Evidence| Evidence { number: 0, ..(*known).clone() } == evidence;
-        if let Some(known) = self.evidence.iter().find(is_same) {
+        if let Some(known) = self.evidence.iter().find(|known| Evidence { number: 0, ..(*known).clone() } == evidence) {
             return known.number;
         }
+
         let number = u32::try_from(self.evidence.len() + 1).unwrap_or(u32::MAX);
         self.evidence.push(Evidence { number, ..evidence });
         number
@@ -114,22 +118,26 @@ pub struct Claim {
 }
 
 impl Claim {
-    pub fn cite(&mut self, numbers: &[u32], count: usize) {
-        let exists = |number: &&u32| (1..=count).contains(&usize::try_from(**number).unwrap_or(usize::MAX));
-        for number in numbers.iter().filter(exists) {
-            if !self.cites.contains(number) {
+    /// Adds citations, ignoring duplicates and numbers that are outside `1..=evidence_count`.
+    pub fn cite(&mut self, numbers: &[u32], evidence_count: usize) {
+        for number in numbers {
+            let exists = (1..=evidence_count).contains(&usize::try_from(*number).unwrap_or(usize::MAX));
+            if exists && !self.cites.contains(number) {
                 self.cites.push(*number);
             }
         }
+
         self.unfounded = self.cites.is_empty();
     }
 }
 
 impl Evidence {
+    /// Evidence that has no number until it is added to a result.
     pub fn of(kind: Kind, at: Option<Timestamp>, service: Option<&ServiceName>, text: impl Into<String>) -> Evidence {
         Evidence { number: 0, kind, at, service: service.cloned(), text: text.into() }
     }
 
+    /// A current observation of a service.
     pub fn seen(service: &ServiceName, text: impl Into<String>) -> Evidence {
         Evidence::of(Kind::Seen, None, Some(service), text)
     }

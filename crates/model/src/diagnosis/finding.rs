@@ -19,6 +19,7 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// The check passed.
     pub fn good(subject: impl Into<String>, message: impl Into<String>) -> Finding {
         let details = BTreeMap::new();
         Finding { subject: subject.into(), ok: true, unknown: false, message: message.into(), fix: None, details }
@@ -29,11 +30,12 @@ impl Finding {
         Finding { unknown: true, ..Finding::good(subject, message) }
     }
 
-    /// Nothing is wrong, and there is something that one may want to do.
+    /// The check passed, and `fix` is an optional improvement.
     pub fn note(subject: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Finding {
         Finding { fix: Some(fix.into()), ..Finding::good(subject, message) }
     }
 
+    /// The check failed.
     pub fn bad(subject: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Finding {
         Finding { ok: false, fix: Some(fix.into()), ..Finding::good(subject, message) }
     }

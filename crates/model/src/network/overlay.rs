@@ -38,7 +38,7 @@ pub enum TunnelKind {
 #[serde(try_from = "String", into = "String")]
 pub struct WireguardKey(pub [u8; 32]);
 
-/// Another node. Its underlay address is that of [`Tables::neighbours`](crate::route::Tables::neighbours).
+/// Another node. Its underlay address is its mesh address in the [`Tables`](crate::route::Tables).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelPeer {
     pub block: Ipv4Net,
@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn an_address_is_routed_only_in_the_subnet_of_its_node_and_project() {
-        let (shop, blog): (Label, Label) = ("shop".parse().unwrap(), "blog".parse().unwrap());
+        let shop: Label = "shop".parse().unwrap();
+        let blog: Label = "blog".parse().unwrap();
         let overlay = Overlay {
             kind: TunnelKind::default(),
             port: DEFAULT_TUNNEL_PORT,
@@ -156,6 +157,7 @@ mod tests {
             projects: [(shop.clone(), 7)].into(),
             peers: BTreeMap::new(),
         };
+
         assert_eq!(node_address(overlay.block), Ipv4Addr::new(10, 225, 0, 1));
         let addresses = [[10, 225, 7, 2], [10, 225, 8, 2], [10, 224, 7, 2]].map(Ipv4Addr::from);
         assert_eq!(addresses.map(|address| overlay.is_routed(&shop, address)), [true, false, false]);

@@ -28,11 +28,11 @@ pub enum PathProblem {
 /// Normalizes a request path: resolves dot segments and decodes unnecessary escapes. Returns the input if it is already
 /// normalized.
 pub fn resolve(path: &[u8]) -> Result<Cow<'_, [u8]>, PathProblem> {
-    if is_plain(path) {
+    if is_normalized(path) {
         return Ok(Cow::Borrowed(path));
     }
     let unescaped = unescape(path, false)?;
-    Ok(match follow_dots(&unescaped)? {
+    Ok(match remove_dot_segments(&unescaped)? {
         Some(resolved) => Cow::Owned(resolved),
         None => unescaped,
     })
@@ -44,93 +44,103 @@ pub fn with_separators(path: &[u8]) -> Result<Option<Vec<u8>>, PathProblem> {
     if !path.contains(&b'%') {
         return Ok(None);
     }
-    let has = |escape: &[u8]| path.windows(3).any(|bytes| bytes.eq_ignore_ascii_case(escape));
-    match (has(b"%2F"), has(b"%5C")) {
+    match (contains_escape(path, b"%2F"), contains_escape(path, b"%5C")) {
         (false, false) => return Ok(None),
         (true, true) => return Err(PathProblem::HiddenSeparator),
         (true, false) | (false, true) => {}
     }
-    let open = unescape(path, true)?.into_owned();
-    let resolved = follow_dots(&open).map_err(|_| PathProblem::HiddenSeparator)?;
-    Ok(Some(resolved.unwrap_or(open)))
+
+    let decoded = unescape(path, true)?.into_owned();
+    let resolved = remove_dot_segments(&decoded).map_err(|_| PathProblem::HiddenSeparator)?;
+    Ok(Some(resolved.unwrap_or(decoded)))
+}
+
+fn contains_escape(path: &[u8], escape: &[u8]) -> bool {
+    path.windows(3).any(|bytes| bytes.eq_ignore_ascii_case(escape))
 }
 
 /// Whether a server that treats escaped slashes or backslashes as separators finds a dot segment in a
 /// [resolved](resolve) path.
 pub fn hides_dot_segment(path: &[u8]) -> bool {
-    unescape(path, true).is_ok_and(|open| open.split(|byte| *byte == b'/').any(|segment| dots(segment) > 0))
+    unescape(path, true).is_ok_and(|decoded| decoded.split(|byte| *byte == b'/').any(|segment| dot_count(segment) > 0))
 }
 
 /// The common case of a path that needs no normalization: no escape, no backslash, and no segment that starts with a
 /// dot.
-fn is_plain(path: &[u8]) -> bool {
-    let mut before = 0;
+fn is_normalized(path: &[u8]) -> bool {
+    let mut previous = 0;
     for &byte in path {
-        if matches!(byte, b'%' | b'\\' | 0) || (byte == b'.' && before == b'/') {
+        if matches!(byte, b'%' | b'\\' | 0) || (byte == b'.' && previous == b'/') {
             return false;
         }
-        before = byte;
+        previous = byte;
     }
     true
 }
 
-/// Decodes unnecessary escapes, and escaped slashes and backslashes as `/` if `slashes_too` is set.
-fn unescape(path: &[u8], slashes_too: bool) -> Result<Cow<'_, [u8]>, PathProblem> {
+/// Decodes unnecessary escapes. With `decode_separators`, escaped slashes and backslashes also become `/`.
+fn unescape(path: &[u8], decode_separators: bool) -> Result<Cow<'_, [u8]>, PathProblem> {
     let mut unescaped: Option<Vec<u8>> = None;
-    let mut at = 0;
-    while let Some(&byte) = path.get(at) {
-        let (meant, length) = match byte {
+    let mut offset = 0;
+    while let Some(&byte) = path.get(offset) {
+        let (decoded, length) = match byte {
             b'\\' => return Err(PathProblem::Backslash),
             0 => return Err(PathProblem::Nul),
-            b'%' => match escaped(&path[at..]).ok_or(PathProblem::Escape)? {
+            b'%' => match decode_escape(&path[offset..]).ok_or(PathProblem::Escape)? {
                 0 => return Err(PathProblem::Nul),
-                b'/' | b'\\' if slashes_too => (Some(b'/'), 3),
-                meant if is_unreserved(meant) => (Some(meant), 3),
+                b'/' | b'\\' if decode_separators => (Some(b'/'), 3),
+                decoded if is_unreserved(decoded) => (Some(decoded), 3),
                 _ => (None, 3),
             },
             _ => (None, 1),
         };
-        match (meant, &mut unescaped) {
-            (Some(meant), Some(unescaped)) => unescaped.push(meant),
-            (Some(meant), None) => {
-                let mut begun = Vec::with_capacity(path.len());
-                begun.extend_from_slice(&path[..at]);
-                begun.push(meant);
-                unescaped = Some(begun);
+
+        match (decoded, &mut unescaped) {
+            (Some(decoded), Some(unescaped)) => unescaped.push(decoded),
+            (Some(decoded), None) => {
+                let mut buffer = Vec::with_capacity(path.len());
+                buffer.extend_from_slice(&path[..offset]);
+                buffer.push(decoded);
+                unescaped = Some(buffer);
             }
-            (None, Some(unescaped)) => unescaped.extend_from_slice(&path[at..at + length]),
+            (None, Some(unescaped)) => unescaped.extend_from_slice(&path[offset..offset + length]),
             (None, None) => {}
         }
-        at += length;
+        offset += length;
     }
+
     Ok(unescaped.map_or(Cow::Borrowed(path), Cow::Owned))
 }
 
 /// Decodes the escape at the start of `bytes`.
-fn escaped(bytes: &[u8]) -> Option<u8> {
-    let digit = |at: usize| char::from(*bytes.get(at)?).to_digit(16);
-    u8::try_from(digit(1)? << 4 | digit(2)?).ok()
+fn decode_escape(bytes: &[u8]) -> Option<u8> {
+    u8::try_from(hex_digit(bytes, 1)? << 4 | hex_digit(bytes, 2)?).ok()
 }
 
-/// RFC 3986, section 2.3.
+fn hex_digit(bytes: &[u8], index: usize) -> Option<u32> {
+    char::from(*bytes.get(index)?).to_digit(16)
+}
+
+/// Whether the byte never needs an escape (RFC 3986, section 2.3).
 fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
 /// Resolves `.` and `..` (RFC 3986, section 5.2.4), even if parameters follow them, because Tomcat and others strip
 /// those first. Returns `None` if there are no dot segments.
-fn follow_dots(path: &[u8]) -> Result<Option<Vec<u8>>, PathProblem> {
+fn remove_dot_segments(path: &[u8]) -> Result<Option<Vec<u8>>, PathProblem> {
     let Some(rest) = path.strip_prefix(b"/") else { return Ok(None) };
-    if !rest.split(|byte| *byte == b'/').any(|segment| dots(segment) > 0) {
+    if !rest.split(|byte| *byte == b'/').any(|segment| dot_count(segment) > 0) {
         return Ok(None);
     }
+
     // Each segment is appended with its leading slash.
     let mut resolved: Vec<u8> = Vec::with_capacity(path.len());
     let mut ends_in_dots = false;
     for segment in rest.split(|byte| *byte == b'/') {
-        let dots = dots(segment);
-        ends_in_dots = dots > 0;
-        match dots {
+        let dot_count = dot_count(segment);
+        ends_in_dots = dot_count > 0;
+        match dot_count {
             0 => {
                 resolved.push(b'/');
                 resolved.extend_from_slice(segment);
@@ -142,6 +152,7 @@ fn follow_dots(path: &[u8]) -> Result<Option<Vec<u8>>, PathProblem> {
             }
         }
     }
+
     if ends_in_dots {
         // The result names a directory: `/a/b/..` is `/a/`.
         resolved.push(b'/');
@@ -149,8 +160,8 @@ fn follow_dots(path: &[u8]) -> Result<Option<Vec<u8>>, PathProblem> {
     Ok(Some(resolved))
 }
 
-/// 1 for a current-directory segment, 2 for a parent-directory segment.
-fn dots(segment: &[u8]) -> u8 {
+/// Returns 1 for a current-directory segment, 2 for a parent-directory segment, and 0 for any other.
+fn dot_count(segment: &[u8]) -> u8 {
     let name = segment.iter().position(|byte| *byte == b';').map_or(segment, |end| &segment[..end]);
     match name {
         b"." => 1,
@@ -170,16 +181,17 @@ pub fn is_api_path(path: &[u8]) -> bool {
 pub fn covers(prefix: &[u8], path: &[u8]) -> bool {
     let prefix = prefix.strip_suffix(b"/").unwrap_or(prefix);
     let Some((start, rest)) = path.split_at_checked(prefix.len()) else { return false };
-    (rest.is_empty() || rest[0] == b'/') && (start == prefix || (prefix.contains(&b'%') && is_same(prefix, start)))
+    (rest.is_empty() || rest[0] == b'/')
+        && (start == prefix || (prefix.contains(&b'%') && eq_ignoring_escape_case(prefix, start)))
 }
 
 /// Whether the paths are equal, ignoring the case of hex digits in escapes.
-fn is_same(a: &[u8], b: &[u8]) -> bool {
-    let mut digits = 0;
+fn eq_ignoring_escape_case(a: &[u8], b: &[u8]) -> bool {
+    let mut digits_left = 0;
     std::iter::zip(a, b).all(|(a, b)| {
-        let same = a == b || (digits > 0 && a.eq_ignore_ascii_case(b));
-        digits = if *a == b'%' { 2 } else { digits.max(1) - 1 };
-        same
+        let is_equal = a == b || (digits_left > 0 && a.eq_ignore_ascii_case(b));
+        digits_left = if *a == b'%' { 2 } else { digits_left.max(1) - 1 };
+        is_equal
     })
 }
 
@@ -194,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_what_it_means() {
+    fn equivalent_paths_have_one_normal_form() {
         for (path, expected) in [
             ("/", "/"),
             ("/a/b.js", "/a/b.js"),
@@ -232,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_can_be_read_in_two_ways_is_refused() {
+    fn an_ambiguous_path_is_refused() {
         use PathProblem::*;
         for (path, expected) in [
             ("/..", Climbs),
@@ -255,16 +267,18 @@ mod tests {
         }
     }
 
+    fn separated(path: &str) -> Result<Option<String>, PathProblem> {
+        with_separators(path.as_bytes()).map(|path| path.map(|path| String::from_utf8(path).unwrap()))
+    }
+
     #[test]
-    fn an_escaped_slash_is_read_as_one_only_to_compare() {
-        let open =
-            |path: &str| with_separators(path.as_bytes()).map(|path| path.map(|path| String::from_utf8(path).unwrap()));
-        assert_eq!(open("/a/b"), Ok(None));
-        assert_eq!(open("/public/..%5Csecret"), Ok(Some("/secret".to_owned())));
-        assert_eq!(open("/public/x%5cy%2f..%2f..%2fsecret"), Err(PathProblem::HiddenSeparator));
-        assert_eq!(open("/@npm%2fpackage"), Ok(Some("/@npm/package".to_owned())));
-        assert_eq!(open("/public/..%2Fsecret"), Ok(Some("/secret".to_owned())));
-        assert_eq!(open("/public%2f..%2f..%2fsecret"), Err(PathProblem::HiddenSeparator));
+    fn an_escaped_slash_is_decoded_only_for_comparison() {
+        assert_eq!(separated("/a/b"), Ok(None));
+        assert_eq!(separated("/public/..%5Csecret"), Ok(Some("/secret".to_owned())));
+        assert_eq!(separated("/public/x%5cy%2f..%2f..%2fsecret"), Err(PathProblem::HiddenSeparator));
+        assert_eq!(separated("/@npm%2fpackage"), Ok(Some("/@npm/package".to_owned())));
+        assert_eq!(separated("/public/..%2Fsecret"), Ok(Some("/secret".to_owned())));
+        assert_eq!(separated("/public%2f..%2f..%2fsecret"), Err(PathProblem::HiddenSeparator));
     }
 
     #[test]
@@ -294,32 +308,32 @@ mod tests {
 
     /// Models the most lenient server: it decodes everything once, strips parameters, merges slashes and resolves dot
     /// segments.
-    fn as_a_server_reads_it(path: &[u8]) -> Vec<Vec<u8>> {
-        let mut read: Vec<Vec<u8>> = Vec::new();
+    fn lenient_server_segments(path: &[u8]) -> Vec<Vec<u8>> {
+        let mut segments: Vec<Vec<u8>> = Vec::new();
         for segment in path.split(|byte| *byte == b'/') {
             let name = segment.split(|byte| *byte == b';').next().unwrap_or_default();
-            let mut meant = Vec::new();
-            let mut at = 0;
-            while at < name.len() {
-                match (name[at], escaped(&name[at..])) {
+            let mut decoded = Vec::new();
+            let mut offset = 0;
+            while offset < name.len() {
+                match (name[offset], decode_escape(&name[offset..])) {
                     // `with_separators` handles escaped slashes.
                     (b'%', Some(byte)) if byte != b'/' => {
-                        meant.push(byte);
-                        at += 3;
+                        decoded.push(byte);
+                        offset += 3;
                     }
                     (byte, _) => {
-                        meant.push(byte);
-                        at += 1;
+                        decoded.push(byte);
+                        offset += 1;
                     }
                 }
             }
-            match &meant[..] {
+            match &decoded[..] {
                 b"" | b"." => {}
-                b".." => drop(read.pop()),
-                _ => read.push(meant),
+                b".." => drop(segments.pop()),
+                _ => segments.push(decoded),
             }
         }
-        read
+        segments
     }
 
     proptest! {
@@ -333,20 +347,20 @@ mod tests {
         }
 
         #[test]
-        fn a_server_reads_what_was_matched(path in paths()) {
+        fn a_server_interprets_the_path_that_was_routed(path in paths()) {
             if let Ok(resolved) = resolve(path.as_bytes()) {
                 // No server resolves or decodes any segment into a different one.
                 let segments: Vec<Vec<u8>> = resolved.split(|byte| *byte == b'/')
                     .filter(|segment| !matches!(segment.split(|byte| *byte == b';').next(), None | Some(b"")))
-                    .flat_map(as_a_server_reads_it)
+                    .flat_map(lenient_server_segments)
                     .collect();
-                prop_assert_eq!(as_a_server_reads_it(&resolved), segments);
-                prop_assert!(!resolved.split(|byte| *byte == b'/').any(|segment| dots(segment) > 0));
+                prop_assert_eq!(lenient_server_segments(&resolved), segments);
+                prop_assert!(!resolved.split(|byte| *byte == b'/').any(|segment| dot_count(segment) > 0));
             }
         }
 
         #[test]
-        fn no_bytes_panic(path in proptest::collection::vec(any::<u8>(), 0..60)) {
+        fn arbitrary_bytes_cause_no_panic(path in proptest::collection::vec(any::<u8>(), 0..60)) {
             if let Ok(resolved) = resolve(&path) {
                 let _ = with_separators(&resolved);
             }

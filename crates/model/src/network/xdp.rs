@@ -14,7 +14,7 @@ pub enum XdpMode {
     Off,
 }
 
-/// The eBPF hook of one network device. The values are text, so that a server can pass on those of a newer node.
+/// The eBPF hook of one network device. The values are text, so that a server can forward those of a newer node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct DeviceHook {

@@ -35,9 +35,10 @@ pub enum InstallPhase {
     RolledBack,
 }
 
+/// The update status that a node reports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeUpdate {
-    /// For example, `x86_64-linux`.
+    /// The node's platform, such as `x86_64-linux`.
     pub target: String,
     /// SHA-256 of the running binary. Two builds can have the same version.
     pub running: String,

@@ -25,7 +25,7 @@ pub const LINE_BYTES: usize = size_of::<Entry>();
 /// How long the first line of a batch waits for others.
 pub const LINGER: Duration = Duration::from_millis(500);
 /// The maximum delay between retries.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The cap on a retry delay that a collector requests.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
@@ -46,6 +46,7 @@ pub struct Line<'a> {
     pub text: &'a str,
 }
 
+/// A line within a [`Batch`].
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     at: Timestamp,
@@ -55,9 +56,10 @@ struct Entry {
     stream: LogStream,
 }
 
+/// Consecutive lines that are sent in one request.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// How many lines came before its first one.
+    /// The sequence number of the first line.
     first: u64,
     text: String,
     entries: Vec<Entry>,
@@ -67,10 +69,10 @@ pub struct Batch {
 impl Batch {
     /// Each line with its sequence number, which distinguishes otherwise identical lines.
     pub fn lines(&self) -> impl Iterator<Item = (u64, Line<'_>)> {
-        let mut begin = 0;
+        let mut start = 0;
         (self.first..).zip(&self.entries).filter_map(move |(number, entry)| {
-            let text = &self.text[begin..entry.end as usize];
-            begin = entry.end as usize;
+            let text = &self.text[start..entry.end as usize];
+            start = entry.end as usize;
             let Entry { at, replica, stream, .. } = *entry;
             Some((number, Line { at, service: self.services.get(&replica)?, replica, stream, text }))
         })
@@ -92,7 +94,7 @@ pub struct Loss {
     /// Whether an unknown number of lines was lost in addition to `lines`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_count_incomplete: bool,
-    /// When the first and the last of them were written.
+    /// When the first and the last of the lost lines were written.
     pub from: Timestamp,
     pub until: Timestamp,
 }
@@ -115,12 +117,14 @@ impl Loss {
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Loss { lines, is_count_incomplete, from, until } = *self;
-        let (count, were) = (grouped(lines), if lines == 1 { "line was" } else { "lines were" });
+        let count = grouped(lines);
+        let noun_and_verb = if lines == 1 { "line was" } else { "lines were" };
         let time = format!("between {} and {}", from.to_second(), until.to_second());
+
         match (lines, is_count_incomplete) {
             (0, true) => write!(f, "an unknown number of lines were lost {time}"),
-            (_, true) => write!(f, "{count} {were} lost {time}, and an unknown number of others"),
-            (_, false) => write!(f, "{count} {were} lost {time}"),
+            (_, true) => write!(f, "{count} {noun_and_verb} lost {time}, and an unknown number of others"),
+            (_, false) => write!(f, "{count} {noun_and_verb} lost {time}"),
         }
     }
 }
@@ -146,10 +150,11 @@ pub enum ExportResult {
 
 /// The delay after `failures` consecutive failures. `after` is the delay that the receiver requested.
 pub fn pause(failures: u32, after: Option<Duration>) -> Duration {
-    let pause = Duration::from_secs(1 << failures.saturating_sub(1).min(5)).min(PAUSE_MAX);
-    after.map_or(pause, |after| after.min(RETRY_AFTER_MAX))
+    let backoff = Duration::from_secs(1 << failures.saturating_sub(1).min(5)).min(RETRY_DELAY_MAX);
+    after.map_or(backoff, |after| after.min(RETRY_AFTER_MAX))
 }
 
+/// The number of lines in each state. `put` counts all lines, and is the sum of the other fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
     pub put: u64,
@@ -167,7 +172,7 @@ pub struct ExportPosition {
 }
 
 impl ExportPosition {
-    /// Includes the next line.
+    /// Advances the position past a line with this timestamp.
     pub fn pass(&mut self, at: Timestamp) {
         if at > self.at {
             *self = ExportPosition { at, lines: 1 };
@@ -177,41 +182,45 @@ impl ExportPosition {
     }
 }
 
+/// The bounded queue of log lines for one collector.
 #[derive(Debug)]
 pub struct Outbox {
     bytes_max: usize,
-    /// Oldest first. The first one may be in flight.
+    /// The complete batches, oldest first. The first one may be in flight.
     full: VecDeque<Arc<Batch>>,
+    /// The batch that is being filled.
     open: Batch,
-    /// When the first line of `open` came.
-    opened: Timestamp,
+    /// When the first line of `open` arrived.
+    opened_at: Timestamp,
     bytes: usize,
     is_sending: bool,
     failures: u32,
     /// The earliest time of the next retry.
-    again: Option<Timestamp>,
-    /// The loss that is being reported to the collector. `untold` is still to be reported.
-    telling: Option<Loss>,
-    untold: Option<Loss>,
+    retry_at: Option<Timestamp>,
+    /// The loss that is being reported to the collector.
+    loss_in_flight: Option<Loss>,
+    /// The loss that is still to be reported.
+    pending_loss: Option<Loss>,
     counts: Counts,
+    /// The position of each replica up to which its lines are acknowledged or lost.
     settled: BTreeMap<ReplicaId, ExportPosition>,
 }
 
 impl Outbox {
     /// Holds at most `bytes_max`, but always keeps the batch being sent and the one being filled. `settled` and
-    /// `untold` are the final values of a previous outbox.
-    pub fn new(bytes_max: usize, settled: BTreeMap<ReplicaId, ExportPosition>, untold: Option<Loss>) -> Outbox {
+    /// `pending_loss` are the final values of a previous outbox.
+    pub fn new(bytes_max: usize, settled: BTreeMap<ReplicaId, ExportPosition>, pending_loss: Option<Loss>) -> Outbox {
         Outbox {
             bytes_max,
             full: VecDeque::new(),
             open: Batch::default(),
-            opened: Timestamp::default(),
+            opened_at: Timestamp::default(),
             bytes: 0,
             is_sending: false,
             failures: 0,
-            again: None,
-            telling: None,
-            untold,
+            retry_at: None,
+            loss_in_flight: None,
+            pending_loss,
             counts: Counts::default(),
             settled,
         }
@@ -231,10 +240,10 @@ impl Outbox {
 
     /// The loss that the collector is not known to have been notified of.
     pub fn untold(&self) -> Option<Loss> {
-        self.untold.map(|untold| untold.with(self.telling)).or(self.telling)
+        self.pending_loss.map(|pending_loss| pending_loss.with(self.loss_in_flight)).or(self.loss_in_flight)
     }
 
-    /// Drops the positions of replicas that are permanently gone.
+    /// Drops the positions of replicas that no longer exist.
     pub fn retain_settled(&mut self, keep: impl Fn(ReplicaId) -> bool) {
         self.settled.retain(|replica, _| keep(*replica));
     }
@@ -244,53 +253,59 @@ impl Outbox {
         self.bytes_max = bytes_max;
     }
 
+    /// Enqueues a line. If the queue is then too large, its oldest batches are dropped and counted as lost.
     pub fn put(&mut self, line: Line<'_>, now: Timestamp) {
         let Line { at, service, replica, stream, text } = line;
         if self.open.count() > 0 && self.open.bytes() + LINE_BYTES + text.len() > BATCH_BYTES {
             self.seal();
         }
         if self.open.count() == 0 {
-            self.opened = now;
+            self.opened_at = now;
             self.open.first = self.counts.put;
         }
+
         self.open.text.push_str(text);
-        // A line has 256 KiB at most, and so has a batch of several.
+        // The offset fits, because a line has at most 256 KiB, and so has a batch of several lines.
         let end = u32::try_from(self.open.text.len()).unwrap_or(u32::MAX);
         self.open.entries.push(Entry { at, replica, end, stream });
         self.open.services.entry(replica).or_insert_with(|| service.clone());
         self.bytes += LINE_BYTES + text.len();
         self.counts.put += 1;
         self.counts.held += 1;
+
         while self.bytes > self.bytes_max {
-            // The batch in flight may have arrived.
+            // The batch in flight is not dropped, because it may have arrived.
             let Some(oldest) = self.full.remove(usize::from(self.is_sending)) else { break };
             self.settle(&oldest);
-            self.lose(&oldest, oldest.count());
+            self.record_loss(&oldest, oldest.count());
         }
     }
 
-    /// Records lines that were lost before they could be put in. The collector is notified as for any other loss.
+    /// Records lines that were lost before they could be enqueued. The collector is notified as for any other loss.
     pub fn put_loss(&mut self, loss: Loss) {
         self.counts.put += loss.lines;
         self.counts.lost += loss.lines;
-        self.untold = Some(loss.with(self.untold));
+        self.pending_loss = Some(loss.with(self.pending_loss));
     }
 
-    /// The next batch to send, if any. [`handle_answer`](Outbox::handle_answer) must follow.
+    /// The next batch to send, if any. The caller must then report the result of the request.
     pub fn poll(&mut self, now: Timestamp) -> Option<ExportBatch> {
         if self.poll_timeout().is_none_or(|at| at > now) {
             return None;
         }
+
         if self.full.is_empty() {
             // The batch is empty if there is only a loss to report.
             self.seal();
         }
+
         let batch = Arc::clone(self.full.front()?);
         self.is_sending = true;
-        if let Some(untold) = self.untold.take() {
-            self.telling = Some(untold.with(self.telling));
+        if let Some(pending_loss) = self.pending_loss.take() {
+            self.loss_in_flight = Some(pending_loss.with(self.loss_in_flight));
         }
-        Some(ExportBatch { batch, loss: self.telling })
+
+        Some(ExportBatch { batch, loss: self.loss_in_flight })
     }
 
     /// When the next batch is due, unless a line arrives first.
@@ -298,42 +313,45 @@ impl Outbox {
         if self.is_sending {
             return None;
         }
-        let has_loss = self.untold.is_some() || self.telling.is_some();
+        let has_loss = self.pending_loss.is_some() || self.loss_in_flight.is_some();
         let ready = match self.open.count() {
             _ if !self.full.is_empty() || has_loss => Timestamp::default(),
             0 => return None,
-            _ => self.opened + LINGER,
+            _ => self.opened_at + LINGER,
         };
-        Some(self.again.map_or(ready, |again| again.max(ready)))
+        Some(self.retry_at.map_or(ready, |retry_at| retry_at.max(ready)))
     }
 
-    pub fn handle_answer(&mut self, answer: ExportResult, now: Timestamp) {
+    /// Records the result of the request in flight, and schedules a retry if it failed.
+    pub fn handle_answer(&mut self, result: ExportResult, now: Timestamp) {
         self.is_sending = false;
-        let after = match answer {
+        let after = match result {
             ExportResult::Accepted { rejected } => {
                 let Some(batch) = self.full.pop_front() else { return };
                 let rejected = rejected.min(batch.count());
-                self.telling = None;
+                self.loss_in_flight = None;
                 self.settle(&batch);
-                self.lose(&batch, rejected);
+                self.record_loss(&batch, rejected);
                 self.counts.acknowledged += batch.count() - rejected;
                 self.counts.held -= batch.count() - rejected;
                 self.failures = 0;
-                self.again = None;
+                self.retry_at = None;
                 return;
             }
             ExportResult::Refused => {
                 let Some(batch) = self.full.pop_front() else { return };
                 self.settle(&batch);
-                self.lose(&batch, batch.count());
+                self.record_loss(&batch, batch.count());
                 None
             }
             ExportResult::Later { after } => after,
         };
+
         self.failures = self.failures.saturating_add(1);
-        self.again = Some(now + pause(self.failures, after));
+        self.retry_at = Some(now + pause(self.failures, after));
     }
 
+    /// Moves the open batch to the queue.
     fn seal(&mut self) {
         let mut batch = std::mem::take(&mut self.open);
         batch.text.shrink_to_fit();
@@ -350,13 +368,15 @@ impl Outbox {
     }
 
     /// Records that `lines` lines of the batch were not delivered.
-    fn lose(&mut self, batch: &Batch, lines: u64) {
-        let times = || batch.entries.iter().map(|entry| entry.at);
-        let (Some(from), Some(until)) = (times().min(), times().max()) else { return };
+    fn record_loss(&mut self, batch: &Batch, lines: u64) {
+        let times = batch.entries.iter().map(|entry| entry.at);
+        let Some(from) = times.clone().min() else { return };
+        let Some(until) = times.max() else { return };
+
         if lines > 0 {
             self.counts.lost += lines;
             self.counts.held -= lines;
-            self.untold = Some(Loss { lines, is_count_incomplete: false, from, until }.with(self.untold));
+            self.pending_loss = Some(Loss { lines, is_count_incomplete: false, from, until }.with(self.pending_loss));
         }
     }
 }
@@ -364,12 +384,12 @@ impl Outbox {
 /// The export status for one collector, as a node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ExportStatus {
-    /// The address as it was given.
+    /// The collector's address, as it was configured.
     pub to: String,
     pub acknowledged: u64,
     pub lost: u64,
     pub held: u64,
-    /// Why the last request failed, in words; absent if it did not.
+    /// Why the last request failed; absent if it succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
 }
@@ -384,14 +404,14 @@ mod tests {
 
     #[derive(Debug, Clone)]
     enum Step {
-        Put { replica: u64, length: usize, later: u64 },
+        Put { replica: u64, length: usize, delay_ms: u64 },
         Wait(u64),
         Poll,
-        Answer(ExportResult),
+        Respond(ExportResult),
     }
 
     fn step() -> impl Strategy<Value = Step> {
-        let answer = prop_oneof![
+        let result = prop_oneof![
             4 => (0..3u64).prop_map(|rejected| ExportResult::Accepted { rejected }),
             1 => Just(ExportResult::Refused),
             3 => prop::option::of(0..400u64)
@@ -399,56 +419,63 @@ mod tests {
         ];
         prop_oneof![
             12 => (0..4u64, 0..90_000usize, 0..3u64)
-                .prop_map(|(replica, length, later)| Step::Put { replica, length, later }),
+                .prop_map(|(replica, length, delay_ms)| Step::Put { replica, length, delay_ms }),
             2 => (0..40_000u64).prop_map(Step::Wait),
             6 => Just(Step::Poll),
-            5 => answer.prop_map(Step::Answer),
+            5 => result.prop_map(Step::Respond),
         ]
     }
 
     proptest! {
         #[test]
-        fn every_line_is_acknowledged_or_lost_or_held(steps in prop::collection::vec(step(), 0..300)) {
+        fn every_line_is_acknowledged_or_lost_or_queued(steps in prop::collection::vec(step(), 0..300)) {
             const MAX: usize = 1 << 20;
             let service: ServiceName = "shop/web".parse().unwrap();
             let mut outbox = Outbox::new(MAX, BTreeMap::new(), None);
             let mut now = Timestamp(1_000);
-            let (mut sent, mut told, mut arrived) = (None::<ExportBatch>, 0, BTreeSet::new());
-            let mut passed: BTreeMap<ReplicaId, ExportPosition> = BTreeMap::new();
+            let mut sent = None::<ExportBatch>;
+            let mut reported_lost = 0;
+            let mut delivered = BTreeSet::new();
+            let mut positions: BTreeMap<ReplicaId, ExportPosition> = BTreeMap::new();
+
             for step in steps {
                 match step {
-                    Step::Put { replica, length, later } => {
-                        now = now + Duration::from_millis(later);
-                        let (replica, text) = (ReplicaId(replica), "x".repeat(length));
+                    Step::Put { replica, length, delay_ms } => {
+                        now = now + Duration::from_millis(delay_ms);
+                        let replica = ReplicaId(replica);
+                        let text = "x".repeat(length);
                         let line = Line { at: now, service: &service, replica, stream: LogStream::Stdout, text: &text };
                         outbox.put(line, now);
-                        passed.entry(replica).or_default().pass(now);
+                        positions.entry(replica).or_default().pass(now);
                     }
                     Step::Wait(span) => now = now + Duration::from_millis(span),
                     Step::Poll => {
-                        let parcel = outbox.poll(now);
-                        prop_assert!(sent.is_none() || parcel.is_none(), "one at a time");
-                        sent = sent.or(parcel);
+                        let polled = outbox.poll(now);
+                        prop_assert!(sent.is_none() || polled.is_none(), "one at a time");
+                        sent = sent.or(polled);
                     }
-                    Step::Answer(answer) => {
+                    Step::Respond(result) => {
                         let Some(ExportBatch { batch, loss }) = sent.take() else { continue };
-                        if let ExportResult::Accepted { .. } = answer {
-                            told += loss.map_or(0, |loss| loss.lines);
+                        if let ExportResult::Accepted { .. } = result {
+                            reported_lost += loss.map_or(0, |loss| loss.lines);
                             for (number, _) in batch.lines() {
-                                prop_assert!(arrived.insert(number), "line {number} came twice");
+                                prop_assert!(delivered.insert(number), "line {number} came twice");
                             }
                         }
-                        outbox.handle_answer(answer, now);
+                        outbox.handle_answer(result, now);
                     }
                 }
+
                 let Counts { put, acknowledged, lost, held } = outbox.counts();
                 prop_assert_eq!(put, acknowledged + lost + held);
-                let untold = [outbox.telling, outbox.untold].into_iter().flatten().map(|loss| loss.lines).sum::<u64>();
-                prop_assert_eq!(lost, told + untold, "what was lost is told once");
+                let losses = [outbox.loss_in_flight, outbox.pending_loss].into_iter().flatten();
+                let unreported_lost = losses.map(|loss| loss.lines).sum::<u64>();
+                prop_assert_eq!(lost, reported_lost + unreported_lost, "each lost line is reported once");
                 prop_assert!(outbox.bytes() <= MAX + 2 * BATCH_BYTES);
                 let held: u64 = outbox.full.iter().map(|batch| batch.count()).sum::<u64>() + outbox.open.count();
                 prop_assert_eq!(outbox.counts().held, held);
             }
+
             // A recovered collector receives the rest, and no loss remains to be reported.
             if sent.take().is_some() {
                 outbox.handle_answer(ExportResult::Accepted { rejected: 0 }, now);
@@ -458,24 +485,25 @@ mod tests {
                 prop_assert!(outbox.poll(now).is_some());
                 outbox.handle_answer(ExportResult::Accepted { rejected: 0 }, now);
             }
-            prop_assert_eq!((outbox.counts().held, outbox.bytes(), outbox.untold), (0, 0, None));
-            prop_assert_eq!(outbox.settled(), &passed, "and a restart reads none of them again");
+            prop_assert_eq!((outbox.counts().held, outbox.bytes(), outbox.pending_loss), (0, 0, None));
+            prop_assert_eq!(outbox.settled(), &positions, "and a restart reads none of them again");
         }
     }
 
-    #[test]
-    fn a_loss_is_told_in_words() {
-        let loss = |lines| {
-            Loss { lines, is_count_incomplete: false, from: Timestamp(1_000), until: Timestamp(3_600_000) }.to_string()
-        };
-        let times = "between 1970-01-01 00:00:01 UTC and 1970-01-01 01:00:00 UTC";
-        assert_eq!(loss(1), format!("1 line was lost {times}"));
-        assert_eq!(loss(1_234_567), format!("1,234,567 lines were lost {times}"));
-        assert_eq!(loss(999), format!("999 lines were lost {times}"));
+    fn loss_message(lines: u64) -> String {
+        Loss { lines, is_count_incomplete: false, from: Timestamp(1_000), until: Timestamp(3_600_000) }.to_string()
     }
 
     #[test]
-    fn a_loss_is_told_after_a_restart() {
+    fn a_loss_message_has_the_count_and_the_interval() {
+        let times = "between 1970-01-01 00:00:01 UTC and 1970-01-01 01:00:00 UTC";
+        assert_eq!(loss_message(1), format!("1 line was lost {times}"));
+        assert_eq!(loss_message(1_234_567), format!("1,234,567 lines were lost {times}"));
+        assert_eq!(loss_message(999), format!("999 lines were lost {times}"));
+    }
+
+    #[test]
+    fn a_loss_is_reported_after_a_restart() {
         let loss = Loss { lines: 3, is_count_incomplete: false, from: Timestamp(1), until: Timestamp(2) };
         let mut outbox = Outbox::new(1 << 20, BTreeMap::new(), Some(loss));
         assert_eq!(outbox.poll(Timestamp(5)).unwrap().loss, Some(loss));
@@ -485,24 +513,25 @@ mod tests {
     }
 
     #[test]
-    fn a_collector_that_is_away_is_asked_less_and_less_often_and_one_that_names_a_time_then() {
+    fn retries_back_off_unless_the_collector_requests_a_delay() {
         let service: ServiceName = "shop/web".parse().unwrap();
         let mut outbox = Outbox::new(1 << 20, BTreeMap::new(), None);
         let line =
             Line { at: Timestamp(5), service: &service, replica: ReplicaId(1), stream: LogStream::Stderr, text: "a" };
         outbox.put(line, Timestamp(0));
         assert!(outbox.poll(Timestamp(0)).is_none(), "others may come");
+
         let mut now = Timestamp(0) + LINGER;
-        let mut pauses = Vec::new();
+        let mut delays = Vec::new();
         for after in [None, None, None, None, None, None, None, Some(7), Some(9_999)] {
             assert!(outbox.poll(now).is_some());
             outbox.handle_answer(ExportResult::Later { after: after.map(Duration::from_secs) }, now);
             let next = outbox.poll_timeout().unwrap();
-            pauses.push(next.since(now).as_secs());
+            delays.push(next.since(now).as_secs());
             now = next;
         }
-        assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30, 7, 300]);
-        let parcel = outbox.poll(now).unwrap();
-        assert_eq!(parcel.batch.lines().collect::<Vec<_>>(), [(0, line)]);
+        assert_eq!(delays, [1, 2, 4, 8, 16, 30, 30, 7, 300]);
+        let export = outbox.poll(now).unwrap();
+        assert_eq!(export.batch.lines().collect::<Vec<_>>(), [(0, line)]);
     }
 }

@@ -15,29 +15,29 @@ use crate::id::ServiceName;
 use crate::resource::Memory;
 use crate::time::Timestamp;
 
-/// Of what is left of the node's memory, modules may use this share unless the operator says otherwise: the rest is for
-/// the proxy, the control plane, compiled code and containers.
-const DEFAULT_SHARE: u64 = 2;
-/// The least that is of use: a few instances of a small module.
+/// By default, modules may use the node's available memory divided by this number. The rest is for the proxy, the
+/// control plane, compiled code and containers.
+const DEFAULT_BUDGET_DIVISOR: u64 = 2;
+/// The smallest useful budget, which is enough for a few instances of a small module.
 pub const MODULE_MEMORY_MIN: Memory = Memory(16 << 20);
 
 /// The memory budget for modules on a node with this much available memory.
 pub fn default_budget(available: Memory) -> Memory {
-    Memory(available.0 / DEFAULT_SHARE).max(MODULE_MEMORY_MIN)
+    Memory(available.0 / DEFAULT_BUDGET_DIVISOR).max(MODULE_MEMORY_MIN)
 }
 
 /// A larger module takes hundreds of megabytes to compile.
 const LARGE_MODULE_BYTES: u64 = 2 << 20;
-/// Any small module compiles with so much.
+/// Any small module compiles within this limit.
 const COMPILE_MEMORY_MIN: Memory = Memory(192 << 20);
-/// No module of the size that is accepted needs more.
+/// No module of an accepted size needs more than this to compile.
 const COMPILE_MEMORY_MAX: Memory = Memory(8 << 30);
 
 /// The memory limit for compiling a module on a node with this much available memory. One large module or two small
 /// ones are compiled at a time.
 pub fn compile_memory(available: Memory, module_bytes: u64) -> Memory {
-    let share = if module_bytes > LARGE_MODULE_BYTES { 2 } else { 8 };
-    Memory(available.0 / share).clamp(COMPILE_MEMORY_MIN, COMPILE_MEMORY_MAX)
+    let divisor = if module_bytes > LARGE_MODULE_BYTES { 2 } else { 8 };
+    Memory(available.0 / divisor).clamp(COMPILE_MEMORY_MIN, COMPILE_MEMORY_MAX)
 }
 
 /// Identifies a service's share of a budget.
@@ -49,17 +49,18 @@ pub struct PartId(u64);
 pub struct ModuleMemory {
     total: u64,
     used: u64,
-    /// The memory that services use beyond their own shares.
-    common_used: u64,
-    parts: BTreeMap<PartId, Part>,
+    /// The memory that services use from the common pool, beyond their guaranteed shares.
+    pool_used: u64,
+    shares: BTreeMap<PartId, Share>,
     names: BTreeMap<ServiceName, PartId>,
     next: u64,
 }
 
+/// The usage of one service.
 #[derive(Debug)]
-struct Part {
+struct Share {
     name: ServiceName,
-    /// Replicas here. A part without one lasts until what they used has been given back.
+    /// The number of the service's replicas on this node. A share without replicas exists until its memory is released.
     replicas: u32,
     used: u64,
 }
@@ -75,6 +76,7 @@ pub struct ModuleMemoryUse {
     pub refused: BTreeMap<ServiceName, RefusedMemory>,
 }
 
+/// The requests and runs of one service that were refused for lack of memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct RefusedMemory {
@@ -85,11 +87,10 @@ pub struct RefusedMemory {
 
 impl ModuleMemory {
     pub fn new(total: Memory) -> ModuleMemory {
-        let (parts, names) = Default::default();
-        ModuleMemory { total: total.0, used: 0, common_used: 0, parts, names, next: 0 }
+        ModuleMemory { total: total.0, used: 0, pool_used: 0, shares: BTreeMap::new(), names: BTreeMap::new(), next: 0 }
     }
 
-    /// A replica of this service starts.
+    /// Registers a replica of this service, and returns the service's share.
     pub fn join(&mut self, name: &ServiceName) -> PartId {
         let id = match self.names.get(name) {
             Some(id) => *id,
@@ -97,57 +98,62 @@ impl ModuleMemory {
                 let id = PartId(self.next);
                 self.next += 1;
                 self.names.insert(name.clone(), id);
-                self.parts.insert(id, Part { name: name.clone(), replicas: 0, used: 0 });
+                self.shares.insert(id, Share { name: name.clone(), replicas: 0, used: 0 });
                 id
             }
         };
-        self.parts.get_mut(&id).expect("every name has its part").replicas += 1;
-        self.divide();
+        self.shares.get_mut(&id).expect("every name has a share").replicas += 1;
+        self.recompute_pool_usage();
         id
     }
 
-    /// A replica has ended. What it used is given back as its instances end.
+    /// Unregisters a replica. Its memory is released as its instances exit.
     pub fn leave(&mut self, id: PartId) {
-        let part = self.parts.get_mut(&id).expect("it has joined");
-        part.replicas -= 1;
-        self.remove_if_over(id);
+        let share = self.shares.get_mut(&id).expect("the replica is registered");
+        share.replicas -= 1;
+        self.remove_if_unused(id);
     }
 
-    /// Takes so much for an instance, if it is there.
+    /// Reserves memory for an instance. Returns false if not enough is available.
     pub fn take(&mut self, id: PartId, bytes: u64) -> bool {
-        let own = self.own();
-        let part = self.parts.get_mut(&id).expect("it has joined");
-        let more_common = beyond(part.used.saturating_add(bytes), own) - beyond(part.used, own);
-        let fits_common =
-            more_common == 0 || self.common_used.saturating_add(more_common) <= self.total - self.total / 2;
-        let fits = fits_common && self.used.saturating_add(bytes) <= self.total;
+        let guaranteed_bytes = self.guaranteed_bytes();
+        let share = self.shares.get_mut(&id).expect("the replica is registered");
+
+        let pool_increase =
+            pool_usage(share.used.saturating_add(bytes), guaranteed_bytes) - pool_usage(share.used, guaranteed_bytes);
+        let fits_pool =
+            pool_increase == 0 || self.pool_used.saturating_add(pool_increase) <= self.total - self.total / 2;
+        let fits = fits_pool && self.used.saturating_add(bytes) <= self.total;
+
         if fits {
-            part.used += bytes;
+            share.used += bytes;
             self.used += bytes;
-            self.common_used += more_common;
+            self.pool_used += pool_increase;
         }
         fits
     }
 
+    /// Releases reserved memory.
     pub fn give_back(&mut self, id: PartId, bytes: u64) {
-        let own = self.own();
-        let part = self.parts.get_mut(&id).expect("a part lasts as long as something of it is used");
-        assert!(bytes <= part.used, "more was given back than was taken");
-        let less_common = beyond(part.used, own) - beyond(part.used - bytes, own);
-        part.used -= bytes;
+        let guaranteed_bytes = self.guaranteed_bytes();
+        let share = self.shares.get_mut(&id).expect("a share exists while it has reserved memory");
+        assert!(bytes <= share.used, "more memory was released than was reserved");
+
+        let pool_decrease = pool_usage(share.used, guaranteed_bytes) - pool_usage(share.used - bytes, guaranteed_bytes);
+        share.used -= bytes;
         self.used -= bytes;
-        self.common_used -= less_common;
-        self.remove_if_over(id);
+        self.pool_used -= pool_decrease;
+        self.remove_if_unused(id);
     }
 
-    /// Whether so much is in what the service has for itself, so that nobody who waits is passed by.
+    /// Whether this amount fits in the service's guaranteed share, so that reserving it bypasses no waiting request.
     pub fn fits_own(&self, id: PartId, bytes: u64) -> bool {
-        self.parts.get(&id).is_some_and(|part| part.used.saturating_add(bytes) <= self.own())
+        self.shares.get(&id).is_some_and(|share| share.used.saturating_add(bytes) <= self.guaranteed_bytes())
     }
 
-    /// The most that one service can have here at the moment, if all others have nothing.
+    /// The maximum that one service can currently reserve, if the others reserve nothing.
     pub fn most(&self) -> Memory {
-        Memory(self.own() + (self.total - self.total / 2))
+        Memory(self.guaranteed_bytes() + (self.total - self.total / 2))
     }
 
     pub fn total(&self) -> Memory {
@@ -158,28 +164,29 @@ impl ModuleMemory {
         Memory(self.used)
     }
 
-    /// Every service's own part.
-    fn own(&self) -> u64 {
-        self.total / 2 / (self.parts.len() as u64).max(1)
+    /// The size of each service's guaranteed share.
+    fn guaranteed_bytes(&self) -> u64 {
+        self.total / 2 / (self.shares.len() as u64).max(1)
     }
 
-    fn remove_if_over(&mut self, id: PartId) {
-        if self.parts.get(&id).is_some_and(|part| part.replicas == 0 && part.used == 0) {
-            let part = self.parts.remove(&id).expect("it was just there");
-            self.names.remove(&part.name);
-            self.divide();
+    fn remove_if_unused(&mut self, id: PartId) {
+        if self.shares.get(&id).is_some_and(|share| share.replicas == 0 && share.used == 0) {
+            let share = self.shares.remove(&id).expect("the share was found above");
+            self.names.remove(&share.name);
+            self.recompute_pool_usage();
         }
     }
 
-    /// The size of the common pool depends on the number of services that share the rest.
-    fn divide(&mut self) {
-        let own = self.own();
-        self.common_used = self.parts.values().map(|part| beyond(part.used, own)).sum();
+    /// The pool usage depends on the size of the guaranteed shares, which changes with the number of services.
+    fn recompute_pool_usage(&mut self) {
+        let guaranteed_bytes = self.guaranteed_bytes();
+        self.pool_used = self.shares.values().map(|share| pool_usage(share.used, guaranteed_bytes)).sum();
     }
 }
 
-fn beyond(used: u64, own: u64) -> u64 {
-    used.saturating_sub(own)
+/// The part of a service's usage that exceeds its guaranteed share.
+fn pool_usage(used: u64, guaranteed_bytes: u64) -> u64 {
+    used.saturating_sub(guaranteed_bytes)
 }
 
 #[cfg(test)]
@@ -196,61 +203,61 @@ mod tests {
 
     fn budget(mib: u64, services: &[&str]) -> (ModuleMemory, Vec<PartId>) {
         let mut memory = ModuleMemory::new(Memory(mib * MIB));
-        let parts = services.iter().map(|service| memory.join(&name(service))).collect();
-        (memory, parts)
+        let shares = services.iter().map(|service| memory.join(&name(service))).collect();
+        (memory, shares)
     }
 
-    fn take_all(memory: &mut ModuleMemory, part: PartId) -> u64 {
+    fn take_all(memory: &mut ModuleMemory, share: PartId) -> u64 {
         let mut taken = 0;
-        while memory.take(part, MIB) {
+        while memory.take(share, MIB) {
             taken += MIB;
         }
         taken / MIB
     }
 
     #[test]
-    fn a_service_alone_may_have_all_of_it() {
-        let (mut memory, parts) = budget(100, &["hog"]);
+    fn a_single_service_may_use_the_whole_budget() {
+        let (mut memory, shares) = budget(100, &["hog"]);
         assert_eq!(memory.most(), Memory(100 * MIB));
-        assert_eq!(take_all(&mut memory, parts[0]), 100);
+        assert_eq!(take_all(&mut memory, shares[0]), 100);
     }
 
     #[test]
-    fn one_that_eats_leaves_every_other_its_part() {
-        let (mut memory, parts) = budget(120, &["hog", "web", "api"]);
-        assert_eq!(take_all(&mut memory, parts[0]), 20 + 60);
-        assert!(!memory.fits_own(parts[0], MIB) && memory.fits_own(parts[1], 20 * MIB));
-        assert_eq!(take_all(&mut memory, parts[1]), 20);
-        assert_eq!(take_all(&mut memory, parts[2]), 20);
+    fn a_greedy_service_leaves_the_others_their_guaranteed_shares() {
+        let (mut memory, shares) = budget(120, &["hog", "web", "api"]);
+        assert_eq!(take_all(&mut memory, shares[0]), 20 + 60);
+        assert!(!memory.fits_own(shares[0], MIB) && memory.fits_own(shares[1], 20 * MIB));
+        assert_eq!(take_all(&mut memory, shares[1]), 20);
+        assert_eq!(take_all(&mut memory, shares[2]), 20);
         assert_eq!(memory.used(), Memory(120 * MIB));
         // Released memory is available to any service.
-        memory.give_back(parts[0], 10 * MIB);
-        assert_eq!(take_all(&mut memory, parts[1]), 10);
+        memory.give_back(shares[0], 10 * MIB);
+        assert_eq!(take_all(&mut memory, shares[1]), 10);
     }
 
     #[test]
-    fn two_that_eat_share_the_common_half_and_leave_the_rest() {
-        let (mut memory, parts) = budget(120, &["hog", "pig", "web"]);
-        assert_eq!(take_all(&mut memory, parts[0]) + take_all(&mut memory, parts[1]), 100);
-        assert_eq!(take_all(&mut memory, parts[2]), 20);
+    fn two_greedy_services_compete_only_for_the_pool() {
+        let (mut memory, shares) = budget(120, &["hog", "pig", "web"]);
+        assert_eq!(take_all(&mut memory, shares[0]) + take_all(&mut memory, shares[1]), 100);
+        assert_eq!(take_all(&mut memory, shares[2]), 20);
     }
 
     #[test]
-    fn replicas_of_a_service_have_one_part_and_it_lasts_until_all_is_given_back() {
-        let (mut memory, parts) = budget(100, &["web", "web"]);
-        assert_eq!(parts[0], parts[1]);
-        assert!(memory.take(parts[0], 10 * MIB));
-        memory.leave(parts[0]);
-        memory.leave(parts[0]);
+    fn replicas_of_a_service_have_one_share_until_its_memory_is_released() {
+        let (mut memory, shares) = budget(100, &["web", "web"]);
+        assert_eq!(shares[0], shares[1]);
+        assert!(memory.take(shares[0], 10 * MIB));
+        memory.leave(shares[0]);
+        memory.leave(shares[0]);
         let other = memory.join(&name("api"));
-        assert_eq!(memory.most(), Memory(75 * MIB), "what drains is still there");
-        memory.give_back(parts[0], 10 * MIB);
+        assert_eq!(memory.most(), Memory(75 * MIB), "a draining service keeps its share");
+        memory.give_back(shares[0], 10 * MIB);
         assert_eq!((memory.most(), memory.used()), (Memory(100 * MIB), Memory(0)));
         assert_eq!(take_all(&mut memory, other), 100);
     }
 
     #[test]
-    fn a_node_with_little_left_still_runs_a_small_module() {
+    fn a_node_with_little_available_memory_still_runs_a_small_module() {
         assert_eq!(default_budget(Memory(4 << 30)), Memory(2 << 30));
         assert_eq!(default_budget(Memory(0)), MODULE_MEMORY_MIN);
         assert_eq!(compile_memory(Memory(0), 1 << 20), COMPILE_MEMORY_MIN);
@@ -262,51 +269,52 @@ mod tests {
         Join(u8),
         Leave(u8),
         Take(u8, u64),
-        GiveBack(u8),
+        Release(u8),
     }
 
     fn step() -> impl Strategy<Value = Step> {
-        let who = 0..5u8;
+        let service = 0..5u8;
         prop_oneof![
-            who.clone().prop_map(Step::Join),
-            who.clone().prop_map(Step::Leave),
-            (who.clone(), 1..200u64).prop_map(|(who, bytes)| Step::Take(who, bytes)),
-            who.prop_map(Step::GiveBack),
+            service.clone().prop_map(Step::Join),
+            service.clone().prop_map(Step::Leave),
+            (service.clone(), 1..200u64).prop_map(|(service, bytes)| Step::Take(service, bytes)),
+            service.prop_map(Step::Release),
         ]
     }
 
     proptest! {
         #[test]
-        fn the_account_is_never_overdrawn_and_ends_at_nothing(total in 1..1000u64, steps in prop::collection::vec(step(), 0..200)) {
+        fn usage_never_exceeds_the_budget_and_returns_to_zero(total in 1..1000u64, steps in prop::collection::vec(step(), 0..200)) {
             let mut memory = ModuleMemory::new(Memory(total));
             let mut replicas: Vec<(u8, PartId)> = Vec::new();
             let mut taken: Vec<(u8, PartId, u64)> = Vec::new();
             for step in steps {
                 match step {
-                    Step::Join(who) => replicas.push((who, memory.join(&name(&format!("s{who}"))))),
-                    Step::Leave(who) => if let Some(at) = replicas.iter().position(|(is, _)| *is == who) {
-                        memory.leave(replicas.swap_remove(at).1);
+                    Step::Join(service) => replicas.push((service, memory.join(&name(&format!("s{service}"))))),
+                    Step::Leave(service) => if let Some(index) = replicas.iter().position(|(owner, _)| *owner == service) {
+                        memory.leave(replicas.swap_remove(index).1);
                     },
-                    Step::Take(who, bytes) => if let Some((_, part)) = replicas.iter().find(|(is, _)| *is == who)
-                        && memory.take(*part, bytes) {
-                        taken.push((who, *part, bytes));
+                    Step::Take(service, bytes) => if let Some((_, share)) = replicas.iter().find(|(owner, _)| *owner == service)
+                        && memory.take(*share, bytes) {
+                        taken.push((service, *share, bytes));
                     },
-                    Step::GiveBack(who) => if let Some(at) = taken.iter().position(|(is, ..)| *is == who) {
-                        let (_, part, bytes) = taken.swap_remove(at);
-                        memory.give_back(part, bytes);
+                    Step::Release(service) => if let Some(index) = taken.iter().position(|(owner, ..)| *owner == service) {
+                        let (_, share, bytes) = taken.swap_remove(index);
+                        memory.give_back(share, bytes);
                     },
                 }
+
                 let sum: u64 = taken.iter().map(|(.., bytes)| bytes).sum();
                 prop_assert_eq!(memory.used().0, sum);
                 prop_assert!(sum <= total);
             }
-            for (_, part, bytes) in taken {
-                memory.give_back(part, bytes);
+            for (_, share, bytes) in taken {
+                memory.give_back(share, bytes);
             }
-            for (_, part) in replicas {
-                memory.leave(part);
+            for (_, share) in replicas {
+                memory.leave(share);
             }
-            prop_assert_eq!((memory.used, memory.common_used, memory.parts.len(), memory.names.len()), (0, 0, 0, 0));
+            prop_assert_eq!((memory.used, memory.pool_used, memory.shares.len(), memory.names.len()), (0, 0, 0, 0));
         }
     }
 }

@@ -46,13 +46,13 @@ pub enum LinkFailure {
 }
 
 impl LinkStatus {
-    /// Records the result of a probe that began at this time. Returns whether the status has changed.
-    pub fn record(&mut self, result: Result<(), LinkFailure>, begun: Timestamp) -> bool {
+    /// Records the result of a probe that started at this time. Returns whether the status has changed.
+    pub fn record(&mut self, result: Result<(), LinkFailure>, started_at: Timestamp) -> bool {
         let next = match (&*self, result) {
             (LinkStatus::Reachable, Ok(())) => return false,
             (LinkStatus::Unknown | LinkStatus::Unreachable { .. }, Ok(())) => LinkStatus::Reachable,
             (LinkStatus::Unknown | LinkStatus::Reachable, Err(failure)) => {
-                LinkStatus::Unreachable { since: begun, failure }
+                LinkStatus::Unreachable { since: started_at, failure }
             }
             (LinkStatus::Unreachable { failure: before, .. }, Err(failure)) if *before == failure => return false,
             (LinkStatus::Unreachable { since, .. }, Err(failure)) => LinkStatus::Unreachable { since: *since, failure },

@@ -14,6 +14,7 @@ use crate::time::Timestamp;
 /// The counters of each port. Ports that have had no client are omitted.
 pub type PortsTraffic = BTreeMap<ExposedPort, PortTraffic>;
 
+/// The counters of one exposed port.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(default)]
@@ -39,14 +40,14 @@ pub struct PortTraffic {
 #[serde(rename_all = "snake_case")]
 pub enum DropReason {
     Malformed,
-    /// The client is not in `from`.
+    /// The client's address is not in the exposed port's `from` list.
     NotAllowed,
     OverPacketLimit,
     OverConnectionLimit,
 }
 
 impl DropReason {
-    /// The key of `rate_limit` that it goes by.
+    /// The `rate_limit` key of the limit that was exceeded, if any.
     pub fn limit(self) -> Option<&'static str> {
         match self {
             DropReason::Malformed | DropReason::NotAllowed => None,
@@ -55,7 +56,7 @@ impl DropReason {
         }
     }
 
-    /// As programs read it.
+    /// The machine-readable name, as in metric labels.
     pub fn word(self) -> &'static str {
         match self {
             DropReason::Malformed => "malformed",
@@ -78,7 +79,7 @@ impl fmt::Display for DropReason {
 }
 
 impl PortTraffic {
-    /// Adds what came to the same port of another node.
+    /// Adds the counters of the same port on another node.
     pub fn add(&mut self, other: &PortTraffic) {
         // The clocks of two nodes are not compared.
         let PortTraffic { connections, packets, bytes, forwarded, drops, limited: _ } = other;
@@ -91,21 +92,24 @@ impl PortTraffic {
         }
     }
 
-    /// The same a moment later: notes whether a client was over a limit in between.
+    /// Sets `limited` by comparing this reading with the previous one, to detect whether a client exceeded a limit in
+    /// between.
     pub fn after(mut self, before: Option<&PortTraffic>, now: Timestamp) -> PortTraffic {
-        let over = |traffic: &PortTraffic| {
-            traffic.drops.iter().filter(|(reason, _)| reason.limit().is_some()).map(|(_, count)| count).sum::<u64>()
-        };
         self.limited = match before {
             // Drops from before this process's first reading may be old.
-            Some(before) if over(&self) > over(before) => Some(now),
+            Some(before) if self.rate_limit_drops() > before.rate_limit_drops() => Some(now),
             Some(before) => before.limited,
             None => None,
         };
         self
     }
 
-    /// The limit that most of its clients' packets were over, and how many were, if that is so now.
+    /// The number of packets that were dropped because of a rate limit.
+    fn rate_limit_drops(&self) -> u64 {
+        self.drops.iter().filter(|(reason, _)| reason.limit().is_some()).map(|(_, count)| count).sum()
+    }
+
+    /// The limit that has dropped the most packets, with their number, if a limit was exceeded in the last `within`.
     pub fn over_limit(&self, now: Timestamp, within: Duration) -> Option<(&'static str, u64)> {
         self.limited.filter(|last| now.since(*last) < within)?;
         let limits = self.drops.iter().filter_map(|(reason, count)| Some((reason.limit()?, *count)));
@@ -117,19 +121,22 @@ impl PortTraffic {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_limit_is_told_while_clients_are_over_it() {
-        let counted = |packets| PortTraffic {
-            drops: [(DropReason::NotAllowed, 900), (DropReason::OverPacketLimit, packets)].into(),
+    fn traffic(packets_over_limit: u64) -> PortTraffic {
+        PortTraffic {
+            drops: [(DropReason::NotAllowed, 900), (DropReason::OverPacketLimit, packets_over_limit)].into(),
             ..PortTraffic::default()
-        };
+        }
+    }
+
+    #[test]
+    fn a_limit_is_reported_while_clients_exceed_it() {
         let minute = Duration::from_secs(60);
-        let told = |traffic: &PortTraffic, now| traffic.over_limit(Timestamp(now), minute);
-        let first = counted(5).after(None, Timestamp(0));
-        assert_eq!(told(&first, 0), None, "it may have been yesterday");
-        let second = counted(7).after(Some(&first), Timestamp(1_000));
-        let third = counted(7).after(Some(&second), Timestamp(2_000));
-        assert_eq!(told(&third, 60_999), Some(("packets_per_second", 7)));
-        assert_eq!(told(&third, 61_000), None);
+        let first = traffic(5).after(None, Timestamp(0));
+        assert_eq!(first.over_limit(Timestamp(0), minute), None, "the drops of the first reading may be old");
+
+        let second = traffic(7).after(Some(&first), Timestamp(1_000));
+        let third = traffic(7).after(Some(&second), Timestamp(2_000));
+        assert_eq!(third.over_limit(Timestamp(60_999), minute), Some(("packets_per_second", 7)));
+        assert_eq!(third.over_limit(Timestamp(61_000), minute), None);
     }
 }

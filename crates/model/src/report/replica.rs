@@ -33,12 +33,12 @@ use crate::volume::scan::VolumeReport;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Observed {
     pub at: Timestamp,
-    /// Shared by the reports in which they are the same.
+    /// Consecutive reports share the entries that did not change.
     pub replicas: BTreeMap<ReplicaId, Arc<ReplicaReport>>,
     /// The newest desired state whose tables every part of the data plane uses, and its generation.
     pub acknowledged: (DesiredStateVersion, Generation),
     pub traffic: Traffic,
-    /// Absent if the node has not measured them: it runs an older release, or has just started.
+    /// Absent if the node has not measured symptoms, because it runs an older release or has just started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub symptoms: Option<Arc<Symptoms>>,
     pub facts: HostFacts,
@@ -47,75 +47,87 @@ pub struct Observed {
 }
 
 impl Observed {
-    /// Has in common with the report before what is the same in both: it is kept once, and seen to be the same at a glance.
+    /// Shares the unchanged entries with the previous report, so that they are stored once and compared by pointer.
     pub fn share(&mut self, before: &Observed) {
         share(&mut self.replicas, &before.replicas);
         share(&mut self.traffic.services, &before.traffic.services);
     }
 
-    /// The same by a clock that is behind by so many milliseconds. Only `at` stays, and when its proxy was started, by which
-    /// that is known: nobody compares them with other times.
+    /// The report as it would be on a clock that is `millis` behind. Only `at` and the proxy's start time, which
+    /// identifies the proxy, are unchanged, because they are never compared with other times.
     #[must_use]
     pub fn turned_back(mut self, millis: i64) -> Observed {
-        let turn = |at: &mut Timestamp| at.0 = at.0.saturating_add_signed(millis.saturating_neg());
         for report in self.replicas.values_mut() {
             let report = Arc::make_mut(report);
-            turn(&mut report.since);
-            report.last_exit.iter_mut().for_each(|exit| turn(&mut exit.at));
-            if let Some(trouble) = &mut report.trouble {
-                turn(&mut trouble.at);
-                trouble.retry_at.iter_mut().for_each(turn);
+            shift_back(&mut report.since, millis);
+            report.last_exit.iter_mut().for_each(|exit| shift_back(&mut exit.at, millis));
+            if let Some(error) = &mut report.trouble {
+                shift_back(&mut error.at, millis);
+                error.retry_at.iter_mut().for_each(|retry_at| shift_back(retry_at, millis));
             }
         }
+
         for link in &mut self.facts.peers {
             if let LinkStatus::Unreachable { since, .. } = &mut link.status {
-                turn(since);
+                shift_back(since, millis);
             }
         }
-        turn(&mut self.traffic.at);
-        self.traffic.faults.values_mut().for_each(|faults| turn(&mut faults.last));
+
+        shift_back(&mut self.traffic.at, millis);
+        self.traffic.faults.values_mut().for_each(|defects| shift_back(&mut defects.last, millis));
         self
     }
 
-    /// Whether a decision may come out otherwise than by the report before: not by what is measured all the time.
+    /// Whether this report may lead to another decision than the previous one. Continuous measurements are ignored.
     pub fn is_news(&self, before: &Observed) -> bool {
         let Observed { at: _, symptoms: _, replicas, acknowledged, traffic, facts, volumes } = self;
-        let is_same = |(id, report): (&ReplicaId, &Arc<ReplicaReport>)| {
-            before.replicas.get(id).is_some_and(|before| Arc::ptr_eq(report, before) || !report.is_news(before))
-        };
         *acknowledged != before.acknowledged
             || (traffic.started, traffic.gaps) != (before.traffic.started, before.traffic.gaps)
             || facts.is_news(&before.facts)
             || *volumes != before.volumes
             || replicas.len() != before.replicas.len()
-            || !replicas.iter().all(is_same)
+            || !replicas.iter().all(|(id, report)| {
+                before.replicas.get(id).is_some_and(|before| Arc::ptr_eq(report, before) || !report.is_news(before))
+            })
     }
 }
 
-pub fn share<K: Ord, V: PartialEq>(now: &mut BTreeMap<K, Arc<V>>, before: &BTreeMap<K, Arc<V>>) {
+fn shift_back(at: &mut Timestamp, millis: i64) {
+    at.0 = at.0.saturating_add_signed(millis.saturating_neg());
+}
+
+/// Replaces each value that equals the one in `before` with a pointer to that one.
+pub fn share<K: Ord, V: PartialEq>(current: &mut BTreeMap<K, Arc<V>>, before: &BTreeMap<K, Arc<V>>) {
     // Both maps are sorted, so one pass replaces a lookup for each key.
     let mut before = before.iter().peekable();
-    for (key, value) in now {
+    for (key, value) in current {
         while before.next_if(|&(other, _)| other < key).is_some() {}
-        if let Some((_, same)) = before.next_if(|&(other, same)| other == key && *same == *value) {
-            *value = Arc::clone(same);
+        if let Some((_, previous)) = before.next_if(|&(other, previous)| other == key && *previous == *value) {
+            *value = Arc::clone(previous);
         }
     }
 }
 
 impl HostFacts {
     fn is_news(&self, before: &HostFacts) -> bool {
-        let HostFacts { memory_available, disk_available, ref module_memory, ref ports, ref forwarded, .. } = *before;
-        let (module_memory, ports, forwarded) = (module_memory.clone(), ports.clone(), forwarded.clone());
-        // Paths and routes change no plan: each node chooses its paths alone.
+        // Paths and routes do not affect a plan, because each node chooses its paths alone.
         let network = NetworkReport { key: self.network.key, ..before.network.clone() };
-        HostFacts { memory_available, disk_available, module_memory, ports, forwarded, network, ..self.clone() }
-            != *before
+        let with_previous_measurements = HostFacts {
+            memory_available: before.memory_available,
+            disk_available: before.disk_available,
+            module_memory: before.module_memory.clone(),
+            ports: before.ports.clone(),
+            forwarded: before.forwarded.clone(),
+            network,
+            ..self.clone()
+        };
+
+        with_previous_measurements != *before
     }
 }
 
 impl ReplicaReport {
-    /// A report with only these facts. Tests of several crates start from it.
+    /// A report in which all other fields are empty. Tests of several crates start from it.
     pub fn bare(service: ServiceName, revision: Revision, phase: Phase, since: Timestamp) -> ReplicaReport {
         ReplicaReport {
             service,
@@ -176,6 +188,7 @@ impl ReplicaReport {
             pulling: _,
             unasked: _,
         } = self;
+
         (service, revision, phase, since, address, digest)
             != (&before.service, &before.revision, &before.phase, &before.since, &before.address, &before.digest)
             || (restarts, failures, last_exit, trouble)
@@ -220,7 +233,7 @@ pub struct HostFacts {
     /// The labels that `placement.labels` matches.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Why the node cannot store its instructions, and therefore starts nothing new.
+    /// Why the node cannot store its desired state, and therefore starts no new replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "String"))]
     pub fault: Option<String>,
@@ -236,7 +249,9 @@ pub struct HostFacts {
     /// How containers connect to replicas of other services on the same node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connects: Option<String>,
-    /// Containers created while the node's DNS server was unavailable. They resolve only services on this node.
+    /// The IDs of the replicas whose containers were created while the node's DNS server was unavailable. Such a
+    /// container can resolve only the names of services on the same node, until it is replaced. Absent if there are
+    /// none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub nearsighted: BTreeSet<ReplicaId>,
     /// Exposed ports that the node could not open, with the reasons.
@@ -269,47 +284,47 @@ pub enum Engine {
     Ready {
         version: String,
     },
-    /// With what was tried and what came back.
+    /// `reason` describes the connection attempt and its error.
     Unreachable {
         reason: String,
     },
 }
 
+/// The observed state of one replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
     pub service: ServiceName,
     pub revision: Revision,
     pub phase: Phase,
-    /// When it came into this phase.
+    /// When the replica entered this phase.
     pub since: Timestamp,
-    /// Where it can be reached: a container's address, with the service's port, or with port 0 if it has none. Absent
-    /// for a module.
+    /// The container's address, with the service's port, or with port 0 if the service has none. Absent for a module.
     pub address: Option<SocketAddr>,
-    /// Of the image it was created from.
+    /// The digest of the image that the container was created from.
     pub digest: Option<String>,
-    /// Times it was started again after an exit.
+    /// The number of restarts after an exit.
     pub restarts: u32,
-    /// Exits in a row without having been ready in between.
+    /// The number of consecutive exits without becoming ready in between.
     pub failures: u32,
     pub last_exit: Option<Exit>,
     /// The current error, if any.
     pub trouble: Option<ReplicaError>,
     pub usage: ReplicaUsage,
-    /// Progress people like to see: `12.4 MB in 1.1 s`.
+    /// The size and duration of the finished pull, for display: `12.4 MB in 1.1 s`.
     pub pulled: Option<Pulled>,
-    /// How far a pull is that goes on.
+    /// The progress of a running pull.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pulling: Option<Pulling>,
-    /// Why the registry could not be asked for its image, as was wanted, so that what the node had was used.
+    /// Why the requested pull could not query the registry, so that the node's cached image was used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unasked: Option<String>,
-    /// How long the start that led to the present phase took until ready.
+    /// The time that the replica took to become ready after its latest start.
     pub ready_after_ms: Option<u64>,
-    /// A probe was changed under it and has not passed yet: until it does, it takes nothing from a replica that was
-    /// ready by the old one.
+    /// A probe was changed while the replica ran, and has not passed yet. Until it passes, its failures do not affect a
+    /// replica that was ready according to the old probe.
     #[serde(default)]
     pub on_trial: bool,
-    /// The scheduled runs it was given, by the schedule's cron expression.
+    /// The scheduled runs assigned to the replica, by cron expression.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub runs: BTreeMap<String, RunReport>,
 }
@@ -324,49 +339,52 @@ pub struct RunReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RunState {
-    /// Its replica is not ready yet.
+    /// The replica is not ready yet.
     Waiting,
     Going,
     Done,
     Failed {
         reason: String,
     },
-    /// Its replica was not ready in time, and it will not begin any more.
+    /// The replica did not become ready in time, so the run will not start.
     TooLate,
-    /// Its replica was ready, and could not begin it in time.
+    /// The replica was ready, but could not start the run in time.
     NotBegun {
         reason: String,
     },
-    /// The agent has restarted since it was given the run: whether it had begun is not known, so it is not begun again.
+    /// The agent has restarted since it received the run. The run may have started, so it is not started again.
     Unknown,
 }
 
+/// The lifecycle phase of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// Wanted, not begun.
+    /// The replica is assigned to a node, which has not started to create it.
     Pending,
     Pulling,
     Creating,
-    /// It is ready to start, and starts when the replica before it has ended.
+    /// The replica is ready to start, and starts when its predecessor has exited.
     Prepared,
-    /// Its process runs and is not ready yet.
+    /// The process is running, but is not ready yet.
     Starting,
     Ready,
-    /// Was ready and its readiness probe fails now.
+    /// The replica was ready, and its readiness probe now fails.
     Unready,
-    /// Exited or failed; will be tried again, later each time.
+    /// The replica exited or failed to start, and will be retried with an increasing delay.
     BackOff,
-    /// It was to run once, and its process has ended or will never start.
+    /// The replica runs only once, and its process has exited or will never start.
     Ended,
     Stopping,
-    /// Nothing of it is left; the last thing ever said about it.
+    /// The replica has been removed. This is the last phase that its node reports.
     Gone,
-    /// Its node is not heard, so what it said last may not hold any more. Told to people; no node says it.
+    /// The node is unreachable, so its last report may be outdated. Only a status has this phase; nodes never report
+    /// it.
     Unknown,
 }
 
+/// The exit of a replica's process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Exit {
@@ -386,7 +404,7 @@ pub struct Exit {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExitReason {
-    /// Its own, or a signal's.
+    /// The process exited, or was killed by a signal.
     #[default]
     Own,
     /// Orca restarted it, because its liveness probe had failed or its start had timed out.
@@ -397,9 +415,9 @@ pub enum ExitReason {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         start_timeout_secs: Option<u64>,
     },
-    /// Somebody removed its container.
+    /// Something other than Orca removed the container.
     Removed,
-    /// Its node's container engine stopped, and took it along.
+    /// The container stopped because the node's container engine stopped.
     WithEngine,
 }
 
@@ -410,6 +428,7 @@ pub struct ReplicaUsage {
     pub cpu: Cpu,
 }
 
+/// The size and duration of a finished image pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Pulled {
@@ -427,7 +446,7 @@ pub struct Pulling {
 }
 
 impl fmt::Display for Pulling {
-    /// `pulling 12.4 of 80.1 MB`, and `unpacking 80.1 MB` when all of it is here.
+    /// Writes `pulling 12.4 of 80.1 MB`, or `unpacking 80.1 MB` when the download is complete.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (unit, name, digits) = match self.total.unwrap_or(self.bytes) {
             0..=999_999 => (1e3, "kB", 0),
@@ -453,20 +472,23 @@ pub struct ReplicaError {
     pub retry_at: Option<Timestamp>,
 }
 
+/// Why a replica is not in its desired phase.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Cause {
-    /// No Docker engine answers.
+    /// No Docker engine responds.
     NoEngine {
         reason: String,
     },
-    /// Of no registry, or not of its own. `present` if the node has a copy, which was not to be used.
+    /// The image is not in its registry, or has no registry. `present` is set if the node has a copy that must not be
+    /// used.
     ImageMissing {
         image: String,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         present: bool,
     },
-    /// The image that its revision ran is not on the node any more, nor in a registry; its name means another one, or none.
+    /// The revision's image is no longer on the node or in a registry. Its name now resolves to another image, or to
+    /// none.
     ImageGone {
         image: String,
         digest: String,
@@ -474,7 +496,8 @@ pub enum Cause {
     ImageDenied {
         image: String,
     },
-    /// `reason` is the engine's or the registry's own words; `present` as above.
+    /// `reason` is the message of the engine or the registry. `present` is set if the node has a copy that must not be
+    /// used.
     PullFailed {
         image: String,
         reason: String,
@@ -486,7 +509,7 @@ pub enum Cause {
         has: String,
         needs: String,
     },
-    /// The command, or the image's entry point, is not there or not executable.
+    /// The command, or the image's entry point, does not exist or is not executable.
     NoSuchCommand {
         command: String,
         reason: String,
@@ -494,7 +517,7 @@ pub enum Cause {
     SecretMissing {
         name: String,
     },
-    /// A variable or an argument is longer than the kernel gives to a process.
+    /// A variable or an argument exceeds the kernel's length limit.
     TooLong(TooLong),
     PortTaken {
         port: u16,
@@ -511,36 +534,36 @@ pub enum Cause {
     DiskFull {
         reason: String,
     },
-    /// The engine refused to create or start it, for a reason not known by name.
+    /// The engine refused to create or start the container, for a reason that no other variant describes.
     Refused {
         reason: String,
     },
-    /// It has a container, and the engine cannot say in what condition that is.
+    /// The container exists, but the engine cannot report its state.
     Unreadable {
         container: String,
         reason: String,
     },
     ModuleInvalid {
         reason: String,
-        /// It is the node that lacks something now: the same module may well be run later.
+        /// The cause is a temporary shortage on the node, so the same module may run later.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         passing: bool,
     },
     ModuleMissing {
         digest: String,
     },
-    /// Its process ended; [`ReplicaReport::last_exit`] has the rest.
+    /// The process exited; [`ReplicaReport::last_exit`] has the details.
     Exited,
     /// Something other than Orca removed its container; it is created again.
     Vanished,
-    /// It was to run once, its container was made, and is gone: it is not made again.
+    /// The container of a one-off replica was created and no longer exists. It is not created again.
     Lost,
-    /// Its container runs and is not on its network any more, so that nothing can reach it.
+    /// The container is running, but is unreachable because it was disconnected from its network.
     Disconnected {
         network: String,
         container: String,
     },
-    /// A probe does not pass. `listening` is what the process does listen on, when that could be seen.
+    /// A probe fails. `listening` has the addresses that the process listens on, if they could be read.
     ProbeFailing {
         #[serde(default)]
         purpose: ProbeKind,
@@ -578,12 +601,12 @@ pub enum ProbeFailure {
         code: i64,
         output: String,
     },
-    /// Any other error, in words.
+    /// The message of any other error.
     Error(String),
 }
 
 impl Cause {
-    /// Whether trying again without a person changing something is pointless, so that a rollout need not wait.
+    /// Whether a retry cannot succeed until a user changes something, so that a rollout need not wait.
     pub fn is_final(&self) -> bool {
         match self {
             Cause::ImageMissing { .. }
@@ -597,7 +620,7 @@ impl Cause {
             | Cause::ModuleInvalid { passing: false, .. }
             | Cause::Lost
             | Cause::PortTaken { .. } => true,
-            // A registry's limit lasts for hours.
+            // A registry's rate limit lasts for hours.
             Cause::PullFailed { reason, .. } => crate::spec::image::is_rate_limit(reason),
             Cause::ModuleInvalid { passing: true, .. }
             | Cause::NoEngine { .. }
@@ -614,7 +637,7 @@ impl Cause {
         }
     }
 
-    /// Whether it keeps a replica from being started at all.
+    /// Whether the error prevents the replica from starting at all.
     pub fn precedes_start(&self) -> bool {
         match self {
             Cause::NoEngine { .. }
@@ -644,7 +667,7 @@ impl Cause {
     }
 }
 
-/// Exits in a row that make a replica crash-looping rather than unlucky.
+/// The number of consecutive exits after which a replica counts as crash-looping.
 pub const CRASH_LOOP_AFTER: u32 = 3;
 
 #[cfg(test)]
@@ -656,19 +679,25 @@ mod tests {
 
     #[test]
     fn a_new_key_needs_a_decision_and_a_new_path_does_not() {
-        let (before, mut after) = (Observed::default(), Observed::default());
+        let before = Observed::default();
+        let mut after = Observed::default();
+
         after.facts.network.peers.insert(NodeId(2), PeerPath { kind: PeerPathKind::Mesh, reason: None });
         assert!(!after.is_news(&before));
+
         after.facts.network.key = Some(WireguardKey([1; 32]));
         assert!(after.is_news(&before));
     }
 
+    fn progress(bytes: u64, total: Option<u64>) -> String {
+        Pulling { bytes, total }.to_string()
+    }
+
     #[test]
-    fn a_pull_is_told_with_its_whole_size_only_when_that_is_known() {
-        let told = |bytes, total| Pulling { bytes, total }.to_string();
-        assert_eq!(told(12_400_000, Some(80_100_000)), "pulling 12.4 of 80.1 MB");
-        assert_eq!(told(90_000_000, Some(2_300_000_000)), "pulling 0.1 of 2.3 GB");
-        assert_eq!(told(12_400_000, None), "pulling, 12.4 MB so far");
-        assert_eq!(told(900_000, Some(900_000)), "unpacking 900 kB");
+    fn pull_progress_shows_the_total_only_when_it_is_known() {
+        assert_eq!(progress(12_400_000, Some(80_100_000)), "pulling 12.4 of 80.1 MB");
+        assert_eq!(progress(90_000_000, Some(2_300_000_000)), "pulling 0.1 of 2.3 GB");
+        assert_eq!(progress(12_400_000, None), "pulling, 12.4 MB so far");
+        assert_eq!(progress(900_000, Some(900_000)), "unpacking 900 kB");
     }
 }

@@ -14,6 +14,7 @@ use crate::id::{Label, ReplicaId, ServiceName};
 use crate::report::traffic::is_zero;
 use crate::time::Timestamp;
 
+/// The recent measurements of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Symptoms {

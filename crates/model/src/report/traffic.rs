@@ -20,22 +20,22 @@ pub const ADDRESS_CONNECTION_LIMIT: &str = "address_connection_limit";
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Traffic {
     pub at: Timestamp,
-    /// When the process that counts was started, by its own clock, or the first of those that have handed over to it in
-    /// turn: another one counts from zero.
+    /// The start time of the first process in the current chain of handovers, by its own clock. A different value means
+    /// that the counters have restarted from zero.
     #[serde(default)]
     pub started: Timestamp,
-    /// How often something that belongs to these counters was lost, since a process of theirs was killed.
+    /// The number of times that counts were lost because a process in this chain was killed.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub gaps: u64,
-    /// Shared by the reports in which they are the same.
+    /// Consecutive reports share the entries that did not change.
     pub services: BTreeMap<ServiceName, Arc<ServiceTraffic>>,
     /// The requests in flight to each serving or draining replica. Idle replicas are omitted.
     pub in_flight: BTreeMap<ReplicaId, InFlight>,
-    /// Responses of each replica that could not be passed on, or not whole.
+    /// The responses of each replica that could not be forwarded, or only in part.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub faults: BTreeMap<ReplicaId, ResponseDefects>,
-    /// Requests that were refused before it was known which service they are for, or by what that service's file says, by
-    /// the reason that their page gives.
+    /// Requests that were refused before their service was known, or by a rule in the service's file. The key is the
+    /// reason on the error page.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub refused: BTreeMap<String, u64>,
 }
@@ -74,18 +74,19 @@ pub enum ResponseDefect {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ResponseDefects {
     pub counts: BTreeMap<ResponseDefect, u64>,
-    /// When the latest of them was seen, by the clock of the node that counts.
+    /// The time of the latest invalid response, by the reporting node's clock.
     pub last: Timestamp,
 }
 
+/// One proxy's counters for one service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ServiceTraffic {
     /// Requests whose last attempt went to a replica of this revision.
     pub revisions: BTreeMap<Revision, Counters>,
-    /// And of revisions that are not told apart any more, since they have been out of use for long.
-    #[serde(default, skip_serializing_if = "is_nothing")]
+    /// The sum for revisions that have been unused for so long that they are no longer counted separately.
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub retired: Counters,
-    /// Requests for which there was no replica to go to.
+    /// Requests for which no replica was available.
     pub unserved: Counters,
 }
 
@@ -95,32 +96,29 @@ pub struct Counters {
     pub requests: u64,
     /// By the first digit of the status: 1xx (upgrades) to 5xx.
     pub statuses: [u64; 5],
-    /// Responses and upgraded connections that we or the replica ended before their end; the client going away
-    /// by itself is not one.
+    /// Responses and upgraded connections that the proxy or the replica interrupted. A disconnect by the client does
+    /// not count.
     pub cut: u64,
-    /// WebSockets that were closed with 1012 because their replica left, so that their clients connect again.
+    /// WebSockets that were closed with code 1012 because their replica was draining, so that their clients reconnect.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub moved: u64,
     pub latency: Histogram,
-    /// Microseconds of all of them together.
+    /// The sum of all latencies, in microseconds.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub latency_total_us: u64,
-    /// Those that ended in a 5xx because there was no replica to ask; counted where a service's requests are added up.
+    /// Requests that received a 5xx because no replica was available. Only [`ServiceTraffic::total`] sets it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub unserved: u64,
-    /// Responses that were not passed on, or not whole, by what was wrong with them.
+    /// Responses that were not forwarded, or only in part, by defect.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub faults: BTreeMap<ResponseDefect, u64>,
-}
-
-fn is_nothing(counters: &Counters) -> bool {
-    *counters == Counters::default()
 }
 
 pub(crate) fn is_zero<T: Default + PartialEq>(count: &T) -> bool {
     *count == T::default()
 }
 
+/// The requests and connections to one replica that have not finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct InFlight {
@@ -149,9 +147,9 @@ impl InFlight {
 /// reports, because the predecessor no longer reports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HandoverCounters {
-    /// It may still give a request to any replica of the last tables it had.
+    /// The proxy may still route a new request to any replica in its last tables.
     pub is_choosing: bool,
-    /// It has drained, and counts no more.
+    /// The proxy has drained, so its counters no longer change.
     pub is_final: bool,
     pub traffic: Traffic,
 }
@@ -174,20 +172,21 @@ pub struct ProxyCount {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TrafficDelta {
     pub counters: Counters,
-    /// A proxy has ended without handing over, or is not heard: what it counted after its last report is missing.
+    /// The counts are lower bounds, because a proxy exited without a handover or is unreachable. Its counts since its
+    /// last report are missing.
     pub at_least: bool,
 }
 
-/// Times from a request's head to the end of its response, in buckets of 1/8 of a power of two of microseconds:
-/// a quantile read from it is at most 12.5 % too high and never too low.
+/// A histogram of the time from a request's head to the end of its response. Each power of two of microseconds is
+/// divided into eight buckets, so a quantile is at most 12.5 % too high and never too low.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Histogram {
-    /// Trailing zeros are left out.
+    /// The count of each bucket, without trailing zeros.
     counts: Vec<u64>,
 }
 
-/// Buckets of a [`Histogram`]: the last one begins at about 73 minutes.
+/// The number of buckets in a [`Histogram`]. The last one starts at about 73 minutes.
 pub const HISTOGRAM_BUCKETS: usize = 240;
 
 /// The bucket that a time falls into.
@@ -196,24 +195,26 @@ pub fn bucket_of(time: Duration) -> usize {
     if micros < 8 {
         return usize::try_from(micros).unwrap_or(0);
     }
+
     let power = 63 - micros.leading_zeros();
     let eighth = (micros >> (power - 3)) & 7;
     let bucket = 8 * (power - 2) + u32::try_from(eighth).unwrap_or(7);
     (bucket as usize).min(HISTOGRAM_BUCKETS - 1)
 }
 
-/// The least time above those of a bucket.
+/// The exclusive upper bound of a bucket.
 fn bucket_end(bucket: usize) -> Duration {
     let next = bucket as u64 + 1;
     if next < 8 {
         return Duration::from_micros(next);
     }
-    let (power, eighth) = (next / 8 + 2, next % 8);
+    let power = next / 8 + 2;
+    let eighth = next % 8;
     Duration::from_micros((8 + eighth) << (power - 3))
 }
 
 impl Histogram {
-    /// From counts by [`bucket_of`].
+    /// Creates a histogram from counts that are indexed by [`bucket_of`].
     pub fn from_counts(mut counts: Vec<u64>) -> Histogram {
         while counts.last() == Some(&0) {
             counts.pop();
@@ -229,18 +230,20 @@ impl Histogram {
         self.counts.iter().fold(0u64, |total, count| total.saturating_add(*count))
     }
 
-    /// The time below which this share (0 to 1) of them lies; nothing if there are none.
+    /// The upper bound of the bucket that contains this quantile (0 to 1). `None` if the histogram is empty.
     pub fn quantile(&self, share: f64) -> Option<Duration> {
         let total = self.total();
         if total == 0 {
             return None;
         }
-        // Rank by ceiling, so that the 99th of 100 is the 99th and not the last.
+
+        // The rank is the ceiling of the product, so that the 99th percentile of 100 values is the 99th and not the
+        // last.
         let rank = ((share * total as f64).ceil() as u64).clamp(1, total);
-        let mut seen = 0;
+        let mut cumulative = 0;
         for (bucket, count) in self.counts.iter().enumerate() {
-            seen = count.saturating_add(seen);
-            if seen >= rank {
+            cumulative = count.saturating_add(cumulative);
+            if cumulative >= rank {
                 return Some(bucket_end(bucket.min(HISTOGRAM_BUCKETS - 1)));
             }
         }
@@ -251,14 +254,16 @@ impl Histogram {
         if self.counts.len() < other.counts.len() {
             self.counts.resize(other.counts.len(), 0);
         }
-        for (mine, theirs) in self.counts.iter_mut().zip(&other.counts) {
-            *mine = mine.saturating_add(*theirs);
+        for (total, count) in self.counts.iter_mut().zip(&other.counts) {
+            *total = total.saturating_add(*count);
         }
     }
 
     fn minus(&self, earlier: &Histogram) -> Histogram {
         let before = earlier.counts.iter().copied().chain(std::iter::repeat(0));
-        Histogram::from_counts(self.counts.iter().zip(before).map(|(now, then)| now.saturating_sub(then)).collect())
+        Histogram::from_counts(
+            self.counts.iter().zip(before).map(|(count, earlier_count)| count.saturating_sub(earlier_count)).collect(),
+        )
     }
 }
 
@@ -266,8 +271,8 @@ impl Counters {
     pub fn add(&mut self, other: &Counters) {
         // Reported values are untrusted and must not make the leader fail.
         self.requests = self.requests.saturating_add(other.requests);
-        for (mine, theirs) in self.statuses.iter_mut().zip(other.statuses) {
-            *mine = mine.saturating_add(theirs);
+        for (total, count) in self.statuses.iter_mut().zip(other.statuses) {
+            *total = total.saturating_add(count);
         }
         self.cut = self.cut.saturating_add(other.cut);
         self.moved = self.moved.saturating_add(other.moved);
@@ -281,9 +286,10 @@ impl Counters {
     /// lower bound.
     pub fn since(&self, earlier: &Counters) -> Counters {
         let mut statuses = self.statuses;
-        for (mine, theirs) in statuses.iter_mut().zip(earlier.statuses) {
-            *mine = mine.saturating_sub(theirs);
+        for (count, earlier_count) in statuses.iter_mut().zip(earlier.statuses) {
+            *count = count.saturating_sub(earlier_count);
         }
+
         Counters {
             requests: self.requests.saturating_sub(earlier.requests),
             statuses,
@@ -293,7 +299,9 @@ impl Counters {
             latency_total_us: self.latency_total_us.saturating_sub(earlier.latency_total_us),
             unserved: self.unserved.saturating_sub(earlier.unserved),
             faults: (self.faults.iter())
-                .map(|(fault, count)| (*fault, count.saturating_sub(earlier.faults.get(fault).copied().unwrap_or(0))))
+                .map(|(defect, count)| {
+                    (*defect, count.saturating_sub(earlier.faults.get(defect).copied().unwrap_or(0)))
+                })
                 .filter(|(_, count)| *count > 0)
                 .collect(),
         }
@@ -304,22 +312,23 @@ impl Counters {
     }
 }
 
-fn add_counts<K: Ord + Clone>(mine: &mut BTreeMap<K, u64>, theirs: &BTreeMap<K, u64>) {
-    for (key, count) in theirs {
-        let mine = mine.entry(key.clone()).or_default();
-        *mine = mine.saturating_add(*count);
+fn add_counts<K: Ord + Clone>(totals: &mut BTreeMap<K, u64>, counts: &BTreeMap<K, u64>) {
+    for (key, count) in counts {
+        let total = totals.entry(key.clone()).or_default();
+        *total = total.saturating_add(*count);
     }
 }
 
 impl ResponseDefects {
+    /// The counts are reset after this long without an invalid response.
     pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(10 * 60);
 
-    /// Counts one more.
-    pub fn note(&mut self, fault: ResponseDefect, now: Timestamp) {
+    /// Counts one invalid response.
+    pub fn note(&mut self, defect: ResponseDefect, now: Timestamp) {
         if now.since(self.last) >= ResponseDefects::FORGOTTEN_AFTER {
             self.counts.clear();
         }
-        *self.counts.entry(fault).or_default() += 1;
+        *self.counts.entry(defect).or_default() += 1;
         self.last = now;
     }
 
@@ -336,25 +345,27 @@ impl TrafficBaseline {
 }
 
 impl Traffic {
-    /// Goes on where the proxy that has handed over to this one was, or is while it drains.
-    pub fn inherit(&mut self, before: &Traffic) {
-        self.started = before.started;
-        self.gaps = self.gaps.saturating_add(before.gaps);
-        for (name, before) in &before.services {
+    /// Adds the counters of the predecessor that has handed over to this proxy, and that may still be draining.
+    pub fn inherit(&mut self, predecessor: &Traffic) {
+        self.started = predecessor.started;
+        self.gaps = self.gaps.saturating_add(predecessor.gaps);
+
+        for (name, inherited) in &predecessor.services {
             let service = Arc::make_mut(self.services.entry(name.clone()).or_default());
-            service.unserved.add(&before.unserved);
-            service.retired.add(&before.retired);
-            for (revision, before) in &before.revisions {
-                service.revisions.entry(*revision).or_default().add(before);
+            service.unserved.add(&inherited.unserved);
+            service.retired.add(&inherited.retired);
+            for (revision, inherited) in &inherited.revisions {
+                service.revisions.entry(*revision).or_default().add(inherited);
             }
         }
-        for (replica, before) in &before.in_flight {
-            self.in_flight.entry(*replica).or_default().add(*before);
+
+        for (replica, inherited) in &predecessor.in_flight {
+            self.in_flight.entry(*replica).or_default().add(*inherited);
         }
-        for (replica, before) in &before.faults {
-            self.faults.entry(*replica).or_default().add(before);
+        for (replica, inherited) in &predecessor.faults {
+            self.faults.entry(*replica).or_default().add(inherited);
         }
-        add_counts(&mut self.refused, &before.refused);
+        add_counts(&mut self.refused, &predecessor.refused);
     }
 
     /// The total counters of a service.
@@ -364,20 +375,20 @@ impl Traffic {
 
     /// The counters of the replicas of one template.
     pub fn of_template(&self, service: &ServiceName, template: Revision) -> Counters {
-        let counted = self.services.get(service).and_then(|traffic| traffic.revisions.get(&template));
-        counted.cloned().unwrap_or_default()
+        let counters = self.services.get(service).and_then(|traffic| traffic.revisions.get(&template));
+        counters.cloned().unwrap_or_default()
     }
 }
 
 impl HandoverCounters {
-    /// And what was left to the proxy that leaves this.
-    pub fn inherit(&mut self, before: &HandoverCounters) {
-        self.is_choosing |= before.is_choosing;
-        self.is_final &= before.is_final;
-        self.traffic.inherit(&before.traffic);
+    /// Adds the counters that this proxy inherited from its own predecessor.
+    pub fn inherit(&mut self, predecessor: &HandoverCounters) {
+        self.is_choosing |= predecessor.is_choosing;
+        self.is_final &= predecessor.is_final;
+        self.traffic.inherit(&predecessor.traffic);
     }
 
-    /// Whoever leaves it has ended: nothing of it goes on, and what was counted and not said is lost.
+    /// Records that the proxy has exited. It has nothing in flight, and any counts that it did not report are lost.
     pub fn end(&mut self) {
         self.is_choosing = false;
         self.traffic.in_flight.clear();
@@ -388,7 +399,7 @@ impl HandoverCounters {
 }
 
 impl Counters {
-    /// Requests that did not succeed: answered with a 5xx, or cut. One that is both counts twice.
+    /// The number of requests that received a 5xx or were interrupted. A request with both counts twice.
     pub fn failures(&self) -> u64 {
         self.server_errors().saturating_add(self.cut).min(self.requests)
     }
@@ -409,7 +420,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_time_lies_below_the_end_of_its_bucket_and_not_below_the_end_of_the_one_before() {
+    fn every_duration_is_within_the_bounds_of_its_bucket() {
         for micros in (0..100_000).chain([1 << 20, (1 << 20) - 1, 59_000_000, 3_600_000_000]) {
             let time = Duration::from_micros(micros);
             let bucket = bucket_of(time);
@@ -429,14 +440,14 @@ mod tests {
     }
 
     #[test]
-    fn impossible_counts_are_only_wrong() {
-        let most = Histogram::from_counts(vec![u64::MAX; HISTOGRAM_BUCKETS + 1000]);
+    fn impossible_counts_cause_no_panic() {
+        let saturated = Histogram::from_counts(vec![u64::MAX; HISTOGRAM_BUCKETS + 1000]);
         let mut counters = Counters {
             requests: u64::MAX,
             statuses: [u64::MAX; 5],
             cut: 1,
             moved: 0,
-            latency: most,
+            latency: saturated,
             latency_total_us: 1,
             unserved: 0,
             faults: BTreeMap::from([(ResponseDefect::Late, u64::MAX)]),
@@ -448,25 +459,44 @@ mod tests {
         assert!(late.quantile(0.5).is_some());
     }
 
-    #[test]
-    fn what_a_predecessor_leaves_goes_on_in_its_successor() {
-        let web = ServiceName::new("app".parse().unwrap(), "web".parse().unwrap());
-        // The start time, requests by revision, and in-flight counts by replica.
-        let traffic = |started, counted: &[(u64, u64)], flights: &[(u64, u32, u32)]| {
-            let counters = |requests| Counters { requests, ..Counters::default() };
-            let revisions = counted.iter().map(|&(revision, requests)| (Revision(revision), counters(requests)));
-            let service =
-                ServiceTraffic { revisions: revisions.collect(), retired: counters(2), unserved: counters(1) };
-            let flight = |&(replica, requests, upgraded)| {
-                (ReplicaId(replica), InFlight { requests, upgraded, ..InFlight::default() })
-            };
-            Traffic {
-                started: Timestamp(started),
-                services: BTreeMap::from([(web.clone(), Arc::new(service))]),
-                in_flight: flights.iter().map(flight).collect(),
-                ..Traffic::default()
-            }
+    fn web() -> ServiceName {
+        ServiceName::new("app".parse().unwrap(), "web".parse().unwrap())
+    }
+
+    fn request_counters(requests: u64) -> Counters {
+        Counters { requests, ..Counters::default() }
+    }
+
+    /// `requests` has `(revision, count)` pairs, and `in_flight` has `(replica, requests, upgraded)` triples.
+    fn traffic(started: u64, requests: &[(u64, u64)], in_flight: &[(u64, u32, u32)]) -> Traffic {
+        let revisions = requests.iter().map(|&(revision, count)| (Revision(revision), request_counters(count)));
+        let service = ServiceTraffic {
+            revisions: revisions.collect(),
+            retired: request_counters(2),
+            unserved: request_counters(1),
         };
+        let in_flight = in_flight.iter().map(|&(replica, requests, upgraded)| {
+            (ReplicaId(replica), InFlight { requests, upgraded, ..InFlight::default() })
+        });
+
+        Traffic {
+            started: Timestamp(started),
+            services: BTreeMap::from([(web(), Arc::new(service))]),
+            in_flight: in_flight.collect(),
+            ..Traffic::default()
+        }
+    }
+
+    fn minutes(minutes: u64) -> Timestamp {
+        Timestamp(minutes * 60_000)
+    }
+
+    fn successful_requests(requests: u64) -> Counters {
+        Counters { requests, statuses: [0, requests, 0, 0, 0], latency_total_us: 7 * requests, ..Counters::default() }
+    }
+
+    #[test]
+    fn a_successor_inherits_the_counters_of_its_predecessors() {
         let first = HandoverCounters {
             is_choosing: true,
             is_final: false,
@@ -476,34 +506,37 @@ mod tests {
             HandoverCounters { is_choosing: false, is_final: true, traffic: traffic(2, &[(2, 5)], &[(1, 1, 0)]) };
         second.inherit(&first);
         assert!(second.is_choosing && !second.is_final);
+
         let mut third = traffic(3, &[(2, 7)], &[(2, 4, 1)]);
         third.inherit(&second.traffic);
         let mut all = traffic(1, &[(1, 10), (2, 12)], &[(1, 1, 2), (2, 7, 1)]);
-        let ServiceTraffic { retired, unserved, .. } = Arc::make_mut(all.services.get_mut(&web).unwrap());
-        (retired.requests, unserved.requests) = (6, 3);
+        let ServiceTraffic { retired, unserved, .. } = Arc::make_mut(all.services.get_mut(&web()).unwrap());
+        retired.requests = 6;
+        unserved.requests = 3;
         assert_eq!(third, all);
+
         // The counters are passed between processes.
-        let said = serde_json::to_string(&second).unwrap();
-        assert_eq!(serde_json::from_str::<HandoverCounters>(&said).unwrap(), second);
+        let json = serde_json::to_string(&second).unwrap();
+        assert_eq!(serde_json::from_str::<HandoverCounters>(&json).unwrap(), second);
     }
 
     #[test]
-    fn a_predecessor_that_ends_without_a_last_word_leaves_a_gap() {
+    fn a_predecessor_that_exits_without_a_final_report_leaves_a_gap() {
         let busy = BTreeMap::from([(ReplicaId(1), InFlight { requests: 1, ..InFlight::default() })]);
         for (is_final, gaps) in [(true, 0), (false, 1)] {
             let traffic = Traffic { in_flight: busy.clone(), ..Traffic::default() };
-            let mut left = HandoverCounters { is_choosing: true, is_final, traffic };
+            let mut predecessor = HandoverCounters { is_choosing: true, is_final, traffic };
             // The second call has no effect.
             for _ in 0..2 {
-                left.end();
+                predecessor.end();
                 let traffic = Traffic { gaps, ..Traffic::default() };
-                assert_eq!(left, HandoverCounters { is_choosing: false, is_final: true, traffic });
+                assert_eq!(predecessor, HandoverCounters { is_choosing: false, is_final: true, traffic });
             }
         }
     }
 
     #[test]
-    fn counters_from_before_times_were_added_up_are_read() {
+    fn counters_without_a_latency_total_are_decoded() {
         // Unused counters are not serialized.
         let text = r#"{"requests":1,"statuses":[0,1,0,0,0],"cut":0,"latency":[0,1]}"#;
         let counters: Counters = serde_json::from_str(text).unwrap();
@@ -511,26 +544,19 @@ mod tests {
     }
 
     #[test]
-    fn faults_of_long_ago_are_forgotten() {
-        let mut faults = ResponseDefects::default();
-        let minutes = |minutes: u64| Timestamp(minutes * 60_000);
-        faults.note(ResponseDefect::Late, minutes(1));
-        faults.note(ResponseDefect::Late, minutes(10));
-        faults.note(ResponseDefect::Chunk, minutes(19));
-        assert_eq!(faults.counts, [(ResponseDefect::Late, 2), (ResponseDefect::Chunk, 1)].into());
-        faults.note(ResponseDefect::Chunk, minutes(29));
-        assert_eq!((faults.counts, faults.last), ([(ResponseDefect::Chunk, 1)].into(), minutes(29)));
+    fn old_defects_expire() {
+        let mut defects = ResponseDefects::default();
+        defects.note(ResponseDefect::Late, minutes(1));
+        defects.note(ResponseDefect::Late, minutes(10));
+        defects.note(ResponseDefect::Chunk, minutes(19));
+        assert_eq!(defects.counts, [(ResponseDefect::Late, 2), (ResponseDefect::Chunk, 1)].into());
+        defects.note(ResponseDefect::Chunk, minutes(29));
+        assert_eq!((defects.counts, defects.last), ([(ResponseDefect::Chunk, 1)].into(), minutes(29)));
     }
 
     #[test]
-    fn a_window_is_the_difference_and_never_less_than_nothing() {
-        let counters = |requests| Counters {
-            requests,
-            statuses: [0, requests, 0, 0, 0],
-            latency_total_us: 7 * requests,
-            ..Counters::default()
-        };
-        assert_eq!(counters(10).since(&counters(4)), counters(6));
-        assert_eq!(counters(3).since(&counters(10)), Counters::default());
+    fn a_window_is_the_difference_and_never_negative() {
+        assert_eq!(successful_requests(10).since(&successful_requests(4)), successful_requests(6));
+        assert_eq!(successful_requests(3).since(&successful_requests(10)), Counters::default());
     }
 }

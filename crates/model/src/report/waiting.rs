@@ -16,6 +16,7 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Waiting {
+    /// A new replica has not become ready. The error is the latest one that its node reported.
     ForReady {
         replica: ReplicaId,
         since: Timestamp,
@@ -110,6 +111,7 @@ pub enum NodeRejection {
         total: Cpu,
     },
     Gpu(GpuShortage),
+    /// The node is unreachable.
     NotHeard,
     /// The node is drained or leaving.
     Drained,
@@ -123,7 +125,7 @@ pub enum NodeRejection {
         wanted: String,
         has: String,
     },
-    /// The node has no responding container engine.
+    /// The node's container engine does not respond.
     NoEngine {
         reason: String,
     },

@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Near the square root of the largest maps, which makes the list of chunks and one chunk equally cheap to copy.
+/// The maximum number of entries in a chunk. It is near the square root of the largest maps, which makes the list of
+/// chunks and one chunk equally cheap to copy.
 const CHUNK_MAX: usize = 64;
 
 pub struct ChunkedMap<K, V> {
@@ -110,11 +111,9 @@ impl<K: Ord, V> ChunkedMap<K, V> {
 
     /// Whether both maps have the same keys. It is fast if one is a copy of the other in which only values changed.
     pub fn has_keys_of(&self, other: &ChunkedMap<K, V>) -> bool {
-        let is_same = |(own, other): (&Chunk<K, V>, &Chunk<K, V>)| {
-            Arc::ptr_eq(own, other) || own.iter().map(|(key, _)| key).eq(other.iter().map(|(key, _)| key))
-        };
+        let mut chunk_pairs = self.chunks.iter().zip(other.chunks.iter());
         self.len == other.len
-            && (self.chunks.iter().zip(other.chunks.iter()).all(is_same) || self.keys().eq(other.keys()))
+            && (chunk_pairs.all(|(left, right)| have_same_keys(left, right)) || self.keys().eq(other.keys()))
     }
 
     fn find(&self, key: &K) -> Option<Position> {
@@ -142,15 +141,15 @@ impl<K: Ord + Clone, V: Clone> ChunkedMap<K, V> {
         entries.map(|(_, value)| Arc::make_mut(value))
     }
 
-    /// Replaces the value of an existing key.
+    /// Inserts an entry, or replaces the value of an existing key.
     pub fn insert(&mut self, key: K, value: V) {
         self.insert_shared(key, Arc::new(value));
     }
 
     pub fn insert_shared(&mut self, key: K, value: Arc<V>) {
-        let (at, index) = self.partition_point(|other| *other < key);
+        let (chunk_index, index) = self.partition_point(|other| *other < key);
         let chunks = Arc::make_mut(&mut self.chunks);
-        if at == chunks.len() {
+        if chunk_index == chunks.len() {
             // Most keys are ascending numbers. Appending without a split keeps their chunks full.
             match chunks.last_mut().filter(|last| last.len() < CHUNK_MAX) {
                 Some(last) => Arc::make_mut(last).push((key, value)),
@@ -159,30 +158,33 @@ impl<K: Ord + Clone, V: Clone> ChunkedMap<K, V> {
             self.len += 1;
             return;
         }
-        let chunk = Arc::make_mut(&mut chunks[at]);
+
+        let chunk = Arc::make_mut(&mut chunks[chunk_index]);
         if chunk[index].0 == key {
             chunk[index].1 = value;
             return;
         }
+
         chunk.insert(index, (key, value));
         self.len += 1;
         if chunk.len() > CHUNK_MAX {
             let upper = chunk.split_off(CHUNK_MAX / 2);
-            chunks.insert(at + 1, Arc::new(upper));
+            chunks.insert(chunk_index + 1, Arc::new(upper));
         }
     }
 
     pub fn remove(&mut self, key: &K) -> Option<Arc<V>> {
-        let (at, index) = self.find(key)?;
+        let (chunk_index, index) = self.find(key)?;
         let chunks = Arc::make_mut(&mut self.chunks);
-        let (_, value) = Arc::make_mut(&mut chunks[at]).remove(index);
+        let (_, value) = Arc::make_mut(&mut chunks[chunk_index]).remove(index);
         self.len -= 1;
-        if chunks[at].is_empty() {
-            chunks.remove(at);
+
+        if chunks[chunk_index].is_empty() {
+            chunks.remove(chunk_index);
         } else {
-            merge_if_small(chunks, at + 1);
+            merge_if_small(chunks, chunk_index + 1);
         }
-        merge_if_small(chunks, at);
+        merge_if_small(chunks, chunk_index);
         Some(value)
     }
 
@@ -195,11 +197,18 @@ impl<K: Ord + Clone, V: Clone> ChunkedMap<K, V> {
     }
 }
 
+fn have_same_keys<K: PartialEq, V>(left: &Chunk<K, V>, right: &Chunk<K, V>) -> bool {
+    Arc::ptr_eq(left, right) || left.iter().map(|(key, _)| key).eq(right.iter().map(|(key, _)| key))
+}
+
 /// Appends a chunk to the previous one if both are small. Otherwise, long-lived entries would each end up in their own.
-fn merge_if_small<K: Clone, V>(chunks: &mut Vec<Chunk<K, V>>, at: usize) {
-    if at > 0 && at < chunks.len() && chunks[at - 1].len() + chunks[at].len() <= CHUNK_MAX / 2 {
-        let merged = chunks.remove(at);
-        Arc::make_mut(&mut chunks[at - 1]).extend(merged.iter().cloned());
+fn merge_if_small<K: Clone, V>(chunks: &mut Vec<Chunk<K, V>>, chunk_index: usize) {
+    if chunk_index > 0
+        && chunk_index < chunks.len()
+        && chunks[chunk_index - 1].len() + chunks[chunk_index].len() <= CHUNK_MAX / 2
+    {
+        let merged = chunks.remove(chunk_index);
+        Arc::make_mut(&mut chunks[chunk_index - 1]).extend(merged.iter().cloned());
     }
 }
 
@@ -208,12 +217,12 @@ impl<'a, K, V> Iterator for Entries<'a, K, V> {
 
     #[inline]
     fn next(&mut self) -> Option<&'a Entry<K, V>> {
-        let (at, index) = self.start;
-        if at > self.end.0 || (at == self.end.0 && index >= self.end.1) {
+        let (chunk_index, index) = self.start;
+        if chunk_index > self.end.0 || (chunk_index == self.end.0 && index >= self.end.1) {
             return None;
         }
-        let chunk: &'a [Entry<K, V>] = &self.chunks[at];
-        self.start = if index + 1 < chunk.len() { (at, index + 1) } else { (at + 1, 0) };
+        let chunk: &'a [Entry<K, V>] = &self.chunks[chunk_index];
+        self.start = if index + 1 < chunk.len() { (chunk_index, index + 1) } else { (chunk_index + 1, 0) };
         Some(&chunk[index])
     }
 }
@@ -221,11 +230,15 @@ impl<'a, K, V> Iterator for Entries<'a, K, V> {
 impl<'a, K, V> DoubleEndedIterator for Entries<'a, K, V> {
     #[inline]
     fn next_back(&mut self) -> Option<&'a Entry<K, V>> {
-        let (at, index) = self.end;
-        if at < self.start.0 || (at == self.start.0 && index <= self.start.1) {
+        let (chunk_index, index) = self.end;
+        if chunk_index < self.start.0 || (chunk_index == self.start.0 && index <= self.start.1) {
             return None;
         }
-        self.end = if index > 0 { (at, index - 1) } else { (at - 1, self.chunks[at - 1].len() - 1) };
+        self.end = if index > 0 {
+            (chunk_index, index - 1)
+        } else {
+            (chunk_index - 1, self.chunks[chunk_index - 1].len() - 1)
+        };
         let chunk: &'a [Entry<K, V>] = &self.chunks[self.end.0];
         Some(&chunk[self.end.1])
     }
@@ -257,10 +270,11 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for ChunkedMap<K, V> {
 
 impl<K: PartialEq, V: PartialEq> PartialEq for ChunkedMap<K, V> {
     fn eq(&self, other: &ChunkedMap<K, V>) -> bool {
-        let is_same = |(own, other): (&Entry<K, V>, &Entry<K, V>)| {
-            own.0 == other.0 && (Arc::ptr_eq(&own.1, &other.1) || own.1 == other.1)
-        };
-        self.len == other.len && self.entries().zip(other.entries()).all(is_same)
+        self.len == other.len
+            && self
+                .entries()
+                .zip(other.entries())
+                .all(|(left, right)| left.0 == right.0 && (Arc::ptr_eq(&left.1, &right.1) || left.1 == right.1))
     }
 }
 
@@ -323,13 +337,15 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn it_behaves_like_a_btree_map_and_leaves_copies_unchanged(
+        fn the_map_behaves_like_a_btree_map_and_leaves_copies_unchanged(
             changes in proptest::collection::vec((0..400u32, 1..90u32, 0..4u8), 0..30),
             bounds in (0..500u32, 0..200u32),
         ) {
-            let (mut map, mut model) = (ChunkedMap::<u32, u32>::default(), BTreeMap::<u32, u32>::new());
+            let mut map = ChunkedMap::<u32, u32>::default();
+            let mut model = BTreeMap::<u32, u32>::new();
             for (first, count, operation) in changes {
-                let (copy, model_before) = (map.clone(), model.clone());
+                let copy = map.clone();
+                let model_before = model.clone();
                 for key in first..first + count {
                     if operation < 2 {
                         map.insert(key, count);
@@ -342,22 +358,26 @@ mod tests {
                         }
                     }
                 }
+
                 prop_assert!(map.iter().eq(&model) && map.len() == model.len());
                 prop_assert!(copy.iter().rev().eq(model_before.iter().rev()));
                 prop_assert_eq!(map.has_keys_of(&copy), model.keys().eq(model_before.keys()));
                 prop_assert_eq!(map == copy, model == model_before);
             }
-            let (start, end) = (bounds.0, bounds.0 + bounds.1);
+
+            let start = bounds.0;
+            let end = bounds.0 + bounds.1;
             prop_assert_eq!(map.get(&start), model.get(&start));
             prop_assert_eq!(map.first_key_not(|key| *key < start), model.keys().find(|key| **key >= start));
             prop_assert!(map.range(start..end).eq(model.range(start..end)));
             prop_assert!(map.range(..=end).rev().eq(model.range(..=end).rev()));
             let after = (Bound::Excluded(start), Bound::Unbounded);
             prop_assert!(map.range(after).eq(model.range(after)));
+
             let stored = serde_json::to_string(&map).unwrap();
             prop_assert_eq!(&stored, &serde_json::to_string(&model).unwrap());
-            let read: ChunkedMap<u32, u32> = serde_json::from_str(&stored).unwrap();
-            prop_assert!(read == map && read.has_keys_of(&map));
+            let restored: ChunkedMap<u32, u32> = serde_json::from_str(&stored).unwrap();
+            prop_assert!(restored == map && restored.has_keys_of(&map));
         }
     }
 

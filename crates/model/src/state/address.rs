@@ -9,14 +9,15 @@ use crate::network::FIRST;
 impl State {
     /// Gives every service that has no address the lowest free one.
     pub fn allocate_addresses(&mut self) {
-        let lacks = self.services.iter().filter(|(_, deployed)| deployed.address_index.is_none());
-        let lacking: Vec<ServiceName> = lacks.map(|(name, _)| name.clone()).collect();
-        if lacking.is_empty() {
+        let unassigned = self.services.iter().filter(|(_, deployed)| deployed.address_index.is_none());
+        let names: Vec<ServiceName> = unassigned.map(|(name, _)| name.clone()).collect();
+        if names.is_empty() {
             return;
         }
+
         let taken: BTreeSet<u32> = self.services.values().filter_map(|deployed| deployed.address_index).collect();
         let mut free = (FIRST..).filter(|index| !taken.contains(index));
-        for name in lacking {
+        for name in names {
             if let Some(deployed) = self.services.get_mut(&name) {
                 deployed.address_index = free.next();
             }

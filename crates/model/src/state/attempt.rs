@@ -13,7 +13,7 @@ use crate::id::{Label, ReplicaId, Revision};
 use crate::input::InputMode;
 use crate::time::Timestamp;
 
-/// Attempts kept for each service after they have ended.
+/// The number of finished attempts that are kept for each service.
 pub const ATTEMPTS_KEPT: usize = 20;
 
 /// The attempts of one service.
@@ -28,14 +28,16 @@ pub struct Attempts {
     pub all: VecDeque<Attempt>,
 }
 
+/// One container that runs to completion.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Attempt {
     pub number: u64,
     pub purpose: AttemptPurpose,
-    /// The template whose image and settings it has.
+    /// The template that provides the image and the settings.
     pub revision: Revision,
     /// Starts at 1 and increases with each retry of the same run.
     pub tries: u32,
+    /// When the attempt was requested.
     pub asked: Timestamp,
     /// A client receives its output directly, so its node waits for that client before it starts the container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -46,7 +48,7 @@ pub struct Attempt {
     /// The named volumes that a one-off command does not get, because a replica writes to them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted_volumes: Vec<Label>,
-    /// Absent as long as no node has room for it.
+    /// Absent until a node has capacity for the attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaId>,
     /// Why the attempt was cancelled.
@@ -71,6 +73,7 @@ pub enum AttemptPurpose {
     Command { command: Vec<String> },
 }
 
+/// Why an attempt was stopped before it finished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
@@ -158,11 +161,11 @@ impl Attempts {
             cancelled: None,
             ended: None,
         });
-        self.forget_old();
+        self.prune_finished();
         self.all.back_mut().expect("only attempts that have ended are forgotten")
     }
 
-    fn forget_old(&mut self) {
+    fn prune_finished(&mut self) {
         while self.all.iter().filter(|attempt| attempt.ended.is_some()).count() > ATTEMPTS_KEPT {
             let oldest = self.all.iter().position(|attempt| attempt.ended.is_some());
             self.all.remove(oldest.expect("some have ended"));
@@ -171,6 +174,7 @@ impl Attempts {
 }
 
 impl Attempt {
+    /// Whether the attempt is a run of a job.
     pub fn is_run(&self) -> bool {
         matches!(self.purpose, AttemptPurpose::Job { .. })
     }
@@ -218,6 +222,7 @@ impl std::fmt::Display for AttemptResult {
 }
 
 impl Attempt {
+    /// Names the attempt in a message.
     pub fn in_words(&self) -> String {
         let Attempt { number, revision, tries, .. } = self;
         match &self.purpose {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::backup::{BackupFailure, Schedulable, VolumeName};
+use crate::backup::{Schedulable, VolumeName};
 use crate::id::ServiceName;
 use crate::spec::VolumeSource;
 use crate::spec::cron::next_after;
@@ -11,7 +11,7 @@ use crate::state::State;
 use crate::time::{SET_MIN, Timestamp};
 use crate::volume::{VolumeKind, VolumeStatus};
 
-/// A failed backup is retried after as much time as has passed since the scheduled run began, within these bounds.
+/// A failed backup is retried after as much time as has passed since the scheduled run started, within these bounds.
 pub const RETRY_MIN: Duration = Duration::from_secs(30);
 
 const RETRY_MAX: Duration = Duration::from_secs(4 * 60 * 60);
@@ -19,27 +19,29 @@ const RETRY_MAX: Duration = Duration::from_secs(4 * 60 * 60);
 impl State {
     /// The scheduled operation that has been due the longest. Runs missed without a leader are caught up once.
     pub fn due_backup(&self, now: Timestamp) -> Option<Schedulable> {
-        let due = self.backup_moments(now).filter(|(_, at)| *at <= now);
-        due.min_by_key(|(_, at)| *at).map(|(what, _)| what)
+        let due = self.backup_due_times(now).filter(|(_, at)| *at <= now);
+        due.min_by_key(|(_, at)| *at).map(|(operation, _)| operation)
     }
 
     /// When the next operation is due.
     pub fn next_backup(&self, now: Timestamp) -> Option<Timestamp> {
-        self.backup_moments(now).map(|(_, at)| at).min()
+        self.backup_due_times(now).map(|(_, at)| at).min()
     }
 
-    /// When to retry the backups that have failed since the last scheduled run began.
+    /// When to retry the backups that have failed since the last scheduled run started.
     pub fn backup_retry(&self) -> Option<Timestamp> {
         // A run records its start time when it finishes, even if the schedule was removed meanwhile.
         let is_scheduled = self.settings.backup.as_ref().is_some_and(|settings| settings.schedule.is_some());
-        let begun = *self.backups.begun.get(&Schedulable::Backup).filter(|_| is_scheduled)?;
+        let started_at = *self.backups.begun.get(&Schedulable::Backup).filter(|_| is_scheduled)?;
+
         let volumes = self.services.keys().flat_map(|name| self.backed_up_volumes(name));
         let volumes = volumes.filter(|volume| self.backup_hindrance(volume).is_none());
         let records = volumes.filter_map(|volume| self.backups.volumes.get(&volume));
         let failures = records.filter(|record| !record.lost).filter_map(|record| record.failure.as_ref());
-        let due = |failure: &BackupFailure| failure.at + failure.at.since(begun).clamp(RETRY_MIN, RETRY_MAX);
-        // `begun` is from the leader's wall clock. The state's clock, which dates a failure, can be behind by `SET_MIN`.
-        failures.chain(&self.backups.state.failure).filter(|failure| failure.at + SET_MIN >= begun).map(due).min()
+        // `started_at` is from the leader's wall clock. The state's clock, which dates a failure, can be behind by
+        // `SET_MIN`.
+        let recent = failures.chain(&self.backups.state.failure).filter(|failure| failure.at + SET_MIN >= started_at);
+        recent.map(|failure| failure.at + failure.at.since(started_at).clamp(RETRY_MIN, RETRY_MAX)).min()
     }
 
     /// The volumes of a service that its file does not exclude from backups.
@@ -47,10 +49,14 @@ impl State {
         let Some(deployed) = self.services.get(name) else { return BTreeSet::new() };
         let declared = deployed.spec().volumes.iter().filter(|volume| volume.is_backed_up());
         let declared: BTreeSet<_> = declared.map(|volume| declared_name(name, &volume.source)).collect();
-        let is_image = |volume: &VolumeName| {
-            self.volumes.get(volume).is_some_and(|record| matches!(record.kind, VolumeKind::Image { .. }))
-        };
-        self.volumes_of(name).into_iter().filter(|volume| declared.contains(volume) || is_image(volume)).collect()
+        self.volumes_of(name)
+            .into_iter()
+            .filter(|volume| declared.contains(volume) || self.is_image_volume(volume))
+            .collect()
+    }
+
+    fn is_image_volume(&self, volume: &VolumeName) -> bool {
+        self.volumes.get(volume).is_some_and(|record| matches!(record.kind, VolumeKind::Image { .. }))
     }
 
     /// Why a volume has no data that a backup may read.
@@ -63,15 +69,16 @@ impl State {
         }
     }
 
-    fn backup_moments(&self, now: Timestamp) -> impl Iterator<Item = (Schedulable, Timestamp)> {
+    /// The next due time of each scheduled operation.
+    fn backup_due_times(&self, now: Timestamp) -> impl Iterator<Item = (Schedulable, Timestamp)> {
         let settings = self.settings.backup.as_ref();
         let schedules = settings.map(|settings| {
             [(Schedulable::Backup, settings.schedule.as_deref()), (Schedulable::Drill, settings.drill.as_deref())]
         });
-        schedules.into_iter().flatten().filter_map(move |(what, cron)| {
+        schedules.into_iter().flatten().filter_map(move |(operation, cron)| {
             // A clock that was set back must not suppress the schedule.
-            let decided = self.backups.begun.get(&what).map_or(now, |begun| (*begun).min(now));
-            next_after(cron?, decided).map(|at| (what, at))
+            let handled_until = self.backups.begun.get(&operation).map_or(now, |at| (*at).min(now));
+            next_after(cron?, handled_until).map(|at| (operation, at))
         })
     }
 }

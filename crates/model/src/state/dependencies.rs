@@ -16,41 +16,46 @@ pub struct AwaitedRevision<'a> {
 }
 
 impl State {
-    /// The value of [`RevisionRecord::awaits`] for a service that was just deployed with the `listed` ones.
+    /// The value of [`RevisionRecord::awaits`] for a service that was just deployed. `is_listed` tells which other
+    /// services were in the same deploy.
     pub fn updated_dependencies(
         &self,
         name: &ServiceName,
-        listed: impl Fn(&ServiceName) -> bool,
+        is_listed: impl Fn(&ServiceName) -> bool,
     ) -> BTreeMap<Label, Revision> {
-        let updated = |needs: &Label| {
-            let other = ServiceName::new(name.project.clone(), needs.clone());
-            let other = self.services.get(&other).filter(|it| listed(&other) && it.spec().job.is_none())?;
+        let updated = self.services[name].spec().depends_on.iter().filter_map(|label| {
+            let dependency_name = ServiceName::new(name.project.clone(), label.clone());
+            let dependency = self
+                .services
+                .get(&dependency_name)
+                .filter(|dependency| is_listed(&dependency_name) && dependency.spec().job.is_none())?;
+
             // For a job and for a first deploy, the dependency's condition already refers to the new revision.
-            let is_updated = !other.is_proven() && !other.settled_record()?.has_configuration_of(other.target_record());
-            is_updated.then(|| (needs.clone(), other.template()))
-        };
-        self.services[name].spec().depends_on.iter().filter_map(updated).collect()
+            let is_updated = !dependency.is_proven()
+                && !dependency.settled_record()?.has_configuration_of(dependency.target_record());
+            is_updated.then(|| (label.clone(), dependency.template()))
+        });
+        updated.collect()
     }
 
-    /// A revision that keeps this service's target from starting. One that was rolled back takes precedence.
+    /// A dependency's revision that prevents this service's target from starting. One that was rolled back takes
+    /// precedence.
     pub fn awaited_revision<'a>(&self, name: &ServiceName, deployed: &'a Deployed) -> Option<AwaitedRevision<'a>> {
         let target = deployed.target_record();
         if target.awaits.is_empty() || deployed.is_proven() {
             return None;
         }
+
         let awaits = target.awaits.iter().filter(|(service, _)| target.spec.depends_on.contains(*service));
         let unsettled = awaits.filter_map(|(service, revision)| {
-            let other = self.services.get(&ServiceName::new(name.project.clone(), service.clone()))?;
-            let awaited = other.revisions.get(revision)?;
-            // A later deploy counts as well. A restart of the old configuration, or a rollback to it, does not.
-            let includes = |record: &RevisionRecord| {
-                let mut earlier = other.revisions.range(..*revision).map(|(_, earlier)| earlier);
-                record.template >= *revision
-                    && (awaited.has_configuration_of(record) || !earlier.any(|it| it.has_configuration_of(record)))
-            };
-            let mut later = other.revisions.range(*revision..);
-            let has_settled = later.any(|(number, record)| other.has_settled(*number) && includes(record));
-            let is_rolled_back = !includes(other.target_record());
+            let dependency = self.services.get(&ServiceName::new(name.project.clone(), service.clone()))?;
+            let awaited = dependency.revisions.get(revision)?;
+
+            let mut later = dependency.revisions.range(*revision..);
+            let has_settled = later.any(|(number, record)| {
+                dependency.has_settled(*number) && includes_revision(dependency, record, *revision, awaited)
+            });
+            let is_rolled_back = !includes_revision(dependency, dependency.target_record(), *revision, awaited);
             (!has_settled).then_some(AwaitedRevision { service, revision: *revision, is_rolled_back })
         });
         unsettled.max_by_key(|awaited| awaited.is_rolled_back)
@@ -58,6 +63,20 @@ impl State {
 
     /// Whether a service cannot start until it is deployed again, because the revision that it awaits was rolled back.
     pub fn awaits_in_vain(&self, name: &ServiceName, deployed: &Deployed) -> bool {
-        deployed.rollout.is_none() && self.awaited_revision(name, deployed).is_some_and(|it| it.is_rolled_back)
+        deployed.rollout.is_none()
+            && self.awaited_revision(name, deployed).is_some_and(|awaited| awaited.is_rolled_back)
     }
+}
+
+/// Whether `record` includes the change that `revision`, whose record is `awaited`, made to the dependency. A later
+/// deploy includes it. A restart of the old configuration, or a rollback to it, does not.
+fn includes_revision(
+    dependency: &Deployed,
+    record: &RevisionRecord,
+    revision: Revision,
+    awaited: &RevisionRecord,
+) -> bool {
+    let mut earlier = dependency.revisions.range(..revision).map(|(_, earlier)| earlier);
+    record.template >= revision
+        && (awaited.has_configuration_of(record) || !earlier.any(|earlier| earlier.has_configuration_of(record)))
 }

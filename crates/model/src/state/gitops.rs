@@ -8,8 +8,8 @@ use crate::webhook::delivery::Push;
 use crate::webhook::{Ignored, POLLED, Polled, Webhook, WebhookTarget};
 
 impl State {
-    /// Whether the webhook accepts this push ([`Webhook::judge`]). A build orders commits by the Git history, so it does
-    /// not ignore a commit because of its time.
+    /// Whether the webhook accepts this push. A build orders commits by the Git history, so its webhook does not
+    /// ignore a commit because of its time.
     pub fn judge_push(
         &self,
         webhook: &Webhook,
@@ -18,9 +18,12 @@ impl State {
         now: Timestamp,
     ) -> Result<(), Ignored> {
         let is_built = match &webhook.target {
-            WebhookTarget::Redeploy(name) => self.services.get(name).is_some_and(|it| it.spec().build.is_some()),
+            WebhookTarget::Redeploy(name) => {
+                self.services.get(name).is_some_and(|deployed| deployed.spec().build.is_some())
+            }
             WebhookTarget::Infra { .. } | WebhookTarget::Previews { .. } => false,
         };
+
         match webhook.judge(delivery, push, now, self.version) {
             Err(Ignored::Older) if is_built => Ok(()),
             verdict => verdict,
@@ -30,14 +33,15 @@ impl State {
     /// The `[gitops]` repository, represented as a webhook that receives no deliveries.
     pub fn polled(&self) -> Option<Webhook> {
         let gitops = self.settings.gitops.as_ref()?;
-        let named = Polled::from_settings(gitops)?;
-        let known = self.webhooks.polled.as_ref().filter(|polled| polled.is_same(&named));
-        let Polled { repo, branch, path, progress } = known.cloned().unwrap_or(named);
+        let configured = Polled::from_settings(gitops)?;
+        let stored = self.webhooks.polled.as_ref().filter(|polled| polled.is_same(&configured));
+        let Polled { repo, branch, path, progress } = stored.cloned().unwrap_or(configured);
         let cluster = self.cluster.as_ref()?;
+
         Some(Webhook {
             name: POLLED.to_owned(),
             target: WebhookTarget::Infra { path },
-            // A placeholder: nothing is signed with it.
+            // The secret is only a placeholder, because nothing is signed with it.
             secret: cluster.ca_key.clone(),
             credential: gitops.credential.clone(),
             role: Role::Deployer,

@@ -1,4 +1,4 @@
-//! The role of a new node, and the loss of all nodes in a restore.
+//! Queries on the nodes and their images, and the changes to the state when a restore has lost all nodes.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::time::Timestamp;
 use crate::volume::VolumeStatus;
 
 /// The number of servers to create when no role is specified. Three tolerate the loss of one.
-const SERVERS_WANTED: usize = 3;
+const DEFAULT_SERVER_COUNT: usize = 3;
 
 impl State {
     /// Whether the node is a server without workloads.
@@ -20,7 +20,7 @@ impl State {
     /// The default role of the next node that joins.
     pub fn next_role(&self) -> NodeRole {
         let servers = self.nodes.values().filter(|node| node.role == NodeRole::Server).count();
-        if servers < SERVERS_WANTED { NodeRole::Server } else { NodeRole::Agent }
+        if servers < DEFAULT_SERVER_COUNT { NodeRole::Server } else { NodeRole::Agent }
     }
 
     /// The images of current revisions that no registry has.
@@ -41,6 +41,7 @@ impl State {
             let mut revisions: BTreeSet<_> =
                 self.placements_of(name).map(|(_, placement)| placement.revision).collect();
             revisions.extend([Some(deployed.target), deployed.settled, deployed.previous()].into_iter().flatten());
+
             for (revision, record) in &deployed.revisions {
                 let Source::Image(image) = &record.spec.source else { continue };
                 if revisions.contains(revision) || record.has_local_image() {
@@ -55,7 +56,8 @@ impl State {
         needed
     }
 
-    /// The nodes that had these images are gone, and an image that is built again has another ID.
+    /// Clears the IDs of images that no registry has. The nodes that had them are lost, and a rebuilt image has another
+    /// ID.
     pub fn unpin_local_images(&mut self) {
         let names: Vec<_> = self.services.keys().cloned().collect();
         for name in names {
@@ -70,9 +72,10 @@ impl State {
         }
     }
 
-    /// The volumes were on nodes that are gone, so their services wait for a restore.
+    /// Marks all volumes as lost with their nodes, so that their services wait for a restore.
     pub fn lose_volumes(&mut self, now: Timestamp) {
         self.lose_volume_records(|_| true);
+
         let lost = self.volumes.iter().filter(|(_, record)| record.status == VolumeStatus::Lost);
         for (volume, _) in lost {
             // The repository may have newer backups than this state knows of.
@@ -80,7 +83,8 @@ impl State {
                 self.backups.volumes.entry(volume.clone()).or_default().lost = true;
             }
         }
+
         // Runs missed while the cluster was down are not caught up.
-        self.backups.begun.values_mut().for_each(|begun| *begun = now);
+        self.backups.begun.values_mut().for_each(|handled_until| *handled_until = now);
     }
 }

@@ -36,7 +36,8 @@ impl OverlayState {
         *self == OverlayState::default()
     }
 
-    /// Gives each of the nodes a block in the range, as far as there are free ones, and releases those of other nodes.
+    /// Allocates a block in the range to each of the nodes while free ones remain, and releases the blocks of other
+    /// nodes.
     pub fn allocate_blocks(&mut self, range: Option<Ipv4Net>, nodes: &BTreeSet<NodeId>) {
         self.former_blocks.retain(|_, node| nodes.contains(node));
         self.blocks.retain(|node, block| {
@@ -46,14 +47,15 @@ impl OverlayState {
             }
             is_current && nodes.contains(node)
         });
+
         let Some(range) = range else { return };
         for node in nodes {
             if self.blocks.contains_key(node) {
                 continue;
             }
-            let own = self.former_blocks.iter().find(|(block, owner)| *owner == node && range.contains(*block));
-            let own = own.map(|(block, _)| *block);
-            if let Some(block) = own.or_else(|| self.next_block(range)) {
+            let former = self.former_blocks.iter().find(|(block, owner)| *owner == node && range.contains(*block));
+            let former = former.map(|(block, _)| *block);
+            if let Some(block) = former.or_else(|| self.next_block(range)) {
                 self.former_blocks.remove(&block);
                 self.blocks.insert(*node, block);
             }
@@ -61,21 +63,23 @@ impl OverlayState {
     }
 
     fn next_block(&mut self, range: Ipv4Net) -> Option<Ipv4Net> {
-        let is_free = |block: &Ipv4Net| {
-            !self.former_blocks.contains_key(block) && !self.blocks.values().any(|taken| taken == block)
-        };
-        let free: Vec<Ipv4Net> = range.subnets(BLOCK_PREFIX).ok()?.filter(is_free).collect();
+        let free: Vec<Ipv4Net> = range.subnets(BLOCK_PREFIX).ok()?.filter(|block| self.is_free(block)).collect();
         let block = *free.iter().find(|block| Some(**block) > self.last_block).or(free.first())?;
         self.last_block = Some(block);
         Some(block)
     }
 
-    /// Gives each of the projects an index, as far as there are free ones, and releases those of other projects.
+    fn is_free(&self, block: &Ipv4Net) -> bool {
+        !self.former_blocks.contains_key(block) && !self.blocks.values().any(|taken| taken == block)
+    }
+
+    /// Allocates an index to each of the projects while free ones remain, and releases the indexes of other projects.
     /// `projects` must be sorted.
     fn allocate_indexes(&mut self, projects: &[&Label]) {
         if self.projects.keys().eq(projects.iter().copied()) {
             return;
         }
+
         self.projects.retain(|project, _| projects.binary_search(&project).is_ok());
         let taken: BTreeSet<u8> = self.projects.values().copied().collect();
         let last = self.last_index;
@@ -99,6 +103,7 @@ impl State {
         if self.version < ClusterVersion::V2 {
             return;
         }
+
         let workers = self.workers();
         self.overlay.keys.retain(|node, _| workers.contains(node));
         self.overlay.allocate_blocks(self.settings.container_cidr(), &workers);
@@ -114,7 +119,9 @@ impl State {
     /// The overlay as this node sees it, if the node has a block.
     pub fn overlay_of(&self, node: NodeId) -> Option<Overlay> {
         let OverlayState { blocks, projects, keys, .. } = &self.overlay;
-        let (range, block) = (self.settings.container_cidr()?, *blocks.get(&node)?);
+        let range = self.settings.container_cidr()?;
+        let block = *blocks.get(&node)?;
+
         let others = blocks.iter().filter(|(other, _)| **other != node);
         let peers = others.map(|(other, block)| (*other, TunnelPeer { block: *block, key: keys.get(other).copied() }));
         Some(Overlay {
@@ -128,7 +135,8 @@ impl State {
         })
     }
 
-    /// Taken from the random cluster ID, so that clusters on one network ignore each other's packets. Never zero.
+    /// The VXLAN network identifier. It is taken from the random cluster ID, so that clusters on one network ignore
+    /// each other's packets, and is never zero.
     fn vni(&self) -> u32 {
         let digits = self.cluster.as_ref().and_then(|cluster| cluster.id.get(..VNI_DIGITS));
         digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()).unwrap_or_default().max(1)

@@ -62,9 +62,9 @@ impl Placements {
         self.remove(&replica);
         let Indexed { all, by_service } = Arc::make_mut(&mut self.0);
         if let Some(replicas) = by_service.get_mut(&placement.service) {
-            // Numbers only grow, so this is most often the end.
-            let at = replicas.partition_point(|other| *other < replica);
-            replicas.insert(at, replica);
+            // Replica numbers only increase, so the position is usually the end.
+            let index = replicas.partition_point(|other| *other < replica);
+            replicas.insert(index, replica);
         } else {
             by_service.insert(placement.service.clone(), vec![replica]);
         }
@@ -125,14 +125,14 @@ impl PartialEq for Placements {
 }
 
 impl Serialize for Placements {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.0.all.serialize(to)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.all.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Placements {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Placements, D::Error> {
-        Ok(BTreeMap::deserialize(from)?.into_iter().collect())
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Placements, D::Error> {
+        Ok(BTreeMap::deserialize(deserializer)?.into_iter().collect())
     }
 }
 
@@ -147,13 +147,19 @@ mod tests {
 
     fn placement(service: u8) -> Placement {
         let service = format!("app/s{service}").parse().unwrap();
-        let (revision, node, since) = (Revision(1), NodeId(1), Timestamp(0));
-        Placement { service, revision, node, since, state: PlacementState::Serve, gpus: Vec::new() }
+        Placement {
+            service,
+            revision: Revision(1),
+            node: NodeId(1),
+            since: Timestamp(0),
+            state: PlacementState::Serve,
+            gpus: Vec::new(),
+        }
     }
 
     proptest! {
         #[test]
-        fn the_index_agrees_with_looking_at_all(
+        fn the_index_agrees_with_a_full_scan(
             changes in proptest::collection::vec((0..12u64, proptest::option::of(0..4u8)), 0..40),
         ) {
             let mut placements = Placements::default();
@@ -163,14 +169,15 @@ mod tests {
                     None => drop(placements.remove(&ReplicaId(replica))),
                 }
             }
+
             let stored = serde_json::to_string(&placements).unwrap();
             prop_assert_eq!(&stored, &serde_json::to_string(&placements.0.all).unwrap());
-            let read: Placements = serde_json::from_str(&stored).unwrap();
-            for placements in [&placements, &read] {
+            let restored: Placements = serde_json::from_str(&stored).unwrap();
+            for placements in [&placements, &restored] {
                 for service in 0..4 {
                     let name = placement(service).service;
-                    let looked = placements.iter().filter(|(_, p)| p.service == name).map(|(id, p)| (*id, p));
-                    prop_assert!(placements.of(&name).eq(looked));
+                    let scanned = placements.iter().filter(|(_, p)| p.service == name).map(|(id, p)| (*id, p));
+                    prop_assert!(placements.of(&name).eq(scanned));
                 }
                 prop_assert!(placements.0.by_service.values().all(|replicas| !replicas.is_empty()));
             }

@@ -16,20 +16,20 @@ use crate::id::{LABEL_LENGTH_MAX, Label, ServiceName};
 use crate::state::State;
 use crate::time::Timestamp;
 
-/// An event announces the end this long before, or a tenth of the lifetime if that is less.
+/// An event announces the expiry this long in advance, or a tenth of the lifetime if that is less.
 const NOTICE: Duration = Duration::from_secs(24 * 3600);
 
 /// The stored record of a preview, keyed by its project name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preview {
     pub name: Label,
-    /// The project it is a copy of, whose secrets it reads.
+    /// The original project, whose secrets the preview reads.
     pub from: Label,
     /// When it was created or last updated.
     pub since: Timestamp,
     /// Measured from `since`.
     pub lifetime: Duration,
-    /// An event has announced its end.
+    /// An event has announced the expiry.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub announced: bool,
 }
@@ -38,23 +38,24 @@ impl Preview {
     /// The lifetime of a preview that does not expire. It cannot be requested.
     pub const PERMANENT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
+    /// When the preview expires.
     pub fn ends(&self) -> Timestamp {
         self.since + self.lifetime
     }
 
-    /// When its end is announced.
+    /// When the expiry is announced.
     pub fn announced_from(&self) -> Timestamp {
         self.ends() - NOTICE.min(self.lifetime / 10)
     }
 }
 
-/// Previews that one project can have.
+/// The maximum number of previews of one project.
 pub const PREVIEWS_MAX: u64 = 20;
 
-/// Long enough for a review over a weekend.
+/// The default lifetime, which is long enough for a review over a weekend.
 pub const LIFETIME: Duration = Duration::from_secs(3 * 24 * 3600);
 
-/// An environment that is needed for longer should be a project.
+/// The maximum lifetime. An environment that is needed for longer should be a project.
 pub const LIFETIME_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// A request for a preview.
@@ -103,17 +104,21 @@ pub enum PreviewError {
     NoService(ServiceName),
     #[error("{0} is a module and has no image")]
     Module(ServiceName),
-    #[error("{from} has no service that can be copied to a preview{}", Because(.notes))]
+    #[error("{from} has no service that can be copied to a preview{}", NoteList(.notes))]
     Empty { from: Label, notes: Vec<String> },
     #[error("{service} cannot be copied: {fault}")]
     Invalid { service: ServiceName, fault: String },
 }
 
-struct Because<'a>(&'a [String]);
+/// Displays the notes after a colon, separated by semicolons.
+struct NoteList<'a>(&'a [String]);
 
-impl fmt::Display for Because<'_> {
+impl fmt::Display for NoteList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().enumerate().try_for_each(|(at, note)| write!(f, "{}{note}", if at == 0 { ": " } else { "; " }))
+        self.0
+            .iter()
+            .enumerate()
+            .try_for_each(|(index, note)| write!(f, "{}{note}", if index == 0 { ": " } else { "; " }))
     }
 }
 
@@ -126,13 +131,14 @@ impl State {
     /// Whether this project may become, or stay, a preview of `from`.
     pub fn can_preview(&self, project: &Label, from: &Label, limit: u64) -> Result<(), PreviewError> {
         match self.previews.get(project) {
-            Some(there) if there.from == *from => return Ok(()),
+            Some(existing) if existing.from == *from => return Ok(()),
             Some(_) => return Err(PreviewError::Taken(project.clone())),
             None => {}
         }
         if let Some(preview) = self.previews.get(from) {
             return Err(PreviewError::OfPreview { project: from.clone(), from: preview.from.clone() });
         }
+
         // Secrets without services count too: any user who may change the original could read them.
         let is_taken = self.services.keys().any(|name| name.project == *project)
             || self.secrets.keys().any(|name| name.project() == Some(project))
@@ -141,6 +147,7 @@ impl State {
         if is_taken {
             return Err(PreviewError::Taken(project.clone()));
         }
+
         let count = self.previews.values().filter(|preview| preview.from == *from).count() as u64;
         if count >= limit { Err(PreviewError::TooMany { from: from.clone(), limit }) } else { Ok(()) }
     }

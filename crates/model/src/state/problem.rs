@@ -11,6 +11,7 @@ pub struct Problem {
     pub cause: String,
     /// The affected service, if there is exactly one.
     pub service: Option<ServiceName>,
-    /// The checks that failed when it was reported. It does not clear while one of them is unknown.
+    /// The checks that failed when the problem was reported. It does not clear while the outcome of one of them is
+    /// unknown.
     pub checks: BTreeSet<String>,
 }

@@ -11,7 +11,9 @@ impl Deployed {
     /// if there is nothing to return to.
     pub fn rollback_target(&self) -> Option<Revision> {
         let Some(rollout) = &self.rollout else { return self.previous() };
-        let (target, settled) = (self.target_record(), self.settled_record()?);
+        let target = self.target_record();
+        let settled = self.settled_record()?;
+
         // Cancelling a restart or a `scale` would leave the same configuration.
         let changes_nothing = rollout.direction == Direction::Forward
             && settled.has_configuration_of(target)
@@ -31,7 +33,8 @@ impl Deployed {
         found.map(|(revision, _)| *revision)
     }
 
-    /// Whether this revision is the settled one, or was. Every rollout starts from the settled revision.
+    /// Whether this revision is or was the settled one. Every rollout starts from the settled revision, so receipts
+    /// record the earlier ones.
     pub fn has_settled(&self, revision: Revision) -> bool {
         self.settled == Some(revision) || self.receipts.iter().any(|receipt| receipt.from == Some(revision))
     }
@@ -46,7 +49,8 @@ impl Deployed {
         self.revisions.get(&template).is_some_and(|record| record.promoted)
     }
 
-    /// Only meaningful for a revision that has not settled: a first deploy settles without a promotion.
+    /// Whether the revision is a canary that has not been promoted. This is only meaningful for a revision that has not
+    /// settled, because a first deploy settles without a promotion.
     pub fn is_unpromoted_canary(&self, record: &RevisionRecord) -> bool {
         matches!(record.spec.deploy.strategy, Strategy::Canary { .. }) && !self.is_promoted(record.template)
     }

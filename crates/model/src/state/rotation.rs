@@ -34,11 +34,12 @@ impl State {
     /// The next step of a scope's rotation. A step reseals at most `bytes_max` bytes or a single value, so that it does
     /// not delay other changes for long.
     pub fn next_of_rotation(&self, scope: &Scope, now: Timestamp, bytes_max: usize) -> RotationStep<'_> {
-        let under_way = self.newest_data_key(scope).is_some_and(|newest| newest.rotating);
-        let Some(key) = self.sealing_key(scope, now).filter(|_| under_way) else {
+        let is_rotating = self.newest_data_key(scope).is_some_and(|newest| newest.rotating);
+        let Some(key) = self.sealing_key(scope, now).filter(|_| is_rotating) else {
             return RotationStep::NewKey { version: self.next_data_key(scope) };
         };
-        let (mut secrets, mut bytes) = (Vec::new(), 0);
+        let mut secrets = Vec::new();
+        let mut bytes = 0;
         for (name, record) in self.older_secrets(&key.id) {
             bytes += record.value.value.bytes.0.len();
             if bytes > bytes_max && !secrets.is_empty() {
@@ -46,6 +47,7 @@ impl State {
             }
             secrets.push((name, record));
         }
+
         if secrets.is_empty() { RotationStep::Finish { key: &key.id } } else { RotationStep::Reseal { key, secrets } }
     }
 

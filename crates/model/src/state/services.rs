@@ -59,8 +59,9 @@ impl Services {
     /// The projects that have services, in order. It does not visit each service.
     pub fn projects(&self) -> impl Iterator<Item = &Label> {
         let first = self.0.keys().next();
-        let following = |last: &&ServiceName| self.0.first_key_not(|name| name.project <= last.project);
-        std::iter::successors(first, following).map(|name| &name.project)
+        let first_of_each =
+            std::iter::successors(first, |last| self.0.first_key_not(|name| name.project <= last.project));
+        first_of_each.map(|name| &name.project)
     }
 
     pub fn values(&self) -> Values<'_, ServiceName, Deployed> {

@@ -28,6 +28,7 @@ pub struct VolumeMove {
     pub interrupted_by: Option<ServiceName>,
 }
 
+/// The location of the new copy of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Destination {
     /// The generation of the source copy.
@@ -42,7 +43,7 @@ pub enum VolumeMovePhase {
     Copying,
     /// The services are stopped, and the remaining differences are copied.
     FinalCopy,
-    /// It succeeded or failed. Proxies still hold requests while the services start.
+    /// The move succeeded or failed. Proxies still hold requests while the services start.
     Ended,
 }
 
@@ -58,29 +59,32 @@ impl State {
     pub fn services_using(&self, volume: &VolumeName) -> BTreeSet<ServiceName> {
         let in_project = self.services.iter().filter(|(name, _)| name.project == volume.project);
         let record = self.volumes.get(volume);
-        let users = in_project.filter(|(name, deployed)| match record.map(|it| (&it.kind, &it.location)) {
+        let users = in_project.filter(|(name, deployed)| match record.map(|record| (&record.kind, &record.location)) {
             // A directory that is declared shared or ephemeral, or no longer mounted, does not bind its service.
             Some((VolumeKind::Host { service, .. }, Location::Host(host))) => {
                 name.service == *service
-                    && deployed.records_at_stake().any(|it| it.spec.exclusive_host_paths().any(|own| own == host))
+                    && deployed
+                        .records_at_stake()
+                        .any(|record| record.spec.exclusive_host_paths().any(|path| path == host))
             }
             Some((VolumeKind::Image { service, .. } | VolumeKind::Host { service, .. }, _)) => name.service == *service,
             Some((VolumeKind::Named, _)) | None => {
-                self.any_spec(name, deployed, |spec| spec.named_volumes().any(|own| *own == volume.volume))
+                self.any_spec(name, deployed, |spec| spec.named_volumes().any(|name| *name == volume.volume))
             }
         });
         users.map(|(name, _)| name.clone()).collect()
     }
 
-    /// The same without a service in which another mount hides this image volume. Such a volume still moves with its
-    /// service, but it can be deleted.
+    /// As [`services_using`](State::services_using), but without a service in which another mount hides this image
+    /// volume. Such a volume still moves with its service, but it can be deleted.
     pub fn services_mounting(&self, volume: &VolumeName) -> BTreeSet<ServiceName> {
         let mut services = self.services_using(volume);
         if let Some(VolumeKind::Image { path, .. }) = self.volumes.get(volume).map(|record| &record.kind) {
-            let is_visible = |spec: &Service| {
-                spec.volumes.iter().all(|other| other.path != *path) && !spec.container.tmpfs.contains_key(path)
-            };
-            services.retain(|name| self.services.get(name).is_some_and(|it| self.any_spec(name, it, is_visible)));
+            services.retain(|name| {
+                self.services
+                    .get(name)
+                    .is_some_and(|deployed| self.any_spec(name, deployed, |spec| is_image_path_visible(spec, path)))
+            });
         }
         services
     }
@@ -96,12 +100,10 @@ impl State {
         let mut group = VolumeGroup::default();
         let mut pending: Vec<VolumeName> = volumes.into_iter().cloned().collect();
         let Some(project) = pending.first().map(|volume| volume.project.clone()) else { return group };
-        let is_current = |status| {
-            matches!(status, VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Missing | VolumeStatus::Lost)
-        };
         let in_project =
             self.volumes.iter().filter(|(name, record)| name.project == project && is_current(record.status));
         let users: BTreeMap<_, _> = in_project.map(|(volume, _)| (volume, self.services_using(volume))).collect();
+
         while let Some(volume) = pending.pop() {
             let Some(services) = users.get(&volume).filter(|_| !group.volumes.contains(&volume)) else { continue };
             let shared = users.iter().filter(|(_, others)| !others.is_disjoint(services));
@@ -120,16 +122,32 @@ impl State {
     /// The services that an ended move has started again, and that have no new replica yet. They may return to their data
     /// on a drained node only while a move's record names them.
     pub fn restarting_after_move(&self) -> BTreeSet<ServiceName> {
-        let is_restarting = |service: &ServiceName| {
-            self.services.get(service).is_some_and(|deployed| deployed.wanted() > 0)
-                && self.placements_of(service).all(|(_, placement)| placement.state != PlacementState::Serve)
-        };
         let ended = self.volume_move.iter().filter(|current| current.phase == VolumeMovePhase::Ended);
-        ended.flat_map(|current| &current.stopped).filter(|service| is_restarting(service)).cloned().collect()
+        ended
+            .flat_map(|current| &current.stopped)
+            .filter(|service| self.lacks_serving_replica(service))
+            .cloned()
+            .collect()
+    }
+
+    /// Whether the service should have replicas, but none is placed to serve.
+    fn lacks_serving_replica(&self, service: &ServiceName) -> bool {
+        self.services.get(service).is_some_and(|deployed| deployed.wanted() > 0)
+            && self.placements_of(service).all(|(_, placement)| placement.state != PlacementState::Serve)
     }
 
     /// Whether a move has stopped this service, or has just started it again.
     pub fn is_stopped_for_move(&self, service: &ServiceName) -> bool {
         self.volume_move.as_ref().is_some_and(|current| current.stopped.contains(service))
     }
+}
+
+/// Whether no volume or tmpfs of the specification hides the image volume at this path.
+fn is_image_path_visible(spec: &Service, path: &str) -> bool {
+    spec.volumes.iter().all(|other| other.path != path) && !spec.container.tmpfs.contains_key(path)
+}
+
+/// Whether a volume with this status has a current copy that is not being deleted.
+fn is_current(status: VolumeStatus) -> bool {
+    matches!(status, VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Missing | VolumeStatus::Lost)
 }

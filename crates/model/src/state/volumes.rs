@@ -61,8 +61,9 @@ impl State {
         &'a self,
         service: &'a ServiceName,
     ) -> impl Iterator<Item = (&'a VolumeName, &'a VolumeRecord)> {
-        let is_own = |kind: &VolumeKind| kind.service() == Some(&service.service);
-        self.volumes.iter().filter(move |(name, record)| is_own(&record.kind) && name.project == service.project)
+        self.volumes.iter().filter(move |(name, record)| {
+            record.kind.service() == Some(&service.service) && name.project == service.project
+        })
     }
 
     /// The image and host volumes that a replica with this specification uses.
@@ -74,7 +75,7 @@ impl State {
         self.detected_records(service).filter(move |(_, record)| match (&record.kind, &record.location) {
             _ if record.status == VolumeStatus::Absent => false,
             (VolumeKind::Image { path, .. }, _) => spec.keeps_image_path(path),
-            (VolumeKind::Host { .. }, Location::Host(host)) => spec.exclusive_host_paths().any(|own| own == host),
+            (VolumeKind::Host { .. }, Location::Host(host)) => spec.exclusive_host_paths().any(|path| path == host),
             (VolumeKind::Host { .. }, Location::Docker(_)) | (VolumeKind::Named, _) => false,
         })
     }
@@ -142,15 +143,13 @@ impl Service {
         })
     }
 
-    /// The host paths that count as the data of its one replica if they are directories.
+    /// The host paths that count as the data of a single-replica service, if they are directories.
     pub fn exclusive_host_paths(&self) -> impl Iterator<Item = &String> {
-        let options = &self.container;
-        let is_declared = |path: &str| options.shared_paths.contains(path) || options.ephemeral_paths.contains(path);
-        let own = self
+        let exclusive = self
             .volumes
             .iter()
-            .filter(move |volume| self.replicas_max() <= 1 && !volume.read_only && !is_declared(&volume.path));
-        own.filter_map(|volume| match &volume.source {
+            .filter(move |volume| self.replicas_max() <= 1 && !volume.read_only && !self.declares_path(&volume.path));
+        exclusive.filter_map(|volume| match &volume.source {
             VolumeSource::Host(host) => Some(host),
             VolumeSource::Named(_) => None,
         })
@@ -170,9 +169,12 @@ impl State {
     ) {
         let (node, location) = copy;
         if let Some(record) = self.volumes.get_mut(name).filter(|record| record.status != VolumeStatus::Absent) {
-            (record.node, record.location, record.status) = (node, location, status);
+            record.node = node;
+            record.location = location;
+            record.status = status;
             return;
         }
+
         let retained = self.volumes.remove(name).map(|record| record.retained).unwrap_or_default();
         let generation = retained.iter().map(|copy| copy.generation).max().unwrap_or(0) + 1;
         self.volumes_created += 1;
@@ -183,7 +185,7 @@ impl State {
         );
     }
 
-    /// Sets the home of each service to the node of its data.
+    /// Sets the `home` of each service to the node that has its data.
     pub fn update_homes(&mut self) {
         let changed = self.services.iter().filter_map(|(name, deployed)| {
             let home = self.data_node(name);

@@ -77,7 +77,9 @@ impl State {
 
             is_related
                 && *other != name
-                && self.any_spec(other, deployed, |theirs| theirs.data_mounts().any(|own| own.conflicts_with(mount)))
+                && self.any_spec(other, deployed, |other_spec| {
+                    other_spec.data_mounts().any(|other_mount| other_mount.conflicts_with(mount))
+                })
                 && self.may_reach_data_of(other, spec, mount)
         })
     }
@@ -95,7 +97,11 @@ impl State {
     pub fn removed_writers<'a>(&'a self, name: &'a ServiceName, spec: &'a Service) -> Vec<(ReplicaId, &'a Placement)> {
         let mut containers = Vec::new();
         for mount in spec.data_mounts() {
-            if self.services.get(name).is_none_or(|own| own.removal.is_some() || own.has_written_to(mount)) {
+            if self
+                .services
+                .get(name)
+                .is_none_or(|deployed| deployed.removal.is_some() || deployed.has_written_to(mount))
+            {
                 continue;
             }
 

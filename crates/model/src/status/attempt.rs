@@ -15,16 +15,17 @@ pub struct ServiceAttempts {
     /// The schedule of a job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
-    /// When its last run, which failed, is tried again.
+    /// When the job's last run, which failed, is retried.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry: Option<Timestamp>,
-    /// When it runs next by its schedule.
+    /// The next due time of the job's schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Timestamp>,
     /// Oldest first.
     pub attempts: Vec<AttemptStatus>,
 }
 
+/// One container that runs to completion: a job run, a release command or a one-off command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct AttemptStatus {
@@ -32,17 +33,18 @@ pub struct AttemptStatus {
     pub purpose: AttemptPurpose,
     pub revision: Revision,
     pub tries: u32,
+    /// When the attempt was requested.
     pub asked: Timestamp,
-    /// Its node waits for a client that receives the output directly.
+    /// Whether the node waits for a client that receives the output directly.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub attached: bool,
-    /// The named volumes that it does not get, because a replica writes to them.
+    /// The named volumes that the attempt does not mount, because a replica writes to them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted_volumes: Vec<Label>,
-    /// Its container, once a node has room for it.
+    /// The attempt's container, once a node has capacity for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaId>,
-    /// Present while the attempt runs.
+    /// The name of the node; present while the attempt runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -12,13 +12,14 @@ pub struct VolumeBackup {
     pub volume: VolumeName,
     /// Whether the service runs a command before the volume is read.
     pub prepared: bool,
-    /// Why backups do not include it.
+    /// Why backups do not include the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub skipped: Option<String>,
     #[serde(flatten)]
     pub record: Record,
 }
 
+/// The backups of one volume.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct VolumeBackups {
     #[serde(flatten)]

@@ -6,6 +6,7 @@ use crate::certificate::{CertificateFailure, Untrusted};
 use crate::id::ServiceName;
 use crate::time::Timestamp;
 
+/// The status of one host's certificate.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct CertificateStatus {
@@ -16,7 +17,7 @@ pub struct CertificateStatus {
     pub untrusted: Option<Untrusted>,
     /// The services that use the host; empty for the cluster's own domain.
     pub services: Vec<ServiceName>,
-    /// Null until a certificate is issued. Until then, the proxy presents one signed by its own authority.
+    /// Null until a certificate is issued. Until then, the proxy presents one signed by its own CA.
     pub issuer: Option<String>,
     pub not_after: Option<Timestamp>,
     /// When the next order or renewal starts.
@@ -32,10 +33,10 @@ pub struct CertificateStatus {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "CertificateOrigin"))]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// From the ACME authority.
+    /// The ACME CA issues the certificate.
     Acme,
-    /// A service brings it along.
+    /// A service provides the certificate in its `tls` setting.
     Own,
-    /// From the edge's own authority.
+    /// The proxy's own CA issues the certificate.
     Edge,
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::backup::VolumeName;
 use crate::id::{NodeId, ReplicaId, ServiceName};
 
+/// The progress of one replica's move in a rebalance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveStatus {
     pub replica: ReplicaId,
@@ -15,7 +16,7 @@ pub struct MoveStatus {
     pub to: String,
     pub state: MoveState,
     pub successor: Option<ReplicaId>,
-    /// Why it failed.
+    /// Why the move failed.
     pub reason: Option<String>,
 }
 
@@ -24,7 +25,7 @@ pub struct MoveStatus {
 pub enum MoveState {
     Pending,
     Starting,
-    /// The successor serves, and the old replica is not gone yet.
+    /// The successor serves, and the old replica has not been removed yet.
     Draining,
     Done,
     Failed,
@@ -39,6 +40,7 @@ impl MoveStatus {
     }
 }
 
+/// The volumes and services that a volume move would transfer between two nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovePlan {
     pub volumes: BTreeSet<VolumeName>,

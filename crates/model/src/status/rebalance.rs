@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{Label, NodeId, ReplicaId, ServiceName};
 use crate::report::waiting::NodeRejection;
 
+/// The moves that would distribute replicas more evenly.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Rebalance {
     pub moves: Vec<PlannedMove>,
@@ -25,6 +26,7 @@ pub struct PlannedMove {
     pub to_id: NodeId,
 }
 
+/// A replica that cannot move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fixed {
     pub replica: ReplicaId,
@@ -57,7 +59,7 @@ pub enum RebalanceObstacle {
     NotReady,
     Dependency(Label),
     NodeDrained,
-    /// Every other node refuses it; by node name.
+    /// Every other node rejects the replica. The keys are node names.
     NoOtherNode(BTreeMap<String, NodeRejection>),
 }
 
@@ -84,7 +86,7 @@ impl fmt::Display for RebalanceObstacle {
             RebalanceObstacle::Dependency(name) => write!(f, "it depends on `{name}`, which is not ready"),
             RebalanceObstacle::NodeDrained => f.write_str("its node is being drained"),
             RebalanceObstacle::NoOtherNode(refused) => {
-                let reasons: Vec<String> = refused.iter().map(|(node, why)| format!("{node}: {why}")).collect();
+                let reasons: Vec<String> = refused.iter().map(|(node, reason)| format!("{node}: {reason}")).collect();
                 write!(f, "no other node can run it ({})", reasons.join("; "))
             }
         }

@@ -5,7 +5,7 @@ use crate::human::per_cent;
 use crate::report::traffic::Counters;
 use crate::state::Window;
 
-/// Requests a second: `0.3`, `12.4`, `1,204`.
+/// Formats the requests per second, such as `0.3`, `12.4` or `1,204`.
 pub fn rate(window: &Window) -> String {
     let seconds = window.to.since(window.from).as_secs_f64();
     let rate = if seconds > 0.0 { window.requests as f64 / seconds } else { 0.0 };
@@ -18,9 +18,10 @@ pub fn rate(window: &Window) -> String {
     }
 }
 
-/// `99.93% of 1500 requests succeeded`.
+/// Formats the success rate, such as `99.93% of 1500 requests succeeded`.
 pub fn succeeded(counters: &Counters) -> String {
-    let (requests, failures) = (counters.requests, counters.failures());
+    let requests = counters.requests;
+    let failures = counters.failures();
     match requests {
         0 => "no requests".to_owned(),
         _ => format!("{} of {requests} requests succeeded", per_cent(requests - failures, requests)),

@@ -9,6 +9,7 @@ use crate::id::{NodeId, ServiceName};
 use crate::time::Timestamp;
 use crate::volume::{Location, RetainedReason, VolumeId, VolumeKind, VolumeStatus};
 
+/// An image volume or a host directory whose data keeps a service on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct PinnedBy {
@@ -20,6 +21,7 @@ pub struct PinnedBy {
     pub hint: String,
 }
 
+/// A volume with its current and retained copies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ListedVolume {
@@ -36,6 +38,7 @@ pub struct ListedVolume {
     pub retained: Vec<ListedCopy>,
 }
 
+/// A retained copy of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ListedCopy {
@@ -48,6 +51,7 @@ pub struct ListedCopy {
     pub deleting: bool,
 }
 
+/// The node and the location of a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct StoredAt {

@@ -10,7 +10,8 @@ use crate::id::{Label, ServiceName, VolumeId};
 use crate::spec::Volume;
 use crate::time::Timestamp;
 
-/// Bounds the state of one project. Backups from before a forgotten rename are listed under their original name.
+/// The maximum number of renames that are stored for one project. Backups from before an evicted rename are listed
+/// under their original name.
 const RENAMES_MAX: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -23,6 +24,7 @@ pub struct VolumeHistory {
     pub removed_mounts: BTreeMap<ServiceName, Vec<Volume>>,
 }
 
+/// One rename of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rename {
     pub id: VolumeId,
@@ -61,7 +63,8 @@ impl VolumeHistory {
 }
 
 impl Rename {
-    /// A later volume may reuse the name. Identities take precedence over times, which come from two nodes' clocks.
+    /// Whether the snapshot is of the renamed volume, and not of a later volume that reuses the name. IDs take
+    /// precedence over times, which come from two nodes' clocks.
     fn applies_to(&self, snapshot: &Snapshot) -> bool {
         if snapshot.volume.volume != self.from {
             return false;

@@ -22,6 +22,7 @@ pub struct Mount {
     pub exclusive: bool,
 }
 
+/// The volume part of a node's desired state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DesiredVolumes {
@@ -41,6 +42,7 @@ pub struct DesiredCopy {
     pub delete: bool,
 }
 
+/// The result of a node's scan of its storage.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeReport {
@@ -51,8 +53,8 @@ pub struct VolumeReport {
     /// Replicas whose entries in `paths` and `leftovers` may be out of date.
     pub unscanned: BTreeSet<ReplicaId>,
     pub leftovers: Vec<Leftover>,
-    /// Named volumes that are not empty and that the desired state does not list, such as those of a service that was removed before
-    /// the cluster had records.
+    /// Named volumes that are not empty and that the desired state does not list, such as those of a service that was
+    /// removed before the cluster had records.
     pub unrecorded: BTreeSet<VolumeName>,
 }
 

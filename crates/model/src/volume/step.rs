@@ -20,7 +20,7 @@ pub enum VolumeStep {
     Release,
     /// The record no longer has a current copy.
     Forget,
-    /// Its service is removed with its volumes: all copies are deleted.
+    /// The service is removed with its volumes, so all copies are deleted.
     Delete,
     /// The expiry of a retained copy has passed.
     Expire { node: NodeId, location: Location },

@@ -1,5 +1,8 @@
-//! The cluster version that each key of `cluster.toml` and `service.toml` needs. No pattern here has `..` or a `_` arm:
-//! see [`version`](crate::version) for what to do when a new field or variant stops the build.
+//! The cluster version that each key of `cluster.toml` and `service.toml` needs. Each function returns the requirement
+//! of the type that it is named after.
+//!
+//! No pattern here has `..` or a `_` arm: see [`version`](crate::version) for what to do when a new field or variant
+//! stops the build.
 
 use super::{AUTOSCALE, ClusterVersion, GPUS, Requirement};
 use crate::autoscale::Autoscale;
@@ -46,6 +49,7 @@ pub fn settings(value: &Settings) -> Requirement {
         observability,
         notify,
     } = value;
+
     Requirement::all([
         Requirement::when(!xdp.is_auto(), ClusterVersion::V2, "`[network] xdp`"),
         Requirement::when(container_cidr.is_some(), ClusterVersion::V2, "`[network] container_cidr`"),
@@ -122,7 +126,7 @@ fn backup(value: &BackupSettings) -> Requirement {
     let pause = Requirement::when(pause.is_some(), ClusterVersion::V2, "`[backup] pause_secs`");
     let keys = Requirement::all(access_key.iter().chain(secret_key).map(template));
     let schedules = Requirement::all(schedule.iter().chain(drill).map(String::as_str).map(cron));
-    Requirement::all([self::repository(repository), self::keep(keep), pause, keys, schedules])
+    Requirement::all([self::repository(repository), retention_policy(keep), pause, keys, schedules])
 }
 
 fn repository(value: &Repository) -> Requirement {
@@ -131,7 +135,7 @@ fn repository(value: &Repository) -> Requirement {
     }
 }
 
-fn keep(value: &RetentionPolicy) -> Requirement {
+fn retention_policy(value: &RetentionPolicy) -> Requirement {
     let RetentionPolicy { last: _, daily: _, weekly: _, monthly: _, yearly: _ } = value;
     Requirement::NONE
 }
@@ -267,6 +271,7 @@ pub fn service(value: &Service) -> Requirement {
         backup,
         build,
     } = value;
+
     Requirement::all([
         self::source(source),
         Requirement::all(autoscale.as_deref().map(self::autoscale)),
@@ -474,6 +479,7 @@ fn edge(value: &Edge) -> Requirement {
         error_pages,
         port_routes,
     } = value;
+
     Requirement::all([
         self::protocol(protocol),
         self::tls(tls),
@@ -569,6 +575,7 @@ fn container(value: &ContainerOptions) -> Requirement {
         devices,
         sysctls,
     } = value;
+
     Requirement::all([
         Requirement::when(!create_paths.is_empty(), ClusterVersion::V2, "`create_paths`"),
         Requirement::when(docker_socket.is_some(), ClusterVersion::V2, "`docker_socket`"),

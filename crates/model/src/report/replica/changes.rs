@@ -21,20 +21,20 @@ pub struct ReportDelta {
     /// The new and changed replica reports.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub replicas: BTreeMap<ReplicaId, Arc<ReplicaReport>>,
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub replicas_gone: BTreeSet<ReplicaId>,
+    #[serde(rename = "replicas_gone", default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed_replicas: BTreeSet<ReplicaId>,
     pub acknowledged: (DesiredStateVersion, Generation),
     /// Has only the services that are new or whose counters changed. All other fields are complete.
     pub traffic: Traffic,
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub services_gone: BTreeSet<ServiceName>,
-    /// Absent if they are the same.
+    #[serde(rename = "services_gone", default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed_services: BTreeSet<ServiceName>,
+    /// Absent if the facts are unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub facts: Option<HostFacts>,
-    /// Absent if they are the same. A node that has reported symptoms always reports them.
+    /// Absent if the symptoms are unchanged. A node that has reported symptoms always reports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub symptoms: Option<Arc<Symptoms>>,
-    /// Absent if they are the same.
+    /// Absent if the volumes are unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<VolumeReport>,
 }
@@ -43,23 +43,24 @@ impl ReportDelta {
     pub fn between(before: &Observed, after: &Observed) -> ReportDelta {
         let Observed { at, symptoms, replicas, acknowledged, traffic, facts, volumes } = after;
         let Traffic { at: counted_at, started, gaps, services, in_flight, faults, refused } = traffic;
+
         ReportDelta {
             at: *at,
-            replicas: changed(&before.replicas, replicas),
-            replicas_gone: gone(&before.replicas, replicas),
+            replicas: changed_entries(&before.replicas, replicas),
+            removed_replicas: removed_keys(&before.replicas, replicas),
             acknowledged: *acknowledged,
             symptoms: symptoms.clone().filter(|_| *symptoms != before.symptoms),
             traffic: Traffic {
                 at: *counted_at,
                 started: *started,
                 gaps: *gaps,
-                services: changed(&before.traffic.services, services),
+                services: changed_entries(&before.traffic.services, services),
                 in_flight: in_flight.clone(),
-                // Few, and empty for most nodes.
+                // These maps are sent in full, because they are small and empty on most nodes.
                 faults: faults.clone(),
                 refused: refused.clone(),
             },
-            services_gone: gone(&before.traffic.services, services),
+            removed_services: removed_keys(&before.traffic.services, services),
             facts: (*facts != before.facts).then(|| facts.clone()),
             volumes: (*volumes != before.volumes).then(|| volumes.clone()),
         }
@@ -67,13 +68,23 @@ impl ReportDelta {
 
     /// Applies the delta to its base report.
     pub fn apply_to(self, report: &mut Observed) {
-        let ReportDelta { at, symptoms, replicas, replicas_gone, acknowledged, traffic, services_gone, facts, volumes } =
-            self;
+        let ReportDelta {
+            at,
+            symptoms,
+            replicas,
+            removed_replicas,
+            acknowledged,
+            traffic,
+            removed_services,
+            facts,
+            volumes,
+        } = self;
         report.at = at;
         report.acknowledged = acknowledged;
         report.symptoms = symptoms.or(report.symptoms.take());
         report.replicas.extend(replicas);
-        report.replicas.retain(|id, _| !replicas_gone.contains(id));
+        report.replicas.retain(|id, _| !removed_replicas.contains(id));
+
         let Traffic { at, started, gaps, services, in_flight, faults, refused } = traffic;
         report.traffic = Traffic {
             at,
@@ -85,7 +96,8 @@ impl ReportDelta {
             services: std::mem::take(&mut report.traffic.services),
         };
         report.traffic.services.extend(services);
-        report.traffic.services.retain(|name, _| !services_gone.contains(name));
+        report.traffic.services.retain(|name, _| !removed_services.contains(name));
+
         if let Some(volumes) = volumes {
             report.volumes = volumes;
         }
@@ -95,12 +107,15 @@ impl ReportDelta {
     }
 }
 
-fn changed<K: Ord + Clone, V: PartialEq + Clone>(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> BTreeMap<K, V> {
-    let other = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
-    other.map(|(key, value)| (key.clone(), value.clone())).collect()
+fn changed_entries<K: Ord + Clone, V: PartialEq + Clone>(
+    before: &BTreeMap<K, V>,
+    after: &BTreeMap<K, V>,
+) -> BTreeMap<K, V> {
+    let changed = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
+    changed.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
-fn gone<K: Ord + Clone, V>(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> BTreeSet<K> {
+fn removed_keys<K: Ord + Clone, V>(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> BTreeSet<K> {
     before.keys().filter(|key| !after.contains_key(*key)).cloned().collect()
 }
 
@@ -122,61 +137,67 @@ mod tests {
         }
     }
 
+    fn service_traffic(requests: u64) -> ServiceTraffic {
+        ServiceTraffic {
+            revisions: BTreeMap::from([(Revision(1), Counters { requests, ..Counters::default() })]),
+            ..ServiceTraffic::default()
+        }
+    }
+
     fn observed() -> impl Strategy<Value = Observed> {
         let services = btree_map(0..4u8, 0..3u64, 0..4);
         let in_flight = btree_map(0..3u64, 0..3u32, 0..3);
+
         (any::<u64>(), btree_map(0..5u64, 0..3u32, 0..5), services, in_flight, 0..3u64).prop_map(
-            |(at, replicas, services, in_flight, facts)| {
-                let counted = |requests| ServiceTraffic {
-                    revisions: BTreeMap::from([(Revision(1), Counters { requests, ..Counters::default() })]),
-                    ..ServiceTraffic::default()
-                };
-                let name = |service: u8| format!("app/s{service}").parse().unwrap();
-                let flight = |requests| InFlight { requests, ..InFlight::default() };
-                Observed {
+            |(at, replicas, services, in_flight, facts)| Observed {
+                at: Timestamp(at),
+                volumes: VolumeReport { unscanned: [ReplicaId(facts)].into(), ..VolumeReport::default() },
+                replicas: replicas
+                    .into_iter()
+                    .map(|(id, restarts)| (ReplicaId(id), Arc::new(report(restarts))))
+                    .collect(),
+                acknowledged: (DesiredStateVersion { term: 1, count: at }, Generation(at)),
+                traffic: Traffic {
                     at: Timestamp(at),
-                    volumes: VolumeReport { unscanned: [ReplicaId(facts)].into(), ..VolumeReport::default() },
-                    replicas: replicas
+                    started: Timestamp(facts),
+                    gaps: facts,
+                    services: services
                         .into_iter()
-                        .map(|(id, restarts)| (ReplicaId(id), Arc::new(report(restarts))))
+                        .map(|(service, count)| {
+                            (format!("app/s{service}").parse().unwrap(), Arc::new(service_traffic(count)))
+                        })
                         .collect(),
-                    acknowledged: (DesiredStateVersion { term: 1, count: at }, Generation(at)),
-                    traffic: Traffic {
-                        at: Timestamp(at),
-                        started: Timestamp(facts),
-                        gaps: facts,
-                        services: services
-                            .into_iter()
-                            .map(|(name_of, count)| (name(name_of), Arc::new(counted(count))))
-                            .collect(),
-                        in_flight: in_flight.into_iter().map(|(id, count)| (ReplicaId(id), flight(count))).collect(),
-                        ..Traffic::default()
-                    },
-                    symptoms: Some(Arc::new(Symptoms { observed_secs: facts, ..Symptoms::default() })),
-                    facts: HostFacts { memory: Memory(facts), ..HostFacts::default() },
-                }
+                    in_flight: in_flight
+                        .into_iter()
+                        .map(|(id, requests)| (ReplicaId(id), InFlight { requests, ..InFlight::default() }))
+                        .collect(),
+                    ..Traffic::default()
+                },
+                symptoms: Some(Arc::new(Symptoms { observed_secs: facts, ..Symptoms::default() })),
+                facts: HostFacts { memory: Memory(facts), ..HostFacts::default() },
             },
         )
     }
 
     proptest! {
         #[test]
-        fn a_report_and_what_changed_after_it_are_the_next_report(before in observed(), after in observed()) {
+        fn applying_a_delta_to_its_base_gives_the_next_report(before in observed(), after in observed()) {
             let sent = serde_json::to_string(&ReportDelta::between(&before, &after)).unwrap();
-            let changes: ReportDelta = serde_json::from_str(&sent).unwrap();
+            let delta: ReportDelta = serde_json::from_str(&sent).unwrap();
             let mut report = before;
-            changes.apply_to(&mut report);
+            delta.apply_to(&mut report);
             prop_assert_eq!(report, after);
         }
     }
 
     #[test]
-    fn where_nothing_happens_next_to_nothing_is_said() {
+    fn the_delta_of_an_idle_node_is_small() {
         let replicas = (1..=500).map(|id| (ReplicaId(id), Arc::new(report(0)))).collect();
         let before = Observed { at: Timestamp(1_700_000_000_000), replicas, ..Observed::default() };
         let after = Observed { at: Timestamp(1_700_000_001_000), ..before.clone() };
-        let changes = ReportDelta::between(&before, &after);
-        assert_eq!((changes.replicas.len(), changes.facts.is_some()), (0, false));
-        assert!(serde_json::to_string(&changes).unwrap().len() < 200);
+
+        let delta = ReportDelta::between(&before, &after);
+        assert_eq!((delta.replicas.len(), delta.facts.is_some()), (0, false));
+        assert!(serde_json::to_string(&delta).unwrap().len() < 200);
     }
 }

@@ -8,12 +8,13 @@ use super::{ConnectResult, Count, Rejection, Symptoms, UpstreamResult};
 use crate::id::{Label, ReplicaId, ServiceName};
 use crate::time::Timestamp;
 
-const SHORT: Duration = Duration::from_secs(60);
+const SHORT_WINDOW: Duration = Duration::from_secs(60);
 /// Long enough to bridge the restarts of a replica that fails as soon as it starts.
-const LONG: Duration = Duration::from_secs(5 * 60);
-/// Distinct observations. Each takes about 1 KiB in a full window.
+const LONG_WINDOW: Duration = Duration::from_secs(5 * 60);
+/// The maximum number of distinct observations. Each takes about 1 KiB in a full window.
 const KINDS_MAX: usize = 2048;
-/// For each project, so that one project's random names do not displace other observations.
+/// The maximum number of unresolved names per project, so that one project's random names do not displace other
+/// observations.
 const UNKNOWN_NAMES_MAX: usize = 16;
 
 /// An event that a node counts.
@@ -66,9 +67,10 @@ impl Window {
     /// Adds a sample and returns the counts. A replica's entry has only the values that are not zero.
     pub fn advance(&mut self, observations: Observations, now: Timestamp) -> Symptoms {
         self.samples.retain(|_, samples| {
-            samples.retain(|(at, _)| now.since(*at) < LONG);
+            samples.retain(|(at, _)| now.since(*at) < LONG_WINDOW);
             !samples.is_empty()
         });
+
         for (observation, count) in observations.0 {
             let samples = entry(&mut self.samples, observation);
             match samples.back_mut() {
@@ -76,16 +78,16 @@ impl Window {
                 _ => samples.push_back((now, count)),
             }
         }
+
         let mut symptoms =
-            Symptoms { observed_secs: now.since(self.started).min(LONG).as_secs(), ..Symptoms::default() };
+            Symptoms { observed_secs: now.since(self.started).min(LONG_WINDOW).as_secs(), ..Symptoms::default() };
         for (observation, samples) in &self.samples {
-            let within = |span: Duration| {
-                let recent = samples.iter().filter(|(at, _)| now.since(*at) < span);
-                recent.fold(0u64, |total, (_, count)| total.saturating_add(*count))
+            *count_mut(&mut symptoms, observation.clone()) = Count {
+                last_minute: sum_within(samples, SHORT_WINDOW, now),
+                last_5_minutes: sum_within(samples, LONG_WINDOW, now),
             };
-            *field(&mut symptoms, observation.clone()) =
-                Count { last_minute: within(SHORT), last_5_minutes: within(LONG) };
         }
+
         // Otherwise every container with a CPU limit would change the report with each sample.
         for replica in symptoms.replicas.values_mut() {
             replica.throttling = replica.throttling.filter(|throttling| throttling.throttled != Count::default());
@@ -95,28 +97,36 @@ impl Window {
     }
 }
 
+/// The sum of the samples that are younger than `span`.
+fn sum_within(samples: &VecDeque<(Timestamp, u64)>, span: Duration, now: Timestamp) -> u64 {
+    let recent = samples.iter().filter(|(at, _)| now.since(*at) < span);
+    recent.fold(0u64, |total, (_, count)| total.saturating_add(*count))
+}
+
 /// The value for an observation, or that for [`Observation::Omitted`] if a limit is reached.
 fn entry<V: Default>(map: &mut BTreeMap<Observation, V>, observation: Observation) -> &mut V {
-    let has_room = || match &observation {
-        Observation::UnknownName { caller, .. } => {
-            let first = Observation::UnknownName { caller: caller.clone(), name: String::new() };
-            let names = map.range(first..).take_while(
-                |(known, _)| matches!(known, Observation::UnknownName { caller: other, .. } if other == caller),
-            );
-            names.count() < UNKNOWN_NAMES_MAX
-        }
-        _ => true,
-    };
-    let fits = map.contains_key(&observation) || (map.len() < KINDS_MAX && has_room());
+    let fits = map.contains_key(&observation) || (map.len() < KINDS_MAX && is_within_name_limit(map, &observation));
     map.entry(if fits { observation } else { Observation::Omitted }).or_default()
 }
 
-fn field(symptoms: &mut Symptoms, observation: Observation) -> &mut Count {
+/// Whether adding the observation keeps its project within [`UNKNOWN_NAMES_MAX`].
+fn is_within_name_limit<V>(map: &BTreeMap<Observation, V>, observation: &Observation) -> bool {
+    let Observation::UnknownName { caller, .. } = observation else { return true };
+
+    let first = Observation::UnknownName { caller: caller.clone(), name: String::new() };
+    let names = map
+        .range(first..)
+        .take_while(|(known, _)| matches!(known, Observation::UnknownName { caller: other, .. } if other == caller));
+    names.count() < UNKNOWN_NAMES_MAX
+}
+
+/// The field of `symptoms` that counts this observation.
+fn count_mut(symptoms: &mut Symptoms, observation: Observation) -> &mut Count {
     let Symptoms { services, refused, callers, upstream_dns, replicas, omitted, .. } = symptoms;
     match observation {
         Observation::Request(name) => &mut services.entry(name).or_default().requests,
         Observation::FailedRequest(name) => &mut services.entry(name).or_default().failures,
-        Observation::Rejected(name, why) => services.entry(name).or_default().rejections.entry(why).or_default(),
+        Observation::Rejected(name, reason) => services.entry(name).or_default().rejections.entry(reason).or_default(),
         Observation::Refused(reason) => refused.entry(reason).or_default(),
         Observation::ConnectionByName(name, result) => {
             services.entry(name).or_default().by_name.entry(result).or_default()
@@ -150,29 +160,36 @@ mod tests {
         observations
     }
 
+    /// Records failed requests at this time, and returns the failures of the last minute and of the last five minutes.
+    fn record_failures(window: &mut Window, count: u64, secs: u64) -> Option<(u64, u64)> {
+        let web: ServiceName = "shop/web".parse().unwrap();
+        let observations = sample([(Observation::FailedRequest(web.clone()), count)]);
+        let symptoms = window.advance(observations, Timestamp(secs * 1000));
+        symptoms.services.get(&web).map(|web| (web.failures.last_minute, web.failures.last_5_minutes))
+    }
+
+    fn unknown_name(caller: &Label, name: String) -> (Observation, u64) {
+        (Observation::UnknownName { caller: caller.clone(), name }, 1)
+    }
+
     #[test]
     fn a_symptom_clears_after_the_fault_stops() {
-        let web: ServiceName = "shop/web".parse().unwrap();
         let mut window = Window::new(Timestamp(0));
-        let mut failures = |count, secs: u64| {
-            let observations = sample([(Observation::FailedRequest(web.clone()), count)]);
-            let symptoms = window.advance(observations, Timestamp(secs * 1000));
-            symptoms.services.get(&web).map(|web| (web.failures.last_minute, web.failures.last_5_minutes))
-        };
-        assert_eq!(failures(7, 5), Some((7, 7)));
-        assert_eq!(failures(2, 10), Some((9, 9)));
-        assert_eq!(failures(0, 65), Some((2, 9)));
-        assert_eq!(failures(0, 305), Some((0, 2)));
-        assert_eq!(failures(0, 310), None);
+        assert_eq!(record_failures(&mut window, 7, 5), Some((7, 7)));
+        assert_eq!(record_failures(&mut window, 2, 10), Some((9, 9)));
+        assert_eq!(record_failures(&mut window, 0, 65), Some((2, 9)));
+        assert_eq!(record_failures(&mut window, 0, 305), Some((0, 2)));
+        assert_eq!(record_failures(&mut window, 0, 310), None);
     }
 
     #[test]
     fn random_names_of_one_project_do_not_displace_those_of_another() {
-        let (blog, shop) = (Label::new("blog").unwrap(), Label::new("shop").unwrap());
-        let unknown = |caller: &Label, name: String| (Observation::UnknownName { caller: caller.clone(), name }, 1);
+        let blog = Label::new("blog").unwrap();
+        let shop = Label::new("shop").unwrap();
         let mut window = Window::new(Timestamp(0));
-        window.advance(sample((0..100).map(|n| unknown(&blog, format!("a{n}")))), Timestamp(1));
-        let later = sample([unknown(&blog, "b".to_owned()), unknown(&shop, "cahce".to_owned())]);
+        window.advance(sample((0..100).map(|n| unknown_name(&blog, format!("a{n}")))), Timestamp(1));
+        let later = sample([unknown_name(&blog, "b".to_owned()), unknown_name(&shop, "cahce".to_owned())]);
+
         let symptoms = window.advance(later, Timestamp(2));
         assert_eq!(symptoms.callers[&blog].unknown_names.len(), 16);
         assert_eq!(symptoms.callers[&shop].unknown_names["cahce"].last_minute, 1);
@@ -181,12 +198,14 @@ mod tests {
 
     #[test]
     fn only_a_throttled_replica_reports_its_periods() {
-        let (busy, idle) = (ReplicaId(1), ReplicaId(2));
+        let busy = ReplicaId(1);
+        let idle = ReplicaId(2);
         let periods = [
             (Observation::CpuPeriod(busy), 50),
             (Observation::ThrottledPeriod(busy), 40),
             (Observation::CpuPeriod(idle), 3),
         ];
+
         let symptoms = Window::new(Timestamp(0)).advance(sample(periods), Timestamp(1));
         let throttling = symptoms.replicas[&busy].throttling.unwrap();
         assert_eq!((throttling.throttled.last_minute, throttling.periods.last_minute), (40, 50));

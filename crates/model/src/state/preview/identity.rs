@@ -14,12 +14,13 @@ use crate::version::ClusterVersion;
 use crate::volume::{VolumeRecord, VolumeStatus};
 
 impl State {
-    /// The wall-clock time from which this name has meant its current project, if a preview has or had the name. Revisions
-    /// are pruned, so for a preview this can be later than its creation, but never earlier.
+    /// The wall-clock time since which this name has referred to its current project, if a preview has or had the name.
+    /// Revisions are pruned, so for a preview this can be later than its creation, but never earlier.
     pub fn history_start(&self, project: &Label) -> Option<Timestamp> {
         if !self.previews.contains_key(project) {
             return self.preview_end(project);
         }
+
         let services = self.services.iter().filter(|(name, _)| name.project == *project);
         let first = services.flat_map(|(_, deployed)| deployed.revisions.values()).map(|record| record.at).min();
         Some(first.unwrap_or(Timestamp(u64::MAX)))
@@ -33,7 +34,7 @@ impl State {
         })
     }
 
-    /// Whether a backup is of the project that has its name now.
+    /// Whether a backup belongs to the project that currently has its name.
     pub fn is_own_backup(&self, snapshot: &Snapshot) -> bool {
         let Some(start) = self.history_start(&snapshot.volume.project) else { return true };
         // Another cluster can write to the same repository.
@@ -41,6 +42,7 @@ impl State {
         if origins.is_some_and(|(origin, cluster)| origin.cluster != cluster.name.as_str()) {
             return false;
         }
+
         // An older node does not report the origin.
         let last = self.backups.volumes.get(&snapshot.volume).and_then(|record| record.last.as_ref());
         last.is_some_and(|last| (start..=last.at).contains(&snapshot.at))
@@ -52,6 +54,7 @@ impl State {
         if self.previews.contains_key(project) {
             return Ok(());
         }
+
         let ended = self.preview_end(project);
         let backups = self.backups.volumes.iter().filter(|(volume, _)| volume.project == *project);
         let uses = [
@@ -73,12 +76,13 @@ impl State {
         if let Some(preview) = self.previews.get(project).filter(|_| !self.is_permanent_preview(project)) {
             return Err(PreviewError::IsPreview { project: project.clone(), from: preview.from.clone() });
         }
-        let is_new = || self.services.keys().all(|name| name.project != *project);
-        let is_left = |record: &VolumeRecord| Some(record.created) <= self.preview_end(project);
-        match is_limited && is_new() && self.stored_volumes(project).any(is_left) {
-            true => Err(PreviewError::NameInUse { project: project.clone(), by: "volumes".to_owned() }),
-            false => Ok(()),
+        let has_leftover_volumes = is_limited
+            && self.services.keys().all(|name| name.project != *project)
+            && self.stored_volumes(project).any(|record| Some(record.created) <= self.preview_end(project));
+        if has_leftover_volumes {
+            return Err(PreviewError::NameInUse { project: project.clone(), by: "volumes".to_owned() });
         }
+        Ok(())
     }
 
     /// Whether an earlier release accepted a normal deploy into this preview. It may hold a real project's data, so it does
@@ -111,7 +115,8 @@ impl State {
 
     fn stored_volumes<'a>(&'a self, project: &'a Label) -> impl Iterator<Item = &'a VolumeRecord> {
         let records = self.volumes.iter().filter(move |(volume, _)| volume.project == *project);
-        let is_gone = |record: &VolumeRecord| matches!(record.status, VolumeStatus::Deleting | VolumeStatus::Absent);
-        records.map(|(_, record)| record).filter(move |record| !is_gone(record))
+        records
+            .map(|(_, record)| record)
+            .filter(|record| !matches!(record.status, VolumeStatus::Deleting | VolumeStatus::Absent))
     }
 }

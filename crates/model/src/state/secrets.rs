@@ -1,0 +1,96 @@
+//! Resolves references to secrets, and finds the services and settings that use a secret.
+
+use std::collections::BTreeSet;
+
+use super::{Deployed, PlacementState, SecretRecord, State};
+use crate::id::{Label, ServiceName};
+use crate::secret::{DataKeyId, SecretName};
+use crate::time::Timestamp;
+
+impl State {
+    /// Resolves a secret name in this project: first the project's own secret, then that of the original if the project
+    /// is a preview, and then the global one.
+    pub fn secret(&self, project: &Label, name: &str) -> Option<(SecretName, &SecretRecord)> {
+        let original = self.previews.get(project).map(|preview| Some(preview.from.clone()));
+        let scopes = [Some(project.clone())].into_iter().chain(original).chain([None]);
+        scopes.into_iter().find_map(|scope| {
+            let name = SecretName::new(scope, name).ok()?;
+            self.secrets.get(&name).map(|record| (name, record))
+        })
+    }
+
+    /// The services that refer to this secret, in their target revision or in the one that a failed rollout returns to.
+    pub fn secret_users(&self, name: &SecretName) -> Vec<ServiceName> {
+        let users = self.services.iter().filter(|(service, deployed)| self.uses_secret(service, deployed, name));
+        users.map(|(service, _)| service.clone()).collect()
+    }
+
+    fn uses_secret(&self, service: &ServiceName, deployed: &Deployed, name: &SecretName) -> bool {
+        let resolves_to_secret =
+            self.secret(&service.project, name.name()).is_some_and(|(resolved, _)| resolved == *name);
+        let mut specs = deployed.records_at_stake().map(|record| &record.spec);
+
+        resolves_to_secret
+            && deployed.removal.is_none()
+            && specs.any(|spec| spec.secrets().contains(name.name()) || spec.build_secrets().contains(name.name()))
+    }
+
+    /// The secrets that were set after a replica of this service was placed. A replica that was not yet created at that time
+    /// has the new value, but is counted too.
+    pub fn outdated_secrets(&self, service: &ServiceName) -> BTreeSet<SecretName> {
+        let mut outdated = BTreeSet::new();
+        let Some(deployed) = self.services.get(service) else { return outdated };
+        // The oldest replica of each template decides.
+        let mut templates = BTreeSet::new();
+        for (replica, placement) in self.placements_of(service) {
+            let is_active = matches!(placement.state, PlacementState::Serve | PlacementState::Prepare);
+            if !is_active || !templates.insert(placement.revision) {
+                continue;
+            }
+            let Some(template) = deployed.revisions.get(&placement.revision) else { continue };
+            let placed_at = Timestamp(placement.since.0.saturating_add_signed(self.clock_ahead));
+            for name in template.spec.replica_secrets() {
+                let Some((name, record)) = self.secret(&service.project, name) else { continue };
+                if record.last_replica.map_or(placed_at < record.at, |last| replica <= last) {
+                    outdated.insert(name);
+                }
+            }
+        }
+        outdated
+    }
+
+    /// Resolves a secret reference in `cluster.toml` or in a webhook. A name without a scope is looked up in the
+    /// settings scope first, then in the global one.
+    pub fn credential(&self, reference: &SecretName) -> Option<(&SecretName, &SecretRecord)> {
+        let in_settings = reference.is_global().then(|| self.secrets.get_key_value(&reference.in_settings()));
+        in_settings.flatten().or_else(|| self.secrets.get_key_value(reference))
+    }
+
+    /// Resolves `${secrets.NAME}` in `cluster.toml`.
+    pub fn settings_secret(&self, name: &str) -> Option<(&SecretName, &SecretRecord)> {
+        self.credential(&SecretName::new(None, name).ok()?)
+    }
+
+    /// The tables of `cluster.toml` and the webhooks that read this secret.
+    pub fn secret_settings(&self, name: &SecretName) -> Vec<String> {
+        let references = [Some(name.clone()), SecretName::new(None, name.name()).ok().filter(|global| global != name)];
+        let matching = references
+            .into_iter()
+            .flatten()
+            .filter(|reference| self.credential(reference).map_or(reference, |(resolved, _)| resolved) == name);
+        matching.flat_map(|reference| self.settings_with(&reference)).collect()
+    }
+
+    /// The tables of `cluster.toml` and the webhooks that contain this reference.
+    pub fn settings_with(&self, name: &SecretName) -> Vec<String> {
+        let webhooks = self.webhooks.hooks.values().filter(|webhook| webhook.credential.as_ref() == Some(name));
+        let webhooks = webhooks.map(|webhook| format!("webhook {}", webhook.name));
+        self.settings.tables_with(name).into_iter().map(str::to_owned).chain(webhooks).collect()
+    }
+
+    /// The secrets in this data key's scope that are sealed with an older key.
+    pub fn older_secrets<'a>(&'a self, key: &'a DataKeyId) -> impl Iterator<Item = (&'a SecretName, &'a SecretRecord)> {
+        let scope = self.secrets.iter().filter(move |(name, _)| name.scope() == key.scope);
+        scope.filter(move |(_, record)| record.value.key.version < key.version)
+    }
+}
